@@ -343,9 +343,7 @@ class NodeDaemon:
         self.replica_rpc = ReplicaRpc(
             core, links, self.rpc, replicas, core_client.submit, self.jobs.start_run
         )
-        self.standby = StandbyPreparer(
-            core, replicas, self.files.ensure_local, self.volumes.count_warm_bytes, self.runner.post
-        )
+        self.standby = StandbyPreparer(core, replicas, self.files.ensure_local, self.runner.post)
         self.last_runs = LastRuns(core, self.directory)
         replicas.list_pinned = self.standby.list_pinned
         self.replica_rpc.report_readiness = lambda: self.standby.report_readiness(self.last_runs.update())

@@ -34,7 +34,7 @@ async def wait_for_hung_replica(replica: ReplicaId, ingest: ChangeIngest) -> Non
         return any(replica.hex() in word for word in command_line)
 
     find_helpers = partial(find_by_command_line, is_helper)
-    await wait_for_hang(ingest.wait_for_heartbeat, find_helpers, ingest.volume_replica.wait_for_disk)
+    await wait_for_hang(ingest.liveness.wait_for_heartbeat, find_helpers, ingest.volume_replica.wait_for_disk)
 
 
 async def kill_hung_servers(kind: str, path: Path) -> None:

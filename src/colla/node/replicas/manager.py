@@ -558,7 +558,7 @@ class ReplicaManager:
 
         if tracked.has_volume and self._volumes and replica in self._tracked:
             ingest = self._volumes.attach(tracked.service, replica, get_capture_socket, trial)
-            ingest.expects_heartbeats |= has_started
+            ingest.liveness.expects_heartbeats |= has_started
             if replica not in self._watchdogs:
                 self._watchdogs[replica] = spawn_restarting(partial(self._kill_when_hung, replica, ingest))
 

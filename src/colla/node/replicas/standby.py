@@ -71,7 +71,6 @@ class StandbyPreparer:
 
     Args:
         fetch: Downloads an object unless it is here, like `ObjectService.ensure_local`.
-        warm_bytes: Returns the size of the volumes' warm caches, which use the same spare space.
         post: Sends an event to the core.
     """
 
@@ -80,13 +79,11 @@ class StandbyPreparer:
         core: Callable[[], Core],
         replicas: ReplicaManager,
         fetch: Callable[[ObjectId, NodeId], Awaitable[None]],
-        warm_bytes: Callable[[], int],
         post: Callable[[StandbysChanged], object],
     ) -> None:
         self._core = core
         self._replicas = replicas
         self._fetch = fetch
-        self._warm_bytes = warm_bytes
         self._states: dict[ServiceId, StandbyState] = {}
         self._asked = asyncio.Event()
         self._post = post
@@ -169,7 +166,7 @@ class StandbyPreparer:
                 self._states[key] = StandbyState(
                     service.specification.version, service.specification.object_bytes
                 )
-        free_bytes = executor.capacity().disk_free_bytes - self._warm_bytes() if services else 0
+        free_bytes = executor.capacity().disk_free_bytes if services else 0
         for state in self._states.values():
             state.fits = state.size_bytes <= free_bytes
             if state.fits:

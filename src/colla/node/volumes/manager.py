@@ -1,13 +1,7 @@
 """Manages all volume replicas on this node.
 
 The manager performs the core's `VolumeEffect`s, serves the replication streams that the core has authorized,
-and is the interface for the rest of the node. Each service has a directory with its store file. If the
-service has run here, that directory also holds the live directories, which only the capture sidecar inspects.
-
-Invariants:
-- The effects for one volume replica are performed in order, but a fence takes effect as soon as it is
-  requested.
-- A store that has snapshots is never deleted.
+and is the interface for the rest of the node. Each service has a directory with its store file.
 """
 
 from __future__ import annotations
@@ -15,87 +9,55 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import secrets
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import Any, assert_never
+from typing import Any
 
-from colla.capture.protocol import CaptureStatus, MalformedMessageError
+from colla.capture.protocol import CaptureStatus, SidecarHello
 from colla.core.contract.effects import (
-    BecomePrimary,
-    DropVolumeReplica,
-    FenceVolume,
-    FetchVolumeState,
-    LocalEvent,
-    ReplicateFromPrimary,
-    ReplicateToStandbys,
-    SaveBranch,
-    SetOutputGate,
     VolumeEffect,
 )
 from colla.core.contract.events import (
     CoreRequest,
-    VolumeContentsChanged,
-    VolumeOperationFailed,
-    VolumeOperationSucceeded,
 )
 from colla.core.volumes.requests import SuspendProgram
-from colla.environments.runtime import ABANDONED_PREFIX, remove_tree
+from colla.environments.runtime import ABANDONED_PREFIX
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId, short_id
-from colla.model.volume import NO_POSITION, GateState, VolumeBlocker, VolumePosition
+from colla.model.volume import VolumeBlocker, VolumePosition
 from colla.node.links import LinkStream
-from colla.node.storage.durable_files import path_exists
-from colla.node.volumes.account import SALVAGED_DIRECTORY, VolumeAccount
+from colla.node.volumes.fallback.session import FallbackSession
 from colla.node.volumes.ingest.change_ingest import NO_ROOM, ChangeIngest
+from colla.node.volumes.ingest.connector import SessionFactory, SidecarConnector
 from colla.node.volumes.ingest.size_limit import write_capture_memory, write_size_limit
 from colla.node.volumes.ingest.trial import VolumeTrial
-from colla.node.volumes.live_scrub import LiveScrub
+from colla.node.volumes.local_volume import LocalVolume
 from colla.node.volumes.replica.budget import NodeBudget
-from colla.node.volumes.replica.fencing import make_fenced_error, run_fenceable
+from colla.node.volumes.replica.trash import DirectoryTrash
 from colla.node.volumes.replica.volume_replica import (
-    CORRUPT_STORE_FILE,
-    HALTED,
-    SESSION_ERRORS,
+    LIVE_DIRECTORY,
     STORE_FILE,
     StorageRole,
     VolumeContext,
     VolumeReplica,
 )
-from colla.node.volumes.replication import segments as replication
-from colla.node.volumes.replication import wire
 from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
+from colla.node.volumes.replication.stream_server import VolumeStreamServer
 from colla.node.volumes.snapshots.history import VolumeHistory
 from colla.node.volumes.snapshots.volume_histories import VolumeHistories
 from colla.node.volumes.storage.store import NoRoomError
 from colla.node.volumes.transfer.read_view import ReadView
-from colla.node.volumes.warm_cache import (
-    LIVE_DIRECTORY,
-    WarmCache,
-    remove_untrusted_caches,
-    revoke_stat_cache,
-)
-from colla.platforms.files import sync_directory
 from colla.tasks import BackgroundTasks
 
 log = logging.getLogger(__name__)
 
-TEMPORARY_PREFIX = "spare-"
-"""The name prefix of directories that are being staged or deleted. They are removed at startup."""
 ENDED_REPLICAS_MAX = 1024
 """How many ended replicas are remembered, because their responses may still be in flight."""
-OPEN_TIMEOUT_S = 10.0
-STREAMS_MAX = 48
-"""How many streams one volume replica serves concurrently."""
 COMMIT_WAIT_S = 3.0
 CAPTURE_WAIT_S = 10.0
 SUSPEND_S = 600.0
-
-AwaitedVolumeEffect = (
-    FenceVolume | FetchVolumeState | ReplicateFromPrimary | BecomePrimary | SaveBranch | DropVolumeReplica
-)
 
 
 class VolumeManager:
@@ -111,38 +73,25 @@ class VolumeManager:
         self._directory = directory
         self._context = context
         self._submit = submit
-        self._volume_replicas: dict[ServiceId, VolumeReplica] = {}
-        self._transfers: dict[ServiceId, ChunkTransfer] = {}
-        self.histories = VolumeHistories(
-            lambda service: self._locks[service].locked(), self._delete_if_unused
-        )
-        self._locks: defaultdict[ServiceId, asyncio.Lock] = defaultdict(asyncio.Lock)
-        self._scrubs: dict[ServiceId, LiveScrub] = {}
+        self._volumes: dict[ServiceId, LocalVolume] = {}
+        self._connectors: dict[ReplicaId, SidecarConnector] = {}
         self._suspension_locks: defaultdict[ServiceId, asyncio.Lock] = defaultdict(asyncio.Lock)
-        """The core keeps one suspension per service, so the end of a repair's would also end a restore's."""
-        self._fence_counts: Counter[ServiceId] = Counter()
-        self._replication_targets: dict[ServiceId, ReplicateToStandbys] = {}
-        self._senders: defaultdict[ServiceId, dict[NodeId, asyncio.Task[None]]] = defaultdict(dict)
-        self._streams: Counter[ServiceId] = Counter()
-        self._ingests: dict[ReplicaId, ChangeIngest] = {}
-        self._latest_ingest: dict[ServiceId, ChangeIngest] = {}
+        """The core keeps one suspension per service, so the end of an import's would also end a restore's."""
         self._background = BackgroundTasks()
-        self._warm_caches: dict[ServiceId, WarmCache] = {}
-        self._accounts: dict[ServiceId, VolumeAccount] = {}
+        self._trash = DirectoryTrash(directory, self._background)
+        self._streams = VolumeStreamServer(context.upload)
+        self.histories = VolumeHistories(
+            lambda service: self._volumes[service].lock.locked(),
+            lambda volume_replica: self._volumes[volume_replica.service].delete_if_unused(),
+        )
         self.budget = NodeBudget(directory, context.contributed_bytes, self.histories.release)
         self._background.spawn_restarting(self.budget.run)
-        self._loop = asyncio.get_running_loop()
-        for left in (
-            *directory.glob(f"{TEMPORARY_PREFIX}*"),
-            *directory.glob(f"[0-9a-f]*/{TEMPORARY_PREFIX}*"),
-        ):
-            self._background.spawn(_delete(left))
 
     async def close(self) -> None:
         """Stop all writes and replication of the volumes on this node and close their files, at shutdown."""
         self.fence_all()
         await self._background.cancel_and_wait()
-        for volume_replica in list(self._volume_replicas.values()):
+        for volume_replica in [volume.volume_replica for volume in self._volumes.values()]:
             await volume_replica.fenceable_tasks.cancel_and_wait()
             try:
                 await self.get_history(volume_replica.service).save(with_clock=True)
@@ -157,33 +106,29 @@ class VolumeManager:
         This does not touch the disk, and the node need not store the volume. The result's `exists` tells
         whether it has an open file.
         """
-        if service not in self._volume_replicas:
-            self._volume_replicas[service] = VolumeReplica(
+        return self._ensure_volume(service).volume_replica
+
+    def _ensure_volume(self, service: ServiceId) -> LocalVolume:
+        if service not in self._volumes:
+            volume_replica = VolumeReplica(
                 service, self._directory / service.hex(), self._context, self.budget
             )
-            self._transfers[service] = ChunkTransfer(self._volume_replicas[service])
-            history = self.histories.add(self._volume_replicas[service])
-            account = VolumeAccount(history, partial(self._is_idle, service), self._delete_now)
-            self._accounts[service] = account
-            self.budget.consumers[service] = account
-            self._background.spawn_restarting(account.run)
-            self._scrubs[service] = LiveScrub(
-                self._volume_replicas[service],
-                lambda: self._background.spawn(self._restart_to_repair(service)),
-            )
-            self._background.spawn_restarting(self._volume_replicas[service].watch_disk)
-            self._background.spawn_restarting(partial(self.histories.maintain, history))
-        return self._volume_replicas[service]
+            volume = LocalVolume(self.histories.add(volume_replica), self._background, self._trash)
+            self._volumes[service] = volume
+            self._streams.transfers[service] = volume.transfer
+            self.budget.consumers[service] = volume.account
+            self._background.spawn_restarting(volume.account.run)
+            self._background.spawn_restarting(volume_replica.watch_disk)
+            self._background.spawn_restarting(partial(self.histories.maintain, volume.history))
+        return self._volumes[service]
 
     def get_chunk_transfer(self, service: ServiceId) -> ChunkTransfer:
         """Return the object that pre-copies content to the standbys of the service's volume."""
-        return self._transfers[self.get_volume_replica(service).service]
+        return self._ensure_volume(service).transfer
 
     def services(self) -> tuple[ServiceId, ...]:
         """Return the services whose volume is stored and open on this node."""
-        return tuple(
-            service for service, volume_replica in self._volume_replicas.items() if volume_replica.exists
-        )
+        return tuple(service for service, volume in self._volumes.items() if volume.volume_replica.exists)
 
     @property
     def context(self) -> VolumeContext:
@@ -217,17 +162,6 @@ class VolumeManager:
                     is_complete = False
         return is_complete
 
-    async def _delete_if_unused(self, volume_replica: VolumeReplica) -> None:
-        """Delete a store that was kept only for snapshots that are now gone."""
-        async with self._locks[volume_replica.service]:
-            is_empty = (
-                volume_replica.head.position == NO_POSITION
-                and not self.get_history(volume_replica.service).entries
-            )
-            if is_empty and volume_replica.role is StorageRole.FENCED:
-                await self._drop(volume_replica)
-                self._context.post(VolumeContentsChanged(volume_replica.service, volume_replica.contents))
-
     # -- the core's effects ---------------------------------------------------------------------------------
 
     def perform(self, effect: VolumeEffect) -> None:
@@ -238,26 +172,7 @@ class VolumeManager:
         post a success or failure event. A request to stop writes and replication (`FenceVolume`) also
         interrupts the running operation.
         """
-        volume_replica = self.get_volume_replica(effect.service)
-        if isinstance(effect, SetOutputGate):
-            if volume_replica.violation is not None:
-                return
-            volume_replica.gate = effect.gate
-            if effect.gate.confirmed >= 0:
-                volume_replica.mark_committed(VolumePosition(effect.gate.ballot, effect.gate.confirmed))
-            volume_replica.notify_waiters()
-        elif isinstance(effect, ReplicateToStandbys):
-            self._replication_targets[volume_replica.service] = effect
-            self._update_senders(volume_replica)
-        elif isinstance(effect, AwaitedVolumeEffect):
-            if isinstance(effect, FenceVolume):
-                self._fence_counts[volume_replica.service] += 1
-                volume_replica.fence()
-            self._background.spawn(
-                self._perform_and_report(volume_replica, effect, self._fence_counts[volume_replica.service])
-            )
-        else:
-            raise TypeError(f"unsupported volume effect: {effect!r}")
+        self._ensure_volume(effect.service).perform(effect)
 
     def fence_all(self) -> None:
         """Immediately stop all local volumes from accepting writes, replicating and releasing responses.
@@ -265,214 +180,12 @@ class VolumeManager:
         Call this when the node's state machine fails or stops, because nothing tracks then whether this node
         is still primary. Each volume stays inactive until the state machine gives it a role again.
         """
-        for volume_replica in self._volume_replicas.values():
-            self._fence_counts[volume_replica.service] += 1
-            volume_replica.gate = GateState()
-            volume_replica.fence()
-
-    async def _perform_and_report(
-        self, volume_replica: VolumeReplica, effect: AwaitedVolumeEffect, fence_count: int
-    ) -> None:
-        async with self._locks[volume_replica.service]:
-            try:
-                if not isinstance(effect, SaveBranch):
-                    volume_replica.fence()
-                    await volume_replica.fenceable_tasks.cancel_and_wait()
-                await volume_replica.open(
-                    create=isinstance(effect, FetchVolumeState | ReplicateFromPrimary | BecomePrimary)
-                )
-                await volume_replica.refresh_and_sync()
-                self._ensure_warm_cache(volume_replica)
-                if volume_replica.exists and not self._accounts[effect.service].is_measured:
-                    # Until then, history counts as current, which could make this node look full.
-                    await self.budget.measure_usage(at_once=False)
-                await self._take_snapshot_before(effect)
-                await self._apply_effect(
-                    volume_replica, effect, lambda: fence_count != self._fence_counts[volume_replica.service]
-                )
-            except Exception as error:
-                if not isinstance(error, SESSION_ERRORS):
-                    log.exception("internal error while performing %s", type(effect).__name__)
-                volume_replica.fence()
-                volume_replica.on_session_failed(error)
-                self._context.post(
-                    VolumeOperationFailed(effect.id, str(error) or "the other node stopped responding")
-                )
-            else:
-                self._context.post(VolumeOperationSucceeded(effect.id, volume_replica.contents))
-
-    async def _take_snapshot_before(self, effect: AwaitedVolumeEffect) -> None:
-        history = self.get_history(effect.service)
-        writer = history.volume_replica.head.position.ballot.node
-        if isinstance(effect, DropVolumeReplica):
-            history.take("removal")
-            await history.save()
-        elif isinstance(effect, FetchVolumeState) or (
-            isinstance(effect, ReplicateFromPrimary | BecomePrimary) and effect.ballot.node != writer
-        ):
-            history.take("primary")
-
-    async def _apply_effect(
-        self, volume_replica: VolumeReplica, effect: AwaitedVolumeEffect, is_superseded: Callable[[], bool]
-    ) -> None:
-        if volume_replica.violation is not None and not isinstance(effect, FenceVolume):
-            self._context.post(volume_replica.violation)  # The core forgets it when it restarts.
-            raise CollaError("volume_unavailable", HALTED.describe())
-        match effect:
-            case FenceVolume(reader=reader):
-                volume_replica.authorized_peers = (reader,) if reader and not is_superseded() else ()
-            case FetchVolumeState(source=source, position=position):
-                if is_superseded():
-                    raise make_fenced_error()
-                volume_replica.authorized_peers = (source,)
-                transfer = self._transfers[volume_replica.service]
-                await run_fenceable(volume_replica, replication.fetch(transfer, source, position))
-                await volume_replica.sync()
-            case ReplicateFromPrimary(ballot=ballot):
-                if not is_superseded():
-                    volume_replica.role = StorageRole.STANDBY
-                    volume_replica.ballot = ballot
-                    volume_replica.authorized_peers = (ballot.node,)
-            case BecomePrimary(ballot=ballot, ancestors=ancestors):
-                if ancestors and ancestors[-1] != volume_replica.head.position:
-                    # The store was found corrupt and reset after the election. Under the new ballot, its
-                    # empty state would override every other volume replica.
-                    raise CollaError(
-                        "volume_corrupt",
-                        "The volume replica on this node changed unexpectedly during the election and "
-                        "may be corrupt.",
-                        "Check this node's disk.",
-                    )
-                _salvage_live_directory(volume_replica)
-                if volume_replica.head.position.ballot.node != self._context.node:
-                    revoke_stat_cache(volume_replica.directory)
-                await volume_replica.run(volume_replica.store.discard)
-                await volume_replica.run(
-                    partial(
-                        volume_replica.store.commit,
-                        VolumePosition(ballot, volume_replica.head.position.number),
-                    )
-                )
-                await volume_replica.refresh_and_sync()
-                if not is_superseded():
-                    volume_replica.role = StorageRole.PRIMARY
-                    volume_replica.ballot = ballot
-                    self._update_senders(volume_replica)
-                    if ingest := self._latest_ingest.get(volume_replica.service):
-                        ingest.resume()
-            case SaveBranch():
-                if volume_replica.exists:
-                    await self.get_history(effect.service).save_branch(
-                        effect.why, effect.answers, effect.until_ms
-                    )
-            case DropVolumeReplica():
-                if effect.branches:
-                    self.get_history(effect.service).drop_manual_and_diverged()
-                await self._drop(volume_replica)
-            case _:
-                assert_never(effect)
-        volume_replica.notify_waiters()
-
-    def count_warm_bytes(self) -> int:
-        """Return the disk space that the warm caches take."""
-        return sum(cache.size_bytes for cache in self._warm_caches.values())
-
-    def _is_idle(self, service: ServiceId) -> bool:
-        return service not in self._latest_ingest or self._latest_ingest[service].finished
-
-    def _ensure_warm_cache(self, volume_replica: VolumeReplica) -> None:
-        service = volume_replica.service
-        if volume_replica.exists and service not in self._warm_caches:
-            cache = WarmCache(volume_replica, partial(self._is_idle, service), self._delete_in_background)
-            self._warm_caches[service] = cache
-            self._accounts[service].warm_cache = cache
-            self._background.spawn_restarting(cache.run)
-
-    def _update_senders(self, volume_replica: VolumeReplica) -> None:
-        wanted = self._replication_targets.get(volume_replica.service)
-        senders = self._senders[volume_replica.service]
-        if (
-            wanted is None
-            or volume_replica.role is not StorageRole.PRIMARY
-            or volume_replica.ballot != wanted.ballot
-        ):
-            return
-        volume_replica.authorized_peers = wanted.standbys
-        volume_replica.low_priority = wanted.low_priority
-        volume_replica.notify_waiters()
-        for node in [
-            node for node, sender in senders.items() if node not in wanted.standbys or sender.done()
-        ]:
-            senders.pop(node).cancel()
-        for node in wanted.standbys:
-            if node not in senders:
-                senders[node] = volume_replica.fenceable_tasks.spawn_restarting(
-                    replication.ReplicationSender(self._transfers[volume_replica.service], node).run
-                )
-
-    async def _drop(self, volume_replica: VolumeReplica) -> None:
-        volume_replica.generation += 1
-        history = self.get_history(volume_replica.service)
-        deletes_store = not history.entries
-        if deletes_store:
-            await volume_replica.close()
-        else:
-            volume_replica.advance(await volume_replica.run(volume_replica.store.clear))
-            volume_replica.mark_committed(NO_POSITION)
-            await volume_replica.sync()
-        unused = volume_replica.directory if deletes_store else volume_replica.directory / LIVE_DIRECTORY
-        await volume_replica.run(partial(self._delete_in_background, unused))
-        self._accounts[volume_replica.service].forget_live_directory()
-        await history.free_space()
-        if self._directory.exists():
-            await volume_replica.run(partial(sync_directory, self._directory))
-
-    def _delete_in_background(self, directory: Path) -> None:
-        """Rename the directory away immediately and delete it in the background.
-
-        Thread-safe; raises `OSError`.
-        """
-        if renamed := _move_aside(directory):
-            self._loop.call_soon_threadsafe(lambda: self._background.spawn(_delete(renamed)))
-
-    async def _delete_now(self, directory: Path) -> None:
-        """Rename the directory away immediately, and wait until its space is free. Raises `OSError`."""
-        if renamed := _move_aside(directory):
-            await asyncio.wait([self._background.spawn(_delete(renamed))])
-
-    # -- replication streams --------------------------------------------------------------------------------
+        for volume in self._volumes.values():
+            volume.fence()
 
     async def serve(self, peer: NodeId, stream: LinkStream) -> None:
-        """Serve a volume stream from the node `peer`: receive its writes, or send the volume or one page.
-
-        The stream is closed without access to any data if the node's state machine has not authorized that
-        peer for the volume, if the request does not fit this node's current role, or if too many streams are
-        open.
-        """
-        volume_replica = None
-        async with contextlib.aclosing(wire.ReplicationChannel(stream, self._context.upload)) as channel:
-            try:
-                request = await channel.receive(
-                    wire.ReplicationMessage, OPEN_TIMEOUT_S, wire.REQUEST_BYTES_MAX
-                )
-                if not isinstance(request, wire.StreamRequest):
-                    raise MalformedMessageError("the stream does not start with a request")
-                volume_replica = self._volume_replicas.get(request.service)
-                if (
-                    volume_replica is not None
-                    and _is_authorized(self._transfers[request.service], peer, request)
-                    and self._streams[volume_replica.service] < STREAMS_MAX
-                ):
-                    self._streams[volume_replica.service] += 1
-                    try:
-                        await _serve(self._transfers[request.service], peer, request, channel)
-                    finally:
-                        self._streams[volume_replica.service] -= 1
-            except SESSION_ERRORS as error:
-                level = logging.WARNING if isinstance(error, MalformedMessageError) else logging.DEBUG
-                log.log(level, "volume stream with %s failed: %r", short_id(peer), error)
-                if volume_replica is not None:
-                    volume_replica.on_session_failed(error)
+        """Serve a volume stream from the node `peer`, if the core has authorized that node."""
+        await self._streams.serve(peer, stream)
 
     # -- running replicas -----------------------------------------------------------------------------------
 
@@ -493,14 +206,8 @@ class VolumeManager:
         """
         volume_replica = self.get_volume_replica(service)
         for abandoned in volume_replica.directory.glob(f"{ABANDONED_PREFIX}*"):
-            await volume_replica.run(partial(self._delete_in_background, abandoned))
+            await volume_replica.run(partial(self._trash.delete_in_background, abandoned))
         await self._make_room_for_plain_files(volume_replica)
-        warm_cache = None if trial and trial.has_files else self._warm_caches.get(service)
-        volume_replica.cached_version = await warm_cache.promote(on_progress) if warm_cache else None
-        if volume_replica.cached_version is None:
-            await volume_replica.run(
-                partial(remove_untrusted_caches, volume_replica.directory, self._delete_in_background)
-            )
         await write_size_limit(volume_replica)
         await write_capture_memory(volume_replica, volume_replica.head.totals)
         return volume_replica.directory / LIVE_DIRECTORY
@@ -510,7 +217,7 @@ class VolumeManager:
             return
         space = await self.budget.measure_usage()
         if not self.budget.can_run(volume_replica.service):
-            await self._accounts[volume_replica.service].survey()
+            await self._volumes[volume_replica.service].account.survey()
         if not self.budget.can_run(volume_replica.service):
             raise NoRoomError(is_disk_short=space.is_disk_short)
         await self.budget.restore_headroom()
@@ -533,71 +240,56 @@ class VolumeManager:
                 changes.
             trial: The trial to which the instance belongs. Its changes are stored only if that is committed.
         """
-        if replica not in self._ingests:
-            for old in [replica_id for replica_id, ingest in self._ingests.items() if ingest.finished][
-                :-ENDED_REPLICAS_MAX
-            ]:
-                del self._ingests[old]
-            ingest = self._ingests[replica] = self._latest_ingest[service] = ChangeIngest(
-                self.get_chunk_transfer(service),
-                self._scrubs[service],
-                get_socket_path,
-                replica,
-                trial,
-            )
-            ingest.resume()
-        return self._ingests[replica]
+        if replica not in self._connectors:
+            ended = [other for other, connector in self._connectors.items() if connector.ingest.finished]
+            for old in ended[:-ENDED_REPLICAS_MAX]:
+                del self._connectors[old]
+            volume = self._ensure_volume(service)
+            ingest = ChangeIngest(volume.transfer, replica, trial)
+            volume.connector = SidecarConnector(ingest, get_socket_path, _choose_session)
+            self._connectors[replica] = volume.connector
+            volume.connector.resume()
+        return self._connectors[replica].ingest
 
     def on_replica_ready(self, replica: ReplicaId) -> None:
         """Note that a service instance has started, so that its writes so far count as unacknowledged.
 
         This does nothing for an instance without a volume.
         """
-        if ingest := self._ingests.get(replica):
-            ingest.on_replica_ready()
+        if connector := self._connectors.get(replica):
+            connector.ingest.on_replica_ready()
 
     async def on_replica_ended(self, replica: ReplicaId) -> None:
         """Wait until the last file changes of an exited service instance are on this node's disk.
 
         This does nothing for an instance without a volume.
         """
-        if ingest := self._ingests.get(replica):
-            await ingest.end()
-            self._accounts[ingest.volume_replica.service].note_live_directory()
-
-    async def _restart_to_repair(self, service: ServiceId) -> None:
-        async with self._suspension_locks[service]:
-            if not self._scrubs[service].corrupt_blocks:
-                return  # The program has started again meanwhile, which has repaired them.
-            try:
-                async with self._suspend_program(service):
-                    pass
-            except CollaError as error:
-                log.warning("volume of %s: cannot restart to repair its files: %s", short_id(service), error)
+        if connector := self._connectors.get(replica):
+            await connector.end()
+            self._volumes[connector.ingest.volume_replica.service].account.note_live_directory()
 
     @contextlib.asynccontextmanager
     async def suspend_program(self, service: ServiceId) -> AsyncIterator[None]:
         """Keep the program stopped during the context. Raises `CollaError` unless this node is primary."""
-        async with self._suspension_locks[service], self._suspend_program(service):
-            yield
+        async with self._suspension_locks[service]:
+            try:
+                await self._submit(SuspendProgram(service, SUSPEND_S))
+                yield
+            finally:
+                # If the request is refused, there is no suspension to lift.
+                with contextlib.suppress(CollaError):
+                    await self._submit(SuspendProgram(service, 0))
 
-    @contextlib.asynccontextmanager
-    async def _suspend_program(self, service: ServiceId) -> AsyncIterator[None]:
-        """Keep the program stopped during the context. The caller holds the service's suspension lock."""
-        try:
-            await self._submit(SuspendProgram(service, SUSPEND_S))
-            yield
-        finally:
-            # If the request is refused, there is no suspension to lift.
-            with contextlib.suppress(CollaError):
-                await self._submit(SuspendProgram(service, 0))
+    def _get_latest_ingest(self, service: ServiceId) -> ChangeIngest | None:
+        volume = self._volumes.get(service)
+        return volume.connector.ingest if volume and volume.connector else None
 
     def has_hosted_replica(self, service: ServiceId) -> bool:
         """Return whether an instance of the service has run here with a volume since the node started.
 
         If so, the service's output must be held back until its writes are replicated.
         """
-        return service in self._latest_ingest
+        return self._get_latest_ingest(service) is not None
 
     def find_gate_blocker(self, service: ServiceId, replica: ReplicaId) -> VolumeBlocker | None:
         """Return why a running service instance must not get requests or send responses now, or else None.
@@ -610,8 +302,8 @@ class VolumeManager:
 
     def get_ingest(self, service: ServiceId, replica: ReplicaId) -> ChangeIngest | None:
         """Return the object that stores a replica's file changes, or None if the replica has no volume."""
-        ingest = self._ingests.get(replica)
-        return ingest if ingest and ingest.volume_replica.service == service else None
+        connector = self._connectors.get(replica)
+        return connector.ingest if connector and connector.ingest.volume_replica.service == service else None
 
     async def wait_replicated(self, service: ServiceId, replica: ReplicaId) -> None:
         """Wait until a quorum stores everything that a service instance has written to its volume so far.
@@ -636,7 +328,7 @@ class VolumeManager:
         A write that no response followed, such as one by `colla exec`, is otherwise captured only after a
         delay. If the writes cannot be captured in ten seconds, this logs a warning and returns.
         """
-        ingest = self._latest_ingest.get(service)
+        ingest = self._get_latest_ingest(service)
         if ingest is None or ingest.capture_status is None or ingest.finished or ingest.find_gate_blocker():
             return
         try:
@@ -647,7 +339,7 @@ class VolumeManager:
 
     def get_running_ingest(self, service: ServiceId) -> ChangeIngest | None:
         """Return the object that stores the changes of the service's replica, if one is running here."""
-        ingest = self._latest_ingest.get(service)
+        ingest = self._get_latest_ingest(service)
         return ingest if ingest and not ingest.finished and ingest.trial is None else None
 
     def capture_status(self, service: ServiceId) -> CaptureStatus | None:
@@ -669,7 +361,7 @@ class VolumeManager:
         """Return the service's volume replica, after opening its store if there is one on the disk."""
         volume_replica = self.get_volume_replica(service)
         if not volume_replica.exists:
-            async with self._locks[service]:
+            async with self._volumes[service].lock:
                 await volume_replica.open(create=False)
         return volume_replica
 
@@ -703,72 +395,5 @@ class VolumeManager:
                 yield ReadView(volume_replica, chosen)
 
 
-def _salvage_live_directory(volume_replica: VolumeReplica) -> None:
-    """Preserve the live directories of a corrupt volume replica. Raises `OSError`.
-
-    They may hold the last intact copy of the data, and the next materialization would empty them.
-    """
-    live = volume_replica.directory / LIVE_DIRECTORY
-    salvaged = volume_replica.directory / SALVAGED_DIRECTORY
-    if (
-        volume_replica.head.position == NO_POSITION
-        and path_exists(volume_replica.directory / CORRUPT_STORE_FILE)
-        and path_exists(live)
-        and not path_exists(salvaged)
-    ):
-        live.rename(salvaged)
-        text = (
-            f"The volume replica on this node was corrupt. The service's last files are in {salvaged}. To "
-            "recover them, pack the directories there with tar and run `colla restore --from`."
-        )
-        volume_replica.context.notify(LocalEvent("volume_corrupt", text, volume_replica.service))
-
-
-def _is_authorized(transfer: ChunkTransfer, peer: NodeId, request: wire.StreamRequest) -> bool:
-    return peer in transfer.volume_replica.authorized_peers or (
-        isinstance(request, wire.VolumeChunkRequest) and transfer.is_downstream(peer)
-    )
-
-
-async def _serve(
-    transfer: ChunkTransfer, peer: NodeId, request: wire.StreamRequest, channel: wire.ReplicationChannel
-) -> None:
-    volume_replica = transfer.volume_replica
-    match request:
-        case wire.StartReplication(ballot=ballot):
-            if volume_replica.role is StorageRole.STANDBY and volume_replica.ballot == ballot:
-                # The previous stream may not have noticed yet that it is dead.
-                volume_replica.fenceable_tasks.cancel()
-                await run_fenceable(volume_replica, replication.receive_from_primary(transfer, channel))
-        case wire.StartPrecopy(ballot=ballot):
-            if volume_replica.role is StorageRole.STANDBY and volume_replica.ballot == ballot:
-                await run_fenceable(volume_replica, transfer.receive_announcements(channel), writes=False)
-        case wire.VolumeChunkRequest():
-            await transfer.serve(peer, request, channel)
-        case wire.FetchStateRequest(position=position):
-            if volume_replica.role is StorageRole.FENCED and volume_replica.head.position == position:
-                await run_fenceable(volume_replica, replication.serve_fetch(volume_replica, channel))
-        case wire.PageRequest(page=page):
-            await channel.send(
-                wire.PageResponse(await volume_replica.run(partial(volume_replica.store.find_page, page)))
-            )
-            await channel.wait_closed()
-        case _:
-            assert_never(request)
-
-
-def _temporary_name() -> str:
-    return TEMPORARY_PREFIX + secrets.token_hex(8)
-
-
-def _move_aside(directory: Path) -> Path | None:
-    # Rename it within its parent. Moving it elsewhere requires write permission on the directory itself,
-    # which directories owned by containers do not grant.
-    return directory.rename(directory.with_name(_temporary_name())) if directory.exists() else None
-
-
-async def _delete(directory: Path) -> None:
-    try:
-        await asyncio.to_thread(remove_tree, directory)
-    except (OSError, RecursionError) as error:
-        log.warning("cannot delete the unused directory %s: %s", directory, error)
+def _choose_session(hello: SidecarHello) -> SessionFactory:
+    return FallbackSession

@@ -251,7 +251,7 @@ async def test_restore_without_room_is_refused_before_it_begins(pair: Pair, smal
     size_bytes = 8 * MIB
     if small == "standbys":
         primary.contributed_bytes *= 4
-        primary.volume_replica.get_quorum_room = lambda: MIB
+        primary.volume_replica.room.get_quorum_room = lambda: MIB
     changes = file(b"film", randbytes(size_bytes))
     tree = stream(changes)
     with pytest.raises(CollaError, match=f"no room for the restore: the volume's {small}"):

@@ -58,7 +58,7 @@ async def service(
 
 async def contribute(server: FileServer, hosts: list[VolumeHost], size_bytes: int) -> None:
     """Change what `hosts` contribute, and return when the program's file system knows."""
-    await server.host.volume_replica.measure_room()
+    await server.host.volume_replica.room.measure_room()
     for host in hosts:
         host.contributed_bytes = size_bytes
     await server.ingest.prepare_write(1 << 50)
@@ -160,7 +160,7 @@ async def test_a_full_standby_gets_no_data_until_it_has_room(service: Service) -
     server, (primary, _, full) = service
     full.contributed_bytes = 8 * MIB
     assert (await server.request("POST", server.write("film", 6 * MIB))).startswith("200")
-    await eventually(lambda: primary.volume_replica.quorum_room.refused_bytes)
+    await eventually(lambda: primary.volume_replica.room.quorum_room.refused_bytes)
     sizes: list[int] = []
 
     async def observe(target: VolumeHost, data: bytes) -> None:
@@ -222,7 +222,7 @@ async def test_rewriting_faster_than_standbys_follow_uses_up_no_room(tmp_path: P
         await primary.become_primary(*standbys)
         program = await primary.launch()
         volume_replica = primary.volume_replica
-        await eventually(lambda: len(volume_replica.quorum_room.reports) == len(standbys))
+        await eventually(lambda: len(volume_replica.room.quorum_room.reports) == len(standbys))
         has_recovered = asyncio.Event()
         for host in standbys[:slow_count]:
             host.on_write = lambda target, data: has_recovered.wait()
@@ -232,7 +232,7 @@ async def test_rewriting_faster_than_standbys_follow_uses_up_no_room(tmp_path: P
             await program.send(*file(b"table", table), protocol.ConsistencyPoint())
             await eventually(lambda number=number: volume_replica.head.position.number == number)
             await primary.wait_replicated_to(*standbys[slow_count:])
-            assert await volume_replica.has_room(MIB), number
+            assert await volume_replica.room.has_room(MIB), number
         has_recovered.set()
         await primary.wait_replicated_to(*standbys)
 

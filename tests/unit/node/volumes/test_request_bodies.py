@@ -240,7 +240,7 @@ async def test_upload_is_refused_at_its_head_unless_all_its_copies_fit(group: Gr
     if short == "primary":
         a.contributed_bytes = 3 * len(FILM)
     else:
-        a.volume_replica.get_quorum_room = lambda: len(FILM) - 1
+        a.volume_replica.room.get_quorum_room = lambda: len(FILM) - 1
     client = await program.send(put(len(FILM)), b"")
     assert (await client.read(999)).startswith(b"HTTP/1.1 507")
     await client.abort()

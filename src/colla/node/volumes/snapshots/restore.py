@@ -76,13 +76,13 @@ async def check_room_for_version(volume_replica: VolumeReplica, version: VolumeV
 
 async def _check_room(volume_replica: VolumeReplica, content_bytes: int, further_bytes: int) -> None:
     """Check the room for new content, and for `further_bytes` on this disk. A repair may use the reserve."""
-    await volume_replica.measure_room()
+    await volume_replica.room.measure_room()
     space = volume_replica.budget.usage
     needed_bytes = int(STORE_COST * content_bytes) + further_bytes
     if (lacking_bytes := needed_bytes - count_storable_bytes(space, volume_replica.service)) > 0:
         raise _make_no_room_error("primary lacks", lacking_bytes)
     quorum_bytes = (
-        volume_replica.get_quorum_room() + compute_room(space, volume_replica.service).reserve_bytes
+        volume_replica.room.get_quorum_room() + compute_room(space, volume_replica.service).reserve_bytes
     )
     if content_bytes > quorum_bytes:
         raise _make_no_room_error("standbys lack", int(STORE_COST * (content_bytes - quorum_bytes)))

@@ -167,7 +167,7 @@ def _check_limits(volume_replica: VolumeReplica, call: ImportCall, *, is_over_li
 async def _make_room(volume_replica: VolumeReplica, call: ImportCall) -> None:
     """Check that all announced files fit, and free the space for those in this call."""
     content_bytes = call.added_bytes + call.added_entries * protocol.PAGE_BYTES + len(call.frames)
-    has_room = await volume_replica.has_room(content_bytes)
+    has_room = await volume_replica.room.has_room(content_bytes)
     if not (has_room and await volume_replica.budget.make_room(volume_replica.service, len(call.frames))):
         hint = "Free disk space on them, or run `colla node contribute --disk SIZE` there."
         raise CollaError("disk_full", "The nodes that store the volume have no room for the files.", hint)

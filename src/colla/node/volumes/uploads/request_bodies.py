@@ -322,7 +322,7 @@ def _is_room_ready(ingest: ChangeIngest, body_bytes: int) -> bool:
         return True
     volume_replica = ingest.volume_replica
     room = volume_replica.budget.get_room(volume_replica.service)
-    return body_bytes <= min(room.ready_bytes, volume_replica.get_quorum_room())
+    return body_bytes <= min(room.ready_bytes, volume_replica.room.get_quorum_room())
 
 
 async def _make_node_room(ingest: ChangeIngest, body_bytes: int) -> bool:
@@ -332,7 +332,7 @@ async def _make_node_room(ingest: ChangeIngest, body_bytes: int) -> bool:
         return True
     budget = volume_replica.budget
     service = volume_replica.service
-    has_room = await volume_replica.has_room(body_bytes) and await budget.make_room(service, body_bytes)
+    has_room = await volume_replica.room.has_room(body_bytes) and await budget.make_room(service, body_bytes)
     budget.note_upload(service, body_bytes, has_room=has_room)
     return has_room
 
@@ -617,9 +617,9 @@ class SpooledUpload(StreamedUpload):
     async def _check_node_room(self) -> None:
         """Raise a 507 unless the nodes would have room for the body if it were the only one."""
         volume_replica = self._ingest.volume_replica
-        if min(self._count_spool_space_bytes(), volume_replica.get_quorum_room()) < self._length:
-            await volume_replica.measure_room()
-        if min(self._count_spool_space_bytes(), volume_replica.get_quorum_room()) < self._length:
+        if min(self._count_spool_space_bytes(), volume_replica.room.get_quorum_room()) < self._length:
+            await volume_replica.room.measure_room()
+        if min(self._count_spool_space_bytes(), volume_replica.room.get_quorum_room()) < self._length:
             volume_replica.budget.note_upload(volume_replica.service, self._length, has_room=False)
             raise _disk_full_error()
 

@@ -15,7 +15,8 @@ import time
 from collections.abc import Awaitable, Callable
 
 from colla.capture.protocol import WriteAllowance, encode
-from colla.node.volumes.replica.volume_replica import FULL_BELOW_BYTES, VolumeReplica
+from colla.node.volumes.replica.room import FULL_BELOW_BYTES
+from colla.node.volumes.replica.volume_replica import VolumeReplica
 
 POLL_S = 1.0
 MEASURE_DIVISOR = 8
@@ -67,7 +68,7 @@ class AllowanceSender:
             self._volume_replica.budget.note_exhaustion(self._volume_replica.service, self._own_room_bytes)
         if self.is_short_of(MEASURE_DIVISOR * (self._stored_bytes - self._measured_at_bytes)):
             self._measured_at_bytes = self._stored_bytes
-            await self._volume_replica.measure_room()
+            await self._volume_replica.room.measure_room()
         await self.update()
 
     async def run(self) -> None:
@@ -96,12 +97,12 @@ class AllowanceSender:
 
     def _compute_allowance(self) -> WriteAllowance:
         volume_replica = self._volume_replica
-        quorum_room = volume_replica.quorum_room
+        quorum_room = volume_replica.room.quorum_room
         room = volume_replica.budget.get_room(volume_replica.service)
         write_bytes = int(min(room.write_bytes, quorum_room.get_write_bytes()))
         self._own_room_bytes = write_bytes if write_bytes == room.write_bytes else 0
         total_bytes = room.write_bytes + room.reserve_bytes
-        if not volume_replica.is_quorum_full:  # Otherwise only a deletion can make the writes fit again.
+        if not volume_replica.room.is_quorum_full:  # Otherwise only a deletion can make the writes fit again.
             total_bytes = int(min(total_bytes, quorum_room.get_total_bytes()))
         now_s = time.monotonic()
         self._reserve_users = {user: end_s for user, end_s in self._reserve_users.items() if end_s > now_s}

@@ -1,0 +1,210 @@
+"""The session with the sidecar of a volume that is kept as plain files."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Iterator
+from functools import partial
+
+from colla.capture import protocol
+from colla.capture.protocol import (
+    CapturedChange,
+    MalformedMessageError,
+    VolumeInventory,
+    encode,
+)
+from colla.model.volume import VolumeBallot, VolumePosition, add_reserve
+from colla.node.volumes.ingest.change_ingest import NO_ROOM, ChangeIngest
+from colla.node.volumes.ingest.session import CaptureSession
+from colla.node.volumes.ingest.sidecar_socket import SidecarSocket
+from colla.node.volumes.ingest.size_limit import send_size_limits
+from colla.node.volumes.replication import wire
+from colla.node.volumes.storage.store import NoRoomError, VolumeVersion, diff_inventories
+from colla.tasks import race
+
+
+class FallbackSession(CaptureSession):
+    """Writes the volume into the live directories, and stores the batches that the sidecar sends."""
+
+    def __init__(self, ingest: ChangeIngest, connection: SidecarSocket, ballot: VolumeBallot) -> None:
+        super().__init__(ingest, connection, ballot)
+        self._precopy_request: bytes | None = None
+        self._last_entry_bytes = 0
+        self._batch_page_bytes = 0
+
+    async def start(self, hello: protocol.SidecarHello) -> None:
+        """Send the files, or their inventory if the program has them already."""
+        volume_replica = self.volume_replica
+        self.ingest.is_withholding = self.ingest.trial is not None and self.ingest.trial.marker is None
+        await volume_replica.run(volume_replica.store.discard)
+        await volume_replica.refresh_and_sync()
+        if hello.materialized:
+            inventory = await volume_replica.build_inventory(volume_replica.head, invalidate_corrupt=True)
+            await self._send(self.connection, inventory.to_messages())
+        else:
+            await self._materialize(self.connection, volume_replica.head)
+
+    def list_activities(self) -> list[Awaitable[object]]:
+        """Return the senders, and the conditions that need a new comparison."""
+        ingest = self.ingest
+        volume_replica = self.volume_replica
+        unrepaired = volume_replica.unrepaired
+        corrupt = volume_replica.store.corrupt_pages
+        listed = set(corrupt)
+        return [
+            self._precopy_background(self.connection),
+            send_size_limits(
+                volume_replica, lambda: ingest.sidecar_bytes_max, self.connection.send_unless_closed
+            ),
+            # If no other node has a corrupt page, the live directories still do. Reconnecting compares them
+            # with the store and restores it.
+            volume_replica.wait_until(
+                lambda: volume_replica.unrepaired != unrepaired and set(corrupt) - listed
+            ),
+            # The sidecar believes that the node has what it discarded, until a new connection compares.
+            volume_replica.wait_until(
+                lambda: self.ingest.is_withholding and self.ingest.trial and self.ingest.trial.marker
+            ),
+        ]
+
+    def on_message(self, message: protocol.CaptureMessage) -> None:
+        """Also accept a request to pre-copy."""
+        if isinstance(message, protocol.PrecopyData) and self._precopy_request is None:
+            self._precopy_request = message.data
+            self.volume_replica.notify_waiters()
+        else:
+            super().on_message(message)
+
+    async def _precopy_background(self, connection: SidecarSocket) -> None:
+        while await self.volume_replica.wait_until(lambda: self._precopy_request is not None):
+            await self.precopy(self._precopy_request or b"")
+            self._precopy_request = None
+            await connection.send_unless_closed(encode(protocol.PrecopyDone()))
+
+    async def _send(self, connection: SidecarSocket, messages: Iterator[protocol.CaptureMessage]) -> None:
+        while frames := await self.volume_replica.run(lambda: wire.encode_batch(messages)):
+            await self.ingest.liveness.wait_for_sidecar(connection.send(frames))
+            self.ingest.liveness.note_progress()
+            self.ingest.launch_meter.advance()
+
+    async def _materialize(self, connection: SidecarSocket, head: VolumeVersion) -> None:
+        wanted = await self.volume_replica.build_inventory(
+            head, invalidate_corrupt=False, on_progress=self.ingest.launch_meter.advance
+        )
+        existing = VolumeInventory()
+        while True:
+            message = await connection.receive()
+            if (
+                isinstance(message, protocol.FileEntry)
+                and (same := wanted.entries.get(message.path)) == message
+            ):
+                message = same or message  # Most entries are equal, and sharing them saves much memory.
+            if existing.receive(message):
+                break
+            self.ingest.launch_meter.advance()
+        if self.ingest.trial is not None and self.ingest.trial.has_files:
+            if self.ingest.trial.is_broken:
+                raise MalformedMessageError("the files of the release command are no longer current")
+            await connection.send(encode(protocol.StartWorkload()))
+            return
+        if head.position.number:
+            async for portion in self.volume_replica.read(head, diff_inventories(existing, wanted)):
+                await connection.send(b"".join(map(encode, portion)))
+                self.ingest.launch_meter.advance()
+        await connection.send(encode(protocol.StartWorkload(fresh=not head.position.number)))
+
+    async def listen(self) -> None:
+        """Store the sidecar's batches."""
+        connection = self.connection
+        ballot = self.ballot
+        while not self.ingest.barriers.has_exited:
+            message = await self.receive()
+            if isinstance(message, CapturedChange | protocol.ConsistencyPoint):
+                if self.ingest.is_withholding:
+                    continue
+                batch = [message]
+                while (
+                    connection.pending
+                    and isinstance(batch[-1], CapturedChange)
+                    and isinstance(connection.pending[0], CapturedChange | protocol.ConsistencyPoint)
+                ):
+                    batch.append(connection.pending[0])
+                    connection.pending.popleft()
+                try:
+                    await self._ingest_changes(batch, ballot)
+                except NoRoomError:
+                    await self.volume_replica.room.refuse_batch()
+                    await race(self._skip_refused_batch(connection, batch[-1]), self.wait_for_room())
+                    self.ingest.barriers.request()  # The next session compares the files. This shows if they fit.
+                    return
+            else:
+                self.on_message(message)
+
+    async def _skip_refused_batch(self, connection: SidecarSocket, last: protocol.CaptureMessage) -> None:
+        """Discard the rest of a batch after its message `last`, and fail all barriers until files change."""
+        is_complete = isinstance(last, protocol.ConsistencyPoint)
+        while True:
+            message = await self.receive()
+            if isinstance(message, CapturedChange | protocol.ConsistencyPoint):
+                if is_complete:
+                    return
+                is_complete = isinstance(message, protocol.ConsistencyPoint)
+            elif isinstance(message, protocol.FlushBarrierAck):
+                self.on_message(protocol.FlushBarrierAck(message.number, NO_ROOM))
+            elif not isinstance(message, protocol.WorkloadExited):  # That would acknowledge every barrier.
+                self.on_message(message)
+
+    async def _ingest_changes(
+        self, batch: list[CapturedChange | protocol.ConsistencyPoint], ballot: VolumeBallot
+    ) -> None:
+        volume_replica = self.volume_replica
+        bytes_max = add_reserve(volume_replica.context.bytes_max(volume_replica.service))
+        self.ingest.lag.on_content(sum(map(self._measure_content_bytes, batch)))
+        self._batch_page_bytes += sum(
+            len(change.data) for change in batch if isinstance(change, protocol.PageWrite)
+        )
+        head = await volume_replica.write(partial(self._store_batch, batch, ballot, bytes_max))
+        if isinstance(batch[-1], protocol.ConsistencyPoint):
+            self.ingest.lag.on_committed(head.position.number)
+            volume_replica.room.quorum_room.note_batch(self._batch_page_bytes, head.totals.size_bytes)
+            self._batch_page_bytes = 0
+        volume_replica.advance(head)
+
+    def _measure_content_bytes(self, change: CapturedChange | protocol.ConsistencyPoint) -> int:
+        """Return how much the next change counts toward `BULK_BYTES`. A copy follows its file's entry."""
+        if isinstance(change, protocol.FileEntry):
+            self._last_entry_bytes = change.size
+        if isinstance(change, protocol.FileCopy):
+            return self._last_entry_bytes + protocol.PAGE_BYTES
+        return len(change.data) if isinstance(change, protocol.PageWrite) else 0
+
+    def _store_batch(
+        self,
+        batch: list[CapturedChange | protocol.ConsistencyPoint],
+        ballot: VolumeBallot,
+        bytes_max: int,
+        capacity_bytes: int,
+    ) -> VolumeVersion:
+        """Write changes to the store and commit them at a consistency point. Runs on the store's thread."""
+        store = self.volume_replica.store
+        head = store.metadata.head
+        if self.volume_replica.ballot != ballot:
+            return head  # Fenced: the start of this batch may have been discarded.
+        with store.transaction():
+            changes = [change for change in batch if isinstance(change, CapturedChange)]
+            if (trial := self.ingest.trial) is not None and trial.marker is not None:
+                changes.append(trial.marker.to_entry())
+            store.write(changes, capacity_bytes)
+            tally = store.open_version.totals
+            # A correct sidecar stops at the limit, but within a batch a new file may arrive before the file
+            # that it replaces is deleted.
+            allowed = max(bytes_max, head.totals.size_bytes) * (
+                2 if isinstance(batch[-1], CapturedChange) else 1
+            )
+            if bytes_max and tally.size_bytes > allowed:
+                raise MalformedMessageError("the data exceeds the `size` limit in [volume]")
+            if isinstance(batch[-1], CapturedChange):
+                return head
+            if tally == head.totals:
+                store.discard()
+                return head
+            return store.commit(VolumePosition(ballot, head.position.number + 1))

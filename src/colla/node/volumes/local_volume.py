@@ -1,0 +1,279 @@
+"""Puts together the parts of one volume on this node, and performs the core's effects on it.
+
+Invariants:
+- The effects for one volume replica are performed in order, but a fence takes effect as soon as it is
+  requested.
+- A store that has snapshots is never deleted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from functools import partial
+from typing import assert_never
+
+from colla.core.contract.effects import (
+    BecomePrimary,
+    DropVolumeReplica,
+    FenceVolume,
+    FetchVolumeState,
+    LocalEvent,
+    ReplicateFromPrimary,
+    ReplicateToStandbys,
+    SaveBranch,
+    SetOutputGate,
+    VolumeEffect,
+)
+from colla.core.contract.events import (
+    VolumeContentsChanged,
+    VolumeOperationFailed,
+    VolumeOperationSucceeded,
+)
+from colla.model.errors import CollaError
+from colla.model.ids import NodeId
+from colla.model.volume import NO_POSITION, GateState, VolumePosition
+from colla.node.storage.durable_files import path_exists
+from colla.node.volumes.account import SALVAGED_DIRECTORY, VolumeAccount
+from colla.node.volumes.ingest.connector import SidecarConnector
+from colla.node.volumes.replica.fencing import make_fenced_error, run_fenceable
+from colla.node.volumes.replica.trash import DirectoryTrash
+from colla.node.volumes.replica.volume_replica import (
+    CORRUPT_STORE_FILE,
+    HALTED,
+    LIVE_DIRECTORY,
+    SESSION_ERRORS,
+    StorageRole,
+    VolumeReplica,
+)
+from colla.node.volumes.replication import segments as replication
+from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
+from colla.node.volumes.snapshots.history import VolumeHistory
+from colla.platforms.files import sync_directory
+from colla.tasks import BackgroundTasks
+
+log = logging.getLogger(__name__)
+
+AwaitedVolumeEffect = (
+    FenceVolume | FetchVolumeState | ReplicateFromPrimary | BecomePrimary | SaveBranch | DropVolumeReplica
+)
+
+
+class LocalVolume:
+    """One service's volume on this node, which need not have a store.
+
+    Attributes:
+        lock: Is held during an effect.
+        connector: Leads to the service's latest replica on this node, if there has been one.
+    """
+
+    def __init__(self, history: VolumeHistory, background: BackgroundTasks, trash: DirectoryTrash) -> None:
+        self.volume_replica = history.volume_replica
+        self.history = history
+        self.transfer = ChunkTransfer(self.volume_replica)
+        self.account = VolumeAccount(history, self._is_idle, trash.delete_now)
+        self.lock = asyncio.Lock()
+        self.connector: SidecarConnector | None = None
+        self._context = self.volume_replica.context
+        self._background = background
+        self._trash = trash
+        self._fence_count = 0
+        self._replication_targets: ReplicateToStandbys | None = None
+        self._senders: dict[NodeId, asyncio.Task[None]] = {}
+
+    def _is_idle(self) -> bool:
+        return self.connector is None or self.connector.ingest.finished
+
+    def perform(self, effect: VolumeEffect) -> None:
+        """Start an effect, as `VolumeManager.perform` describes."""
+        volume_replica = self.volume_replica
+        if isinstance(effect, SetOutputGate):
+            if volume_replica.violation is not None:
+                return
+            volume_replica.gate = effect.gate
+            if effect.gate.confirmed >= 0:
+                volume_replica.mark_committed(VolumePosition(effect.gate.ballot, effect.gate.confirmed))
+            else:
+                volume_replica.notify_waiters()
+        elif isinstance(effect, ReplicateToStandbys):
+            self._replication_targets = effect
+            self._update_senders()
+        elif isinstance(effect, AwaitedVolumeEffect):
+            if isinstance(effect, FenceVolume):
+                self._fence_count += 1
+                volume_replica.fence()
+            self._background.spawn(self._perform_and_report(effect, self._fence_count))
+        else:
+            raise TypeError(f"unsupported volume effect: {effect!r}")
+
+    def fence(self) -> None:
+        """Fence the volume replica and close its gate, and let no queued effect give it a role."""
+        self._fence_count += 1
+        self.volume_replica.gate = GateState()
+        self.volume_replica.fence()
+
+    async def _perform_and_report(self, effect: AwaitedVolumeEffect, fence_count: int) -> None:
+        volume_replica = self.volume_replica
+        async with self.lock:
+            try:
+                if not isinstance(effect, SaveBranch):
+                    volume_replica.fence()
+                    await volume_replica.fenceable_tasks.cancel_and_wait()
+                await volume_replica.open(
+                    create=isinstance(effect, FetchVolumeState | ReplicateFromPrimary | BecomePrimary)
+                )
+                await volume_replica.refresh_and_sync()
+                if volume_replica.exists and not self.account.is_measured:
+                    # Until then, history counts as current, which could make this node look full.
+                    await volume_replica.budget.measure_usage(at_once=False)
+                await self._take_snapshot_before(effect)
+                await self._apply_effect(effect, lambda: fence_count != self._fence_count)
+            except Exception as error:
+                if not isinstance(error, SESSION_ERRORS):
+                    log.exception("internal error while performing %s", type(effect).__name__)
+                volume_replica.fence()
+                volume_replica.on_session_failed(error)
+                self._context.post(
+                    VolumeOperationFailed(effect.id, str(error) or "the other node stopped responding")
+                )
+            else:
+                self._context.post(VolumeOperationSucceeded(effect.id, volume_replica.contents))
+
+    async def _take_snapshot_before(self, effect: AwaitedVolumeEffect) -> None:
+        history = self.history
+        writer = history.volume_replica.head.position.ballot.node
+        if isinstance(effect, DropVolumeReplica):
+            history.take("removal")
+            await history.save()
+        elif isinstance(effect, FetchVolumeState) or (
+            isinstance(effect, ReplicateFromPrimary | BecomePrimary) and effect.ballot.node != writer
+        ):
+            history.take("primary")
+
+    async def _apply_effect(self, effect: AwaitedVolumeEffect, is_superseded: Callable[[], bool]) -> None:
+        volume_replica = self.volume_replica
+        if volume_replica.violation is not None and not isinstance(effect, FenceVolume):
+            self._context.post(volume_replica.violation)  # The core forgets it when it restarts.
+            raise CollaError("volume_unavailable", HALTED.describe())
+        match effect:
+            case FenceVolume(reader=reader):
+                volume_replica.authorized_peers = (reader,) if reader and not is_superseded() else ()
+            case FetchVolumeState(source=source, position=position):
+                if is_superseded():
+                    raise make_fenced_error()
+                volume_replica.authorized_peers = (source,)
+                transfer = self.transfer
+                await run_fenceable(volume_replica, replication.fetch(transfer, source, position))
+                await volume_replica.sync()
+            case ReplicateFromPrimary(ballot=ballot):
+                if not is_superseded():
+                    volume_replica.role = StorageRole.STANDBY
+                    volume_replica.ballot = ballot
+                    volume_replica.authorized_peers = (ballot.node,)
+            case BecomePrimary(ballot=ballot):
+                await self._begin_term(effect)
+                if not is_superseded():
+                    volume_replica.role = StorageRole.PRIMARY
+                    volume_replica.ballot = ballot
+                    self._update_senders()
+                    if self.connector is not None:
+                        self.connector.resume()
+            case SaveBranch():
+                if volume_replica.exists:
+                    await self.history.save_branch(effect.why, effect.answers, effect.until_ms)
+            case DropVolumeReplica():
+                if effect.branches:
+                    self.history.drop_manual_and_diverged()
+                await self._drop()
+            case _:
+                assert_never(effect)
+        volume_replica.notify_waiters()
+
+    async def _begin_term(self, effect: BecomePrimary) -> None:
+        """Durably label the newest version with the new ballot."""
+        volume_replica = self.volume_replica
+        if effect.ancestors and effect.ancestors[-1] != volume_replica.head.position:
+            # The store was found corrupt and reset after the election. Under the new ballot, its
+            # empty state would override every other volume replica.
+            raise CollaError(
+                "volume_corrupt",
+                "The volume replica on this node changed unexpectedly during the election and "
+                "may be corrupt.",
+                "Check this node's disk.",
+            )
+        _salvage_live_directory(volume_replica)
+        position = VolumePosition(effect.ballot, volume_replica.head.position.number)
+        await volume_replica.run(partial(volume_replica.store.relabel, position))
+        await volume_replica.refresh_and_sync()
+
+    def _update_senders(self) -> None:
+        volume_replica = self.volume_replica
+        wanted = self._replication_targets
+        senders = self._senders
+        if (
+            wanted is None
+            or volume_replica.role is not StorageRole.PRIMARY
+            or volume_replica.ballot != wanted.ballot
+        ):
+            return
+        volume_replica.authorized_peers = wanted.standbys
+        volume_replica.low_priority = wanted.low_priority
+        volume_replica.notify_waiters()
+        for node in [
+            node for node, sender in senders.items() if node not in wanted.standbys or sender.done()
+        ]:
+            senders.pop(node).cancel()
+        for node in wanted.standbys:
+            if node not in senders:
+                senders[node] = volume_replica.fenceable_tasks.spawn_restarting(
+                    replication.ReplicationSender(self.transfer, node).run
+                )
+
+    async def delete_if_unused(self) -> None:
+        """Delete a store that was kept only for snapshots that are now gone."""
+        volume_replica = self.volume_replica
+        async with self.lock:
+            is_empty = volume_replica.head.position == NO_POSITION and not self.history.entries
+            if is_empty and volume_replica.role is StorageRole.FENCED:
+                await self._drop()
+                self._context.post(VolumeContentsChanged(volume_replica.service, volume_replica.contents))
+
+    async def _drop(self) -> None:
+        volume_replica = self.volume_replica
+        volume_replica.generation += 1
+        history = self.history
+        deletes_store = not history.entries
+        if deletes_store:
+            await volume_replica.close()
+        else:
+            volume_replica.advance(await volume_replica.run(volume_replica.store.clear))
+            volume_replica.mark_committed(NO_POSITION)
+            await volume_replica.sync()
+        unused = volume_replica.directory if deletes_store else volume_replica.directory / LIVE_DIRECTORY
+        await volume_replica.run(partial(self._trash.delete_in_background, unused))
+        self.account.forget_live_directory()
+        await history.free_space()
+        if volume_replica.directory.parent.exists():
+            await volume_replica.run(partial(sync_directory, volume_replica.directory.parent))
+
+
+def _salvage_live_directory(volume_replica: VolumeReplica) -> None:
+    """Preserve the live directories of a corrupt volume replica. Raises `OSError`.
+
+    They may hold the last intact copy of the data, and the next materialization would empty them.
+    """
+    live = volume_replica.directory / LIVE_DIRECTORY
+    salvaged = volume_replica.directory / SALVAGED_DIRECTORY
+    if (
+        volume_replica.head.position == NO_POSITION
+        and path_exists(volume_replica.directory / CORRUPT_STORE_FILE)
+        and path_exists(live)
+        and not path_exists(salvaged)
+    ):
+        live.rename(salvaged)
+        text = (
+            f"The volume replica on this node was corrupt. The service's last files are in {salvaged}. To "
+            "recover them, pack the directories there with tar and run `colla restore --from`."
+        )
+        volume_replica.context.notify(LocalEvent("volume_corrupt", text, volume_replica.service))

@@ -1,0 +1,101 @@
+"""The background work on an open store: syncing, garbage collection, reports and probes of the disk."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from typing import TYPE_CHECKING
+
+from colla.core.contract.effects import LocalEvent
+from colla.core.contract.events import (
+    VolumeContentsChanged,
+)
+from colla.model.errors import CollaError
+from colla.model.ids import short_id
+from colla.model.volume import (
+    NEARLY_FULL,
+    describe_fullness,
+)
+from colla.node.volumes.replica.context import StorageRole
+from colla.tasks import BackgroundTasks
+
+if TYPE_CHECKING:
+    from colla.node.volumes.replica.volume_replica import VolumeReplica
+
+log = logging.getLogger(__name__)
+
+MAINTENANCE_INTERVAL_S = 1.0
+EXPIRE_INTERVAL_S = 600.0
+"""How often a volume without writes deletes its expired staged chunks."""
+DISK_PROBE_INTERVAL_S = 30.0
+"""How often a primary syncs its directory, so that a stalled disk is found before a client needs it."""
+WARN_AGAIN_BELOW = 0.7
+
+
+class ReplicaMaintenance:
+    """The tasks that run while a volume replica's store is open."""
+
+    def __init__(self, volume_replica: VolumeReplica) -> None:
+        self._volume_replica = volume_replica
+        self._warned = False
+        self.tasks = BackgroundTasks()
+
+    def start(self) -> None:
+        """Start the tasks. They end early if a sync fails."""
+        for work in (self._sync_loop, self._maintenance_loop, self._probe_disk_loop):
+            self.tasks.spawn_restarting(work)
+
+    async def _sync_loop(self) -> None:
+        volume_replica = self._volume_replica
+        try:
+            while True:
+                await volume_replica.wait_until(lambda: volume_replica.head != volume_replica.synced)
+                await volume_replica.sync()
+        except CollaError as error:
+            # A retried fsync would succeed without proving anything, so the file must be reopened before it
+            # is trusted again.
+            volume_replica.on_session_failed(error)
+            self.tasks.cancel()
+
+    async def _maintenance_loop(self) -> None:
+        volume_replica = self._volume_replica
+        reported = volume_replica.contents
+        collected = set[int]()
+        collected_s = time.monotonic()
+        while volume_replica.exists:
+            try:
+                volume_replica.expire_recent_versions()
+                if (
+                    collected != volume_replica.versions_in_use
+                    or time.monotonic() - collected_s > EXPIRE_INTERVAL_S
+                ):
+                    collected = volume_replica.versions_in_use
+                    collected_s = time.monotonic()
+                    await volume_replica.collect_garbage()
+            except CollaError as error:
+                log.warning("volume of %s: maintenance failed: %s", short_id(volume_replica.service), error)
+            if reported != volume_replica.contents:
+                reported = volume_replica.contents
+                volume_replica.context.post(VolumeContentsChanged(volume_replica.service, reported))
+            self._warn_if_nearly_full()
+            await asyncio.sleep(MAINTENANCE_INTERVAL_S)
+
+    def _warn_if_nearly_full(self) -> None:
+        volume_replica = self._volume_replica
+        if volume_replica.role is StorageRole.PRIMARY and (
+            bytes_max := volume_replica.context.bytes_max(volume_replica.service)
+        ):
+            share = volume_replica.head.totals.size_bytes / bytes_max
+            if share >= NEARLY_FULL and not self._warned:
+                volume_replica.context.notify(
+                    LocalEvent("volume_nearly_full", describe_fullness(share), volume_replica.service)
+                )
+            self._warned = share >= (WARN_AGAIN_BELOW if self._warned else NEARLY_FULL)
+
+    async def _probe_disk_loop(self) -> None:
+        volume_replica = self._volume_replica
+        while True:
+            await asyncio.sleep(DISK_PROBE_INTERVAL_S)
+            if volume_replica.role is StorageRole.PRIMARY:
+                await volume_replica.wait_for_disk()

@@ -1,0 +1,159 @@
+"""Whether a volume's writes fit: into the budget of this node, and on the standbys that a commit needs."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, TypeVar
+
+from colla.capture.protocol import PAGE_BYTES
+from colla.model.errors import CollaError
+from colla.model.ids import short_id
+from colla.model.volume import (
+    SpaceState,
+)
+from colla.node.volumes.replica.budget import (
+    count_available_bytes,
+    count_storable_bytes,
+)
+from colla.node.volumes.replica.context import StorageRole
+from colla.node.volumes.replica.standby_room import QuorumRoom
+from colla.node.volumes.storage.store import (
+    NoRoomError,
+)
+
+if TYPE_CHECKING:
+    from colla.node.volumes.replica.volume_replica import VolumeReplica
+
+log = logging.getLogger(__name__)
+
+WRITE_ATTEMPTS_MAX = 32
+FULL_BELOW_BYTES = 1 << 20
+AMPLE_BYTES = 16 << 20
+"""What a standby must have left beside the plain files, so that moving the service to it gains something."""
+GAINED_BYTES_MIN = 256 << 10
+MEASURE_TIMEOUT_S = 2.0
+
+T = TypeVar("T")
+
+
+class ReplicaRoom:
+    """The room of one volume replica, and whether it has had to refuse a write."""
+
+    def __init__(self, volume_replica: VolumeReplica) -> None:
+        self._volume_replica = volume_replica
+        self._budget = volume_replica.budget
+        self._service = volume_replica.service
+        self.quorum_room = QuorumRoom(partial(volume_replica.context.can_commit, self._service))
+        self._refused_at_bytes: int | None = None
+        """What the store could still take when it refused its latest batch, or None if that was stored."""
+
+    def get_quorum_room(self) -> float:
+        """Return the `Room.write_bytes` of the standbys that a commit needs."""
+        return self.quorum_room.get_write_bytes()
+
+    @property
+    def is_quorum_full(self) -> bool:
+        """Whether this primary's latest writes cannot be committed, because standbys have refused them."""
+        is_pending = self._volume_replica.gate.confirmed < self._volume_replica.head.position.number
+        return is_pending and self.quorum_room.is_refusing(self._volume_replica.authorized_peers)
+
+    async def measure_room(self) -> None:
+        """Find out what the latest writes have freed, here and on the standbys that answer in time."""
+        number = self._volume_replica.head.position.number
+        with contextlib.suppress(TimeoutError):  # The earlier figures then stay in force.
+            async with asyncio.timeout(MEASURE_TIMEOUT_S):
+                await self._volume_replica.wait_until(
+                    lambda: self._volume_replica.gate.confirmed >= number or self.is_quorum_full
+                )
+                self.quorum_room.measurement += 1
+                self._volume_replica.notify_waiters()
+                await self._volume_replica.wait_until(
+                    partial(self.quorum_room.is_measured, self.quorum_room.measurement)
+                )
+        await self._budget.measure_usage()
+
+    async def refuse_batch(self) -> None:
+        """Discard the stored part of a batch that does not fit. The caller holds `write_lock`."""
+        await self._volume_replica.run(self._volume_replica.store.discard)
+        await self.note_refusal()
+
+    async def note_refusal(self) -> None:
+        """Note that a write did not fit, until `end_refusal`."""
+        space = await self._budget.measure_usage()
+        if not self.has_refused:
+            log.warning("volume of %s: no room for the latest writes", short_id(self._service))
+        self._refused_at_bytes = count_storable_bytes(space, self._service)
+        self._volume_replica.notify_waiters()
+
+    def end_refusal(self) -> None:
+        """Note that the store has all writes again, or takes no more of them."""
+        if self.has_refused:
+            log.info("volume of %s: writes are no longer refused", short_id(self._service))
+        self._refused_at_bytes = None
+
+    @property
+    def has_refused(self) -> bool:
+        """Whether the latest batch did not fit."""
+        return self._refused_at_bytes is not None
+
+    @property
+    def has_gained_room(self) -> bool:
+        """Whether there is notably more room than when that batch was refused."""
+        storable_bytes = count_storable_bytes(self._budget.usage, self._service)
+        return storable_bytes >= (self._refused_at_bytes or 0) + GAINED_BYTES_MIN
+
+    def classify_space(self) -> SpaceState:
+        """Return the state that the core uses to choose a primary."""
+        if self._budget.get_room(self._service).write_bytes < FULL_BELOW_BYTES:
+            return "full"
+        if self._volume_replica.role is StorageRole.PRIMARY:
+            return "ample"  # A batch that is too large for it may be too large for any other node.
+        if self.has_refused:
+            return "full"
+        plain_bytes = (
+            self._volume_replica.head.totals.size_bytes
+            + self._volume_replica.head.totals.entries * PAGE_BYTES
+        )
+        left_bytes = count_available_bytes(self._budget.usage, self._service) - plain_bytes
+        return "ample" if left_bytes >= AMPLE_BYTES else "standby_only"
+
+    async def write(self, work: Callable[[int], T]) -> T:
+        """Run `work`, which writes to the volume's database, on the database thread and return its result.
+
+        `work` is passed the size in bytes that the file may grow to. If that is too little, caches and
+        unprotected history give way, and it is run again.
+
+        Raises:
+            NoRoomError: The node's budget has no room for it, and the store is unchanged.
+        """
+        for attempt in range(WRITE_ATTEMPTS_MAX):
+            try:
+                growth_bytes = await self._budget.prepare_write(self._service)
+                return await self._volume_replica.run(
+                    partial(work, self._volume_replica.disk_bytes + growth_bytes)
+                )
+            except NoRoomError as error:
+                needed_bytes = error.needed_bytes
+                if error.is_disk_short:
+                    await self._budget.restore_headroom()
+            except CollaError as error:
+                if error.code != "disk_full":
+                    raise
+                raise NoRoomError(is_disk_short=True) from error  # Another program has filled the disk.
+            if attempt:
+                # A copy of a file stops as soon as it lacks space, so its whole need is unknown.
+                storable_bytes = count_storable_bytes(self._budget.usage, self._service)
+                needed_bytes = max(needed_bytes, min(2 * needed_bytes, storable_bytes))
+            if not await self._budget.free_space(self._service, needed_bytes, uses_reserve=True):
+                break
+        raise NoRoomError(needed_bytes, is_disk_short=self._budget.usage.is_disk_short)
+
+    async def has_room(self, content_bytes: int) -> bool:
+        """Return whether this primary and a quorum have room for new content. Nothing gives way yet."""
+        if content_bytes > min(self._budget.get_room(self._service).write_bytes, self.get_quorum_room()):
+            await self.measure_room()
+        return content_bytes <= min(self._budget.get_room(self._service).write_bytes, self.get_quorum_room())
