@@ -54,16 +54,17 @@ and a workload that keeps writing then has to wait.
 each message on its own (lengths, no `..`). The code that applies a change must check it against the tree: the
 parent is a directory and not a symlink, pages lie within the file, and the total size is within the limit.
 
-This module uses only the standard library.
+This module uses only the standard library and blake3.
 """
 
 from __future__ import annotations
 
-import hashlib
 import struct
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
+
+from blake3 import blake3
 
 PAGE_BYTES: Final = 4096
 BLOCK_BYTES: Final = 16 * PAGE_BYTES
@@ -625,14 +626,33 @@ def hash_block(block: bytes | memoryview) -> bytes:
     )
 
 
+def hash_bytes(data: bytes | memoryview) -> bytes:
+    """Return the first 16 bytes of the BLAKE3 hash of `data`."""
+    return blake3(data).digest(HASH_BYTES)
+
+
 def hash_page(page: bytes | memoryview) -> bytes:
-    """Return the first 16 bytes of the SHA-256 of one 4 KiB page. A short page is padded with zeros."""
-    return hashlib.sha256(bytes(page).ljust(PAGE_BYTES, b"\0")).digest()[:HASH_BYTES]
+    """Return the 16-byte hash of one 4 KiB page. A short page is padded with zeros."""
+    if len(page) < PAGE_BYTES:
+        page = bytes(page).ljust(PAGE_BYTES, b"\0")
+    return blake3(page).digest(HASH_BYTES)
+
+
+ZERO_PAGE_HASH: Final = hash_page(b"")
+ZERO_BLOCK_HASH: Final = hash_bytes(b"")
+
+
+def trim_page_hashes(page_hashes: list[bytes]) -> list[bytes]:
+    """Return the hashes of a block's pages without those of its trailing zero pages."""
+    end = len(page_hashes)
+    while end and page_hashes[end - 1] == ZERO_PAGE_HASH:
+        end -= 1
+    return page_hashes[:end]
 
 
 def combine_page_hashes(page_hashes: list[bytes]) -> bytes:
-    """Return the hash of the block whose pages have these hashes."""
-    return hashlib.sha256(b"".join(page_hashes)).digest()[:HASH_BYTES]
+    """Return the hash of the block whose pages have these hashes. Trailing zeros do not change it."""
+    return hash_bytes(b"".join(trim_page_hashes(page_hashes)))
 
 
 def count_blocks(size: int) -> int:
@@ -640,17 +660,9 @@ def count_blocks(size: int) -> int:
     return -(-size // BLOCK_BYTES)
 
 
-_ZERO_BLOCKS: Final = [
-    hash_block(bytes(size)) if size else b"" for size in range(0, BLOCK_BYTES + 1, PAGE_BYTES)
-]
-
-
 def hash_zeros(size: int) -> bytearray:
     """Return the concatenated block hashes of a file of `size` bytes that holds only zeros."""
-    blocks, pages = divmod(-(-size // PAGE_BYTES), BLOCK_BYTES // PAGE_BYTES)
-    hashes = bytearray(_ZERO_BLOCKS[-1]) * blocks
-    hashes += _ZERO_BLOCKS[pages]  # In place, because those of a sparse file may take 100 MB.
-    return hashes
+    return bytearray(ZERO_BLOCK_HASH) * count_blocks(size)
 
 
 def locate_hash(block: int) -> slice:
