@@ -1,0 +1,279 @@
+"""Finds the row changes that turn one version of a store into another, which may be older or newer.
+
+The rows that only one of the two has are listed through the indexes of `born` and `died`, so the time depends
+on the difference and not on the volume. Local rows count as absent. A *plan* only names pages. They are read
+batch by batch, so that a batch can be read again after a corrupt page has been repaired.
+
+Everything blocks, and runs on the store's thread. The caller keeps both versions pinned. It may write the
+open version between two steps.
+"""
+
+from __future__ import annotations
+
+import stat
+from collections.abc import Callable, Iterable, Iterator
+from itertools import groupby
+from typing import Any, NamedTuple
+
+from colla.capture.protocol import BLOCK_BYTES, PAGE_BYTES, ZERO_BLOCK_HASH
+from colla.node.volumes.storage.store import CorruptStoreError, VolumeStore
+from colla.volume_fs.changes import ChunkChange, HoleChange, InodeChange, NameChange, PageChange, RowChange
+from colla.volume_fs.reader import BATCH_ROWS, StoreReader
+from colla.volume_fs.rows import BLOCK_PAGES, BlockRow, InodeRow
+
+BATCH_BYTES = 256 * 1024
+"""The target size of a batch, by `measure_change`."""
+ROW_BYTES = 1024
+PATCHED_FILES_MAX = 4096
+"""How many changed files a diff remembers. With more, it looks each file up again."""
+
+
+class PageSpan(NamedTuple):
+    """A range of 4 KiB pages within one block of a file, without their data.
+
+    Attributes:
+        delta_base: A file of the base version that probably has similar data at the same offset, or 0.
+        lead_pages: How many pages of `delta_base` before that offset are also used for compression.
+    """
+
+    inode: int
+    first_page: int
+    size_bytes: int
+    delta_base: int = 0
+    lead_pages: int = 0
+
+
+PlannedChange = InodeChange | NameChange | HoleChange | ChunkChange | PageSpan
+ChunkPolicy = Callable[[PageSpan, bytes], bool]
+"""Is given a whole block and the hash of its stored chunk, and returns whether a plan only names it."""
+
+
+def name_every_chunk(span: PageSpan, chunk_hash: bytes) -> bool:
+    """Return True, as the `ChunkPolicy` for a store that has the chunks or can fetch them."""
+    return True
+
+
+def measure_change(change: PlannedChange) -> int:
+    """Return what a change counts toward a batch, in bytes. That is at least its encoded size."""
+    if isinstance(change, PageSpan):
+        return max(ROW_BYTES, change.size_bytes)
+    if isinstance(change, ChunkChange):
+        return PAGE_BYTES  # This bounds the chunks that a receiver holds in memory.
+    if isinstance(change, InodeChange) and (record := change.record):
+        xattrs_bytes = sum(8 + len(name) + len(value) for name, value in record.xattrs)
+        return ROW_BYTES + len(record.target) + xattrs_bytes
+    return ROW_BYTES
+
+
+class PlanBatches:
+    """Splits a plan into batches of about `BATCH_BYTES`. A None in the plan ends a batch early."""
+
+    def __init__(self, plan: Iterator[PlannedChange | None]) -> None:
+        self._plan = plan
+        self._batch: list[PlannedChange] | None = None
+        self.exhausted = False
+        """Whether the current batch is the last one. That one may be empty."""
+
+    def current(self) -> list[PlannedChange]:
+        """Return the next batch, and the same one again until `advance` is called."""
+        if self._batch is None:
+            self._batch = list(self._take_batch())
+        return self._batch
+
+    def _take_batch(self) -> Iterator[PlannedChange]:
+        size_bytes = 0
+        for change in self._plan:
+            if change is None:
+                return
+            yield change
+            size_bytes += measure_change(change)
+            if size_bytes >= BATCH_BYTES:
+                return
+        self.exhausted = True
+
+    def advance(self) -> None:
+        """Drop the current batch."""
+        self._batch = None
+
+
+def load_changes(store: VolumeStore, version: int, plan: Iterable[PlannedChange]) -> list[RowChange]:
+    """Return `plan` with the data that its spans have in `version`. Raises `CorruptPageError`."""
+    return [
+        PageChange(change.inode, change.first_page, read_span(store, version, change))
+        if isinstance(change, PageSpan)
+        else change
+        for change in plan
+    ]
+
+
+def read_span(store: VolumeStore, version: int, span: PageSpan) -> bytes:
+    """Return the data of a span in `version`. Raises `CorruptPageError`."""
+    return store.reader.read(span.inode, span.first_page, span.size_bytes, version)
+
+
+def plan_block(
+    inode: int, file_bytes: int, row: BlockRow, names_chunk: ChunkPolicy, delta_base: int = 0
+) -> ChunkChange | PageSpan:
+    """Return the change that sets a whole block of a file of `file_bytes`, whatever it held before."""
+    size_bytes = min(BLOCK_BYTES, file_bytes - row.block * BLOCK_BYTES)
+    span = PageSpan(inode, row.block * BLOCK_PAGES, size_bytes, delta_base)
+    if row.hash == ZERO_BLOCK_HASH or (not row.overlays and names_chunk(span, row.hash)):
+        return ChunkChange(inode, row.block, row.hash)
+    return span
+
+
+def diff_versions(
+    store: VolumeStore, base: int, version: int, names_chunk: ChunkPolicy = name_every_chunk
+) -> Iterator[PlannedChange]:
+    """Yield the changes that turn the shared rows of the version number `base` into those of `version`.
+
+    A `base` of 0 yields the whole volume. Only the result of all changes is a valid tree.
+
+    Raises:
+        CorruptStoreError: A row is damaged.
+    """
+    if base != version:
+        diff = _VersionDiff(store.reader, base, version, names_chunk)
+        yield from diff.plan_inodes()
+        yield from diff.plan_patches()
+        yield from diff.plan_names()
+
+
+class _ChangedKeys:
+    """Lists the keys of one table whose rows differ between two versions, once each."""
+
+    def __init__(self, table: str, *columns: str) -> None:
+        key = ", ".join(columns)
+        after = ", ".join("?" for _ in columns)
+        same_key = " AND ".join(f"{column} = own.{column}" for column in columns)
+        is_in_newer = "(+died IS NULL OR +died > ?2)"
+        successor = (
+            f"SELECT {is_in_newer} FROM {table} WHERE {same_key} AND born <= ?2 ORDER BY born DESC LIMIT 1"
+        )
+        conditions = {"born": is_in_newer, "died": f"+born <= ?1 AND NOT ({successor})"}
+        self._first_key = (0,) * len(columns)
+        self._queries = [
+            f"SELECT {event}, {key} FROM {table} AS own INDEXED BY {table}_{event} WHERE {event} <= ?2 "
+            f"AND {condition} AND ({event}, {key}) > (?, {after}) ORDER BY {event}, {key} LIMIT {BATCH_ROWS}"
+            for event, condition in conditions.items()
+        ]
+
+    def iterate(self, reader: StoreReader, base: int, version: int) -> Iterator[tuple[Any, ...]]:
+        older, newer = sorted((base, version))
+        for query in self._queries:
+            after = (older + 1, *self._first_key)
+            while True:
+                rows = reader.query(query, older, newer, *after)
+                for row in rows:
+                    yield row[1:]
+                if len(rows) < BATCH_ROWS:
+                    break
+                if not _is_ascending(after, rows[-1]):
+                    raise CorruptStoreError("its rows are out of order")
+                after = rows[-1]
+
+
+def _is_ascending(first: tuple[Any, ...], second: tuple[Any, ...]) -> bool:
+    try:
+        return first < second
+    except TypeError:
+        return False
+
+
+_INODE_KEYS = _ChangedKeys("inodes", "inode")
+_NAME_KEYS = _ChangedKeys("names", "parent", "name")
+_BLOCK_KEYS = _ChangedKeys("blocks", "inode", "block")
+
+
+class _VersionDiff:
+    """The three passes of one diff. A *patched* file is shared in both versions, with different content."""
+
+    def __init__(self, reader: StoreReader, base: int, version: int, names_chunk: ChunkPolicy) -> None:
+        self._reader = reader
+        self._base = base
+        self._version = version
+        self._names_chunk = names_chunk
+        self._patched_sizes: dict[int, int] = {}
+
+    def _find_inode(self, inode: int, version: int) -> InodeRow | None:
+        row = self._reader.find_inode(inode, version)
+        return row if row and row.record.links else None
+
+    def _resolve_name(self, parent: int, name: bytes, version: int) -> int:
+        row = self._reader.find_name(parent, name, version)
+        return row.inode if row and not row.state else 0
+
+    def plan_inodes(self) -> Iterator[PlannedChange]:
+        for (inode,) in _INODE_KEYS.iterate(self._reader, self._base, self._version):
+            old = self._find_inode(inode, self._base)
+            new = self._find_inode(inode, self._version)
+            if old and not (new and _is_same_type(old, new)):
+                yield InodeChange(inode, None)
+                old = None
+            if new is None:
+                continue
+            if old is None or old.record != new.record:
+                yield InodeChange(inode, new.record)
+            if old is None:
+                yield from self._plan_content(inode, new)
+            elif old.content_sum != new.content_sum and len(self._patched_sizes) < PATCHED_FILES_MAX:
+                self._patched_sizes[inode] = new.record.size
+
+    def _plan_content(self, inode: int, row: InodeRow) -> Iterator[PlannedChange]:
+        """Yield all blocks of a file. Their rows may be older than both versions, if it was local."""
+        if not row.stored_blocks:
+            return
+        replaced = 0
+        for link in self._reader.list_links(inode, 1, self._version) if self._base else ():
+            replaced = self._resolve_name(link.parent, link.name, self._base)
+        for block in self._reader.iterate_content(inode, row, self._version):
+            yield plan_block(inode, row.record.size, block, self._names_chunk, replaced)
+
+    def _find_patched_size(self, inode: int) -> int:
+        """Return the new size of a patched file, or 0 if the blocks of this inode need no changes."""
+        if len(self._patched_sizes) < PATCHED_FILES_MAX:
+            return self._patched_sizes.get(inode, 0)
+        old = self._find_inode(inode, self._base)
+        new = self._find_inode(inode, self._version)
+        return new.record.size if old and new and _is_same_type(old, new) else 0
+
+    def plan_patches(self) -> Iterator[PlannedChange]:
+        if not self._patched_sizes:
+            return
+        keys = _BLOCK_KEYS.iterate(self._reader, self._base, self._version)
+        for inode, group in groupby(keys, lambda key: key[0]):
+            file_bytes = self._find_patched_size(inode)
+            for _, block in group:
+                if not isinstance(block, int):
+                    raise CorruptStoreError("a block has no number")
+                if block * BLOCK_BYTES < file_bytes:  # The new size has cut off the others.
+                    yield from self._plan_patch(inode, file_bytes, block)
+
+    def _plan_patch(self, inode: int, file_bytes: int, block: int) -> Iterator[PlannedChange]:
+        old = self._reader.find_block(inode, block, self._base)
+        new = self._reader.find_block(inode, block, self._version)
+        if new is None:
+            yield HoleChange(inode, block, block + 1)
+        elif old is not None and old.hash == new.hash:
+            return
+        elif old is None or not new.overlays:
+            yield plan_block(inode, file_bytes, new, self._names_chunk, inode)
+        else:
+            pairs = zip(self._reader.read_page_hashes(old), self._reader.read_page_hashes(new), strict=True)
+            page = block * BLOCK_PAGES
+            for differs, run in groupby(before != after for before, after in pairs):
+                count = len(list(run))
+                size_bytes = min(count * PAGE_BYTES, file_bytes - page * PAGE_BYTES)
+                if differs and size_bytes > 0:
+                    yield PageSpan(inode, page, size_bytes, inode)
+                page += count
+
+    def plan_names(self) -> Iterator[NameChange]:
+        for parent, name in _NAME_KEYS.iterate(self._reader, self._base, self._version):
+            inode = self._resolve_name(parent, name, self._version)
+            if inode != self._resolve_name(parent, name, self._base):
+                yield NameChange(parent, name, inode)
+
+
+def _is_same_type(old: InodeRow, new: InodeRow) -> bool:
+    return stat.S_IFMT(old.record.mode) == stat.S_IFMT(new.record.mode)
