@@ -292,10 +292,10 @@ VOLUME = {
     ),
     "size": (
         'The size limit of the volume, such as `"10G"` (units are powers of 1024). Default: '
-        "an eighth of the smallest disk contribution among its nodes. It grows with them, and never shrinks."
+        "a sixth of the smallest disk contribution among its nodes. It grows with them, and never shrinks."
     ),
     "only_grows": (
-        "Whether files are added but seldom rewritten, like photos. The default size is then a third of the "
+        "Whether files are added but seldom rewritten, like photos. The default size is then half of the "
         "contribution, because snapshots of such data take no space."
     ),
 }

@@ -129,7 +129,7 @@ async def upload_on_slow_links(
     *options: str,
 ) -> RealNode:
     """Deploy a program, upload while another home browses, and destroy the primary. Return a survivor."""
-    for node in cluster.nodes:  # The default size of a volume is an eighth of this.
+    for node in cluster.nodes:  # The default size of a volume is a sixth of this.
         await node.run_colla("node", "contribute", "--disk", "4G", prefix=())
     words = ("deploy", ".", "--name", "wiki", "--volume", "/data", "--timeout", "600", *options)
     await cluster.nodes[0].run_colla(*words, cwd=program, prefix=())

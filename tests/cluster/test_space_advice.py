@@ -15,9 +15,9 @@ from waiting import eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.nightly, pytest.mark.timeout(900)]
 
-TABLE_BYTES = 8 * MIB
+TABLE_BYTES = 21 * MIB // 2
 TABLES = [f"table{number}" for number in range(12)]
-"""The nodes have room for three copies of these, but not for four."""
+"""The nodes have room for two copies of these, but not for three."""
 SHORTAGE = re.compile(r"(\w+) (?:is running out of space|refuses writes for lack of space)")
 
 
@@ -53,7 +53,7 @@ async def start_churn(group: SmallGroup) -> None:
     """Deploy both apps, and rewrite the database once after it has been protected."""
     await group.deploy("database")
     await group.deploy("wiki")
-    resized = await group.owner.run_colla("volume", "set", "database", "--size", "136M", merge=True)
+    resized = await group.owner.run_colla("volume", "set", "database", "--size", "180M", merge=True)
     assert "often rewritten" in " ".join(resized.text.split())
     await group.upload("database", "note", b"obsolete")
     assert not SHORTAGE.search(await read_status(group.owner))
@@ -105,10 +105,10 @@ async def test_owners_are_warned_in_time_and_contributing_more_recovers(tmp_path
 
         # The wiki's size was not chosen, so it has followed the contributions.
         async def has_grown() -> bool:
-            return (await shed.ask(lambda client: client.get_volume("wiki"))).max_size_bytes > 80 * MIB
+            return (await shed.ask(lambda client: client.get_volume("wiki"))).max_size_bytes > 106 * MIB
 
         await eventually(has_grown)
-        assert (await shed.ask(lambda client: client.get_volume("database"))).max_size_bytes == 136 * MIB
+        assert (await shed.ask(lambda client: client.get_volume("database"))).max_size_bytes == 180 * MIB
 
 
 @pytest.mark.partition

@@ -54,8 +54,8 @@ async def test_full_nodes_keep_serving_and_resume(tmp_path: Path) -> None:
         assert await group.request("DELETE", "share", "old") == (200, "deleted")
         assert await find_primary() is primary
 
-        # This is enough for the store and the plain files, but for no write.
-        await contribute("67MiB", *standbys)
+        # This is enough for the store, but for no write.
+        await contribute("34MiB", *standbys)
         await group.wait_until_replicated("share")
         primary.cut_power()
         group.owner = standbys[0]

@@ -124,12 +124,7 @@ class ModelVolume:
 
     def get_space(self, overdraft_bytes: int) -> VolumeSpace:
         stored = self.snapshots.space._asdict()
-        return VolumeSpace(
-            is_primary=True,
-            plain_bytes=self.head.totals.size_bytes,
-            overdraft_bytes=overdraft_bytes,
-            **stored,
-        )
+        return VolumeSpace(overdraft_bytes=overdraft_bytes, **stored)
 
     async def measure(self, *, at_once: bool) -> None:
         await self.snapshots.measure_space(at_once=at_once)
@@ -166,13 +161,13 @@ class ModelNode:
 
     @property
     def used_bytes(self) -> int:
-        """The stores and the plain files."""
-        return sum(volume.disk_bytes + volume.head.totals.size_bytes for volume in self.volumes)
+        """The space of the stores."""
+        return sum(volume.disk_bytes for volume in self.volumes)
 
     async def write(self, volume: ModelVolume, blocks: Blocks) -> None:
-        """Replace the contents in one commit, until which the old and the new plain files exist together."""
+        """Replace the contents in one commit, until which the old and the new blocks exist together."""
         new_count = len(blocks - volume.blocks)
-        size_bytes = new_count * (BLOCK_BYTES + STORED_BLOCK_BYTES)
+        size_bytes = new_count * STORED_BLOCK_BYTES
         before = [other.history.entries for other in self.volumes]
         if await self.budget.make_room(volume.service, new_count * BLOCK_BYTES):
             assert self.used_bytes + size_bytes <= self.contributed_bytes, "rule 1: the node is overfull"
@@ -182,7 +177,7 @@ class ModelNode:
         needed_bytes = size_bytes
         for other in self.volumes:
             staying = other.blocks | other.join_blocks(lambda entry: entry.is_protected or entry.branch)
-            needed_bytes += len(other.blocks) * BLOCK_BYTES + len(staying) * STORED_BLOCK_BYTES
+            needed_bytes += len(staying) * STORED_BLOCK_BYTES
         assert needed_bytes > (1 - RESERVED_SHARE) * self.contributed_bytes, (
             "rule 2: history did not give way"
         )
@@ -362,7 +357,7 @@ MUTATIONS = {
     "the default size is too large": (
         volume_model,
         "compute_space_needed",
-        lambda size_bytes: 4 * size_bytes,
+        lambda size_bytes: 3 * size_bytes,
         rewrite_database,
         24,
         "rule 3",

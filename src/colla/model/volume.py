@@ -6,7 +6,7 @@ It holds no volume data.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Annotated, Literal
+from typing import Annotated, Literal, NamedTuple
 
 import msgspec
 from msgspec import Meta
@@ -21,14 +21,17 @@ BRANCHES_REPORTED_MAX = 32
 NEARLY_FULL = 0.8
 """The fraction of a volume's size limit at which users are warned."""
 VOLUME_RESERVE_BYTES = 256 << 20
-REWRITTEN_SPACE_FACTOR = 8
+REWRITTEN_SPACE_FACTOR = 6
 """How many times its size a volume needs on a node if all its data are rewritten again and again.
 
-The program's plain files, the store and two protected snapshots are four copies. An upload that replaces the
-data adds a spool, a temporary file and chunks. The last is for the store's indexes and the node's reserves.
+The current data and two protected snapshots are three copies. An upload that replaces the data adds a spool
+and the new content. The last is for the store's indexes and the node's reserves.
 """
-GROWING_SPACE_FACTOR = 3
+GROWING_SPACE_FACTOR = 2
 """The same for data that only grow, so that their snapshots take no space."""
+REWRITTEN_PLAIN_COPIES = 2
+"""What a node that cannot mount needs in addition: the program's plain files, and their replacement."""
+GROWING_PLAIN_COPIES = 1
 STORE_SLACK_BYTES = 16 << 20
 """What a store's files may take beyond its content: the write-ahead log and free pages."""
 
@@ -75,25 +78,41 @@ def add_reserve(size_bytes: int) -> int:
     return size_bytes + max(size_bytes // 20, min(size_bytes, VOLUME_RESERVE_BYTES))
 
 
-def compute_space_needed(size_bytes: int, *, only_grows: bool = False) -> int:
+def _get_space_factor(*, only_grows: bool, can_mount: bool) -> int:
+    factor = GROWING_SPACE_FACTOR if only_grows else REWRITTEN_SPACE_FACTOR
+    plain_copies = GROWING_PLAIN_COPIES if only_grows else REWRITTEN_PLAIN_COPIES
+    return factor if can_mount else factor + plain_copies
+
+
+def compute_space_needed(size_bytes: int, *, only_grows: bool = False, can_mount: bool = True) -> int:
     """Return the contributed bytes with which a node never refuses a write within the volume's size."""
-    factor = GROWING_SPACE_FACTOR if only_grows else REWRITTEN_SPACE_FACTOR
-    return factor * size_bytes + STORE_SLACK_BYTES
+    return _get_space_factor(only_grows=only_grows, can_mount=can_mount) * size_bytes + STORE_SLACK_BYTES
 
 
-def compute_fitting_size(space_bytes: int, *, only_grows: bool = False) -> int:
+def compute_fitting_size(space_bytes: int, *, only_grows: bool = False, can_mount: bool = True) -> int:
     """Return the inverse of `compute_space_needed` in bytes, rounded down to whole MiB, and at least one."""
-    factor = GROWING_SPACE_FACTOR if only_grows else REWRITTEN_SPACE_FACTOR
+    factor = _get_space_factor(only_grows=only_grows, can_mount=can_mount)
     return max(1, (space_bytes - STORE_SLACK_BYTES) // factor >> 20) << 20
 
 
-def choose_default_size(contributed_bytes: Iterable[int], replicas: int, *, only_grows: bool = False) -> int:
+class DiskOffer(NamedTuple):
+    """The space that a node contributes, and whether it would run a volume's program without plain files."""
+
+    size_bytes: int
+    can_mount: bool = True
+
+
+def choose_default_size(offers: Iterable[DiskOffer], replicas: int, *, only_grows: bool = False) -> int:
     """Return the size limit of a new volume in bytes, or 0 if no node contributes disk space.
 
-    It is what fits into each of the `replicas` largest contributions.
+    It is what fits on each of the `replicas` nodes that have the most room for it.
     """
-    largest = sorted(filter(None, contributed_bytes), reverse=True)[:replicas]
-    return compute_fitting_size(largest[-1], only_grows=only_grows) if largest else 0
+    sizes = [
+        compute_fitting_size(offer.size_bytes, only_grows=only_grows, can_mount=offer.can_mount)
+        for offer in offers
+        if offer.size_bytes
+    ]
+    return min(sorted(sizes, reverse=True)[:replicas], default=0)
 
 
 class VolumeBallot(msgspec.Struct, frozen=True, array_like=True, order=True):
@@ -166,7 +185,7 @@ class VolumeContents(msgspec.Struct, frozen=True):
         written_ms: When that batch arrived, as Unix time in milliseconds.
         branches: Diverged states of the volume that lost to another and were saved here, newest first.
         reclaimable_bytes: The part of `disk_bytes` that gives way to writes.
-        plain_bytes: The further space of the program's plain files.
+        plain_bytes: The further space of plain files, on a node that cannot mount.
     """
 
     position: VolumePosition = NO_POSITION

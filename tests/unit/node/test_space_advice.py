@@ -13,7 +13,7 @@ from colla.cli.contribution import HostResources, build_default_contribution
 from colla.core.services.requests import SetActive
 from colla.model.ids import ServiceId
 from colla.model.service import VolumeSpec
-from colla.model.volume import NEARLY_FULL, choose_default_size, compute_fitting_size
+from colla.model.volume import NEARLY_FULL, DiskOffer, choose_default_size, compute_fitting_size
 from colla.node.monitoring.space import is_credible
 from colla.node.monitoring.space_advice import (
     NodeFacts,
@@ -36,7 +36,7 @@ MIB = 1 << 20
 
 def make_volume(data: int, name: str = "app", new: int = 0, **parts: int) -> VolumeFacts:
     sizes = {f"{part}_bytes": size * MIB for part, size in parts.items()}
-    space = VolumeSpace(is_primary=True, current_bytes=data * MIB, plain_bytes=data * MIB, **sizes)
+    space = VolumeSpace(has_plain_files=True, current_bytes=data * MIB, plain_bytes=data * MIB, **sizes)
     return VolumeFacts(ServiceId(name.encode()), name, space, False, data * MIB, new * MIB)
 
 
@@ -49,20 +49,26 @@ def test_files_takes_50_gb_of_photos_on_three_disks_with_500_gb_free() -> None:
     offer_bytes = build_default_contribution(host).disk_bytes
     recipe = Path(colla.__file__).with_name("recipes") / "files"
     volume = plan_redeploy(recipe, DeployOptions(), None).specification.volume
-    size_bytes = choose_default_size([offer_bytes] * 3, volume.replicas, only_grows=volume.only_grows)
+    size_bytes = choose_default_size(
+        [DiskOffer(offer_bytes)] * 3, volume.replicas, only_grows=volume.only_grows
+    )
     assert NEARLY_FULL * size_bytes > 50 * 10**9
     photos = make_volume(50_000, protected=2000)
     assert find_shortage(make_node(photos, offer=offer_bytes // MIB, disk=470_000)) is None
 
 
-def test_ordinary_use_within_a_default_size_causes_no_warning() -> None:
-    size = compute_fitting_size(1000 * MIB) // MIB
+@pytest.mark.parametrize("can_mount", [True, False])
+def test_ordinary_use_within_a_default_size_causes_no_warning(can_mount: bool) -> None:
+    size = compute_fitting_size(1000 * MIB, can_mount=can_mount) // MIB
+    growing_size = compute_fitting_size(1000 * MIB, only_grows=True, can_mount=can_mount) // MIB
     for volume in (
         make_volume(size, protected=2 * size, transient=size),
-        make_volume(compute_fitting_size(1000 * MIB, only_grows=True) // MIB, protected=5),
+        make_volume(growing_size, protected=5),
         make_volume(200, reclaimable=550),
     ):
-        assert find_shortage(make_node(volume)) is None
+        space = volume.space._replace(has_plain_files=False, plain_bytes=0)
+        mounted = volume._replace(space=space, running_bytes=0)
+        assert find_shortage(make_node(mounted if can_mount else volume)) is None
 
 
 def test_volumes_that_outgrow_the_room_for_rewriting_together_are_reported_early() -> None:

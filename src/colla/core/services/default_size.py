@@ -21,12 +21,13 @@ from colla.core.services.catalog import may_change
 from colla.core.services.catalog_records import KIND_SIZE, DefaultSizeBody
 from colla.core.volumes.placement import describe_candidate
 from colla.core.volumes.quorum import is_eligible_voter
+from colla.model.contribution import AgentKind
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId
 from colla.model.record import TOPIC_CATALOG, RecordKey, encode_body
 from colla.model.service import BYTES_MAX, Service, VolumeSpec
 from colla.model.service_settings import has_default_size
-from colla.model.volume import choose_default_size
+from colla.model.volume import DiskOffer, choose_default_size, compute_space_needed
 
 GROWTH_DELAY_S = 5.0
 """How long changes are collected before the sizes are checked, and how soon a failed write is repeated."""
@@ -43,14 +44,26 @@ def get_offered_bytes(context: Context, service: Service, node: NodeId) -> int:
     return contribution.disk_bytes
 
 
-def _list_offers(context: Context, service: Service) -> tuple[list[int], list[int]]:
-    """Return the bytes that each node offers: first those that would store the volume now, then the rest."""
-    ready: list[int] = []
-    others: list[int] = []
+def _may_need_plain_files(context: Context, service: Service, node: NodeId) -> bool:
+    entry = context.presence.entry(node)
+    if entry is None or not entry.announcement.contribution.has_agent(AgentKind.EXECUTOR):
+        return False
+    announcement = entry.announcement
+    kind = service.specification.environment
+    # A node that is starting has not tried to mount yet, and a size that has grown never shrinks.
+    is_untried = kind in announcement.contribution.environments and kind not in announcement.environments
+    return is_untried or kind in announcement.untracked
+
+
+def _list_offers(context: Context, service: Service) -> tuple[list[DiskOffer], list[DiskOffer]]:
+    """Return what each node offers: first those that would store the volume now, then the rest."""
+    ready: list[DiskOffer] = []
+    others: list[DiskOffer] = []
     for node in context.membership.nodes():
         if candidate := describe_candidate(context, service, node.id):
             offers = ready if candidate.willing and context.presence.is_present(node.id) else others
-            offers.append(get_offered_bytes(context, service, node.id))
+            can_mount = not _may_need_plain_files(context, service, node.id)
+            offers.append(DiskOffer(get_offered_bytes(context, service, node.id), can_mount))
     return ready, others
 
 
@@ -65,6 +78,13 @@ def compute_default_size(context: Context, service: Service, volume: VolumeSpec)
         for offers in (ready or others, ready + others)
     ]
     return min(*sizes, BYTES_MAX)
+
+
+def compute_contribution_needed(context: Context, service: Service, volume: VolumeSpec) -> int:
+    """Return the contribution in bytes with which `volume` would fit on any of the service's nodes."""
+    ready, others = _list_offers(context, service)
+    can_mount = all(offer.can_mount for offer in ready + others)
+    return compute_space_needed(volume.max_size_bytes, only_grows=volume.only_grows, can_mount=can_mount)
 
 
 class SizeCheckDue(Timer, frozen=True):

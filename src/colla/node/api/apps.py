@@ -6,13 +6,12 @@ import math
 
 from colla.api.apps import AppCheckRequest, AppCheckResponse, AppNodeCheck
 from colla.api.services import NodePlacementInfo
-from colla.core.services.default_size import compute_default_size
+from colla.core.services.default_size import compute_contribution_needed, compute_default_size
 from colla.model.contribution import PolicyRefusal
 from colla.model.ids import NodeId, ObjectId, ServiceId
 from colla.model.kubernetes import choose_environment
 from colla.model.service import AllowedNodes, ResourceLimits, Service, SignedSpecification, VolumeSpec
 from colla.model.text import ELSEWHERE
-from colla.model.volume import compute_space_needed
 from colla.node.api.routes import ApiCall, ApiContext, RouteTable
 from colla.node.api.services import find_refusal, parse_runs_on, poll_executors
 from colla.project.diagnosis import suggest_node_change
@@ -50,7 +49,8 @@ async def _check_app(call: ApiCall[AppCheckRequest]) -> AppCheckResponse:
         warnings.append("Only one online node can run it, so no other could take over.")
     size_bytes = compute_default_size(call.core.context, service, VolumeSpec())
     if size_bytes < body.volume_bytes:
-        needed_gib = math.ceil(compute_space_needed(body.volume_bytes) / 2**30)
+        wanted = VolumeSpec(max_size_bytes=body.volume_bytes)
+        needed_gib = math.ceil(compute_contribution_needed(call.core.context, service, wanted) / 2**30)
         warnings.append(
             f"Its volume would hold only {size_bytes / 2**30:.1f} GiB. For more, run `colla node contribute "
             f"--disk {needed_gib}GiB`{ELSEWHERE}on the nodes that contribute less."

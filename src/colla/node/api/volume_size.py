@@ -10,14 +10,14 @@ from msgspec.structs import replace
 
 from colla.api.volumes import VolumeResizeRequest, VolumeResizeResponse
 from colla.core.node import Core
-from colla.core.services.default_size import compute_default_size
+from colla.core.services.default_size import compute_contribution_needed, compute_default_size
 from colla.core.services.requests import ResizeVolume
 from colla.core.volumes.requests import DescribeVolume
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, warn_about_service
 from colla.model.service import BYTES_MAX, Service, VolumeSpec
 from colla.model.text import ELSEWHERE, format_size, format_size_argument
-from colla.model.volume import VolumeStatus, add_reserve, compute_space_needed
+from colla.model.volume import VolumeStatus, add_reserve
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
 from colla.node.volumes.capture_report import fetch_capture_report
 
@@ -39,7 +39,7 @@ def warn_about_size(core: Core, service: Service, volume: VolumeSpec) -> tuple[F
     if not volume.only_grows:
         text += f", or for {format_size(default_bytes)} that is often rewritten"
     text += ", so they may be full before its volume is. `colla status` warns before that."
-    needed = format_size_argument(compute_space_needed(size_bytes, only_grows=volume.only_grows))
+    needed = format_size_argument(compute_contribution_needed(core.context, service, volume))
     hint = f"To be safe, run `colla node contribute --disk {needed}`{ELSEWHERE}on those that contribute less."
     return (warn_about_service(name, "disk_too_small", text, hint=hint),)
 

@@ -29,7 +29,6 @@ from colla.node.monitoring import space_advice
 from colla.node.monitoring.space_advice import NodeFacts, SpaceAdvice, SpaceShortage, VolumeFacts
 from colla.node.runner import now
 from colla.node.storage.durable_files import translate_disk_errors
-from colla.node.volumes.account import estimate_plain_bytes
 from colla.node.volumes.manager import VolumeManager
 from colla.node.volumes.replica.budget import NO_SPACE, VolumeSpace
 from colla.node.volumes.snapshots.held import HeldSnapshots, measure_usage
@@ -141,6 +140,7 @@ class SpaceMonitor:
         context = self._core().context
         known = context.catalog.service(service)
         history = self._volumes.get_history(service)
+        budget = self._volumes.budget
         totals = history.head.totals
         candidate = describe_candidate(context, known, context.me) if known and known.active else None
         sizes = [entry.version.totals.size_bytes for entry in history.entries if entry.is_protected]
@@ -152,11 +152,11 @@ class SpaceMonitor:
             space,
             can_purge=bool(known and known.trashed_ms) and not space.is_removed,
             untried_bytes=_count_untried_bytes(history),
-            running_bytes=estimate_plain_bytes(totals) if candidate and candidate.can_run else 0,
+            running_bytes=budget.get_running_bytes(service) if candidate and candidate.can_run else 0,
             unprotected_bytes=max(0, totals.size_bytes - shared_bytes),
-            exhausted_bytes=int(self._volumes.budget.get_exhausted_bytes(service) * space.write_cost),
+            exhausted_bytes=int(budget.get_exhausted_bytes(service) * space.write_cost),
             # An upload is also spooled.
-            refused_bytes=int(self._volumes.budget.get_refused_bytes(service) * (space.write_cost + 1)),
+            refused_bytes=int(budget.get_refused_bytes(service) * (space.write_cost + 1)),
         )
 
     async def _add_snapshots(self, advice: SpaceAdvice) -> SpaceAdvice:

@@ -36,7 +36,9 @@ REWRITTEN_COPIES: Final = 3
 """The old copies of rewritten data: two protected snapshots, and the state that is being replaced."""
 UNTRIED_S: Final = 2 * retention.DAY_S
 UNTRIED_COPIES: Final = 1.8
-"""The room for rewriting new data in one burst, which a primary admits only as if its files grew as well."""
+"""The room for rewriting new data in one burst, with a margin for its spool or the fallback's plain files."""
+DELETED_SHARE_MAX: Final = 2 / 3
+"""The most of a volume's data that people are asked to delete."""
 VOLUMES_NAMED_MAX: Final = 3
 SNAPSHOTS_NAMED_MAX: Final = 4
 ATTACK_WARNING: Final = (
@@ -55,7 +57,7 @@ class VolumeFacts(NamedTuple):
 
     Attributes:
         can_purge: Whether its service was removed, and can still be restored as it is.
-        running_bytes: The plain files that its program needs here, or 0 if it would not run here.
+        running_bytes: The plain files that its program needs here, or 0 if it mounts or would not run here.
         unprotected_bytes: A lower bound on the current data that no protected snapshot has.
         refused_bytes: What a recently refused write would have taken.
         untried_bytes: The growth of the last `UNTRIED_S`, unless the volume is declared to only grow.
@@ -276,8 +278,8 @@ def _advise_deletion(node: NodeFacts, needed_bytes: int) -> SpaceAdvice:
 
 
 def _find_amount_to_delete(volume: VolumeFacts, lacking_bytes: float) -> int:
-    """Return how much new data must go to free `lacking_bytes`, or 0 if half of all data would not do."""
-    most_bytes = min(volume.unprotected_bytes, volume.space.current_bytes // 2)
+    """Return how much new data must go to free `lacking_bytes`, or 0 if that would be too much."""
+    most_bytes = min(volume.unprotected_bytes, int(DELETED_SHARE_MAX * volume.space.current_bytes))
     amounts = (most_bytes * tenths // 10 for tenths in range(1, 11))
     allowed_bytes = forecast_bytes(volume) - lacking_bytes
     return next((amount for amount in amounts if forecast_bytes(volume, amount) <= allowed_bytes), 0)

@@ -1,7 +1,8 @@
 """Measures what one volume takes of the node's budget, and deletes its parts that give way (`budget.py`).
 
-Plain files count with the size of the newest version. They are listed only where that says too little: if the
-volume has excluded paths, and once after its program has left this node.
+A mounted volume is all in its store, including the excluded files. The fallback's plain files count with the
+size of the newest version. They are listed only where that says too little: if the volume has excluded paths,
+and once after its program has left this node.
 """
 
 from __future__ import annotations
@@ -15,15 +16,13 @@ import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from colla.capture.protocol import PAGE_BYTES
 from colla.environments.runtime import ABANDONED_PREFIX, measure_disk_usage
 from colla.model.ids import MemberId
-from colla.node.volumes.replica.budget import NO_SPACE, VolumeSpace
-from colla.node.volumes.replica.volume_replica import CORRUPT_STORE_FILE, StorageRole
+from colla.node.volumes.replica.budget import NO_SPACE, PlainCopy, VolumeSpace, estimate_plain_bytes
+from colla.node.volumes.replica.volume_replica import CORRUPT_STORE_FILE, LIVE_DIRECTORY, StorageRole
 from colla.node.volumes.snapshots.history import VolumeHistory
 from colla.node.volumes.snapshots.retention import is_removed
 from colla.node.volumes.storage.store import VolumeTotals
-from colla.node.volumes.warm_cache import LIVE_DIRECTORY, WarmCache
 
 SALVAGED_DIRECTORY = "damaged"
 """Where the live directories are preserved after a corrupt volume replica has been reset to empty."""
@@ -32,11 +31,6 @@ SURVEY_SHARE = 0.01
 """The fraction of time that listing a volume's plain files may take."""
 STAGING_IDLE_S = 60.0
 """After this time without a new one, staged chunks probably belong to an abandoned upload."""
-
-
-def estimate_plain_bytes(totals: VolumeTotals) -> int:
-    """Return the disk space of a version's plain files. Each one may leave nearly a page unused."""
-    return totals.size_bytes + totals.entries * PAGE_BYTES
 
 
 class VolumeAccount:
@@ -50,7 +44,6 @@ class VolumeAccount:
     def __init__(
         self, history: VolumeHistory, is_idle: Callable[[], bool], delete: Callable[[Path], Awaitable[None]]
     ) -> None:
-        self.warm_cache: WarmCache | None = None
         self._history = history
         self._volume_replica = history.volume_replica
         self._is_idle = is_idle
@@ -68,8 +61,17 @@ class VolumeAccount:
         self._surveyed_state: object = None
 
     @property
-    def _is_primary(self) -> bool:
-        return self._volume_replica.role is StorageRole.PRIMARY or not self._is_idle()
+    def _can_mount(self) -> bool:
+        return self._volume_replica.context.can_mount(self._volume_replica.service)
+
+    @property
+    def _has_plain_files(self) -> bool:
+        is_primary = self._volume_replica.role is StorageRole.PRIMARY or not self._is_idle()
+        return is_primary and not self._can_mount
+
+    @property
+    def _is_running_on_plain_files(self) -> bool:
+        return not (self._is_idle() or self._can_mount)
 
     @property
     def _is_standby(self) -> bool:
@@ -77,11 +79,13 @@ class VolumeAccount:
         return self._volume_replica.role is StorageRole.STANDBY and self._is_idle()
 
     @property
-    def _warm_bytes(self) -> int:
-        return self.warm_cache.size_bytes if self.warm_cache else 0
+    def _backup_copy(self) -> PlainCopy | None:
+        return self._volume_replica.budget.backup_copies.get(self._volume_replica.service)
 
-    def _estimate_plain_bytes(self) -> int:
-        return estimate_plain_bytes(self._totals)
+    @property
+    def running_bytes(self) -> int:
+        """The plain files that the program needs to run here."""
+        return 0 if self._can_mount else estimate_plain_bytes(self._totals)
 
     @property
     def _totals(self) -> VolumeTotals:
@@ -100,11 +104,10 @@ class VolumeAccount:
         """The plain files that must still be written before the program can start here."""
         if not self._is_idle():
             return 0
-        present_bytes = max(self._live_bytes, self._warm_bytes)
         # The estimate is an upper bound, which must not make complete files look incomplete.
-        if present_bytes >= self._totals.size_bytes:
+        if self._live_bytes >= self._totals.size_bytes:
             return 0
-        return max(0, self._estimate_plain_bytes() - present_bytes)
+        return max(0, self.running_bytes - self._live_bytes)
 
     def get_space(self, overdraft_bytes: int) -> VolumeSpace:
         """Return the last measurement with what has changed since, or `NO_SPACE` without a store."""
@@ -114,28 +117,27 @@ class VolumeAccount:
         store = volume_replica.store
         stored = self._history.space
         staged_bytes = min(store.chunks.unreferenced_bytes, stored.current_bytes)
-        is_primary = self._is_primary
+        has_plain_files = self._has_plain_files
         cache_bytes = 0
         plain_bytes = self._salvaged_bytes
-        if is_primary:  # A warm cache becomes the plain files.
-            plain_bytes += self._estimate_plain_bytes() + self._excluded_bytes + self._corrupt_bytes
+        if has_plain_files:
+            plain_bytes += self.running_bytes + self._excluded_bytes + self._corrupt_bytes
         elif self._is_standby:
-            cache_bytes = self._warm_bytes + self._live_bytes + self._corrupt_bytes
+            cache_bytes = self._live_bytes + self._corrupt_bytes
         else:
-            cache_bytes = self._warm_bytes
             plain_bytes += self._live_bytes + self._corrupt_bytes
-        spooled_bytes = sum(spool.size_bytes for spool in volume_replica.spools)
-        restoring_bytes = sum(
-            staged.used_bytes + staged.overhead_bytes for staged in volume_replica.staged_restores
-        )
-        if restoring_bytes and is_primary:  # The restored plain files will take the staged copy's place.
-            restoring_bytes = max(0, restoring_bytes - self.unwritten_bytes)
+        transient_bytes = volume_replica.budget.restoring_bytes[volume_replica.service]
+        transient_bytes += sum(spool.size_bytes for spool in volume_replica.spools)
+        if (copy := self._backup_copy) and copy.is_in_use:
+            transient_bytes += copy.size_bytes
+        elif copy:
+            cache_bytes += copy.size_bytes
         return VolumeSpace(
             size_bytes=self._size_bytes,
             creator=self._creator,
             share_bytes=self._share_bytes,
             is_removed=self._is_removed,
-            is_primary=is_primary,
+            has_plain_files=has_plain_files,
             current_bytes=stored.current_bytes - staged_bytes,
             protected_bytes=stored.protected_bytes,
             diverged_bytes=stored.diverged_bytes,
@@ -143,7 +145,7 @@ class VolumeAccount:
             cache_bytes=cache_bytes,
             staged_bytes=staged_bytes,
             plain_bytes=plain_bytes,
-            transient_bytes=spooled_bytes + restoring_bytes,
+            transient_bytes=transient_bytes,
             overhead_bytes=store.overhead_bytes,
             overdraft_bytes=overdraft_bytes,
             admitted_bytes=sum(spool.reserved_bytes for spool in volume_replica.spools),
@@ -173,16 +175,14 @@ class VolumeAccount:
         while True:
             await volume_replica.wait_until(lambda: volume_replica.exists)
             began_s = time.monotonic()
-            has_leftovers = (
-                self._corrupt_bytes or self._salvaged_bytes or (self._live_bytes and self._warm_bytes)
-            )
-            is_changing = self._has_excluded_paths() and not self._is_idle()
+            has_leftovers = self._corrupt_bytes or self._salvaged_bytes
+            is_changing = self._has_excluded_paths() and self._is_running_on_plain_files
             if has_leftovers or is_changing or self._surveyed_state != self._describe_state():
                 await self.survey()
             await asyncio.sleep(max(SURVEY_INTERVAL_S, (time.monotonic() - began_s) / SURVEY_SHARE))
 
     def _describe_state(self) -> object:
-        return (self._volume_replica.role, self._is_idle())
+        return (self._volume_replica.role, self._is_idle(), self._can_mount)
 
     def _has_excluded_paths(self) -> bool:
         definition = self._history.definition
@@ -194,25 +194,26 @@ class VolumeAccount:
         directory = self._volume_replica.directory
         self._surveyed_state = self._describe_state()
         self._corrupt_bytes, self._salvaged_bytes = await asyncio.to_thread(_measure_leftovers, directory)
-        if not (self._is_idle() or self._has_excluded_paths()):
+        if self._is_running_on_plain_files and not self._has_excluded_paths():
             self._excluded_bytes = 0
             return
-        before_bytes = self._estimate_plain_bytes()
+        before_bytes = self.running_bytes
         live = directory / LIVE_DIRECTORY
         listed_bytes = await asyncio.to_thread(_measure_live_directory, live, self._totals.size_bytes)
         if listed_bytes is None:
             self.forget_live_directory()
             return
-        replicated_bytes = max(before_bytes, self._estimate_plain_bytes())
+        replicated_bytes = max(before_bytes, self.running_bytes)
         if not 0 < listed_bytes <= sys.maxsize:  # A pod's user may own the directory, or a path is too long.
             listed_bytes = replicated_bytes
         self._live_bytes = listed_bytes
-        if not self._is_idle():
+        if self._is_running_on_plain_files:
             self._excluded_bytes = max(0, listed_bytes - replicated_bytes)
 
     def note_live_directory(self) -> None:
-        """Note that the live directories have the newest version."""
-        self._live_bytes = self._estimate_plain_bytes() + self._excluded_bytes
+        """Note that the live directories have the newest version, unless the program ran on a mount."""
+        if not self._can_mount:
+            self._live_bytes = self.running_bytes + self._excluded_bytes
 
     def forget_live_directory(self) -> None:
         """Note that the live directories are gone."""
@@ -248,8 +249,8 @@ class VolumeAccount:
         if self._is_standby and self._corrupt_bytes:
             await asyncio.to_thread(_delete_corrupt_store, directory)
             self._corrupt_bytes = 0
-        if self.warm_cache and self._warm_bytes and not self._is_primary:
-            await self.warm_cache.give_way(self._delete)
+        if (copy := self._backup_copy) and copy.size_bytes and not copy.is_in_use:
+            await copy.delete()
 
 
 def _measure_live_directory(live: Path, size_bytes: int) -> int | None:

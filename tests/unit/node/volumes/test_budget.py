@@ -135,7 +135,7 @@ def test_default_size_fits_into_a_small_share_of_a_large_node(share_bytes: int) 
     size_bytes = compute_fitting_size(share_bytes)
     volume = VolumeSpace(
         share_bytes=share_bytes,
-        is_primary=True,
+        has_plain_files=True,
         current_bytes=size_bytes,
         protected_bytes=2 * size_bytes,
         plain_bytes=size_bytes,

@@ -18,12 +18,16 @@ def list_rooms(limit_bytes: int, *volumes: VolumeSpace) -> list[Room]:
     return [compute_room(NodeSpace(limit_bytes, limit_bytes, by_service), service) for service in by_service]
 
 
+@pytest.mark.parametrize("can_mount", [True, False])
 @pytest.mark.parametrize("limit_bytes", [100 * MIB, 400 * MIB, 4 << 30, 250 << 30])
-def test_default_size_holds_two_diverged_snapshots_and_a_rewrite(limit_bytes: int) -> None:
-    size_bytes = compute_fitting_size(limit_bytes)
+def test_default_size_holds_two_diverged_snapshots_and_a_rewrite(limit_bytes: int, can_mount: bool) -> None:
+    size_bytes = compute_fitting_size(limit_bytes, can_mount=can_mount)
     stored_bytes = int(STORE_COST * size_bytes)
     volume = VolumeSpace(
-        is_primary=True, current_bytes=stored_bytes, protected_bytes=2 * stored_bytes, plain_bytes=size_bytes
+        has_plain_files=not can_mount,
+        current_bytes=stored_bytes,
+        protected_bytes=2 * stored_bytes,
+        plain_bytes=0 if can_mount else size_bytes,
     )
     (room,) = list_rooms(limit_bytes, volume)
     assert room.write_bytes >= size_bytes
@@ -36,10 +40,11 @@ def test_default_size_holds_two_diverged_snapshots_and_a_rewrite(limit_bytes: in
     assert room.write_bytes >= size_bytes
 
 
+@pytest.mark.parametrize("can_mount", [True, False])
 @pytest.mark.parametrize("limit_bytes", [100 * MIB, 4 << 30, 250 << 30])
-def test_growing_volume_can_be_filled(limit_bytes: int) -> None:
-    (room,) = list_rooms(limit_bytes, VolumeSpace(is_primary=True))
-    assert room.write_bytes >= compute_fitting_size(limit_bytes, only_grows=True)
+def test_growing_volume_can_be_filled(limit_bytes: int, can_mount: bool) -> None:
+    (room,) = list_rooms(limit_bytes, VolumeSpace(has_plain_files=not can_mount))
+    assert room.write_bytes >= compute_fitting_size(limit_bytes, can_mount=can_mount, only_grows=True)
 
 
 def test_what_gives_way_takes_no_room() -> None:

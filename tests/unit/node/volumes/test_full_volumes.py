@@ -13,7 +13,7 @@ from volume_replicas import real_capture, three_hosts
 from waiting import eventually
 
 from colla.capture.protocol import CAPTURE_MEMORY_FILE, SIZE_LIMIT_FILE
-from colla.model.volume import add_reserve, choose_default_size, compute_space_needed
+from colla.model.volume import DiskOffer, add_reserve, choose_default_size, compute_space_needed
 from colla.node.volumes.ingest import size_limit
 
 pytestmark = pytest.mark.extended
@@ -123,8 +123,8 @@ async def test_full_node_refuses_uploads_and_stays_primary(server: FileServer, l
 
 
 def test_default_size_fits_on_the_nodes_that_will_store_the_volume() -> None:
-    size_bytes = choose_default_size([8 << 30, 0, 2 << 40, 1 << 30, 500 << 30], 3)
+    size_bytes = choose_default_size(map(DiskOffer, [8 << 30, 0, 2 << 40, 1 << 30, 500 << 30]), 3)
     assert compute_space_needed(size_bytes) <= 8 << 30 < compute_space_needed(size_bytes + (1 << 20))
-    assert choose_default_size([8 << 30, 0], 3) == size_bytes
-    assert choose_default_size([8 << 30], 3, only_grows=True) > 2 * size_bytes
-    assert choose_default_size([0], 3) == 0
+    assert choose_default_size(map(DiskOffer, [8 << 30, 0]), 3) == size_bytes
+    assert choose_default_size(map(DiskOffer, [8 << 30]), 3, only_grows=True) > 2 * size_bytes
+    assert choose_default_size(map(DiskOffer, [0]), 3) == 0

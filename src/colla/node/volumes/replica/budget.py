@@ -17,16 +17,18 @@ import logging
 import math
 import shutil
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 
+from colla.capture.protocol import PAGE_BYTES
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, ServiceId, short_id
 from colla.model.volume import STORE_SLACK_BYTES
-from colla.node.volumes.storage.store import RESERVE_BYTES
+from colla.node.volumes.storage.store import RESERVE_BYTES, VolumeTotals
 
 log = logging.getLogger(__name__)
 
@@ -44,6 +46,11 @@ REFUSAL_MEMORY_S: Final = 600.0
 RELEASE_ROUNDS_MAX: Final = 8
 
 
+def estimate_plain_bytes(totals: VolumeTotals) -> int:
+    """Return the disk space of a version's plain files. Each one may leave nearly a page unused."""
+    return totals.size_bytes + totals.entries * PAGE_BYTES
+
+
 class VolumeSpace(NamedTuple):
     """What one volume takes on this node. The parts are disjoint, and the first four are a `HistorySpace`.
 
@@ -51,11 +58,11 @@ class VolumeSpace(NamedTuple):
         size_bytes: The volume's size limit, or 0 if it is unknown. This is not one of the parts.
         creator: The member to whom it is charged.
         share_bytes: What all volumes of that member may be charged.
-        is_primary: Whether new content also takes space as plain files.
-        cache_bytes: The warm cache, and on a standby the plain files or corrupt store of an earlier time.
+        has_plain_files: Whether new content also takes space as plain files, on a primary that cannot mount.
+        cache_bytes: A backup's idle copy, and on a standby the plain files or corrupt store of earlier times.
         staged_bytes: Chunks that were copied ahead of a write.
-        plain_bytes: The program's files, including excluded ones, and what was salvaged after corruption.
-        transient_bytes: Spooled uploads and staged restores.
+        plain_bytes: The fallback's files, including excluded ones, and what was salvaged after corruption.
+        transient_bytes: Spooled uploads and restores, and the copy of a running backup.
         overhead_bytes: The store's write-ahead log and free pages.
         overdraft_bytes: How much of its reserve for deletions it has used. This is not a further part.
         admitted_bytes: Nor is this: the content of the uploads that the program is about to write.
@@ -65,7 +72,7 @@ class VolumeSpace(NamedTuple):
     creator: MemberId = MemberId(b"")
     share_bytes: float = math.inf
     is_removed: bool = False
-    is_primary: bool = False
+    has_plain_files: bool = False
     current_bytes: int = 0
     protected_bytes: int = 0
     diverged_bytes: int = 0
@@ -93,7 +100,7 @@ class VolumeSpace(NamedTuple):
     @property
     def write_cost(self) -> float:
         """The bytes on disk that one byte of new content may take."""
-        return STORE_COST + 1 if self.is_primary else STORE_COST
+        return STORE_COST + 1 if self.has_plain_files else STORE_COST
 
 
 NO_SPACE: Final = VolumeSpace()
@@ -154,7 +161,7 @@ class NodeSpace:
 
     @property
     def headroom_bytes(self) -> int:
-        """What history leaves free, because a program writes its plain files before the node hears of it."""
+        """What history leaves free, because a program writes before the node hears of it."""
         return min(HEADROOM_BYTES_MAX, self.limit_bytes // 16)
 
 
@@ -237,11 +244,26 @@ def compute_room(space: NodeSpace, service: ServiceId) -> Room:
     return Room(int(write_bytes), int(reserve_bytes), int(ready_bytes))
 
 
+@dataclass(eq=False)
+class PlainCopy:
+    """The files of a volume that a backup keeps for restic where it cannot mount a version.
+
+    Attributes:
+        delete: Deletes them, which the budget may do unless they are in use.
+    """
+
+    size_bytes: int
+    delete: Callable[[], Awaitable[None]]
+    is_in_use: bool = False
+
+
 class SpaceConsumer(Protocol):
     """A volume as the budget sees it. `VolumeAccount` implements and describes this."""
 
     @property
     def unwritten_bytes(self) -> int: ...
+    @property
+    def running_bytes(self) -> int: ...
     def get_space(self, overdraft_bytes: int) -> VolumeSpace: ...
     async def measure(self, *, at_once: bool) -> None: ...
     async def drop_waste(self) -> None: ...
@@ -265,6 +287,10 @@ class NodeBudget:
         release_history: Callable[[int], Awaitable[bool]],
     ) -> None:
         self.consumers: dict[ServiceId, SpaceConsumer] = {}
+        self.backup_copies: dict[ServiceId, PlainCopy] = {}
+        """These count for the volumes that this node stores."""
+        self.restoring_bytes: Counter[ServiceId] = Counter()
+        """What the spools of each volume's restores take."""
         self._directory = directory
         self._get_contributed_bytes = get_contributed_bytes
         self._release_history = release_history
@@ -296,12 +322,12 @@ class NodeBudget:
         unwritten = {
             service: self.consumers[service].unwritten_bytes
             for service, volume in space.volumes.items()
-            if volume.is_primary and not volume.transient_bytes
+            if volume.has_plain_files and not volume.transient_bytes
         }
         for service, size_bytes in sorted(unwritten.items(), key=lambda item: -item[1]):
             if size_bytes and space.charged_bytes > space.usable_bytes:
                 volume = space.volumes[service]
-                volume = volume._replace(is_primary=False, plain_bytes=volume.plain_bytes - size_bytes)
+                volume = volume._replace(has_plain_files=False, plain_bytes=volume.plain_bytes - size_bytes)
                 space = replace(space, volumes={**space.volumes, service: volume})
         return space
 
@@ -332,7 +358,7 @@ class NodeBudget:
         space = self.usage
         written_bytes = space.used_bytes
         for service, volume in space.volumes.items():
-            if volume.is_primary:
+            if volume.has_plain_files:
                 written_bytes -= self.consumers[service].unwritten_bytes
         margin_bytes = max(RESERVE_BYTES, min(DISK_MARGIN_BYTES_MAX, disk.total // 16))
         self.disk_limit_bytes = max(0, written_bytes + disk.free - margin_bytes)
@@ -347,7 +373,7 @@ class NodeBudget:
         last = self._last_spaces.get(service, volume)
         grown_bytes = volume.charged_bytes - last.charged_bytes
         grown_bytes -= volume.transient_bytes - last.transient_bytes
-        if not (volume.is_primary and last.is_primary):
+        if not (volume.has_plain_files and last.has_plain_files):
             grown_bytes -= volume.plain_bytes - last.plain_bytes
         excess_bytes = -count_available_bytes(space, service)
         overdraft_bytes = max(0, min(volume.overdraft_bytes + grown_bytes, excess_bytes))
@@ -380,7 +406,7 @@ class NodeBudget:
     def note_exhaustion(self, service: ServiceId, content_bytes: int) -> None:
         """Remember for a while that a program has used up a room of `content_bytes`.
 
-        Later measurements would not show that, because a rewrite gets back what was kept for plain files.
+        Later measurements would not show that, because a rewrite gets back the space of what it replaces.
         """
         content_bytes = max(content_bytes, self.get_exhausted_bytes(service))
         self._exhaustions[service] = (content_bytes, time.monotonic() + REFUSAL_MEMORY_S)
@@ -393,12 +419,16 @@ class NodeBudget:
     async def prepare_write(self, service: ServiceId) -> int:
         """Return how much a volume's store may grow now. If that is too little, call `free_space`."""
         space = self._settle(service)
-        is_primary = space.volumes.get(service, NO_SPACE).is_primary
+        has_plain_files = space.volumes.get(service, NO_SPACE).has_plain_files
         # This wait holds up the capture and thus the program, which could otherwise outrun `run`.
-        if is_primary and count_excess_bytes(space) > space.headroom_bytes // 4:
+        if has_plain_files and count_excess_bytes(space) > space.headroom_bytes // 4:
             await self.restore_headroom()
             space = self.usage
         return max(0, min(count_storable_bytes(space, service), space.free_bytes))
+
+    def get_running_bytes(self, service: ServiceId) -> int:
+        """Return the plain files that a volume's program would need here. A node that mounts needs none."""
+        return self.consumers[service].running_bytes if service in self.consumers else 0
 
     def can_run(self, service: ServiceId) -> bool:
         """Return whether the plain files that a volume's program needs are here, or would fit."""
@@ -406,7 +436,7 @@ class NodeBudget:
         volume = space.volumes.get(service, NO_SPACE)
         if volume is NO_SPACE or not (unwritten_bytes := self.consumers[service].unwritten_bytes):
             return True
-        return space.charged_bytes + (0 if volume.is_primary else unwritten_bytes) <= space.usable_bytes
+        return space.charged_bytes + (0 if volume.has_plain_files else unwritten_bytes) <= space.usable_bytes
 
     async def make_room(self, service: ServiceId, content_bytes: int) -> bool:
         """Raise a volume's `Room.ready_bytes` to `content_bytes`, or return False if it has no such room."""
