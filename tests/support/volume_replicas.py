@@ -116,6 +116,8 @@ class VolumeHost:
         self.definition: ServiceDefinition | None = None
         """The service's definition. Without one, the node takes no snapshots."""
         self.boot_offset_s = 0.0
+        self.can_mount = False
+        """Whether the budget leaves out plain files."""
         self.background_tasks = BackgroundTasks()
         self.start()
 
@@ -134,6 +136,7 @@ class VolumeHost:
             UploadLimiter(lambda: 0),
             lambda _: self.definition,
             can_commit=lambda _, standbys: 1 + len(standbys) >= self.quorum_size,
+            can_mount=lambda _: self.can_mount,
         )
         self.data = VolumeManager(self.directory, around, ask)
         self.volume_replica = self.data.get_volume_replica(SERVICE)

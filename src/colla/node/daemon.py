@@ -299,6 +299,10 @@ class NodeDaemon:
             share = self.core.contribution.share
             return charged or creator, share.disk_bytes if charged and share else math.inf
 
+        def can_mount(service: ServiceId) -> bool:
+            known = self.core.catalog.service(service)
+            return known is None or known.specification.environment not in self.core.own.untracked
+
         dependencies = VolumeContext(
             self.identity.node,
             self.runner.post,
@@ -311,6 +315,7 @@ class NodeDaemon:
             ServiceDefinitions(lambda: self.core).describe,
             find_share,
             can_commit=lambda service, standbys: self.core.volumes.can_commit(service, standbys),
+            can_mount=can_mount,
         )
         return VolumeManager(self.directory / VOLUMES_DIRECTORY, dependencies, self.core_client.submit)
 

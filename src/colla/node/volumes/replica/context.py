@@ -46,6 +46,8 @@ class VolumeContext:
     """Returns the member to whom a creator's volumes are charged, and that member's share in bytes."""
     can_commit: Callable[[ServiceId, Collection[NodeId]], bool] = lambda service, standbys: True
     """Returns whether this node, as the primary, needs no other standbys than these for a write."""
+    can_mount: Callable[[ServiceId], bool] = lambda service: True
+    """Returns whether the service's program would run here on a mount, and so without plain files."""
 
 
 class StorageRole(enum.Enum):

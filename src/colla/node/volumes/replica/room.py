@@ -9,7 +9,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
-from colla.capture.protocol import PAGE_BYTES
 from colla.model.errors import CollaError
 from colla.model.ids import short_id
 from colla.model.volume import (
@@ -33,7 +32,7 @@ log = logging.getLogger(__name__)
 WRITE_ATTEMPTS_MAX = 32
 FULL_BELOW_BYTES = 1 << 20
 AMPLE_BYTES = 16 << 20
-"""What a standby must have left beside the plain files, so that moving the service to it gains something."""
+"""What a standby must have left beside any plain files, so that moving the service to it gains something."""
 GAINED_BYTES_MIN = 256 << 10
 MEASURE_TIMEOUT_S = 2.0
 
@@ -114,10 +113,7 @@ class ReplicaRoom:
             return "ample"  # A batch that is too large for it may be too large for any other node.
         if self.has_refused:
             return "full"
-        plain_bytes = (
-            self._volume_replica.head.totals.size_bytes
-            + self._volume_replica.head.totals.entries * PAGE_BYTES
-        )
+        plain_bytes = self._budget.get_running_bytes(self._service)
         left_bytes = count_available_bytes(self._budget.usage, self._service) - plain_bytes
         return "ample" if left_bytes >= AMPLE_BYTES else "standby_only"
 

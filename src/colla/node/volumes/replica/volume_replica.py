@@ -138,7 +138,6 @@ class VolumeReplica(AwaitableState):
         self.budget = budget
         self.room = ReplicaRoom(self)
         self.spools: list[Spool] = []
-        self.staged_restores: list[VolumeStore] = []
         self.staged_s = -math.inf
         """When chunks were last staged, in seconds of `time.monotonic()`."""
         self._store: VolumeStore | None = None
