@@ -9,7 +9,7 @@ import socket
 import sys
 import time
 from collections import deque
-from typing import Final
+from typing import Final, Protocol
 
 from .protocol import (
     DATA_BYTES_MAX,
@@ -31,6 +31,24 @@ class NodeDisconnectedError(Exception):
     """The connection to the node was closed or replaced by a newer one."""
 
 
+class NodeListener(Protocol):
+    """What `SidecarConnection` needs of a listening socket."""
+
+    def fileno(self) -> int:
+        """Return a descriptor that is readable while a connection waits."""
+
+    def accept(self) -> tuple[socket.socket, object]:
+        """Return the next connection and its address."""
+
+
+def wait_until_readable(files: list[int], timeout_s: float | None = None) -> list[int]:
+    """Return the descriptors that are readable or closed. Unlike `select`, this takes those above 1,023."""
+    poller = select.poll()
+    for file in files:
+        poller.register(file, select.POLLIN)
+    return [file for file, _ in poller.poll(None if timeout_s is None else max(0.0, timeout_s) * 1000)]
+
+
 class SidecarConnection:
     """A connection to the node, as seen by the sidecar (the process that reports a volume's file changes).
 
@@ -38,7 +56,7 @@ class SidecarConnection:
     or the node opens a new one. Methods that receive also raise `MalformedMessageError`.
     """
 
-    def __init__(self, listener: socket.socket) -> None:
+    def __init__(self, listener: NodeListener) -> None:
         self._listener = listener
         self._socket, _ = listener.accept()
         self._socket.setblocking(False)
@@ -81,8 +99,11 @@ class SidecarConnection:
             try:
                 del self._unsent[: self._socket.send(self._unsent)]
             except BlockingIOError:
-                reconnecting, writable, _ = select.select([self._listener], [self._socket], [], STALLED_S_MAX)
-                if reconnecting or (not writable and has_workload_exited()):
+                poller = select.poll()
+                poller.register(self._listener, select.POLLIN)
+                poller.register(self._socket, select.POLLOUT)
+                ready = dict(poller.poll(STALLED_S_MAX * 1000))
+                if self._listener.fileno() in ready or (not ready and has_workload_exited()):
                     raise NodeDisconnectedError from None
             except ConnectionError:
                 raise NodeDisconnectedError from None
@@ -97,9 +118,7 @@ class SidecarConnection:
             False if `timeout_s` seconds passed without either.
         """
         self.flush()
-        ready = select.select(
-            [self._socket.fileno(), self._listener.fileno(), *files], [], [], max(0.0, timeout_s)
-        )[0]
+        ready = wait_until_readable([self._socket.fileno(), self._listener.fileno(), *files], timeout_s)
         if self._listener.fileno() in ready:
             raise NodeDisconnectedError
         if self._socket.fileno() in ready:

@@ -67,7 +67,6 @@ def add_initial_files(
     seeds: dict[str, str],
     artifact: str | None,
     on_progress: Callable[[], None] = lambda: None,
-    is_stored: Callable[[bytes], bool] = lambda path: False,
 ) -> list[bytes]:
     """Make a volume's directories ready for its program. Raises `OSError`.
 
@@ -76,13 +75,11 @@ def add_initial_files(
         seeds: Maps a persistent directory to the host directory that initializes it if it is new.
         artifact: The directory with the deployed files to merge into the volume, if any.
         on_progress: Called after each file, and after each MiB of a copy.
-        is_stored: Whether a path outside the persistent directories is replicated all the same, because
-            another version of the service has persisted it. It is then treated as the program's data.
 
     Returns:
         The deployed paths that were not installed because the program has changed them.
     """
-    with contextlib.closing(_Installer(tree, scope, on_progress, is_stored)) as installer:
+    with contextlib.closing(_Installer(tree, scope, on_progress)) as installer:
         for path in sorted({*new_directories, *create_mount_points(tree, scope)}):
             if (seed := seeds.get(os.fsdecode(path))) is not None:
                 installer.seed(seed, path)
@@ -109,13 +106,11 @@ class _Installer:
         self,
         tree: FileTree,
         scope: VolumeScope,
-        on_progress: Callable[[], None],
-        is_stored: Callable[[bytes], bool],
+        on_progress: Callable[[], None]
     ) -> None:
         self._tree = tree
         self._scope = scope
         self._on_progress = on_progress
-        self._is_stored = is_stored
         self._original_modes: dict[bytes, int] = {}
         """The modes of the paths that the program has closed to their owner, and that are open for now."""
         self._accessible: set[bytes] = set()
@@ -158,19 +153,16 @@ class _Installer:
                 if included and manifest is None:  # The state was imported and has no deploy manifest.
                     installed[path] = new
                 continue
-            is_data = included or (bool(existing) and self._is_stored(path))
             database = strip_sqlite_suffix(path)
-            if is_data and database not in copied and self._is_database(database):
+            if included and database not in copied and self._includedbase(database):
                 conflicts += [path] if path == database else []
-            elif is_data and (existing != (previous or "") or existing == "/"):
+            elif included and (existing != (previous or "") or existing == "/"):
                 conflicts.append(path)
             else:
                 self._copy(deployed, path.removeprefix(APP_PREFIX), path)
                 copied.add(path)
                 if included:
                     installed[path] = new
-                elif is_data:  # The new file is not replicated, which must not look like a deletion.
-                    del installed[path]
         if installed != manifest:
             self._write_deploy_manifest(installed)
         return conflicts
@@ -188,7 +180,7 @@ class _Installer:
             self._on_progress()
             rights = 0o700 if stat.S_ISDIR(found.st_mode) else 0o600
             is_intact = path in wanted and found.st_mode & rights == rights
-            if not (is_intact or scope.covers(path) or self._is_stored(path)):
+            if not (is_intact or scope.covers(path)):
                 self._remove(path)
             elif may_hold_strays(path):
                 self._grant_access(path, found)
@@ -200,7 +192,7 @@ class _Installer:
             if existing == "/":
                 is_in_use = self._has_children(path)
             else:
-                is_in_use = self._is_database(strip_sqlite_suffix(path))
+                is_in_use = self._includedbase(strip_sqlite_suffix(path))
             if not is_in_use:
                 self._remove(path)
                 del installed[path]
@@ -241,7 +233,7 @@ class _Installer:
         self._on_progress()
         return _fingerprint(self._tree, path) if self._reach(path) else ""
 
-    def _is_database(self, path: bytes) -> bool:
+    def _includedbase(self, path: bytes) -> bool:
         return self._reach(path) and bool(self._tree.read_sqlite_header(path))
 
     def _has_children(self, path: bytes) -> bool:

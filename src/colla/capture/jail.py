@@ -1,6 +1,6 @@
 """The sandbox for a pod's capture sidecar: root of the containers' IDs, seeing only Python and the volume.
 
-    python jail.py ROOT_HOST_ID ID_COUNT VOLUME_DIR MOUNT_DIR EMPTY_DIR VISIBLE_PATH... -- COMMAND...
+    python jail.py ROOT_HOST_ID ID_COUNT VOLUME_DIR EMPTY_DIR VISIBLE_PATH... -- COMMAND...
 
 The pod runner starts it as root of the host, or as root of the engine's user namespace, in which case
 ROOT_HOST_ID is 0. The sidecar reads untrusted databases, so it gets no network, sees no other processes, and
@@ -26,7 +26,6 @@ NAMESPACES: Final = {
     "ipc": 0x800_0000,
 }
 VOLUME_ROOT = "/kept"
-MOUNT_ROOT = "/tracked"
 CAPABILITIES: Final = (0, 1, 3, 4, 28)
 """The capabilities that the sidecar keeps: CHOWN, DAC_OVERRIDE, FOWNER, FSETID and LEASE."""
 READ_ONLY = 1
@@ -65,11 +64,11 @@ def _bind_mount(source: str, target: Path, flags: int) -> None:
     _mount("", target, REMOUNT | BIND | NO_SUID | NO_DEVICES | flags | os.statvfs(target).f_flag & NO_EXEC)
 
 
-def build_root(root: Path, volume_dir: str, visible_paths: list[str]) -> None:
+def build_root(root: Path, volume_dir: str, visible_paths: list[str], volume_flags: int = 0) -> None:
     """Enter a new mount namespace, and cover the directory `root` with a tree for `enter_root`.
 
     The tree has the volume at `VOLUME_ROOT`, and the visible directories read-only at their usual paths.
-    Raises `OSError`.
+    `volume_flags` are further flags for the volume's mount, such as `READ_ONLY`. Raises `OSError`.
     """
     system_call("unshare", NAMESPACES["mnt"])
     os.umask(0o022)
@@ -82,7 +81,7 @@ def build_root(root: Path, volume_dir: str, visible_paths: list[str]) -> None:
         attributes = struct.pack("Q24x", READ_ONLY)
         size = ctypes.c_size_t(len(attributes))
         _LIBC.syscall(MOUNT_SETATTR, -1, bytes(root / directory[1:]), AT_RECURSIVE, attributes, size)
-    _bind_mount(volume_dir, root / VOLUME_ROOT[1:], 0)
+    _bind_mount(volume_dir, root / VOLUME_ROOT[1:], volume_flags)
     _mount("", root, ALL_PRIVATE)  # What the host mounts later would be writable.
 
 
@@ -94,10 +93,8 @@ def enter_root(root: Path) -> None:
     os.chroot(".")
 
 
-def _change_root(root: Path, volume_dir: str, mount_dir: str, visible_paths: list[str]) -> None:
+def _change_root(root: Path, volume_dir: str, visible_paths: list[str]) -> None:
     build_root(root, volume_dir, visible_paths)
-    if mount_dir:
-        _bind_mount(mount_dir, root / MOUNT_ROOT[1:], 0)
     for directory in ("dev", "proc"):
         (root / directory).mkdir()
     for device in ("dev/null", "dev/urandom"):
@@ -130,14 +127,13 @@ def main(arguments: list[str]) -> int:
 
     Args:
         arguments: See the module's description. The first two give the containers' range of host user IDs.
-            `MOUNT_DIR` is the volume in the tracking file system, or "". `EMPTY_DIR` is the mount point for
-            the new root.
+            `EMPTY_DIR` is the mount point for the new root.
 
     Returns:
         The command's exit code.
     """
     split = arguments.index("--")
-    root_host_id, ids, volume_dir, mount_dir, empty, *visible_paths = arguments[:split]
+    root_host_id, ids, volume_dir, empty, *visible_paths = arguments[:split]
     command = arguments[split + 1 :]
     command[0] = str(Path(command[0]).resolve())  # A virtual environment is not visible in the sandbox.
     system_call("unshare", NAMESPACES["pid"] | NAMESPACES["net"] | NAMESPACES["ipc"])
@@ -146,7 +142,7 @@ def main(arguments: list[str]) -> int:
     child = os.fork()
     if not child:
         os.close(ack_write_fd)
-        _change_root(Path(empty), volume_dir, mount_dir, visible_paths)
+        _change_root(Path(empty), volume_dir, visible_paths)
         _exec_confined(command, root_host_id != "0", ready_write_fd, ack_read_fd)
     os.close(ready_write_fd)
     if os.read(ready_read_fd, 1):

@@ -86,6 +86,21 @@ def apply_landlock(policy: dict[str, Any], port: int) -> None:
     _load_seccomp_program(bytes.fromhex(policy["filter"]))
 
 
+def allow_only_reading(paths: list[str]) -> None:
+    """Irreversibly deny this process all access to files, except to read below `paths`.
+
+    This works from Linux 6.2 on, whose Landlock is the first to cover truncation. Raises `OSError`.
+    """
+    scopes = ABSTRACT_SOCKETS | SIGNALS if get_landlock_abi() >= ABI_MIN else 0
+    up_to_truncation = (TRUNCATE << 1) - 1
+    rules = _check_result(_libc.syscall(CREATE, struct.pack("QQQ", up_to_truncation, 0, scopes), 24, 0))
+    for path in paths:
+        _allow_path(rules, path, READ_FILE | READ_DIR)
+    _check_result(_libc.prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))
+    _check_result(_libc.syscall(RESTRICT, rules, 0))
+    os.close(rules)
+
+
 def apply_seccomp(filter_hex: str) -> None:
     """Irreversibly restrict this process's system calls with a seccomp BPF program, given in hexadecimal.
 
@@ -108,14 +123,14 @@ def _allow_path(rules: int, path: str, rights: int) -> None:
         os.close(fd)
 
 
-def drop_capabilities(kept: int = 0) -> None:
-    """Drop all capabilities outside the bitmask `kept`, and those that root would regain by an exec."""
+def drop_capabilities() -> None:
+    """Drop all capabilities, and those that root would regain by an exec."""
     for number in range(CAPABILITIES_MAX):
         if _libc.prctl(PR_CAPBSET_DROP, number, 0, 0, 0) < 0:
             break  # The kernel has no more capabilities, or this process cannot drop any.
     _check_result(_libc.prctl(PR_CAP_AMBIENT, AMBIENT_CLEAR, 0, 0, 0))
     _check_result(
-        _libc.capset(struct.pack("=Ii", CAPABILITY_VERSION_3, 0), struct.pack("=2I16x", kept, kept))
+        _libc.capset(struct.pack("=Ii", CAPABILITY_VERSION_3, 0), bytes(24))
     )
 
 

@@ -1,26 +1,22 @@
-"""Keeps a sandboxed program from reaching its volume's live directory past the tracking file system.
+"""Keeps a sandboxed program from the root of its mounted volume, which holds colla's own files.
 
-The shim and the capture sidecar need that directory, and they share the program's sandbox and user. They
-therefore hold it only as a descriptor, and are not dumpable, which closes their entries in /proc.
+The shim and the capture sidecar need that root, and they share the program's sandbox and user. They therefore
+hold it only as a descriptor, and are not dumpable, which closes their entries in /proc. This module uses only
+the standard library.
 
-The descriptor must belong to a bind mount, because `..` would lead from one of the host's directory to all
-files of the node. Nothing in the sandbox may unmount, but the kernel detaches a mount when its mount point
-disappears. The mount points are therefore in the tracking file system, behind which the shim removes them.
-This module uses only the standard library.
-
-Source: mount_namespaces(7), "Restrictions on mount namespaces"; proc(5), /proc/pid/fd.
+Source: umount(2), MNT_DETACH; proc(5), /proc/pid/fd.
 """
 
 from __future__ import annotations
 
 import ctypes
 import os
+import socket
+import time
 from typing import Final
 
-PRIVATE: Final = "/run/colla/private"
-"""The sandbox path of a temporary directory in the mounted volume's root, which holds `MOUNT_POINTS`."""
-MOUNT_POINTS: Final = ("live", "mounted")
-"""The volume's root in the live directory, and in the tracking file system."""
+DETACH_S_MAX: Final = 60.0
+DETACH_POLL_S: Final = 0.005
 PR_SET_DUMPABLE: Final = 4
 
 
@@ -30,25 +26,21 @@ def make_undumpable() -> None:
         raise OSError(ctypes.get_errno(), "the process could not be made undumpable")
 
 
-def detach_mounts(temporary: str) -> tuple[int, int]:
-    """Return descriptors of the `MOUNT_POINTS`, to which no path leads afterward.
+def receive_root(control: int) -> int:
+    """Return the descriptor of the volume's root, which `volume_fs.mount` has sent on the control socket.
 
-    Args:
-        temporary: The name that `PRIVATE` has in the volume's root.
+    This waits until its mount is detached, because `..` would otherwise lead to all files of the node.
 
     Raises:
-        OSError: A mount is still reachable, so the program must not start.
+        OSError: The server has died or the mount stays attached, so the program must not start.
     """
-    live, mounted = (os.open(f"{PRIVATE}/{name}", os.O_PATH) for name in MOUNT_POINTS)
-    for name in MOUNT_POINTS:
-        os.rmdir(f"{temporary}/{name}", dir_fd=live)
-        # Nothing is cached yet, so this lookup shows the kernel that the mount point is gone.
-        if os.path.lexists(f"{PRIVATE}/{name}"):
-            raise OSError(f"the kernel has not detached {PRIVATE}/{name}")
-    os.rmdir(temporary, dir_fd=mounted)
-    return live, mounted
-
-
-def to_path(descriptor: int) -> str:
-    """Return the path at which only this process finds an open directory."""
-    return f"/proc/self/fd/{descriptor}"
+    with socket.socket(fileno=os.dup(control)) as server:
+        (root,) = socket.recv_fds(server, 1, 1)[1]
+        os.set_inheritable(root, False)
+        server.send(b"\0")  # The sandbox has been set up, so the server has the host's mount removed.
+    deadline_s = time.monotonic() + DETACH_S_MAX
+    while not os.path.samestat(os.fstat(root), os.stat("..", dir_fd=root)):
+        if time.monotonic() > deadline_s:
+            raise OSError("its mount could not be removed from the host")
+        time.sleep(DETACH_POLL_S)
+    return root

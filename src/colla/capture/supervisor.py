@@ -9,17 +9,19 @@ The shim runs one supervisor for its program, and the pod runner runs one for al
 
 Invariant: whatever happens to the sidecar, a freeze ends after `FREEZE_S_MAX`.
 
-The two processes use a line protocol. The sidecar reports `laid` (materialized), `failed REASON` or `done`.
-It requests `open` (the inodes that the workload has open for writing), `freeze`, `thaw`, whose reply is `1`
-if the workload stayed frozen until then, and `probe`, whose reply is `1` if the workload is alive. End of
-file on the sidecar's standard input means that the workload has exited, provided that the supervisor still
-replies to `ended`. This module uses only the standard library.
+The two processes use a line protocol. The sidecar reports `seeding`, `failed REASON`, `done` or `laid`
+(materialized), whose reply is `1` if the volume has all of its initial content and may be captured. It
+requests `open` (the inodes that the workload has open for writing), `freeze`, `thaw`, whose reply is `1` if
+the workload stayed frozen until then, and `probe`, whose reply is `1` if the workload is alive. End of file
+on the sidecar's standard input means that the workload has exited, provided that the supervisor still replies
+to `ended`. This module uses only the standard library.
 """
 
-# ruff: noqa: PTH100, PTH120
+# ruff: noqa: PTH120
 from __future__ import annotations
 
 import contextlib
+import importlib.util
 import json
 import os
 import select
@@ -41,8 +43,9 @@ LAST_BATCH_S_MAX: Final = 120.0
 CRASHES_MAX = 5
 CRASH_WINDOW_S = 30.0
 LINE_BYTES_MAX: Final = 4096
+SERVER_DIED: Final = "the server of its volume's file system has died"
 SIDECAR_BOOTSTRAP: Final = (
-    "import sys; sys.path.append(sys.argv.pop(1)); from colla.capture.sidecar import main; main()"
+    "import sys; sys.path += sys.argv.pop(1).splitlines(); from colla.capture.sidecar import main; main()"
 )
 
 
@@ -72,30 +75,33 @@ class SidecarConfig(TypedDict):
     """The patterns of files for which no flush barrier waits (`VolumeSpec.background`)."""
     replica: NotRequired[str]
     """The replica's ID. The node finds the sidecar by this part of its command line."""
-    boot: NotRequired[str]
-    """The ID of the current boot, for the stat cache. The supervisor fills it in."""
     owners: NotRequired[bool]
     """Whether file owners are captured. If so, the sidecar runs as root of the workload's user namespace."""
     seeds: NotRequired[dict[str, str]]
     """Maps a persistent directory to a host directory that initializes it if the volume lacks it."""
     artifact: NotRequired[str]
     """The deployed directory, if the program runs in a copy of it at `protocol.APP` in the tree."""
-    tracking: NotRequired[tuple[int, str]]
-    """The descriptor of the tracking file system's control socket, and the path of its mounted root."""
-    private: NotRequired[tuple[int, int]]
-    """The supervisor's descriptors of `root` and of the mounted root, if those are `private_mounts`."""
+    control: NotRequired[int]
+    """The descriptor of the control socket of the volume's server, if `root` is mounted."""
+    private: NotRequired[int]
+    """The supervisor's descriptor of `root`, if no path leads there (see `private_mounts`)."""
     filter: NotRequired[str]
     """A seccomp filter, in hexadecimal, that the sidecar applies to itself."""
     fence: NotRequired[dict[str, Any]]
     """The Landlock rules that the sidecar applies to itself (see `landlock.apply_landlock`)."""
 
 
-def _read_boot_id() -> str:
-    try:
-        with open("/proc/sys/kernel/random/boot_id") as file:  # noqa: PTH123
-            return file.read().strip()
-    except OSError:
-        return ""  # The stat cache is then used only after the workload has exited.
+def find_hash_package() -> str:
+    """Return the directory of blake3, the only package that colla's confined processes import."""
+    found = importlib.util.find_spec("blake3")
+    assert found is not None and found.origin is not None, "colla depends on blake3"
+    return os.path.dirname(os.path.realpath(found.origin))
+
+
+def build_import_path() -> str:
+    """Return the directories that a Python without `site` needs in order to import this package, as lines."""
+    package_parent = os.path.dirname(os.path.dirname(os.path.dirname(os.path.realpath(__file__))))
+    return f"{package_parent}\n{os.path.dirname(find_hash_package())}"
 
 
 class SupervisedWorkload(Protocol):
@@ -163,8 +169,9 @@ class CaptureSupervisor:
         self._workload = workload
         self._command_prefix = command_prefix
         self._materialized = self._finished = False
+        self._has_begun_seeding = self._is_seeded = False
         self._startup_done = threading.Event()
-        self._may_capture = threading.Event()
+        self._seeding_ended = threading.Event()
         if not waits_for_seeding:
             self.begin_capture()
         # Unlike a pipe, a socket cannot be opened through /proc by a program that fakes its own exit.
@@ -176,15 +183,13 @@ class CaptureSupervisor:
         """Why the supervisor gave up, or "" if it has not."""
         self._thread = threading.Thread(target=self._run, name="capture-supervisor", daemon=True)
         self._thread.start()
-        if "tracking" in config:
-            threading.Thread(target=self._watch_server, args=(config["tracking"][0],), daemon=True).start()
+        if "control" in config:
+            threading.Thread(target=self._watch_server, args=(config["control"],), daemon=True).start()
 
     def _watch_server(self, control: int) -> None:
         """End the workload when the server of its mount dies. The server never writes to this socket."""
-        with contextlib.suppress(ConnectionError):
-            os.write(control, b"\0")  # This tells the server that the sandbox has been set up.
         select.select([control], [], [])
-        self.error = "the server of its volume's file system has died"
+        self.error = SERVER_DIED
         if self._materialized:
             self._workload.abort(self.error)
         self._startup_done.set()
@@ -199,7 +204,8 @@ class CaptureSupervisor:
 
     def begin_capture(self) -> None:
         """Report that the materialized volume has all of its initial content."""
-        self._may_capture.set()
+        self._is_seeded = True
+        self._seeding_ended.set()
 
     def end(self) -> None:
         """Wait until the volume's last changes have been sent to the node, once the service's program has
@@ -209,7 +215,7 @@ class CaptureSupervisor:
         finish, and kills that process if it has not done so after two minutes.
         """
         os.close(self._end)
-        self.begin_capture()
+        self._seeding_ended.set()
         self._thread.join(LAST_BATCH_S_MAX)
         self._finished = True
         if self._thread.is_alive() and (pid := self.pid):
@@ -222,6 +228,10 @@ class CaptureSupervisor:
             while not self._finished and not self.error:
                 if len(crash_times) >= CRASHES_MAX:
                     self.error = "its capture sidecar keeps crashing"
+                    break
+                if self._has_begun_seeding and not self._materialized:
+                    # The next sidecar would take half a file for the program's change.
+                    self.error = "its capture sidecar died while it added the deployed files"
                     break
                 self._run_sidecar_once()
                 now = time.monotonic()
@@ -241,14 +251,12 @@ class CaptureSupervisor:
         with ours:
             if "private" in self._config:
                 # A new process is dumpable at first, so the program could open what it inherits.
-                socket.send_fds(ours, [b"\0"], self._config["private"])
+                socket.send_fds(ours, [b"\0"], [self._config["private"]])
             with theirs:
                 passed = [self._listener, theirs.fileno()]
-                tracking = self._config.get("tracking")
-                package_parent = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
-                arguments = json.dumps(
-                    [{"boot": _read_boot_id(), **self._config}, self._materialized, *passed]
-                )
+                arguments = json.dumps([self._config, self._materialized, *passed])
+                if "control" in self._config:
+                    passed.append(self._config["control"])
                 command = [
                     *self._command_prefix,
                     sys.executable,
@@ -258,14 +266,14 @@ class CaptureSupervisor:
                     "-Xfaulthandler",
                     "-c",
                     SIDECAR_BOOTSTRAP,
-                    package_parent,
+                    build_import_path(),
                     arguments,
                 ]
                 child = subprocess.Popen(
                     command,
                     stdin=self._exit_reader,
                     stderr=self._stderr,
-                    pass_fds=[*passed, *([tracking[0]] if tracking else [])],
+                    pass_fds=passed,
                     start_new_session=True,
                 )
             self.pid = child.pid
@@ -310,7 +318,10 @@ class CaptureSupervisor:
         if word == "laid":
             self._materialized = True
             self._startup_done.set()
-            self._may_capture.wait()
+            self._seeding_ended.wait()
+            return "1" if self._is_seeded else ""
+        if word == "seeding":
+            self._has_begun_seeding = True
         elif word == "failed":
             self.error = rest
         elif word == "done":

@@ -209,7 +209,7 @@ class ReplicaPaths:
         self.endpoint = endpoint
         self.scratch = path / "scratch"
         self.mount = path / "mount"
-        """Where the replica's volume is mounted through the tracking file system."""
+        """Where the replica's volume is mounted."""
         self.status = path / "status"
         self.helper_errors = path / "launch.err"
         """The standard error of colla's own processes around the program."""

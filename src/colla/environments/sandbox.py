@@ -43,8 +43,11 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from colla.capture import landlock
+from colla.capture.supervisor import find_hash_package
 from colla.environments.protocol import EXHAUSTION_THREATS, THREATS
+from colla.capture.supervisor import find_hash_package
 from colla.environments.runtime import make_error, make_private_directory
+from colla.capture.supervisor import find_hash_package
 from colla.environments.shim import interception, main
 from colla.model.service import LimitName
 
@@ -54,7 +57,9 @@ SHIM_IMPORT_ROOT: Final = Path("/run/colla/lib")
 SHIM_PACKAGES: Final = ("colla/capture", "colla/environments/shim")
 """The only parts of colla that a sandbox shows, relative to the import root."""
 SHIM_BOOTSTRAP: Final = (
-    "import sys; sys.path.append(sys.argv.pop(1)); from colla.environments.shim.main import main; main()"
+    "import sys; sys.path += sys.argv.pop(1).splitlines(); "
+    "from colla.capture.supervisor import find_hash_package
+from colla.environments.shim.main import main; main()"
 )
 """The shim's directory comes last in `sys.path`, so that it cannot shadow the standard library."""
 WORKLOAD_API_DIR: Final = "/run/colla-group"
@@ -212,21 +217,28 @@ def get_import_root() -> Path:
     return Path(main.__file__).resolve().parents[3]
 
 
+def _list_hash_code() -> list[Path]:
+    """Return the directory of blake3, and that of the libraries which some of its wheels bring along."""
+    package = Path(find_hash_package())
+    return [path for path in (package, package.with_suffix(".libs")) if path.is_dir()]
+
+
 def list_capture_code() -> list[str]:
-    """Return the directories from which the `capture` package and the standard library load their code."""
+    """Return the directories from which a volume's sidecar and server load their code."""
     system = (name for name in ("/usr", *SYSTEM_DIRECTORIES) if Path(name).is_dir())
-    return [*system, *map(str, interpreter_directories()), str(get_import_root() / "colla/capture")]
+    own = (get_import_root() / package for package in ("colla/capture", "colla/volume_fs"))
+    return [*system, *map(str, (*interpreter_directories(), *own, *_list_hash_code()))]
 
 
-def build_shim_command(import_root: Path) -> list[str]:
+def build_shim_command(import_path: Path | str) -> list[str]:
     """Return the command that starts the shim, without its arguments.
 
     The shim is the parent process that supervises a replica's program.
 
     Args:
-        import_root: The directory that contains `SHIM_PACKAGES`, as the shim sees it.
+        import_path: The directories with `SHIM_PACKAGES` and blake3 as the shim sees them, one per line.
     """
-    return [str(interpreter()), "-I", "-S", "-B", "-Xfaulthandler", "-c", SHIM_BOOTSTRAP, str(import_root)]
+    return [str(interpreter()), "-I", "-S", "-B", "-Xfaulthandler", "-c", SHIM_BOOTSTRAP, str(import_path)]
 
 
 def set_up_direct_egress(channel: socket.socket) -> str:
@@ -334,6 +346,8 @@ class Bubblewrap:
         command += ["--tmpfs", "/dev/shm", "--tmpfs", "/run"]
         for package in SHIM_PACKAGES:
             command += ["--ro-bind", str(get_import_root() / package), str(SHIM_IMPORT_ROOT / package)]
+        for path in _list_hash_code():
+            command += ["--ro-bind", str(path), str(SHIM_IMPORT_ROOT / path.name)]
         if api_directory is not None and api_directory.is_dir():
             command += ["--ro-bind", str(api_directory), WORKLOAD_API_DIR]
         command += ["--ro-bind", str(artifact), APP, "--bind", str(scratch), SCRATCH]

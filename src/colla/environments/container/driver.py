@@ -13,6 +13,7 @@ import codecs
 import os
 import secrets
 import shutil
+import socket
 import sys
 import time
 from collections.abc import AsyncIterator, Iterator
@@ -23,7 +24,8 @@ from typing import Final
 import msgspec
 import psutil
 
-from colla.capture.protocol import DATA_BYTES_MAX, StartWorkload, encode
+from colla.environments.volume_mounts import open_test_store
+from colla.capture.protocol import AttachServer, DATA_BYTES_MAX, StartWorkload, encode
 from colla.capture.supervisor import LAST_BATCH_S_MAX
 from colla.environments.container.advisories import judge_engine
 from colla.environments.container.engine import (
@@ -433,14 +435,16 @@ def _remove_root_engines_files(volume_dir: Path) -> None:
             ) from None
 
 
-async def _discard_capture(path: Path) -> None:
-    """Start the probe with an empty volume, as the node would, and read what is captured until the end."""
-    with suppress(ConnectionError, FileNotFoundError):  # The pod has ended, and reports why.
-        reader, writer = await asyncio.open_unix_connection(path)
-        with closing(writer):
-            writer.write(encode(StartWorkload(fresh=True)))
-            while await reader.read(DATA_BYTES_MAX):
-                pass
+async def _start_test_volume(path: Path) -> None:
+    """Let the probe start, as the node would. Its few writes stay in the server's buffer."""
+    loop = asyncio.get_running_loop()
+    ours, theirs = socket.socketpair()
+    # After these errors, the pod has ended, and reports why.
+    with ours, theirs, socket.socket(socket.AF_UNIX) as sidecar, suppress(ConnectionError, FileNotFoundError):
+        sidecar.setblocking(False)
+        await loop.sock_connect(sidecar, str(path))
+        await loop.sock_recv(sidecar, DATA_BYTES_MAX)  # This is the hello.
+        socket.send_fds(sidecar, [encode(AttachServer()), encode(StartWorkload())], [theirs.fileno()])
 
 
 def list_outbound_routes(spec: ReplicaSpec) -> list[tuple[str, dict[str, str]]]:
@@ -547,7 +551,7 @@ class ContainerDriver:
     async def probe(self) -> None:
         """Run a container as a replica's would be run, unless one has run since the boot on this engine.
 
-        The first attempt has a volume in the tracking file system. If that fails, pods run without the mount.
+        The first attempt has a mounted volume. If that fails, pods run without the mount.
         Containers that a crash or a power cut has left behind are removed beforehand.
 
         Raises:
@@ -623,6 +627,7 @@ class ContainerDriver:
     async def _run_probe_container(self, *, with_volume: bool) -> str:
         image = await self._load_helper_image()
         paths = self._directory.replica_paths(ReplicaId(secrets.token_bytes(16)))
+        store = paths.path / "test.db"
         # An engine that does not see the mount finds no source for this volume, and refuses the container.
         mounts = (ContainerMount("volume", "/data", "data"),)
         program = ContainerSpec("probe", command=("chown", "0:0", "/data"), mounts=mounts, restart="no")
@@ -631,13 +636,15 @@ class ContainerDriver:
             specification=Specification(name="probe", environment="container", containers=(program,)),
             artifact=str(image.directory),
             volume_dir=str(paths.scratch / "live") if with_volume else "",
+            volume_store=str(store) if with_volume else "",
         )
         paths.create(ReplicaRecord(spec=spec, started_at=time.time()))
         try:
-            replica = await self.launch(spec, paths)
-            if with_volume:
-                await _discard_capture(paths.capture_socket)
-            exit = await replica.wait_for_exit()
+            with open_test_store(store):
+                replica = await self.launch(spec, paths)
+                if with_volume:
+                    await _start_test_volume(paths.capture_socket)
+                exit = await replica.wait_for_exit()
             if (exit.reason, exit.code) == ("exited", 0):
                 return ""
             return " ".join([exit.message, *(line.text for line in self.logs(paths, 0)[-1:])])
@@ -696,7 +703,7 @@ class ContainerDriver:
         helper_image = "" if self._capabilities.is_podman else (await self._load_helper_image()).id
         if spec.volume_dir and self._capabilities.is_rootless:
             await asyncio.to_thread(_remove_root_engines_files, Path(spec.volume_dir))
-        if is_tracked := bool(spec.volume_dir and not self.info.uses_capture_fallback):
+        if is_mounted := bool(spec.volume_dir and spec.volume_store and not self.info.uses_capture_fallback):
             make_private_directory(paths.mount)
         node_variables = {}
         if spec.workload_api is not None:
@@ -724,7 +731,7 @@ class ContainerDriver:
             written_bytes_max=WRITTEN_BYTES_MAX,
             outbound_preambles=tuple(line for line, _ in routes),
             helper_image=helper_image,
-            is_tracked=is_tracked,
+            is_mounted=is_mounted,
             direct_egress=direct_egress,
             proxy_variables=proxy_variables,
         )

@@ -102,8 +102,8 @@ class PodPlan(msgspec.Struct, frozen=True, kw_only=True):
     outbound_preambles: tuple[str, ...]
     helper_image: str = ""
     """On Docker, the ID of the image of colla's own containers."""
-    is_tracked: bool = False
-    """Whether the containers get their volume through the tracking file system."""
+    is_mounted: bool = False
+    """Whether the containers get their volume from a mount of the node's store."""
     direct_egress: dict[str, str] = {}
     """The `config` of each container's `DirectEgress`, or empty if the service has no egress."""
     proxy_variables: dict[str, str] = {}

@@ -580,7 +580,7 @@ class Pod:
         self.root_host_id = root_host_id
         self._paths = ReplicaPaths(Path(pod_plan.replica_dir), Path(pod_plan.endpoint))
         self._listeners = listeners
-        volumes = self._paths.mount if pod_plan.is_tracked else self.spec.volume_dir or self._paths.scratch
+        volumes = self._paths.mount if pod_plan.is_mounted else self.spec.volume_dir or self._paths.scratch
         self._mounts = mounts.PodMounts(
             self.spec,
             Path(volumes),
@@ -1049,6 +1049,8 @@ class Pod:
             > self.written_bytes_max
         ):
             return ExceededPodQuota("scratch", self.plan.written_bytes_max)
+        if self.plan.is_mounted:  # The volume's server refuses what does not fit.
+            return None
         # The sidecar enforces the size of captured files. This check also covers excluded files.
         bytes_max = self._read_size_limit() + self.plan.written_bytes_max
         if self.spec.volume_dir and measure_disk_usage([Path(self.spec.volume_dir)], bytes_max) > bytes_max:
@@ -1071,15 +1073,6 @@ class Pod:
     def _start_capture(self, volume: VolumeSpec) -> CaptureSupervisor:
         from colla.environments import sandbox
 
-        root = Path(self.spec.volume_dir)
-        root.mkdir(mode=0o700, parents=True, exist_ok=True)
-        # The node created these files, or another engine's containers did. No container of this pod runs yet,
-        # and the sidecar restores the owners once it may touch the files.
-        if root.stat().st_uid != self.root_host_id:
-            for _, directories, files, parent in os.fwalk(root):
-                for name in (*directories, *files):
-                    os.chown(name, self.root_host_id, self.root_host_id, dir_fd=parent, follow_symlinks=False)
-        os.chown(root, self.root_host_id, self.root_host_id)
         sidecar_config = SidecarConfig(
             root=jail.VOLUME_ROOT,
             folders=[
@@ -1093,13 +1086,13 @@ class Pod:
             filter=(sandbox.build_seccomp_filter(os.uname().machine) or b"").hex(),
         )
         errors = os.open(self._paths.helper_errors, os.O_WRONLY | os.O_APPEND)
-        if self.plan.is_tracked:
-            sidecar_config["tracking"] = self._mount_volume(root, sidecar_config, errors), jail.MOUNT_ROOT
+        id_count = plan.ID_COUNT if self.docker is None else plan.DOCKER_ID_COUNT
+        if self.plan.is_mounted:
+            sidecar_config["control"] = self._mount_volume(id_count, sidecar_config, errors)
         words = (
             self.root_host_id,
-            plan.ID_COUNT if self.docker is None else plan.DOCKER_ID_COUNT,
-            root,
-            self._paths.mount if self.plan.is_tracked else "",
+            id_count,
+            self._paths.mount if self.plan.is_mounted else self._prepare_plain_files(),
             make_private_directory(self._paths.scratch / "jail"),
             *sandbox.list_capture_code(),
         )
@@ -1108,15 +1101,29 @@ class Pod:
             sidecar_config, self._listeners.capture, self, before, waits_for_seeding=True, stderr=errors
         )
 
-    def _mount_volume(self, root: Path, sidecar_config: SidecarConfig, errors: int) -> int:
-        """Mount the tracking file system, and return its control socket, which stays open until the exit."""
-        from colla.capture.tracking_mount import CURRENT
-        from colla.environments.volume_mounts import build_mount_command
+    def _prepare_plain_files(self) -> Path:
+        root = Path(self.spec.volume_dir)
+        root.mkdir(mode=0o700, parents=True, exist_ok=True)
+        # The node created these files, or another engine's containers did. No container of this pod runs yet,
+        # and the sidecar restores the owners once it may touch the files.
+        if root.stat().st_uid != self.root_host_id:
+            for _, directories, files, parent in os.fwalk(root):
+                for name in (*directories, *files):
+                    os.chown(name, self.root_host_id, self.root_host_id, dir_fd=parent, follow_symlinks=False)
+        os.chown(root, self.root_host_id, self.root_host_id)
+        return root
 
+    def _mount_volume(self, id_count: int, sidecar_config: SidecarConfig, errors: int) -> int:
+        """Mount the volume, and return its server's control socket, which stays open until the exit."""
+        from colla.volume_fs.mount import CURRENT
+        from colla.environments.volume_mounts import build_mount_command, build_server_config
+
+        ids = range(self.root_host_id, self.root_host_id + id_count)
+        server = build_server_config(sidecar_config, self.plan.written_bytes_max, ids)
         ours, theirs = socket.socketpair()
         with ours, theirs:
             command = build_mount_command(
-                CURRENT, root, self._paths.mount, theirs.fileno(), sidecar_config, self.plan.written_bytes_max
+                CURRENT, Path(self.spec.volume_store), self._paths.mount, theirs.fileno(), server
             )
             # The shim sends the service's signals to this process's whole group.
             done = subprocess.run(command, pass_fds=[theirs.fileno()], stderr=errors, start_new_session=True)
@@ -1284,7 +1291,7 @@ def main() -> int:
             processes.enter_podman(pod_plan.engine_variables)
         elif not engine.is_podman and engine.is_rootless:
             # A mount is possible only in the daemon's mount namespace.
-            kinds = ("user", "mnt") if pod_plan.is_tracked else ("user",)
+            kinds = ("user", "mnt") if pod_plan.is_mounted else ("user",)
             processes.enter_rootless_docker(pod_plan.engine, *kinds)
     except (OSError, EnvironmentCallError) as error:
         log_warning(f"colla cannot reach into the containers of this engine: {error}")

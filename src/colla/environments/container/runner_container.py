@@ -120,7 +120,7 @@ def _build_runner_request(pod_plan: PodPlan) -> dict[str, object]:
         CapAdd=RUNNER_CAPABILITIES,
         # Docker's profiles forbid mounts, and looking at the processes of other containers.
         SecurityOpt=["apparmor=unconfined", "label=disable"],
-        Devices=[FUSE_DEVICE] if pod_plan.is_tracked else [],
+        Devices=[FUSE_DEVICE] if pod_plan.is_mounted else [],
         Memory=RUNNER_MEMORY_BYTES if is_limited else 0,
         Ulimits=[{"Name": "nofile", "Soft": soft, "Hard": hard}],
     )

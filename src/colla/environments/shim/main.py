@@ -950,7 +950,7 @@ def create_freezer(cgroup: dict[str, Any] | None) -> Freezer[int]:
 
 VOLUME_FILES_MAX = 1_000_000
 VOLUME_DEPTH_MAX = 256
-"""The tracking file system refuses deeper paths, so this kills only a program that runs without it."""
+"""These limits apply to plain files. The server of a mounted volume enforces its own."""
 
 
 class ShimVolumeWorkload:
@@ -962,7 +962,7 @@ class ShimVolumeWorkload:
     """
 
     def __init__(self, shim: Shim) -> None:
-        from colla.capture.private_mounts import detach_mounts, make_undumpable, to_path
+        from colla.capture.private_mounts import make_undumpable, receive_root
         from colla.capture.supervisor import CaptureSupervisor
 
         self.shim = shim
@@ -972,18 +972,19 @@ class ShimVolumeWorkload:
             os.set_inheritable(file, False)
         if config["contained"]:
             make_undumpable()  # The volume's lock is a descriptor of a directory on the host.
-        if "tracking" in config:
-            control, temporary = config["tracking"]
+        if (control := config["kept"].get("control")) is not None:
             os.set_inheritable(control, False)
-            private = live, mounted = detach_mounts(temporary)
-            config["kept"] |= {"root": to_path(live), "tracking": (control, to_path(mounted))}
-            config["kept"]["private"] = private
+            try:
+                config["kept"]["private"] = receive_root(control)
+            except OSError as error:
+                shim.write_status(capture_failed=f"its volume could not be mounted: {error}")
+                sys.exit(127)
         self.supervisor = CaptureSupervisor(config["kept"], config["kept_files"][0], self)
         SIDECAR_PID_GETTERS.append(lambda: self.supervisor.pid)
         if not self.supervisor.wait_materialized():
             shim.write_status(capture_failed=self.supervisor.error)
             sys.exit(127)
-        if shim.scratch_quota.bytes_max:
+        if shim.scratch_quota.bytes_max and control is None:
             _thread.start_new_thread(self.enforce_quota, ())
 
     def enforce_quota(self) -> None:
@@ -1001,8 +1002,6 @@ class ShimVolumeWorkload:
             VOLUME_FILES_MAX,
             VOLUME_DEPTH_MAX,
         )
-        if "tracking" in sidecar_config:
-            monitor.mounts.append(sidecar_config["tracking"][1])
         try:
             while not (found := monitor.step())[1]:
                 time.sleep(found[0] or 0.0)
@@ -1314,8 +1313,6 @@ class DiskQuotaMonitor:
         """The volume's home directory, which is mounted inside the scratch directory but not counted."""
         self.files_max = files_max or FILES_MAX
         self.directories: list[str] = config.get("scratch", [])
-        self.mounts: list[str] = []
-        """Other file systems that show the same files, and through which the program opens them."""
         self.bytes_max: int = config.get("scratch_bytes_max", 0)
         self.due = time.monotonic() + QUOTA_CHECK_INTERVAL_S
         self.unpersisted_dir = ""
@@ -1400,7 +1397,7 @@ class DiskQuotaMonitor:
             if written > self.bytes_max:
                 break
         else:
-            written += count_deleted_open_bytes(self.directories + self.mounts)
+            written += count_deleted_open_bytes(self.directories)
             self.detect_unpersisted_writes(bytes_by_directory)
         return ("bytes", self.bytes_max) if written > self.bytes_max else None
 

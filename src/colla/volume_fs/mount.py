@@ -1,4 +1,4 @@
-"""Mounts the tracking file system without root, forks its confined server, and executes the sandbox.
+"""Mounts a volume without root, forks its confined server, and executes the sandbox.
 
 There are three methods:
 
@@ -8,10 +8,9 @@ There are three methods:
 - `CURRENT` mounts in the namespaces of the caller, which must be root there. A container engine can then bind
   the mount, which stays until the owner of the mount point removes it.
 
-The server keeps no descriptor of the launch. It has no network, and sees only the live directory and,
-read-only, the system's and Python's code. With `FUSERMOUNT`, Landlock enforces that where the kernel allows.
-It runs as the owner of the live directory, and has no capabilities, except those for files if it serves
-several users. This module uses only the standard library.
+The server keeps no descriptor of the launch. It has no network and no capabilities, runs as the owner of the
+store, and can write no file. It reads only the store's directory and the system's and Python's code. With
+`FUSERMOUNT`, Landlock enforces that, so this method needs Linux 6.2.
 """
 
 # ruff: noqa: PTH116, PTH123, PTH208
@@ -28,31 +27,29 @@ import sys
 from pathlib import Path
 from typing import Final, NoReturn, TypedDict
 
-from . import jail, landlock
-from .file_tree import FileTree, VolumeScope
-from .tracking_fs import TrackingFileSystem
-from .tracking_quota import VolumeQuota
-from .tracking_server import TrackingServer
+from colla.capture import jail, landlock
+from colla.capture.deployed_files import create_mount_points
+from colla.capture.file_tree import FileTree, VolumeScope
+
+from . import server
+from .config import VolumeServerConfig
 
 NAMESPACE = "namespace"
 FUSERMOUNT = "fusermount"
 CURRENT = "current"
 MOUNT_BOOTSTRAP: Final = (
-    "import sys; sys.path.append(sys.argv.pop(1)); from colla.capture.tracking_mount import main; main()"
+    "import sys; sys.path += sys.argv.pop(1).splitlines(); from colla.volume_fs.mount import main; main()"
 )
 FUSERMOUNT_PROGRAM: Final = "fusermount3"
 CLONE_NEWNS = 0x20000
 CLONE_NEWUSER = 0x10000000
 CLONE_NEWNET = 0x40000000
-PR_SET_SECUREBITS = 28
-SECBIT_NO_SETUID_FIXUP = 4
 MS_NOSUID = 2
 MS_NODEV = 4
 MS_NOATIME = 1024
-FILE_CAPABILITIES: Final = 0b11011
-"""CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_FOWNER and CAP_FSETID."""
+MNT_DETACH = 2
 SERVER_BYTES_MAX: Final = 1 << 30
-"""The server's memory, which nothing else limits on a node without cgroups. A million files need half."""
+"""The server's memory, which nothing else limits on a node without cgroups."""
 
 _libc = ctypes.CDLL(None if os.name == "posix" else "msvcrt", use_errno=True)  # Windows only imports this.
 
@@ -62,27 +59,21 @@ class MountConfig(TypedDict):
 
     Attributes:
         method: `NAMESPACE`, `FUSERMOUNT` or `CURRENT`.
-        live: The directory that holds the volume's files.
-        mount: An empty directory on which to mount them.
-        control: The descriptor of the server's end of its control socket (see `tracker`).
-        owners: Whether the files belong to several users, as in a container.
+        store: The path of the volume's store, which the node keeps open.
+        mount: An empty directory on which to mount the volume.
+        control: The descriptor of the server's end of its control socket (see `capture.server_protocol`).
         filter: The server's seccomp filter in hexadecimal, or "" if there is none for this processor.
         code: The directories from which Python loads modules and libraries.
-        folders: The persistent directories, as in `SidecarConfig`.
-        ignore: The patterns of files that are not replicated.
-        spare_bytes: How far the disk use may exceed the volume's size limit before the program is killed.
+        server: The server's own settings.
     """
 
     method: str
-    live: str
+    store: str
     mount: str
     control: int
-    owners: bool
     filter: str
     code: list[str]
-    folders: list[str]
-    ignore: list[str]
-    spare_bytes: int
+    server: VolumeServerConfig
 
 
 def main() -> None:
@@ -96,9 +87,29 @@ def main() -> None:
         sys.exit(f"the volume could not be mounted: {error}")
     if not os.fork():
         _serve(config, device, unmounter)
-    os.close(config["control"])
+    os.close(device)  # A call on the mount would otherwise wait forever for a server that has died.
+    try:
+        with socket.socket(fileno=config["control"]) as control:
+            # This refuses a symlink, which the sandbox would follow on the host.
+            with contextlib.closing(FileTree(config["mount"])) as tree:
+                create_mount_points(tree, VolumeScope(config["server"]["folders"], ()))
+            if config["method"] != CURRENT:
+                socket.send_fds(control, [b"\0"], [_open_root(config)])
+    except OSError as error:
+        sys.exit(f"the volume could not be mounted: {error}")
     if command := sys.argv[2:]:
         os.execv(command[0], command)
+
+
+def _open_root(config: MountConfig) -> int:
+    """Return a descriptor for `private_mounts`, in a mount that is detached once the sandbox is set up."""
+    mount = os.fsencode(config["mount"])
+    if config["method"] == FUSERMOUNT:
+        return os.open(mount, os.O_PATH)
+    _check(_libc.mount(mount, mount, None, ctypes.c_ulong(jail.BIND), None), "mount")
+    root = os.open(mount, os.O_PATH)
+    _check(_libc.umount2(mount, MNT_DETACH), "umount")
+    return root
 
 
 def _check(result: int, call: str) -> None:
@@ -153,6 +164,7 @@ def _serve(config: MountConfig, device: int, unmounter: int | None) -> NoReturn:
     for descriptor in {*map(int, os.listdir("/proc/self/fd"))} - {2, device, config["control"], unmounter}:
         with contextlib.suppress(OSError):  # One of them was that of the listing.
             os.close(descriptor)
+    os.dup(os.open(os.devnull, os.O_RDWR))  # SQLite refuses descriptors below 3 for a database.
     pending = [] if unmounter is None else [unmounter]
 
     def unmount_on_host() -> None:
@@ -160,48 +172,43 @@ def _serve(config: MountConfig, device: int, unmounter: int | None) -> NoReturn:
             os.close(pending.pop())
 
     control = socket.socket(fileno=config["control"])
-    scope = VolumeScope(config["folders"], config["ignore"])
     try:
-        tree = _confine(config)
-    except PermissionError as error:  # The host's policy forbids this method, which is not a crash.
+        store = _confine(config)
+    except OSError as error:  # The host's policy or kernel forbids this method, which is not a crash.
         sys.exit(f"the volume's server could not be confined: {error}")
-    files = TrackingFileSystem(tree, VolumeQuota(tree, scope, config["spare_bytes"]))
-    TrackingServer(files, device, control).run(unmount_on_host)
+    with contextlib.suppress(ConnectionResetError):  # The replica has ended before it received the root.
+        server.serve(config["server"], str(store), device, control, unmount_on_host)
     sys.exit(0)
 
 
-def _confine(config: MountConfig) -> FileTree:
-    """Restrict this process to the live directory, and return that.
+def _confine(config: MountConfig) -> Path:
+    """Restrict this process to reading the store, and return the path that the store has afterward.
 
     The standard library imports modules at any time, for example to print a traceback, so its code stays
-    readable. The program fills the live directory, which is thus neither the root nor the working directory.
+    readable. A program's plain files may lie beside the store, which is thus not in the root directory.
     """
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     resource.setrlimit(resource.RLIMIT_DATA, (SERVER_BYTES_MAX, SERVER_BYTES_MAX))
-    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     os.chdir("/")
-    live = config["live"]
-    if config["method"] != FUSERMOUNT:
+    store = Path(config["store"])
+    if config["method"] == FUSERMOUNT:
+        landlock.allow_only_reading([*config["code"], str(store.parent)])
+    else:
         _check(_libc.unshare(CLONE_NEWNET), "unshare")
         root = Path("/proc")  # It always exists, and covering it hides nothing that the new root needs.
-        jail.build_root(root, live, config["code"])
+        jail.build_root(root, str(store.parent), config["code"], jail.READ_ONLY)
         jail.enter_root(root)
-        live = jail.VOLUME_ROOT
-        _become_owner(os.stat(live))
-    elif config["filter"] and landlock.get_landlock_abi() >= landlock.ABI_MIN:
-        paths = {"read": config["code"], "write": [live]}
-        landlock.apply_landlock({**paths, "ways": [], "connect": False, "filter": config["filter"]}, 0)
-    os.umask(0)
-    landlock.drop_capabilities(FILE_CAPABILITIES if config["owners"] else 0)
+        store = Path(jail.VOLUME_ROOT, store.name)
+        _become_owner(store.stat())
+    landlock.drop_capabilities()
     if config["filter"]:
         landlock.apply_seccomp(config["filter"])
-    return FileTree(live, config["owners"])
+    return store
 
 
-def _become_owner(directory: os.stat_result) -> None:
-    """Change from the host's root to the containers' root, whose new files the sidecar can read at once."""
-    if directory.st_uid != os.getuid():
-        _check(_libc.prctl(PR_SET_SECUREBITS, SECBIT_NO_SETUID_FIXUP, 0, 0, 0), "prctl")
+def _become_owner(store: os.stat_result) -> None:
+    """Change from the host's root, as which a pod runner under Docker mounts, to the node's user."""
+    if store.st_uid != os.getuid():
         os.setgroups([])
-        os.setgid(directory.st_gid)
-        os.setuid(directory.st_uid)
+        os.setgid(store.st_gid)
+        os.setuid(store.st_uid)
