@@ -96,7 +96,7 @@ async def test_deaths_of_the_server_the_sidecar_and_the_node_lose_no_write(tmp_p
         await cluster.deploy_wiki(VolumeSpec(consistency="consistent"))
         await cluster.write_until_confirmed(cluster.nodes[0])
         async with cluster.background_writes(cluster.nodes):
-            for victim in ["capture.tracking_mount", "capture.sidecar", "node"] * 2:
+            for victim in ["volume_fs.mount", "capture.sidecar", "node"] * 2:
                 await cluster.wait_for_more_notes(20)
                 primary = await cluster.wait_for_primary(3)
                 if victim == "node":

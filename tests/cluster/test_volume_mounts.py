@@ -109,9 +109,9 @@ async def test_mount_survives_restarts_and_is_removed_after_crashes(way: str) ->
         assert same == replica and found > lines
         lines = found
 
-        kill(node, "tracking_mount", signal.SIGSEGV)
+        kill(node, "volume_fs.mount", signal.SIGSEGV)
         (log,) = node.home.glob("*/node.log")
-        texts = "tracking_server.py", "colla itself failed: Fatal Python error"
+        texts = "volume_fs/server.py", "colla itself failed: Fatal Python error"
         await eventually(lambda: all(text in log.read_text() for text in texts), "the log has the crash")
         await eventually(lambda: replica not in node.list_volume_mounts(), "the dead mount is gone")
         await assert_replaced()

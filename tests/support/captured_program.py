@@ -1,4 +1,4 @@
-"""A real program with its capture sidecar in the process environment, and an in-memory node side.
+"""A real program with its capture sidecar in the process environment, and a stand-in for the node.
 
 All calls block. The program executes the Python statements that a test passes to `CapturedProgram.do`.
 """
@@ -12,12 +12,14 @@ import select
 import socket
 import sqlite3
 import textwrap
+import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
 import psutil
+from store_node import StoreNode
 
 from colla.capture.protocol import WorkloadExited
 from colla.environments.conformance.capture_receiver import InMemoryCaptureReceiver
@@ -63,13 +65,22 @@ class CapturedProgram:
         self.driver = driver
         self.directory = directory
         self.volume_root = directory / "volume"
-        self.node = InMemoryCaptureReceiver()
+        self.node = StoreNode(directory / "store") if driver._mount_method else InMemoryCaptureReceiver()
+        self._has_died = False
         self._runtime = RuntimeDirectory(directory / "run")
         self._runs = False
 
-    def start(
+    def start(self, deployed: dict[str, bytes] | None = None, **settings: Any) -> None:
+        """Call `launch`, connect the node, and wait until the program runs."""
+        self.launch(deployed, **settings)
+        self.node.connect(str(self.place.capture_socket))
+        self.do("")
+
+    def launch(
         self, deployed: dict[str, bytes] | None = None, memory_bytes: int = 1 << 30, **volume: Any
     ) -> None:
+        store = self.node.begin_mount(is_failover=self._has_died) if isinstance(self.node, StoreNode) else ""
+        self._has_died = False
         artifact = self.directory / "artifact"
         remove_tree(artifact)
         for name, content in {"obedient.py": SCRIPTABLE_PROGRAM.encode(), **(deployed or {})}.items():
@@ -81,6 +92,7 @@ class CapturedProgram:
             command=("python3", "-S", "obedient.py"),
             listen="fds",
             volume_dir=str(self.volume_root),
+            volume_store=store,
             volume=VolumeSpec(**volume),
             limits=ResourceLimits(memory_bytes=memory_bytes),
         )
@@ -92,8 +104,6 @@ class CapturedProgram:
             orders.connect(str(self.place.endpoint))
             self._line = orders.makefile("rw")
             self._orders = orders.fileno()
-        self.node.connect(str(self.place.capture_socket))
-        self.do("")
 
     def do(self, statements: str, *, keep_receiving: bool = False) -> Any:
         """Execute Python statements in the program, and return the value that they assign to `answer`.
@@ -148,6 +158,15 @@ class CapturedProgram:
             self.replica._kill_now()
             self.wait_for_exit()
         remove_tree(self.volume_root)
+        self._has_died = True
+
+    def close(self) -> None:
+        """Kill the program, and release the node."""
+        try:
+            self.die()
+        finally:
+            if isinstance(self.node, StoreNode):
+                self.node.shut_down()
 
     def wait_for_exit(self) -> ReplicaExit:
         self._runs = False
@@ -176,11 +195,13 @@ class CapturedProgram:
     @contextmanager
     def database(self, path: str = "data/db") -> Iterator[sqlite3.Connection]:
         """Open a copy of the captured database, as a new primary would find it, and check its integrity."""
+        contents = self.node.contents
+        name = f"copy-{threading.get_ident()}"  # The node's thread checks consistency points meanwhile.
         for end in ("", "-wal", "-shm", "-journal"):
-            (self.directory / f"copy{end}").unlink(missing_ok=True)
-            if (content := self.node.contents.get((path + end).encode())) is not None:
-                (self.directory / f"copy{end}").write_bytes(content)
-        with closing(sqlite3.connect(self.directory / "copy")) as copy:
+            (self.directory / f"{name}{end}").unlink(missing_ok=True)
+            if (content := contents.get((path + end).encode())) is not None:
+                (self.directory / f"{name}{end}").write_bytes(content)
+        with closing(sqlite3.connect(self.directory / name)) as copy:
             copy.execute("pragma synchronous=off")
             found = copy.execute("pragma integrity_check").fetchall()
             assert found == [("ok",)], found

@@ -17,7 +17,7 @@ from real_nodes import RealNode
 from colla.platforms.processes import open_pidfd
 
 MODULES = {
-    "file-system": "colla.capture.tracking_mount",
+    "file-system": "colla.volume_fs.mount",
     "sidecar": "colla.capture.sidecar",
     "shim": "shim.main",
     "runner": "colla.environments.container.pod",

@@ -10,13 +10,13 @@ import os
 import socket
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from capture_methods import serve_volume
 from link_streams import MemoryStream, stream_pair
+from mounted_volume import mount_store
 from waiting import eventually
 
 from colla.capture import protocol
@@ -316,20 +316,22 @@ async def real_capture(
     root = await host.data.prepare_live_directory(SERVICE, trial=trial)
     replica = ReplicaId(next(_numbers).to_bytes(16))
     root.mkdir(exist_ok=True)
-    with socket.socket(socket.AF_UNIX) as listener, serve_volume(root, method) as view:
+    with socket.socket(socket.AF_UNIX) as listener, ExitStack() as stack:
         listener.bind("")
         listener.listen()
         kept = SidecarConfig(root=str(root), folders=["data"], ignore=list(exclude), bytes_max=host.bytes_max)
         kept["background"] = list(background)
-        if view.control is not None:
-            kept["tracking"] = view.control.fileno(), str(view.root)
+        if method == "tracking":
+            root = root.parents[2] / f"mount-{replica.hex()}"
+            kept["root"] = str(root)
+            stack.enter_context(mount_store(host.volume_replica.directory / "store.db", kept))
         # Background files depend on whether the writer, which is the test, has them open.
         workload = NoopFreezer(os.getpid()) if background else NoopFreezer()
         supervisor = CaptureSupervisor(kept, listener.fileno(), workload)
         host.data.attach(SERVICE, replica, lambda: asyncio.sleep(0, listener.getsockname()), trial)
         try:
             assert await asyncio.to_thread(supervisor.wait_materialized), supervisor.error
-            yield view.root / "data", lambda: host.data.wait_replicated(SERVICE, replica)
+            yield root / "data", lambda: host.data.wait_replicated(SERVICE, replica)
         finally:
             await asyncio.to_thread(supervisor.end)
             workload.abort = lambda reason: None  # The mount's server ends next.

@@ -102,12 +102,7 @@ def describe_conflicts(conflicts: Sequence[bytes]) -> str:
 class _Installer:
     """The steps of `add_initial_files`."""
 
-    def __init__(
-        self,
-        tree: FileTree,
-        scope: VolumeScope,
-        on_progress: Callable[[], None]
-    ) -> None:
+    def __init__(self, tree: FileTree, scope: VolumeScope, on_progress: Callable[[], None]) -> None:
         self._tree = tree
         self._scope = scope
         self._on_progress = on_progress

@@ -129,9 +129,7 @@ def drop_capabilities() -> None:
         if _libc.prctl(PR_CAPBSET_DROP, number, 0, 0, 0) < 0:
             break  # The kernel has no more capabilities, or this process cannot drop any.
     _check_result(_libc.prctl(PR_CAP_AMBIENT, AMBIENT_CLEAR, 0, 0, 0))
-    _check_result(
-        _libc.capset(struct.pack("=Ii", CAPABILITY_VERSION_3, 0), bytes(24))
-    )
+    _check_result(_libc.capset(struct.pack("=Ii", CAPABILITY_VERSION_3, 0), bytes(24)))
 
 
 def _load_seccomp_program(program: bytes) -> None:

@@ -11,13 +11,11 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-import select
 import socket
 import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from functools import partial
 from typing import Final
 
 from .connection import (
@@ -51,7 +49,7 @@ from .protocol import (
 )
 from .server_client import NodeBarrier, ServerClient
 from .server_protocol import UNPUBLISHED_XATTR, UNSEEDED_XATTR
-from .supervisor import SERVER_DIED, SidecarConfig
+from .supervisor import SidecarConfig
 
 FAILED_FREEZES_MAX: Final = 3
 """After this many failures in a row, barriers fail instead of waiting."""
@@ -297,5 +295,4 @@ def run_mounted_sidecar(
     except OSError as error:
         # The errors of the connection to the node never get here.
         has_died = isinstance(error, ConnectionError) or error.errno == errno.ENOTCONN
-        reason = SERVER_DIED if has_died else f"its volume could not be written: {error}"
-        call_supervisor(f"failed {reason}")
+        call_supervisor("lost" if has_died else f"failed its volume could not be written: {error}")

@@ -9,8 +9,8 @@ The shim runs one supervisor for its program, and the pod runner runs one for al
 
 Invariant: whatever happens to the sidecar, a freeze ends after `FREEZE_S_MAX`.
 
-The two processes use a line protocol. The sidecar reports `seeding`, `failed REASON`, `done` or `laid`
-(materialized), whose reply is `1` if the volume has all of its initial content and may be captured. It
+The two processes use a line protocol. The sidecar reports `seeding`, `failed REASON`, `lost` (its server),
+`done` or `laid`, whose reply is `1` if the volume has all of its initial content and may be captured. It
 requests `open` (the inodes that the workload has open for writing), `freeze`, `thaw`, whose reply is `1` if
 the workload stayed frozen until then, and `probe`, whose reply is `1` if the workload is alive. End of file
 on the sidecar's standard input means that the workload has exited, provided that the supervisor still replies
@@ -40,6 +40,7 @@ FREEZE_WAIT_S: Final = 1.0
 FREEZE_S_MAX: Final = 10.0
 """This is too short for the default health check to have a frozen replica replaced."""
 LAST_BATCH_S_MAX: Final = 120.0
+SERVER_EXIT_S_MAX: Final = 5.0
 CRASHES_MAX = 5
 CRASH_WINDOW_S = 30.0
 LINE_BYTES_MAX: Final = 4096
@@ -194,6 +195,11 @@ class CaptureSupervisor:
             self._workload.abort(self.error)
         self._startup_done.set()
 
+    @property
+    def has_lost_server(self) -> bool:
+        """Whether the volume's server has ended, as it does when its state is replaced by another."""
+        return "control" in self._config and bool(select.select([self._config["control"]], [], [], 0)[0])
+
     def wait_materialized(self, timeout_s: float | None = None) -> bool:
         """Wait until the volume's files are on disk, and return whether the workload may start.
 
@@ -324,6 +330,10 @@ class CaptureSupervisor:
             self._has_begun_seeding = True
         elif word == "failed":
             self.error = rest
+        elif word == "lost":
+            # The mount may fail a moment before the control socket closes.
+            select.select([self._config["control"]], [], [], SERVER_EXIT_S_MAX)
+            self.error = SERVER_DIED
         elif word == "done":
             self._finished = True
         return ""

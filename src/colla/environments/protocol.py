@@ -455,7 +455,7 @@ class ReplicaExit(ProtocolStruct, frozen=True, kw_only=True):
     Attributes:
         reason: `exited` (by itself), `killed` (by a signal or for exceeding a quota), `stopped` (on request),
             `out_of_memory`, `not_started` (the launch failed), `never_listened` (it was not ready in time),
-            or `lost` (its exit was not recorded).
+            or `lost` (its exit was not recorded, or its mounted volume has gone away).
         code: The exit code, or None if a signal killed the program or its exit was not observed.
         signal: The number of the signal that killed the program, if any.
         message: An explanation for users.

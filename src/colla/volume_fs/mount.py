@@ -31,7 +31,6 @@ from colla.capture import jail, landlock
 from colla.capture.deployed_files import create_mount_points
 from colla.capture.file_tree import FileTree, VolumeScope
 
-from . import server
 from .config import VolumeServerConfig
 
 NAMESPACE = "namespace"
@@ -161,6 +160,8 @@ def _mount_with_helper(config: MountConfig) -> tuple[int, int]:
 
 
 def _serve(config: MountConfig, device: int, unmounter: int | None) -> NoReturn:
+    from . import server  # The environment server imports this module only for its settings.
+
     for descriptor in {*map(int, os.listdir("/proc/self/fd"))} - {2, device, config["control"], unmounter}:
         with contextlib.suppress(OSError):  # One of them was that of the listing.
             os.close(descriptor)

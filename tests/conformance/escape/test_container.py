@@ -388,7 +388,6 @@ async def test_compromised_sidecar_reaches_only_the_volume(tmp_path: Path, liste
         ROOT_HOST_ID,
         ID_COUNT,
         tmp_path / "kept",
-        "",
         tmp_path / "empty",
         "/usr",
         "/bin",

@@ -17,15 +17,14 @@ import socket
 import sys
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import aclosing, closing, contextmanager, suppress
+from contextlib import aclosing, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
 import msgspec
 import psutil
 
-from colla.environments.volume_mounts import open_test_store
-from colla.capture.protocol import AttachServer, DATA_BYTES_MAX, StartWorkload, encode
+from colla.capture.protocol import DATA_BYTES_MAX, AttachServer, StartWorkload, encode
 from colla.capture.supervisor import LAST_BATCH_S_MAX
 from colla.environments.container.advisories import judge_engine
 from colla.environments.container.engine import (
@@ -104,6 +103,7 @@ from colla.environments.runtime import (
 from colla.environments.sandbox import list_exhaustion_threats
 from colla.environments.server import HealthProblem, make_builtin_info
 from colla.environments.start_period import WorkCounters, read_work_counters
+from colla.environments.volume_mounts import open_test_store
 from colla.files.atomic_file import write_atomically
 from colla.host.engine_images import build_image_name
 from colla.model.contribution import HOST_ROOT_ISOLATION

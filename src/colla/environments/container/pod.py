@@ -31,7 +31,7 @@ import msgspec
 from colla.capture import jail
 from colla.capture.freezer import Freezer, is_stopped
 from colla.capture.protocol import OVERFULL_MARKER, SIZE_LIMIT_FILE, to_volume_path
-from colla.capture.supervisor import CaptureSupervisor, SidecarConfig
+from colla.capture.supervisor import SERVER_DIED, CaptureSupervisor, SidecarConfig
 from colla.environments.container import (
     docker,
     mounts,
@@ -669,6 +669,9 @@ class Pod:
         )
         if self._supervisor is not None:
             await asyncio.to_thread(self._supervisor.end)
+            if self._supervisor.has_lost_server:  # A container may have noticed first, but is not at fault.
+                message = f"It was ended because {SERVER_DIED}."
+                self._report.exit = ReplicaExit(reason="lost", message=message, cause="environment_failed")
         try:
             await asyncio.to_thread(self._remove_containers)
         except EnvironmentCallError as error:
@@ -1115,8 +1118,8 @@ class Pod:
 
     def _mount_volume(self, id_count: int, sidecar_config: SidecarConfig, errors: int) -> int:
         """Mount the volume, and return its server's control socket, which stays open until the exit."""
-        from colla.volume_fs.mount import CURRENT
         from colla.environments.volume_mounts import build_mount_command, build_server_config
+        from colla.volume_fs.mount import CURRENT
 
         ids = range(self.root_host_id, self.root_host_id + id_count)
         server = build_server_config(sidecar_config, self.plan.written_bytes_max, ids)

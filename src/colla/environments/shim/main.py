@@ -982,7 +982,9 @@ class ShimVolumeWorkload:
         self.supervisor = CaptureSupervisor(config["kept"], config["kept_files"][0], self)
         SIDECAR_PID_GETTERS.append(lambda: self.supervisor.pid)
         if not self.supervisor.wait_materialized():
-            shim.write_status(capture_failed=self.supervisor.error)
+            shim.write_status(
+                capture_failed=self.supervisor.error, lost_volume=self.supervisor.has_lost_server
+            )
             sys.exit(127)
         if shim.scratch_quota.bytes_max and control is None:
             _thread.start_new_thread(self.enforce_quota, ())
@@ -1040,7 +1042,7 @@ class ShimVolumeWorkload:
         return is_alive
 
     def abort(self, reason: str) -> None:
-        self.shim.write_status(capture_failed=reason)
+        self.shim.write_status(capture_failed=reason, lost_volume=self.supervisor.has_lost_server)
         os.kill(os.getpid(), signal.SIGALRM)
 
 
