@@ -33,8 +33,6 @@ import time
 from collections.abc import Sequence
 from typing import Any, Final, NotRequired, Protocol, TypedDict
 
-from .inotify import find_writable_inodes
-
 FREEZE_WAIT_S: Final = 1.0
 """How long the processes have to come to a stop."""
 FREEZE_S_MAX: Final = 10.0
@@ -313,6 +311,8 @@ class CaptureSupervisor:
     def _handle_command(self, command: str) -> str:
         word, _, rest = command.partition(" ")
         if word == "open":
+            from .fallback.inotify import find_writable_inodes  # Only plain files need it.
+
             return json.dumps(list(find_writable_inodes(self._workload.list_pids()).items()))
         if word == "freeze" and self._frozen_until is None:
             self._frozen_until = time.monotonic() + FREEZE_S_MAX

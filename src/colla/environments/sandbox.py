@@ -45,9 +45,7 @@ from typing import Any, Final, NamedTuple
 from colla.capture import landlock
 from colla.capture.supervisor import find_hash_package
 from colla.environments.protocol import EXHAUSTION_THREATS, THREATS
-from colla.capture.supervisor import find_hash_package
 from colla.environments.runtime import make_error, make_private_directory
-from colla.capture.supervisor import find_hash_package
 from colla.environments.shim import interception, main
 from colla.model.service import LimitName
 
@@ -58,8 +56,7 @@ SHIM_PACKAGES: Final = ("colla/capture", "colla/environments/shim")
 """The only parts of colla that a sandbox shows, relative to the import root."""
 SHIM_BOOTSTRAP: Final = (
     "import sys; sys.path += sys.argv.pop(1).splitlines(); "
-    "from colla.capture.supervisor import find_hash_package
-from colla.environments.shim.main import main; main()"
+    "from colla.environments.shim.main import main; main()"
 )
 """The shim's directory comes last in `sys.path`, so that it cannot shadow the standard library."""
 WORKLOAD_API_DIR: Final = "/run/colla-group"
