@@ -6,8 +6,7 @@ the node for a pre-copy at the lowest priority. Only then does it enter a batch 
 standbys already have its chunks. Any write returns it to the first stage.
 
 Invariant: no consistency point contains a background file as it was while the program had it open for
-writing. If a write overlaps the final read, the file is removed from the batch. This module uses only the
-standard library.
+writing. If a write overlaps the final read, the file is removed from the batch.
 """
 
 from __future__ import annotations
@@ -19,8 +18,11 @@ import time
 from collections.abc import Callable, Collection, Iterator
 from typing import Final, Protocol
 
-from ..file_tree import WRITTEN, CaptureLedger, FileTree, VolumeScope, ignore_missing, make_stamp
-from ..protocol import BLOCK_BYTES, ENTRIES_MAX, HASH_BYTES, CaptureMessage, PrecopyData, hash_block
+from ..file_tree import FileTree, VolumeScope, ignore_missing
+from .inotify import WRITTEN
+from .ledger import CaptureLedger, make_stamp
+from .inventory import ENTRIES_MAX
+from ..protocol import BLOCK_BYTES, FILE, HASH_BYTES, CaptureMessage, PrecopyData, hash_block
 
 QUIET_S: Final = 0.5
 """Killing a program closes its files too, so a file counts as closed only if the program outlives that."""
@@ -101,11 +103,6 @@ class BackgroundFiles:
     def is_pending(self, path: bytes) -> bool:
         """Return whether `path` is a background path that may have changes that the node lacks."""
         return path in self._changing or path in self._closed or path in self._copying
-
-    @property
-    def is_idle(self) -> bool:
-        """Whether no background path has changes that the node lacks."""
-        return not (self._changing or self._closed or self._copying)
 
     @property
     def next_step_in_s(self) -> float:
@@ -190,7 +187,7 @@ class BackgroundFiles:
     def _add_to_batch(self) -> None:
         """Capture the pre-copied paths. No consistency point can occur before this has returned."""
         self._return_open_files()
-        before = {path: self._ledger.entries.get(path) for path in sorted(self._copying)}
+        before = {path: self._get_hashes(path) for path in sorted(self._copying)}
         for path in before:
             if path not in self._copying:
                 continue
@@ -202,10 +199,13 @@ class BackgroundFiles:
                 self.without_room = path
         self._return_open_files()
         for path, old in before.items():
-            new = self._ledger.entries.get(path)
-            if path not in self._copying and new is not None and new is not old and new.stamp is not None:
+            if path not in self._copying and (new := self._get_hashes(path)) is not None and new is not old:
                 self._host.drop_background_file(path)
         self._copying.clear()
+
+    def _get_hashes(self, path: bytes) -> bytearray | None:
+        """Return the hashes of a file in the ledger. Each read of the file replaces this object."""
+        return self._ledger.entries[path].hashes if self._ledger.get_kind(path) == FILE else None
 
     def _return_open_files(self) -> None:
         open_inodes = self._host.list_open_inodes()

@@ -1,100 +1,53 @@
-"""Change capture: turns a running workload's file writes into batches of changes.
+"""Turns a running workload's writes to plain files into batches of changes.
 
-Invariant: at each `ConsistencyPoint`, the node holds the state that `kill -9` of the whole workload would
-have left at a single instant. Between consistency points the engine may send torn data. The ledger records
-what the node has, and a file that is modified after it was read is read again.
+It works like pre-copy live migration. It sends the changed files while the program runs, then freezes the
+program and sends those that have changed again.
 
-This module compares changed paths with the ledger. How they are found, and how one instant is reached, is up
-to `tracked_engine` and its fallback, `freezing_engine`. It uses only the standard library.
+Invariants:
+- At each `ConsistencyPoint`, the node holds the state that `kill -9` of the whole workload would have left at
+  a single instant. Between them the engine may send torn data.
+- A write through a mapping, for which inotify has no event, changes the stamp of every file whose ledger
+  entry is not `racy`. Linux renews the stamp at the first write to a clean page, so a file that may be mapped
+  is synced before its stamp is trusted.
+
+Source: decision 0114.
 """
 
 from __future__ import annotations
 
-import abc
-import dataclasses
 import heapq
+import json
 import os
 import stat
+import tempfile
 import time
 from collections.abc import Callable, Collection
-from functools import partial
+from functools import cached_property
 from typing import Final
 
-from ..attribute_files import is_attribute_file
-from ..attribute_tracker import AttributeTracker
+from ..file_tree import FileTree, VolumeScope, format_path, ignore_missing, parent_path, strip_sqlite_suffix
+from ..protocol import CapturedChange, CaptureMessage, CaptureStatus, ConsistencyPoint
 from .background_files import BackgroundFiles
-from .block_comparison import compare_blocks
-from ..file_tree import (
-    KINDS,
-    MISSING_ERRNOS,
-    SUSPECT,
-    WRITTEN,
-    CaptureLedger,
-    FileTree,
-    LedgerEntry,
-    VolumeScope,
-    format_path,
-    make_stamp,
-    parent_path,
-    strip_sqlite_suffix,
-)
+from .comparison import PATHS_MAX, PathComparison
+from .inotify import ANY_INODE, MAPPED, METADATA, SUSPECT, WRITTEN, InotifyWatcher, probe_mmap_updates_ctime
+from .inventory import ENTRIES_MAX, LISTED_BYTES_MAX
+from .ledger import RACY_WINDOW_NS, CaptureLedger, LedgerEntry, is_racy
 from .materialize import APP_PREFIX
-from ..protocol import (
-    BLOCK_BYTES,
-    DIRECTORY,
-    ENTRIES_MAX,
-    FILE,
-    LISTED_BYTES_MAX,
-    PAGE_BYTES,
-    CapturedChange,
-    CaptureMessage,
-    CaptureStatus,
-    ConsistencyPoint,
-    FileEntry,
-    PageWrite,
-    PathDeletion,
-    WriteAllowance,
-    is_valid_path,
-    measure_listed_bytes,
-)
-from ..stat_cache import StampVerifier
+from .metadata import describe_notes
 
-DIRTY_PATHS_MAX: Final = 100_000
-SQLITE_MODE_OFFSET: Final = 19
-SQLITE_WAL_MODE: Final = b"\2"
-"""The byte at that offset in the header of a database that has a WAL."""
+MODE: Final = "freeze"
+REASON: Final = "its node cannot mount the volume"
 FAILED_BATCHES_MAX: Final = 5
 """How many consecutive batches may end without a consistency point before barriers fail."""
+PRECOPY_GROWTH_BYTES_MIN: Final = 4 << 20
+"""A file that is still being written is read only during the freeze, unless it has grown by this much."""
 
 
-@dataclasses.dataclass
-class FreezeWindow:
-    """The state of a short time in which the program cannot write, and nothing is sent to the node.
+class FreezingEngine:
+    """Finds changed paths with inotify and /proc, and sends them to the node.
 
-    Attributes:
-        deadline_s: When the workload must be resumed, in seconds of `time.monotonic()`.
-        deferred: Work that is postponed until the workload runs again.
-        held_bytes: How much was read while the tracking file system waited.
+    One instance serves one connection. Methods raise `OSError` on disk errors, and pass on errors from sending.
     """
-
-    deadline_s: float
-    deferred: list[Callable[[], None]] = dataclasses.field(default_factory=list)
-    held_bytes: int = 0
-
-
-class CaptureEngine(abc.ABC):
-    """Sends a running service's changes to its volume's files to the node for replication.
-
-    One instance serves one connection to the node. Methods raise `OSError` on disk errors, and pass on errors
-    from sending.
-    """
-
-    mode: str
-    reason: str
-    """The fields of `CaptureStatus` that describe the method."""
-    rest_s: float
-    """The shortest time between batches that no barrier waits for."""
-    _mmap_updates_ctime: bool
 
     def __init__(
         self,
@@ -105,9 +58,7 @@ class CaptureEngine(abc.ABC):
         send: Callable[[CaptureMessage], None],
         call_supervisor: Callable[[str], str],
     ) -> None:
-        """Create an engine. `call_supervisor` sends a command to the capture supervisor and returns its
-        reply.
-        """
+        """`call_supervisor` sends a command to the capture supervisor and returns its reply."""
         self._tree = tree
         self._scope = scope
         self._ledger = ledger
@@ -116,46 +67,30 @@ class CaptureEngine(abc.ABC):
         self._call_supervisor = call_supervisor
         self.on_progress: Callable[[], None] = lambda: None
         """Is called throughout comparisons, which can take hours without finding a change."""
-        self._attributes = AttributeTracker(tree, scope, ledger)
-        self.dirty = {b"": SUSPECT}
+        self._comparison = PathComparison(tree, scope, ledger, self)
         self.background = BackgroundFiles(tree, scope, ledger, send, self)
-        self._verifier = StampVerifier(tree, ledger, self.list_open_inodes, lambda: self._mmap_updates_ctime)
-        ledger.replaced.clear()  # These entries describe the disk before the volume was materialized.
-        self._pause: FreezeWindow | None = None
+        self.watcher = InotifyWatcher()
+        self.dirty = {b"": SUSPECT}
+        """The suspicion level of each path that must be compared."""
+        self._queue: list[bytes] = []
+        """A heap of the dirty paths that the current pass has yet to compare."""
+        self._touched_directories: set[bytes] = set()
+        """Those in which only journals, excluded or background files changed. That alone causes no batch."""
+        self._open_inodes: dict[int, int] = {}
+        self._listed_ns = 0
+        """When `_open_inodes` was read, in nanoseconds of `time.time_ns()`."""
+        self._is_precopying = False
         self._batch_open = True
         """Whether a batch has started and still needs its consistency point."""
         self.last_write_at = time.monotonic()
         self._failed_batches = 0
-        self._over_quota: set[bytes] = set()
-        self._hole_bytes: dict[bytes, int] = {}
-        """The results of `FileTree.measure_holes` in this batch."""
-        self._unreadable: set[bytes] = set()
+        self._outside_links: list[bytes] = []
         self._written_outside = b""
         """A file that the workload wrote in its application directory but outside the volume."""
 
-    @abc.abstractmethod
     def close(self) -> None:
-        """Stop watching for changes."""
-
-    @abc.abstractmethod
-    def poll(self) -> None:
-        """Update `last_write_at`, without sending anything."""
-
-    @property
-    @abc.abstractmethod
-    def change_descriptor(self) -> int:
-        """A descriptor that becomes readable when the program writes, or -1."""
-
-    @property
-    def is_urgent(self) -> bool:
-        """Whether the program's writes are waiting for the next batch."""
-        return False
-
-    def allow_writes(self) -> None:  # noqa: B027 - only back-pressure needs it
-        """Prepare for this process's own writes to the volume."""
-
-    def set_allowance(self, allowance: WriteAllowance) -> None:  # noqa: B027 - only a mount can refuse writes
-        """Limit the program's further writes to what the volume's nodes have room for."""
+        """Release the inotify watches."""
+        self.watcher.close()
 
     # --- status reporting ---
 
@@ -166,7 +101,7 @@ class CaptureEngine(abc.ABC):
         The cause is either that the volume exceeds its size limit, or that repeated attempts to copy its
         changing files during a brief suspension of the service have failed.
         """
-        if self._over_quota:
+        if self._comparison.over_quota:
             return (
                 f"The volume exceeds its limit ({self.bytes_max:,} bytes with its reserve, "
                 f"{ENTRIES_MAX:,} files, or {LISTED_BYTES_MAX >> 20} MiB of paths and block hashes), so new "
@@ -186,7 +121,7 @@ class CaptureEngine(abc.ABC):
         trouble = self.error
         code = ""
         if trouble:
-            code = "over_limit" if self._over_quota else "freeze_failed"
+            code = "over_limit" if self._comparison.over_quota else "freeze_failed"
         elif self.background.without_room:
             code = "no_room"
             trouble = f"{format_path(self.background.without_room)} is not saved because the volume is full."
@@ -196,102 +131,130 @@ class CaptureEngine(abc.ABC):
                 f"The service writes {format_path(self._written_outside)}, which is outside its volume. To "
                 "persist it, deploy with `--volume .`"
             )
-        return CaptureStatus(self.mode, self.reason, f"{trouble} {self._attributes.report}".strip(), code)
+        report = describe_notes({path: {"link"} for path in self._outside_links} | self._ledger.notes)
+        return CaptureStatus(MODE, REASON, f"{trouble} {report}".strip(), code)
 
     # --- consistency points ---
 
-    @abc.abstractmethod
     def capture_batch(self, *, workload_exited: bool = False) -> bool:
-        """Send the node everything that the service has written so far, and try to end with a consistency
-        point.
-
-        A consistency point tells the node that the changes sent so far form a crash-consistent file tree.
-        Reaching one may require suspending the service's processes briefly.
+        """Send everything that the program has written so far, and try to end with a consistency point.
 
         Args:
-            workload_exited: Whether they have all exited, so that the files can no longer change.
+            workload_exited: Whether its processes have all exited, so that the files can no longer change.
 
         Returns:
             True if a consistency point was reached or nothing had changed. False if the caller must try
-            again, because a suspension failed, or the volume is over its size limit.
+            again, because a freeze failed, or the volume is over its size limit.
         """
+        comparison = self._comparison
+        self._send_changes(is_precopy=not workload_exited)
+        if comparison.over_quota:  # A second pass can use the room that deletions have made.
+            self._send_changes(is_precopy=False)
+            if comparison.over_quota:
+                return False
+        if not (self.dirty or self._batch_open or self.watcher.incomplete or workload_exited):
+            return self._end_batch(0.0)
+        began_s = time.monotonic()
+        try:
+            if is_frozen := workload_exited or bool(self._call_supervisor("freeze")):
+                self._send_changes(is_precopy=False)
+                while self._touched_directories and (self._batch_open or workload_exited):
+                    self.enqueue(self._touched_directories.pop(), METADATA)
+                self._compare_queued()
+        finally:
+            stayed_frozen = workload_exited or self._call_supervisor("thaw")
+        if is_frozen and stayed_frozen and not self.dirty:
+            return self._end_batch(time.monotonic() - began_s)
+        self._failed_batches += 1
+        return False
 
-    @property
-    def should_verify_stamps(self) -> bool:
-        """Whether a batch would verify further stamps now, and cost next to nothing."""
-        return self._verifier.is_due and not (self.dirty or self._batch_open or self._over_quota)
+    def _send_changes(self, *, is_precopy: bool) -> None:
+        """Compare each path that has an event, or that may have changed without one (mmap, direct I/O)."""
+        self._listed_ns = time.time_ns()
+        before = self._open_inodes
+        self._open_inodes = dict(json.loads(self._call_supervisor("open")))
+        for inode, suspicion in (*before.items(), *self._open_inodes.items()):
+            known = self._ledger.by_inode.get(inode)
+            for path in known.names if known else ():
+                is_stamped = suspicion != MAPPED or self._mmap_updates_ctime
+                self._mark_dirty(path, min(suspicion, SUSPECT) if is_stamped else WRITTEN)
+        if self.watcher.incomplete or ANY_INODE in before or ANY_INODE in self._open_inodes:
+            self._mark_dirty(b"", SUSPECT)
+        self.poll()
+        while self._comparison.over_quota:
+            self.dirty[self._comparison.over_quota.pop()] = WRITTEN
+        self._comparison.begin_pass()
+        self._is_precopying = is_precopy
+        self._queue = sorted(self.dirty)  # Directories come before their contents.
+        self._compare_queued()
+        self._is_precopying = False
+        self.poll()
 
-    def _is_captured(self, known: LedgerEntry) -> bool:
-        """Return whether a consistency point proves that the entry's hashes belong to its stamp."""
-        path = known.entry.path
-        if self._unreadable and known.racy:
-            return False
-        return self.background.is_idle or not (known.racy and self._scope.is_background(path))
-
-    def _end_batch(self, pause_s: float, *, is_last: bool = False) -> bool:
+    def _compare_queued(self) -> None:
         if self._tree.is_deleted():
             raise FileNotFoundError("the volume directory was deleted")
-        for change in self._attributes.list_changes(self._check_quota, has_batch=self._batch_open or is_last):
-            self._batch_open = True
-            self._send(change)
-        if self._over_quota:
+        while self._queue:
+            self.on_progress()
+            if (path := heapq.heappop(self._queue)) in self.dirty:
+                self._sync_path(path, self.dirty.pop(path))
+
+    def _sync_path(self, path: bytes, suspicion: int) -> None:
+        with ignore_missing():
+            self._comparison.sync_path(path, suspicion)
+            return
+        self._mark_dirty(path, WRITTEN)
+
+    def _end_batch(self, pause_s: float) -> bool:
+        if self._tree.is_deleted():
+            raise FileNotFoundError("the volume directory was deleted")
+        if self._comparison.over_quota:
             return False
         if self._batch_open:
             self._send(ConsistencyPoint(round(pause_s * 1e6)))
         self._batch_open = False
         self._failed_batches = 0
+        self._outside_links = self._comparison.list_outside_links()
         self._ledger.replaced.clear()
-        self._hole_bytes.clear()
-        self._verifier.finish(self._is_captured)
+        self._verify_stamps()
         return True
 
-    def _emit_change(self, change: CapturedChange) -> None:
-        self._batch_open = True
-        if self._pause is None:
-            self._send(change)
-        else:
-            self._pause.deferred.append(partial(self._send, change))
+    def _verify_stamps(self) -> None:
+        """Verify the stamps that were past when the open files were listed, without reading those files.
 
-    def _report_progress(self) -> None:
-        if self._pause is None:
-            self.on_progress()
+        Each earlier write to a closed file has caused an event, which this consistency point covers.
+        """
+        try:
+            if not self._ledger.unverified or not self._mmap_updates_ctime:
+                return
+        except OSError:
+            return  # A full disk must not stop the capture of deletions. The next batch tries again.
+        has_unreadable = any("unreadable" in notes for notes in self._ledger.notes.values())
+        for known in list(self._ledger.unverified):
+            assert known.stamp is not None
+            if known.stamp.inode in self._open_inodes or not known.stamp.is_past(self._listed_ns):
+                continue
+            if not (known.racy and has_unreadable) and not any(map(self.background.is_pending, known.names)):
+                self._ledger.mark_verified(known)
 
-    # --- background paths (see `BackgroundHost`) ---
-
-    @abc.abstractmethod
-    def list_open_inodes(self) -> Collection[int]:
-        """Return the files that are open for writing, and then process all changes so far."""
-
-    def capture_background_path(self, path: bytes, suspicion: int) -> bool:
-        """Send the changes of one background path. Return False if it does not fit into the volume."""
-        over_quota = self._over_quota
-        self._over_quota = set()
-        for other, more in self._sync_path(path, suspicion):
-            if not self.background.defer(other, more, is_event=False):
-                self._mark_dirty(other, more)
-        fits = path not in self._over_quota
-        self._over_quota = over_quota | (self._over_quota - {path})
-        return fits
-
-    def drop_background_file(self, path: bytes) -> None:
-        """Remove a background file from the node's copy of the volume."""
-        self._drop(path)
+    @cached_property
+    def _mmap_updates_ctime(self) -> bool:
+        with tempfile.TemporaryFile(dir=self._tree.root) as file:
+            return probe_mmap_updates_ctime(file.fileno())
 
     # --- dirty paths ---
 
-    def _mark_dirty(self, path: bytes, suspicion: int) -> None:
-        if self.background.defer(path, suspicion, is_event=True):
-            return
-        if len(self.dirty) >= DIRTY_PATHS_MAX:
-            path = b""
-            suspicion = SUSPECT
-        self.dirty[path] = max(suspicion, self.dirty.get(path, 0))
+    def poll(self) -> None:
+        """Process the pending inotify events, without sending anything."""
+        for path, suspicion in self.watcher.read_changes():
+            self._note_change(path, suspicion)
 
     def _note_change(self, path: bytes, suspicion: int) -> None:
         is_included = self._scope.includes(path)
-        is_due = is_included and path == strip_sqlite_suffix(path) and not self._scope.is_background(path)
-        if suspicion == WRITTEN:
-            self._attributes.touch_directory(parent_path(path), is_due=is_due)
+        if suspicion == WRITTEN and (parent := parent_path(path)) in self._ledger.entries:
+            if is_included and path == strip_sqlite_suffix(path) and not self._scope.is_background(path):
+                self._mark_dirty(parent, METADATA)
+            else:
+                self._touched_directories.add(parent)
         if not path or is_included:
             self.last_write_at = time.monotonic()
             self._mark_dirty(path, suspicion)
@@ -303,206 +266,66 @@ class CaptureEngine(abc.ABC):
                 else b""
             )
 
-    def _scan_dirty(self) -> None:
-        """Process all dirty paths, directories before their contents."""
-        due = dict.fromkeys(self._over_quota, WRITTEN) | self.dirty
-        self.dirty = {}
-        self._over_quota = set()
-        order = sorted(due)
-        seen = set()
-        while order:
-            self._report_progress()
-            seen.add(path := heapq.heappop(order))
-            suspicion = due[path] = max(due[path], self.dirty.pop(path, 0))
-            if self._pause is not None and time.monotonic() > self._pause.deadline_s:
-                self._mark_dirty(path, suspicion)
-                continue
-            for other, more in self._sync_path(path, suspicion):
-                if self.background.defer(other, more, is_event=False):
-                    continue
-                # A hard link to the same file may have been checked less thoroughly.
-                if other not in due or (other in seen and more > due[other]):
-                    seen.discard(other)
-                    heapq.heappush(order, other)
-                due[other] = max(more, due.get(other, 0))
+    def _mark_dirty(self, path: bytes, suspicion: int) -> None:
+        """Have the next pass compare a path."""
+        if len(self.dirty) >= PATHS_MAX and not self._scope.is_background(path):
+            path = b""
+            suspicion = SUSPECT
+        for due in self._defer(path, suspicion, is_event=True):
+            self.dirty[due] = max(suspicion, self.dirty.get(due, 0))
 
-    def _sync_path(self, path: bytes, suspicion: int) -> list[tuple[bytes, int]]:
-        """Send the changes that bring `path` up to date on the node, and return further paths to check."""
-        if path in self._unreadable:
-            self._unreadable.remove(path)
-            suspicion = WRITTEN
-        if not path:
-            return self._scan_directory(path)
-        # If the node does not have the parent directory yet, this path is handled when the parent is.
-        if self._ledger.get_kind(parent_path(path)) != DIRECTORY or is_attribute_file(path):
-            return []
-        try:
-            return self._compare(path, suspicion)
-        except PermissionError:
-            self._on_unreadable(path)
-        except OSError as error:
-            if error.errno not in MISSING_ERRNOS:
-                raise
+    def enqueue(self, path: bytes, suspicion: int) -> None:
+        """Have the current pass compare a path."""
+        for due in self._defer(path, suspicion, is_event=False):
+            self.dirty[due] = max(suspicion, self.dirty.get(due, 0))
+            heapq.heappush(self._queue, due)
+
+    def _defer(self, path: bytes, suspicion: int, *, is_event: bool) -> list[bytes]:
+        """Hand over a background path. Return the paths to compare now, such as its other names."""
+        if not self.background.defer(path, suspicion, is_event=is_event):
+            return [path]
+        known = self._ledger.entries.get(path)
+        return [name for name in known.names if not self._scope.is_background(name)] if known else []
+
+    # --- for `PathComparison` ---
+
+    def emit(self, change: CapturedChange) -> None:
+        """Add a change to the open batch."""
+        self._batch_open = True
+        self._send(change)
+
+    def postpone(self, path: bytes, known: LedgerEntry, found: os.stat_result) -> bool:
+        """Leave a changed file to the freeze if that must read it anyway, and return whether it must."""
+        has_grown = found.st_size - known.entry.size >= PRECOPY_GROWTH_BYTES_MIN
+        if is_busy := self._is_precopying and is_racy(found) and not has_grown:
             self._mark_dirty(path, WRITTEN)
-        return []
+        return is_busy
 
-    def _on_unreadable(self, path: bytes) -> None:
-        if len(self._unreadable) < DIRTY_PATHS_MAX:
-            self._unreadable.add(path)
-            self._attributes.note_unreadable(path)
+    def begin_read(self, file: int, found: os.stat_result) -> bool:
+        """Prepare an open file for being read, and return whether its stamp is racy."""
+        # A file that has changed since the mappings were listed may have been mapped since then.
+        racy = self._listed_ns - RACY_WINDOW_NS < found.st_ctime_ns < time.time_ns() + RACY_WINDOW_NS
+        if not racy and MAPPED in (self._open_inodes.get(found.st_ino), self._open_inodes.get(ANY_INODE)):
+            os.fdatasync(file)
+            racy = not self._mmap_updates_ctime
+        return racy
 
-    def _scan_directory(self, path: bytes) -> list[tuple[bytes, int]]:
-        with self._tree.open(path, os.O_DIRECTORY) as directory:
-            children = {*self._tree.list_directory(path), *self._ledger.children.get(path, ())}
-            return [(child, SUSPECT) for child in children if not self._is_unchanged_file(child, directory)]
+    # --- for `BackgroundFiles` ---
 
-    def _is_unchanged_file(self, path: bytes, directory: int) -> bool:
-        """Return whether a scan can skip a child of the open `directory`. This is its fast path."""
-        known = self._ledger.entries.get(path)
-        if known is None or known.racy or known.entry.kind != FILE:
-            return False
-        if path.endswith((b"-wal", b"-shm")) or path in self._unreadable:
-            return False
-        try:
-            found = os.stat(path.rpartition(b"/")[2], dir_fd=directory, follow_symlinks=False)
-        except OSError:
-            return False  # `_compare` meets the same error and handles it.
-        return known.stamp == make_stamp(found)
+    def list_open_inodes(self) -> Collection[int]:
+        """Return the files that are open for writing, and then process all pending inotify events."""
+        inodes = {inode for inode, _ in json.loads(self._call_supervisor("open"))}
+        self.poll()
+        return inodes
 
-    def _compare(self, path: bytes, suspicion: int) -> list[tuple[bytes, int]]:
-        found = self._tree.stat(path) if self._scope.includes(path) else None
-        entry = self._tree.make_entry(path, found)
-        known = self._ledger.entries.get(path)
-        if entry is not None and not is_valid_path(path):
-            raise PermissionError
-        if found and entry and entry.kind == FILE and self._can_skip_sqlite_file(path, found):
-            entry = None
-        inode = found.st_ino if found else 0
-        links = self._list_affected_links(inode, path, suspicion, is_unlinked=False)
-        if known and known.stamp and known.stamp[0] != inode:
-            links += self._list_affected_links(known.stamp[0], path, suspicion, is_unlinked=True)
-        others = [(link, suspicion) for link in links]
-        if known is not None and (entry is None or entry.kind != known.entry.kind):
-            others += [(link, SUSPECT) for link in self._list_links_into(path)]
-            self._drop(path)
-            known = None
-        if found is None:
-            self._attributes.forget(path)
-        elif stat.S_IFMT(found.st_mode) not in KINDS:
-            self._observe(path, found)
-        if entry is None or found is None or not self._check_quota(entry):
-            return others
-        self._observe(path, found)
-        if entry.kind == FILE:
-            self._sync_file(entry, found, known, suspicion)
-            return others
-        if known is None or known.entry != entry:
-            self._ledger.put(LedgerEntry(entry))
-            self._emit_change(entry)
-            suspicion = WRITTEN
-        return others + (
-            self._scan_directory(path) if entry.kind == DIRECTORY and suspicion >= SUSPECT else []
-        )
+    def capture_background_path(self, path: bytes, suspicion: int) -> bool:
+        """Send the changes of one background path. Return False if it does not fit into the volume."""
+        self._comparison.begin_pass()
+        self._sync_path(path, suspicion)
+        fits = path not in self._comparison.over_quota
+        self._comparison.over_quota.discard(path)
+        return fits
 
-    def _list_links_into(self, directory: bytes) -> list[bytes]:
-        """Return the affected other names of the files below a directory that is about to be dropped."""
-        links = []
-        for path in self._ledger.list_subtree(directory)[1:]:
-            if stamp := self._ledger.entries[path].stamp:
-                links += self._list_affected_links(stamp[0], path, SUSPECT, is_unlinked=True)
-        return links
-
-    @abc.abstractmethod
-    def _list_affected_links(
-        self, inode: int, path: bytes, suspicion: int, *, is_unlinked: bool
-    ) -> list[bytes]:
-        """Return the other names of a file that must be compared because of a change at `path`.
-
-        The results of one scan must grow only in proportion to the number of names.
-
-        Args:
-            is_unlinked: Whether `path` is no longer a name of `inode`.
-        """
-
-    @abc.abstractmethod
-    def _sync_file(
-        self, entry: FileEntry, found: os.stat_result, known: LedgerEntry | None, suspicion: int
-    ) -> None:
-        """Send what the node lacks of a regular file. `known` is its entry in the ledger."""
-
-    def _observe(self, path: bytes, found: os.stat_result) -> None:
-        if self._attributes.observe(path, found):
-            self._batch_open = True
-
-    def _drop(self, path: bytes) -> None:
-        self._unreadable -= {name for name in self._unreadable if name.startswith(path + b"/")}
-        self._attributes.forget(path)
-        self._ledger.drop(path)
-        self._emit_change(PathDeletion(path))
-
-    def _check_quota(self, entry: FileEntry) -> bool:
-        ledger = self._ledger
-        known = self._ledger.entries.get(entry.path)
-        more_listed_bytes = measure_listed_bytes(entry) - (measure_listed_bytes(known.entry) if known else 0)
-        if (
-            (known is None and len(ledger.entries) >= ENTRIES_MAX)
-            or (more_listed_bytes > 0 and ledger.listed_bytes + more_listed_bytes > LISTED_BYTES_MAX)
-            or self._exceeds_size(entry, entry.size - (known.entry.size if known else 0))
-        ):
-            self._over_quota.add(entry.path if len(self._over_quota) < DIRTY_PATHS_MAX else b"")
-            return False
-        return True
-
-    def _exceeds_size(self, entry: FileEntry, more_bytes: int) -> bool:
-        """Return whether `entry`, which is `more_bytes` longer than before, grows the volume too much."""
-        if (excess_bytes := self._ledger.size_bytes + more_bytes - self.bytes_max) <= 0:
-            return False
-        holes = self._hole_bytes
-        paths = self._ledger.long_files | {entry.path}
-        holes[entry.path] = self._tree.measure_holes(entry)
-        if more_bytes <= 0 and not holes[entry.path]:  # A sparse file can grow without getting longer.
-            return False
-        for path in paths - holes.keys():
-            holes[path] = self._tree.measure_holes(self._ledger.entries[path].entry)
-        return excess_bytes > sum(holes[path] for path in paths)
-
-    # --- files -------------------------------------------------------------------------------------------
-
-    def _read(self, path: bytes) -> None:
-        """Read a file in full, and send the blocks whose hashes differ from those that the node has."""
-        with self._tree.open(path) as file:
-            found = os.fstat(file)
-            entry = self._tree.make_entry(path, found)
-            old = self._ledger.entries.get(path)
-            assert entry is not None
-            if not self._check_quota(entry):
-                return
-            self._ledger.put(new := self._begin_read(entry, found, file))
-            if entry_sent := old is None or old.entry != entry:
-                self._emit_change(entry)
-            for block, data in compare_blocks(old, new, file, self._report_progress):
-                if not entry_sent:
-                    entry_sent = True
-                    self._emit_change(entry)
-                self._emit_change(PageWrite(path, block * BLOCK_BYTES // PAGE_BYTES, data))
-
-    @abc.abstractmethod
-    def _begin_read(self, entry: FileEntry, found: os.stat_result, file: int) -> LedgerEntry:
-        """Return the ledger's entry, without hashes, for an open file that is about to be read in full."""
-
-    def _can_skip_sqlite_file(self, path: bytes, found: os.stat_result) -> bool:
-        """Return whether a file is a database's WAL index or empty WAL, which even a reader creates."""
-        if found.st_nlink > 1:  # Only the ledger leads from a write to all names of the file.
-            return False
-        if path.endswith(b"-shm"):
-            is_transient = self._is_wal_index(path, found)
-        else:
-            is_transient = path.endswith(b"-wal") and not found.st_size
-        database = strip_sqlite_suffix(path)
-        if not is_transient or database == path:
-            return False
-        return self._tree.read_sqlite_header(database).startswith(SQLITE_WAL_MODE, SQLITE_MODE_OFFSET)
-
-    @abc.abstractmethod
-    def _is_wal_index(self, path: bytes, found: os.stat_result) -> bool:
-        """Return whether a regular file that is named like one is SQLite's WAL index (see `wal_index`)."""
+    def drop_background_file(self, path: bytes) -> None:
+        """Remove a background file from the node's copy of the volume."""
+        self._comparison.drop(path)

@@ -1,4 +1,4 @@
-"""Detects which files a workload has modified, using inotify and /proc, for `freezing_engine`.
+"""Detects which files a workload has modified, using inotify and /proc, for `engine`.
 
 inotify reports each write after it completes, but it misses writes through memory mappings and some
 asynchronous writes. For those, /proc shows which files are open or mapped for writing. This module uses only
@@ -21,8 +21,15 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from ..file_tree import METADATA, OPEN, SUSPECT, WRITTEN
-
+# Suspicion levels: how likely it is that a path has changed.
+METADATA = 1
+"""Trust the file's stamp even if its ctime has changed."""
+OPEN = 2
+"""Trust the file's stamp."""
+SUSPECT = 3
+"""Trust the file's stamp unless it was racy, and rescan a directory."""
+WRITTEN = 4
+"""Read the file."""
 MAPPED: Final = WRITTEN + 1
 ANY_INODE: Final = -1
 """Stands for the mappings of a process that /proc does not show, because it is not dumpable."""
