@@ -20,6 +20,7 @@ from mounted_volume import mount_store
 from waiting import eventually
 
 from colla.capture import protocol
+from colla.capture.fallback.inventory import VolumeInventory
 from colla.capture.protocol import FILE, PAGE_BYTES, FileChange, FileEntry, PageWrite, PathDeletion
 from colla.capture.supervisor import CaptureSupervisor, SidecarConfig
 from colla.core.contract.effects import (
@@ -221,15 +222,6 @@ class VolumeHost:
         return sidecar
 
 
-class FakeSidecarSocket(SidecarSocket):
-    """A connection that by default ignores the scrub, which begins in any test that takes long enough."""
-
-    async def receive(self, *, with_scrub: bool = False) -> protocol.CaptureMessage:
-        while isinstance(message := await super().receive(), protocol.ScrubRequest) and not with_scrub:
-            pass
-        return message
-
-
 class FakeSidecar:
     """A capture sidecar that the test controls."""
 
@@ -238,7 +230,7 @@ class FakeSidecar:
         self.replica = ReplicaId(next(_numbers).to_bytes(16))
         self.fresh = False
         self.tree: Tree = {}
-        self.line = FakeSidecarSocket()
+        self.line = SidecarSocket()
         self._listener = socket.socket(socket.AF_UNIX)
         self._listener.bind("")
         self._listener.listen()
@@ -258,10 +250,10 @@ class FakeSidecar:
         self.line.socket, _ = await asyncio.get_running_loop().sock_accept(self._listener)
         await self.send(*greeting)
 
-    async def reconnect(self) -> protocol.VolumeInventory:
+    async def reconnect(self) -> VolumeInventory:
         """Accept the next connection, and return the inventory that the node sends."""
         await self.accept(protocol.SidecarHello(materialized=True))
-        inventory = protocol.VolumeInventory()
+        inventory = VolumeInventory()
         while not inventory.receive(await self.line.receive()):
             pass
         return inventory

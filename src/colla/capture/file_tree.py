@@ -1,4 +1,4 @@
-"""Safe access to a volume's files for the capture sidecar, and a ledger of what the node has of them.
+"""Safe access to a volume's files for the capture sidecar, and the scope of what is replicated.
 
 Invariant: no symbolic link is ever followed, wherever it is in a path and whenever it was created. Each path
 is resolved from the root's descriptor one component at a time, and only regular files are read. This module
@@ -13,67 +13,41 @@ import fnmatch
 import os
 import re
 import stat
-import time
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field, replace
-from typing import Final
+from typing import Final, NamedTuple
 
 from .protocol import (
     BLOCK_BYTES,
-    DENSE_BYTES,
     DIRECTORY,
     FILE,
-    HASH_BYTES,
     METADATA_DIR,
-    PAGE_BYTES,
     SYMLINK,
     FileEntry,
     count_blocks,
-    hash_block,
-    hash_zeros,
     is_valid_path,
-    locate_hash,
-    measure_listed_bytes,
 )
-from .tracker import FileDelta
 
 MISSING_ERRNOS: Final = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENXIO)
 """The errors that mean that a path was removed or replaced since it was last seen."""
 KINDS: Final = {stat.S_IFREG: FILE, stat.S_IFDIR: DIRECTORY, stat.S_IFLNK: SYMLINK}
 SQLITE_SUFFIX: Final = re.compile(rb"(?<=[^/])-(wal|shm|journal)\Z")
 SQLITE_MAGIC: Final = b"SQLite format 3\0"
-RACY_WINDOW_NS: Final = 100_000_000
-"""File timestamps are coarse, so a file modified this recently may change again without a new timestamp."""
 
-# Suspicion levels: how likely it is that a path has changed.
-METADATA = 1
-"""Trust the file's stamp even if its ctime has changed."""
-OPEN = 2
-"""Trust the file's stamp."""
-SUSPECT = 3
-"""Trust the file's stamp unless it was racy, and rescan a directory."""
-WRITTEN = 4
-"""Read the file."""
 
-UNKNOWN_HASH: Final = bytes(HASH_BYTES)
-"""A block hash that matches no content."""
+class FileStamp(NamedTuple):
+    """The part of a file's status that shows whether it has changed."""
 
-FileStamp = tuple[int, int, int, int]
+    inode: int
+    size: int
+    mtime_ns: int
+    ctime_ns: int
 
 
 def make_stamp(stat_result: os.stat_result) -> FileStamp:
     """Return the inode, size, mtime and ctime, which stay the same as long as a file is not modified."""
-    return stat_result.st_ino, stat_result.st_size, stat_result.st_mtime_ns, stat_result.st_ctime_ns
-
-
-def is_racy(stat_result: os.stat_result) -> bool:
-    """Return whether the file changed too recently for its timestamps to be trusted (as in "racy Git")."""
-    return abs(time.time_ns() - stat_result.st_ctime_ns) < RACY_WINDOW_NS
-
-
-def keep_readable(mode: int, is_directory: bool) -> int:
-    """Return `mode` with the rights that the sidecar needs as the owner of a file or directory."""
-    return mode | stat.S_IRUSR | (stat.S_IXUSR if is_directory else 0)
+    return FileStamp(
+        stat_result.st_ino, stat_result.st_size, stat_result.st_mtime_ns, stat_result.st_ctime_ns
+    )
 
 
 def parent_path(path: bytes) -> bytes:
@@ -130,12 +104,6 @@ def find_data_blocks(file: int, size: int, offset: int = 0) -> list[range]:
         ranges.append(range(start // BLOCK_BYTES, end))
         offset = end * BLOCK_BYTES
     return ranges
-
-
-def count_late_data_bytes(file: int, size: int, offset: int = 0) -> int:
-    """Return the bytes of a file's blocks with data between `offset` and `size`, beyond `DENSE_BYTES`."""
-    offset = max(DENSE_BYTES, offset - offset % BLOCK_BYTES)
-    return BLOCK_BYTES * sum(map(len, find_data_blocks(file, size, offset))) if size > offset else 0
 
 
 class FileTree:
@@ -287,32 +255,6 @@ class FileTree:
                     with ignore_missing():
                         pending += sorted(self.list_directory(path), reverse=True)
 
-    def hash_blocks(
-        self, path: bytes, on_block: Callable[[], None] = lambda: None, known: bytes | bytearray = b""
-    ) -> bytearray:
-        """Return the 16-byte hashes of a file's 64 KiB blocks, concatenated in file order.
-
-        Holes are not read, nor are blocks whose hashes in `known` are not `UNKNOWN_HASH`. `on_block` is
-        called after each block that was read.
-        """
-        with self.open(path) as file:
-            size = os.fstat(file).st_size
-            hashes = hash_zeros(size)
-            for blocks in find_data_blocks(file, size):
-                for block in blocks:
-                    if (found := known[locate_hash(block)] or UNKNOWN_HASH) == UNKNOWN_HASH:
-                        found = hash_block(os.pread(file, BLOCK_BYTES, block * BLOCK_BYTES))
-                        on_block()
-                    hashes[locate_hash(block)] = found
-        return hashes
-
-    def measure_holes(self, entry: FileEntry) -> int:
-        """Return how many bytes of a file do not count toward a volume's size, or 0 if it is gone."""
-        if entry.size > DENSE_BYTES:
-            with ignore_missing(), contextlib.suppress(PermissionError), self.open(entry.path) as file:
-                return max(0, entry.size - DENSE_BYTES - count_late_data_bytes(file, entry.size))
-        return 0
-
     def read_sqlite_header(self, path: bytes) -> bytes:
         """Return the 100-byte header of a SQLite database, or empty bytes if `path` is not one."""
         with ignore_missing(), self.open(path) as file:
@@ -383,161 +325,3 @@ class VolumeScope:
         return path in self.mount_paths or (
             self.covers(path) and not self._ignored.match(strip_sqlite_suffix(path))
         )
-
-
-@dataclass(slots=True)
-class LedgerEntry:
-    """What the node is known to have stored for one file, directory or symlink of a volume.
-
-    The file on disk is compared with it to find changes to replicate.
-
-    Attributes:
-        entry: The path, kind, mode, size and other metadata.
-        hashes: The concatenated hashes of the file's 64 KiB blocks.
-        stamp: The local file's inode, size, mtime and ctime when it last matched, or None if unknown. It lets
-            a scan skip unchanged files.
-        racy: Whether the file had changed so recently then that another write might not change `stamp`.
-    """
-
-    entry: FileEntry
-    hashes: bytearray = field(default_factory=bytearray)
-    stamp: FileStamp | None = None
-    """The stamp of the local file when it matched this entry."""
-    racy: bool = False
-    """Whether the file had changed too recently at that time for the stamp to be trusted."""
-    verified: bool = False
-    """Whether a file with this stamp always has these hashes (see `stat_cache`), and the node had them at
-    the last consistency point. That was at this path, unless `CaptureLedger.rename` has moved the entry."""
-    delta: FileDelta | None = None
-    """The tracked changes that the node lacks, or None if the file is not followed (see `tracked_engine`)."""
-    batch: int = 0
-    """The number of the batch in which the ledger got this entry."""
-
-
-class CaptureLedger:
-    """An in-memory index of the metadata and block hashes of the volume's files, as the node has stored them.
-
-    The files on disk are compared with it to find the changes that must be sent to the node.
-    """
-
-    def __init__(self) -> None:
-        self.entries: dict[bytes, LedgerEntry] = {}
-        self.children: dict[bytes, set[bytes]] = {}
-        self.paths_by_inode: dict[int, list[bytes]] = {}
-        """The paths (hard links) of each inode, in the order in which they got their entries."""
-        self.size_bytes = self.listed_bytes = 0
-        self.long_files: set[bytes] = set()
-        """The files whose holes do not all count toward the size limit, although `size_bytes` has them."""
-        self.has_restored_attributes = False
-        """Whether the attribute files on disk describe all entries, because they have just been applied."""
-        self.unverified: dict[bytes, LedgerEntry] = {}
-        """The entries that have a stamp and are not verified."""
-        self.has_recent_stamps = False
-        """Whether some of those only need time to become verified."""
-        self.replaced: dict[FileStamp, LedgerEntry] = {}
-        """The verified entries that were dropped or replaced since the last consistency point."""
-        self.unsaved_bytes = 0
-        """The cost of reading the verified files that the stat cache lacks."""
-        self._batch = 0
-        self.earlier: dict[int, LedgerEntry] = {}
-        """The followed entries of the last consistency point that were dropped or replaced, by inode."""
-
-    def begin_batch(self) -> None:
-        """Note that the node has all entries as of a consistency point."""
-        self._batch += 1
-        self.earlier.clear()
-
-    def find_followed(self, inode: int) -> LedgerEntry | None:
-        """Return a followed entry that this inode had at the last consistency point, under any path."""
-        for path in self.paths_by_inode.get(inode, ()):
-            if (known := self.entries[path]).batch == self._batch:
-                break
-            if known.delta:
-                return known
-        return self.earlier.get(inode)
-
-    def put(self, ledger_entry: LedgerEntry) -> None:
-        """Record the metadata and hashes that the node now has for one file path, replacing any
-        earlier ones.
-        """
-        path = ledger_entry.entry.path
-        self._forget(path)
-        self.entries[path] = ledger_entry
-        ledger_entry.batch = self._batch
-        self.children.setdefault(parent_path(path), set()).add(path)
-        self.size_bytes += ledger_entry.entry.size
-        self.listed_bytes += measure_listed_bytes(ledger_entry.entry)
-        if ledger_entry.entry.size > DENSE_BYTES:
-            self.long_files.add(path)
-        if ledger_entry.stamp is not None:
-            self.paths_by_inode.setdefault(ledger_entry.stamp[0], []).append(path)
-            if not ledger_entry.verified:
-                self.unverified[path] = ledger_entry
-                self.has_recent_stamps = True
-
-    def mark_verified(self, known: LedgerEntry) -> None:
-        """Record that the stamp of one of the `unverified` entries can be trusted from now on."""
-        del self.unverified[known.entry.path]
-        known.verified = True
-        known.racy = False
-        self.unsaved_bytes += known.entry.size + PAGE_BYTES
-
-    def find_verified(self, stamp: FileStamp) -> LedgerEntry | None:
-        """Return an entry with this stamp that was verified at the last consistency point, under any path."""
-        entries = (self.entries[path] for path in self.paths_by_inode.get(stamp[0], ()))
-        return next(
-            (entry for entry in entries if entry.verified and entry.stamp == stamp), self.replaced.get(stamp)
-        )
-
-    def drop(self, path: bytes) -> None:
-        """Forget a file path and everything below it in this in-memory index.
-
-        Nothing is deleted from disk.
-        """
-        self.children.get(parent_path(path), set()).discard(path)
-        pending = [path]
-        while pending:
-            self._forget(path := pending.pop())
-            pending += self.children.pop(path, ())
-
-    def list_subtree(self, path: bytes) -> list[bytes]:
-        """Return `path` and all paths below it, directories before their contents."""
-        paths = [path]
-        for listed in paths:
-            paths += self.children.get(listed, ())
-        return paths
-
-    def rename(self, source: bytes, target: bytes) -> None:
-        """Move an entry and everything below it to a vacant path. `earlier` keeps the old paths."""
-        moved = [self.entries[path] for path in self.list_subtree(source)]
-        self.drop(source)
-        for known in moved:
-            entry = replace(known.entry, path=target + known.entry.path[len(source) :])
-            self.put(LedgerEntry(entry, known.hashes, known.stamp, known.racy, known.verified, known.delta))
-
-    def get_kind(self, path: bytes) -> int | None:
-        """Return whether the node has `path` as a `FILE`, `DIRECTORY` or `SYMLINK`, or None if it lacks it.
-
-        The volume's root (the empty path) is always a directory.
-        """
-        ledger_entry = self.entries.get(path)
-        if ledger_entry:
-            return ledger_entry.entry.kind
-        return None if path else DIRECTORY
-
-    def _forget(self, path: bytes) -> None:
-        if (old := self.entries.pop(path, None)) is None:
-            return
-        self.size_bytes -= old.entry.size
-        self.listed_bytes -= measure_listed_bytes(old.entry)
-        self.long_files.discard(path)
-        if old.stamp is not None:
-            self.unverified.pop(path, None)
-            if old.delta and old.batch < self._batch:
-                self.earlier[old.stamp[0]] = old
-            if old.verified:
-                self.replaced[old.stamp] = old
-            names = self.paths_by_inode[old.stamp[0]]
-            names.remove(path)
-            if not names:
-                del self.paths_by_inode[old.stamp[0]]

@@ -38,10 +38,6 @@ whenever the status changes. The first batch is sent unprompted, even if it is e
 `FlushBarrier(n)` at any time, and the sidecar replies with `FlushBarrierAck(n)`. After the workload exits,
 the sidecar sends a final batch and `WorkloadExited`.
 
-A node that has filled the root from its warm cache creates the file `WARM_MARKER` in it. The sidecar may then
-list files without reading them, and so without hashes. Before `StartWorkload`, the node either sends the
-`BlockHashes` of such a file, or all of its content.
-
 The node keeps reading while it stops the workload, because the replica ends only after `WorkloadExited`. The
 sidecar waits `LINGER_S` for a node that is not connected. If a connection ends without `WorkloadExited`, the
 node reconnects as long as the replica lives, and repeats its barrier. A slow node slows down the sidecar,
@@ -60,7 +56,7 @@ This module uses only the standard library and blake3.
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
@@ -87,16 +83,6 @@ MTIME_NS_MIN: Final = -(2**63)
 MTIME_NS_MAX: Final = 2**63 - 1
 DENSE_BYTES: Final = 64 << 20
 """This much of a file counts toward a volume's size by its length, and the rest without its holes."""
-ENTRIES_MAX: Final = 500_000
-"""The maximum number of files, directories and symlinks in one volume."""
-INVENTORY_BYTES_MAX: Final = 256 << 20
-"""The maximum total size of the paths and hashes in one inventory."""
-LISTED_BYTES_MAX: Final = INVENTORY_BYTES_MAX - (16 << 20)
-"""What capture may use of that. The rest is for stored paths that the service no longer persists."""
-COMPARED_BLOCKS: Final = 1024
-"""Two lists of hashes are compared in steps of this many blocks."""
-SCRUB_BLOCKS: Final = 16
-"""How many blocks one `ScrubRequest` covers. A flush barrier may have to wait while they are read."""
 LINGER_S: Final = 2.0
 HEARTBEAT_INTERVAL_S: Final = 2.0
 # The kinds of entries. Sockets, pipes and devices are not captured.
@@ -108,8 +94,6 @@ IMPORT_MARKER_PREFIX: Final = METADATA_DIR + b"/importing-"
 """A state of a volume that has a file with this prefix holds only a part of an initial import."""
 LOCAL_PREFIX: Final = b".colla-"
 """Names in the root that begin with this belong to one node's copy, and are never replicated."""
-WARM_MARKER = LOCAL_PREFIX + b"warm"
-STAT_CACHE = LOCAL_PREFIX + b"stat-cache"
 OVERFULL_MARKER: Final = LOCAL_PREFIX + b"overfull"
 """Says that the program was killed for its disk use. Its excluded files would get the next one killed too."""
 APP = "app"
@@ -252,6 +236,8 @@ class SidecarHello:
 
     materialized: bool
     mounted: bool = False
+    directories: bytes = b""
+    """The persistent directories of plain files, separated by NUL. The node then leaves out other paths."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -267,8 +253,7 @@ class BlockHashes:
     """A message with the 16-byte hashes of the next 64 KiB blocks of the file `path`, concatenated in `data`.
 
     It follows the file's `FileEntry` in a listing of a volume's files, so that only blocks that differ need
-    to be transferred. Sent by the node before the program starts, it instead gives the hashes of a
-    file from the warm cache that the sidecar has listed without reading it.
+    to be transferred.
     """
 
     path: bytes
@@ -290,6 +275,8 @@ class StartWorkload:
     """
 
     fresh: bool = False
+    error: str = ""
+    """If not empty, why the volume cannot become plain files. The program then does not start."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -412,25 +399,6 @@ class ImportResult:
 
 
 @dataclass(frozen=True, slots=True)
-class ScrubRequest:
-    """The node's request to read and hash `SCRUB_BLOCKS` blocks of a file, while the program runs."""
-
-    path: bytes
-    first_block: int
-
-
-@dataclass(frozen=True, slots=True)
-class ScrubResponse:
-    """The reply to a `ScrubRequest`: the file's mtime after the read, and the hashes of the blocks.
-
-    `hashes` is empty if the file cannot be read, or is not expected to equal the node's copy.
-    """
-
-    mtime_ns: int = 0
-    hashes: bytes = b""
-
-
-@dataclass(frozen=True, slots=True)
 class SidecarHeartbeat:
     """The sidecar's sign that the replica's write path is alive.
 
@@ -458,8 +426,6 @@ CaptureMessage = (
     | WriteAllowance
     | ImportRequest
     | ImportResult
-    | ScrubRequest
-    | ScrubResponse
     | SidecarHeartbeat
 )
 
@@ -467,10 +433,11 @@ CaptureMessage = (
 
 LENGTH: Final = struct.Struct("<I")
 _FIELDS: Final[dict[type[CaptureMessage], str]] = {
-    FileEntry: "yBHIIqQyxy", PageWrite: "yQy", PathDeletion: "y", ConsistencyPoint: "Q", SidecarHello: "??",
-    BlockHashes: "yy", InventoryEnd: "", StartWorkload: "?", FlushBarrier: "Q", FlushBarrierAck: "Qt",
+    FileEntry: "yBHIIqQyxy", PageWrite: "yQy", PathDeletion: "y", ConsistencyPoint: "Q", 
+    SidecarHello: "??y",
+    BlockHashes: "yy", InventoryEnd: "", StartWorkload: "?t", FlushBarrier: "Q", FlushBarrierAck: "Qt",
     CaptureStatus: "tttt", WorkloadExited: "", PrecopyData: "y", PrecopyDone: "", FileCopy: "yy",
-    SizeLimit: "Q", ImportRequest: "QB?y", ImportResult: "Qyt", ScrubRequest: "yI", ScrubResponse: "qy",
+    SizeLimit: "Q", ImportRequest: "QB?y", ImportResult: "Qyt",
     SidecarHeartbeat: "", PathRename: "yy", WriteCount: "q", WriteAllowance: "qq",
     AttachServer: "",
 }  # fmt: skip
@@ -564,12 +531,10 @@ def is_valid_path(path: bytes) -> bool:
 
 
 def _is_well_formed(message: CaptureMessage) -> bool:
-    if isinstance(
-        message, FileEntry | PageWrite | PathDeletion | BlockHashes | ScrubRequest
-    ) and not is_valid_path(message.path):
+    if isinstance(message, FileEntry | PageWrite | PathDeletion | BlockHashes) and not is_valid_path(
+        message.path
+    ):
         return False
-    if isinstance(message, ScrubResponse):
-        return len(message.hashes) <= SCRUB_BLOCKS * HASH_BYTES
     if isinstance(message, FileEntry):
         return (
             message.kind in (FILE, DIRECTORY, SYMLINK)
@@ -585,6 +550,9 @@ def _is_well_formed(message: CaptureMessage) -> bool:
         return is_valid_path(message.path) and is_valid_path(message.source)
     if isinstance(message, PageWrite):
         return bool(message.data) and message.first_page * PAGE_BYTES < FILE_BYTES_MAX
+    if isinstance(message, SidecarHello):
+        directories = message.directories.split(b"\0")
+        return len(message.directories) <= BLOCK_BYTES and max(map(len, directories)) <= PATH_BYTES_MAX
     return not isinstance(message, BlockHashes) or len(message.data) % HASH_BYTES == 0
 
 
@@ -613,7 +581,7 @@ class CaptureFrameDecoder:
         return messages
 
 
-# -- inventories ---------------------------------------------------------------------------------------------
+# -- hashes --------------------------------------------------------------------------------------------------
 
 
 def hash_block(block: bytes | memoryview) -> bytes:
@@ -658,131 +626,3 @@ def combine_page_hashes(page_hashes: list[bytes]) -> bytes:
 def count_blocks(size: int) -> int:
     """Return the number of 64 KiB blocks in a file of `size` bytes, counting a partial last block."""
     return -(-size // BLOCK_BYTES)
-
-
-def hash_zeros(size: int) -> bytearray:
-    """Return the concatenated block hashes of a file of `size` bytes that holds only zeros."""
-    return bytearray(ZERO_BLOCK_HASH) * count_blocks(size)
-
-
-def locate_hash(block: int) -> slice:
-    """Return where the hash of a block is in a file's concatenated block hashes."""
-    return slice(block * HASH_BYTES, (block + 1) * HASH_BYTES)
-
-
-def find_differing_blocks(
-    hashes: bytes | bytearray, other: bytes | bytearray, blocks: range
-) -> Iterator[int]:
-    """Yield those of `blocks` whose hashes differ between two lists. Long equal runs cost little."""
-    for first in blocks[::COMPARED_BLOCKS]:
-        end = min(blocks.stop, first + COMPARED_BLOCKS)
-        if hashes[first * HASH_BYTES : end * HASH_BYTES] != other[first * HASH_BYTES : end * HASH_BYTES]:
-            yield from (at for at in range(first, end) if hashes[locate_hash(at)] != other[locate_hash(at)])
-
-
-def measure_listed_bytes(entry: FileEntry) -> int:
-    """Return how much an entry and its block hashes count toward `INVENTORY_BYTES_MAX`."""
-    return len(entry.path) + len(entry.target) + count_blocks(entry.size) * HASH_BYTES
-
-
-class VolumeInventory:
-    """A listing of a volume's files, directories and symlinks, with a hash for each 64 KiB block of a file.
-
-    The node and the process that captures file changes exchange such listings to find the blocks that they
-    must transfer. A block whose hash is missing is treated as different.
-    """
-
-    def __init__(self) -> None:
-        self.entries: dict[bytes, FileEntry] = {}
-        self.hashes: dict[bytes, bytes] = {}
-        self._pending_hashes: dict[bytes, bytearray] = {}
-        self._received_bytes = 0
-
-    def to_messages(self) -> Iterator[CaptureMessage]:
-        """Yield this listing as protocol messages: each entry and its block hashes, and finally
-        `InventoryEnd`.
-        """
-        for path in sorted(self.entries):
-            yield self.entries[path]
-            hashes = self.hashes.get(path, b"")
-            for at in range(0, len(hashes), DATA_BYTES_MAX):
-                yield BlockHashes(path, hashes[at : at + DATA_BYTES_MAX])
-        yield InventoryEnd()
-
-    def receive(self, message: CaptureMessage) -> bool:
-        """Add one message of a file listing that the peer is sending, and return True if the listing is
-        complete.
-
-        The block hashes are complete only at that point.
-
-        Raises:
-            MalformedMessageError: The message does not belong in a listing, or the listing is too large.
-        """
-        if isinstance(message, FileEntry):
-            self.entries[message.path] = message
-            self._received_bytes += len(message.path) + len(message.target)
-        elif isinstance(message, BlockHashes) and message.path in self.entries:
-            path = self.entries[message.path].path  # Sharing this object saves memory.
-            if path in self.hashes or path in self._pending_hashes:
-                first = bytearray(self.hashes.pop(path, b""))
-                self._pending_hashes.setdefault(path, first).extend(message.data)
-            else:
-                self.hashes[path] = message.data
-            self._received_bytes += len(message.data)
-        elif isinstance(message, InventoryEnd):
-            while self._pending_hashes:
-                path, hashes = self._pending_hashes.popitem()
-                self.hashes[path] = bytes(hashes)
-        else:
-            raise MalformedMessageError(f"unexpected {type(message).__name__} message in an inventory")
-        if len(self.entries) > ENTRIES_MAX or self._received_bytes > INVENTORY_BYTES_MAX:
-            raise MalformedMessageError("inventory is too large")
-        return isinstance(message, InventoryEnd)
-
-
-def vouch_for_unread_files(current: VolumeInventory, target: VolumeInventory) -> Iterator[BlockHashes]:
-    """Yield the hashes of the warm cache's files that a sidecar listed unread, and add them to `current`.
-
-    The warm cache must have been at the state `target`. A file whose size or mtime differs has been changed
-    by someone else. It gets no hashes, so it is written again.
-    """
-    for path, hashes in target.hashes.items():
-        found = current.entries.get(path)
-        wanted = target.entries[path]
-        if (
-            found
-            and path not in current.hashes
-            and (found.size, found.mtime_ns) == (wanted.size, wanted.mtime_ns)
-        ):
-            current.hashes[path] = hashes
-            for at in range(0, len(hashes), DATA_BYTES_MAX):
-                yield BlockHashes(path, hashes[at : at + DATA_BYTES_MAX])
-
-
-def diff_inventories(
-    current: VolumeInventory, target: VolumeInventory, read: Callable[[bytes, int, int], bytes]
-) -> Iterator[FileChange]:
-    """Yield the deletions, entries and writes that turn the files listed in `current` into those in `target`.
-
-    Only the 64 KiB blocks whose hashes differ or are unknown are written. The node uses this to update a
-    volume's directories before the service starts.
-
-    Args:
-        read: Returns content of a file in `target`, given its path, an offset and a length in bytes.
-    """
-    for path in sorted(current.entries.keys() - target.entries.keys(), reverse=True):
-        yield PathDeletion(path)
-    for path, entry in sorted(target.entries.items()):
-        old = current.hashes.get(path, b"")
-        new = target.hashes.get(path, b"")
-        places = (
-            slice(block * HASH_BYTES, (block + 1) * HASH_BYTES) for block in range(count_blocks(entry.size))
-        )
-        differing = [block for block, at in enumerate(places) if not new[at] or old[at] != new[at]]
-        if differing or entry != current.entries.get(path):
-            yield entry
-        for block in differing:
-            offset = block * BLOCK_BYTES
-            yield PageWrite(
-                path, offset // PAGE_BYTES, read(path, offset, min(BLOCK_BYTES, entry.size - offset))
-            )

@@ -18,11 +18,11 @@ import time
 from collections.abc import Callable, Collection, Iterator
 from typing import Final, Protocol
 
-from ..file_tree import FileTree, VolumeScope, ignore_missing
-from .inotify import WRITTEN
-from .ledger import CaptureLedger, make_stamp
-from .inventory import ENTRIES_MAX
+from ..file_tree import FileTree, VolumeScope, ignore_missing, make_stamp
 from ..protocol import BLOCK_BYTES, FILE, HASH_BYTES, CaptureMessage, PrecopyData, hash_block
+from .inotify import WRITTEN
+from .inventory import ENTRIES_MAX
+from .ledger import CaptureLedger
 
 QUIET_S: Final = 0.5
 """Killing a program closes its files too, so a file counts as closed only if the program outlives that."""

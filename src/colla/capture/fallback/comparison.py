@@ -14,7 +14,15 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Final, Protocol
 
-from ..file_tree import FileTree, VolumeScope, find_data_blocks, ignore_missing, parent_path, strip_sqlite_suffix
+from ..file_tree import (
+    FileTree,
+    VolumeScope,
+    find_data_blocks,
+    ignore_missing,
+    make_stamp,
+    parent_path,
+    strip_sqlite_suffix,
+)
 from ..protocol import (
     BLOCK_BYTES,
     DENSE_BYTES,
@@ -39,9 +47,10 @@ from .inventory import (
     locate_hash,
     measure_inode_bytes,
     measure_listed_bytes,
+    measure_xattrs,
     resize_hashes,
 )
-from .ledger import CaptureLedger, LedgerEntry, is_racy, make_stamp
+from .ledger import CaptureLedger, LedgerEntry, is_racy
 from .metadata import can_store_xattrs, inspect_path
 
 PATHS_MAX: Final = 100_000
@@ -76,7 +85,9 @@ class ComparisonHost(Protocol):
 class PathComparison:
     """Brings paths up to date on the node. Methods raise `OSError`."""
 
-    def __init__(self, tree: FileTree, scope: VolumeScope, ledger: CaptureLedger, host: ComparisonHost) -> None:
+    def __init__(
+        self, tree: FileTree, scope: VolumeScope, ledger: CaptureLedger, host: ComparisonHost
+    ) -> None:
         self._tree = tree
         self._scope = scope
         self._ledger = ledger
@@ -152,9 +163,17 @@ class PathComparison:
             return notes
         known = self._ledger.entries.get(path)
         # What the file system could not store is no change by the program.
-        if known and known.stamp and (known.stamp.inode, known.stamp.mtime_ns) == (found.st_ino, entry.mtime_ns):
+        if (
+            known
+            and known.stamp
+            and (known.stamp.inode, known.stamp.mtime_ns) == (found.st_ino, entry.mtime_ns)
+        ):
             entry = replace(entry, mtime_ns=known.entry.mtime_ns)
-        if known and {*known.entry.xattrs} - {*entry.xattrs} and not can_store_xattrs(self._tree, known.entry):
+        if (
+            known
+            and {*known.entry.xattrs} - {*entry.xattrs}
+            and not can_store_xattrs(self._tree, known.entry)
+        ):
             entry = replace(entry, xattrs=tuple(sorted(dict(known.entry.xattrs + entry.xattrs).items())))
             notes.add("unrestored")
         if entry.kind == FILE:
@@ -201,7 +220,9 @@ class PathComparison:
         known = ledger.entries.get(path)
         owner = ledger.by_inode.get(found.st_ino)
         if owner and owner is not known:
-            if _is_same_type(owner.entry, entry) and any(self._is_name_of(name, found) for name in owner.names):
+            if _is_same_type(owner.entry, entry) and any(
+                self._is_name_of(name, found) for name in owner.names
+            ):
                 self.drop(path)
                 if not self._check_quota(link := replace(owner.entry, path=path, link=owner.names[0])):
                     return False
@@ -240,7 +261,9 @@ class PathComparison:
 
     # --- content ---
 
-    def _sync_file(self, entry: FileEntry, found: os.stat_result, known: LedgerEntry | None, suspicion: int) -> None:
+    def _sync_file(
+        self, entry: FileEntry, found: os.stat_result, known: LedgerEntry | None, suspicion: int
+    ) -> None:
         ledger = self._ledger
         stamp = make_stamp(found)
         if suspicion == METADATA and known and known.stamp and known.stamp[:3] == stamp[:3]:
@@ -290,28 +313,32 @@ class PathComparison:
         if (
             (known is None and len(ledger.entries) >= ENTRIES_MAX)
             or (more_listed_bytes > 0 and ledger.listed_bytes + more_listed_bytes > LISTED_BYTES_MAX)
-            or (entry.content_bytes and self._exceeds_size(entry, known))
+            or (not entry.link and self._exceeds_size(entry, known))
         ):
             self.over_quota.add(entry.path if len(self.over_quota) < PATHS_MAX else b"")
             return False
         return True
 
     def _exceeds_size(self, entry: FileEntry, known: LedgerEntry | None) -> bool:
-        more_bytes = entry.size - (known.entry.size if known else 0)
+        more_bytes = entry.size + measure_xattrs(entry)
+        if known:
+            more_bytes -= known.entry.size + measure_xattrs(known.entry)
         if (excess_bytes := self._ledger.size_bytes + more_bytes - self._host.bytes_max) <= 0:
             return False
         hole_bytes = self._measure_holes(entry.path, entry.size)
         if more_bytes <= 0 and not hole_bytes:  # A sparse file can grow without getting longer.
             return False
         others = self._ledger.long_files - {known}
-        return excess_bytes > hole_bytes + sum(self._measure_holes(file.names[0], file.entry.size) for file in others)
+        return excess_bytes > hole_bytes + sum(
+            self._measure_holes(file.names[0], file.entry.size) for file in others
+        )
 
     def _measure_holes(self, path: bytes, size: int) -> int:
         """Return how many bytes of a file do not count toward a volume's size, or 0 if it is gone."""
         if size > DENSE_BYTES and (path, size) not in self._hole_bytes:
             with ignore_missing(), contextlib.suppress(PermissionError), self._tree.open(path) as file:
-                data_bytes = BLOCK_BYTES * sum(map(len, find_data_blocks(file, size, DENSE_BYTES)))
-                self._hole_bytes[path, size] = max(0, size - DENSE_BYTES - data_bytes)
+                data_bytes = BLOCK_BYTES * sum(map(len, find_data_blocks(file, size)))
+                self._hole_bytes[path, size] = max(0, size - max(DENSE_BYTES, data_bytes))
         return self._hole_bytes.get((path, size), 0)
 
 

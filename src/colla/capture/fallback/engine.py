@@ -25,14 +25,14 @@ from collections.abc import Callable, Collection
 from functools import cached_property
 from typing import Final
 
+from ..deployed_files import APP_PREFIX
 from ..file_tree import FileTree, VolumeScope, format_path, ignore_missing, parent_path, strip_sqlite_suffix
 from ..protocol import CapturedChange, CaptureMessage, CaptureStatus, ConsistencyPoint
 from .background_files import BackgroundFiles
 from .comparison import PATHS_MAX, PathComparison
 from .inotify import ANY_INODE, MAPPED, METADATA, SUSPECT, WRITTEN, InotifyWatcher, probe_mmap_updates_ctime
 from .inventory import ENTRIES_MAX, LISTED_BYTES_MAX
-from .ledger import RACY_WINDOW_NS, CaptureLedger, LedgerEntry, is_racy
-from .materialize import APP_PREFIX
+from .ledger import RACY_WINDOW_NS, CaptureLedger, LedgerEntry, is_past, is_racy
 from .metadata import describe_notes
 
 MODE: Final = "freeze"
@@ -46,7 +46,7 @@ PRECOPY_GROWTH_BYTES_MIN: Final = 4 << 20
 class FreezingEngine:
     """Finds changed paths with inotify and /proc, and sends them to the node.
 
-    One instance serves one connection. Methods raise `OSError` on disk errors, and pass on errors from sending.
+    One instance serves one connection. Methods raise `OSError` on disk errors, and pass on those of `send`.
     """
 
     def __init__(
@@ -231,7 +231,7 @@ class FreezingEngine:
         has_unreadable = any("unreadable" in notes for notes in self._ledger.notes.values())
         for known in list(self._ledger.unverified):
             assert known.stamp is not None
-            if known.stamp.inode in self._open_inodes or not known.stamp.is_past(self._listed_ns):
+            if known.stamp.inode in self._open_inodes or not is_past(known.stamp, self._listed_ns):
                 continue
             if not (known.racy and has_unreadable) and not any(map(self.background.is_pending, known.names)):
                 self._ledger.mark_verified(known)

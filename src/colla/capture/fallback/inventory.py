@@ -14,14 +14,15 @@ from ..protocol import (
     DATA_BYTES_MAX,
     HASH_BYTES,
     PAGE_BYTES,
+    ZERO_BLOCK_HASH,
     BlockHashes,
     CaptureMessage,
     FileEntry,
     InventoryEnd,
     MalformedMessageError,
     PathDeletion,
+    SidecarHeartbeat,
     count_blocks,
-    hash_block,
 )
 
 ENTRIES_MAX: Final = 500_000
@@ -30,7 +31,6 @@ LISTED_BYTES_MAX: Final = 256 << 20
 """The maximum total of `measure_listed_bytes`. The hashes of about 1 TB of files reach it."""
 COMPARED_BLOCKS: Final = 1024
 """Two lists of hashes are compared in steps of this many blocks."""
-ZERO_HASH: Final = hash_block(bytes(BLOCK_BYTES))
 UNKNOWN_HASH: Final = b"\xff" * HASH_BYTES
 """A block hash that matches no content."""
 
@@ -44,7 +44,7 @@ def locate_hash(block: int) -> slice:
 
 def resize_hashes(hashes: bytes | bytearray, size: int) -> bytearray:
     """Return a copy of a file's block hashes that is cut, or extended with holes, for `size` bytes."""
-    resized = bytearray(ZERO_HASH) * count_blocks(size)
+    resized = bytearray(ZERO_BLOCK_HASH) * count_blocks(size)
     resized[: len(hashes)] = memoryview(hashes)[: len(resized)]
     return resized
 
@@ -64,8 +64,12 @@ def measure_listed_bytes(entry: FileEntry) -> int:
 
 def measure_inode_bytes(entry: FileEntry) -> int:
     """Return the part of `measure_listed_bytes` that the names of one file share."""
-    xattr_bytes = sum(len(name) + len(value) for name, value in entry.xattrs)
-    return len(entry.target) + xattr_bytes + count_blocks(entry.size) * HASH_BYTES
+    return len(entry.target) + measure_xattrs(entry) + count_blocks(entry.size) * HASH_BYTES
+
+
+def measure_xattrs(entry: FileEntry) -> int:
+    """Return the length of an entry's extended attributes, which also count toward the volume's size."""
+    return sum(len(name) + len(value) for name, value in entry.xattrs)
 
 
 class InventoryTooLargeError(MalformedMessageError):
@@ -78,7 +82,7 @@ class VolumeInventory:
     def __init__(self) -> None:
         self.entries: dict[bytes, FileEntry] = {}
         self.hashes: dict[bytes, bytearray] = {}
-        self._listed_bytes = 0
+        self.listed_bytes = 0
 
     def add(self, entry: FileEntry) -> None:
         """Append an entry without its hashes.
@@ -91,8 +95,8 @@ class VolumeInventory:
                 raise MalformedMessageError("an inventory has a hard link to an unknown path")
             entry = replace(first, path=entry.path, link=first.path)  # Shared fields take no memory.
         self.entries[entry.path] = entry
-        self._listed_bytes += measure_listed_bytes(entry)
-        if len(self.entries) > ENTRIES_MAX or self._listed_bytes > LISTED_BYTES_MAX:
+        self.listed_bytes += measure_listed_bytes(entry)
+        if len(self.entries) > ENTRIES_MAX or self.listed_bytes > LISTED_BYTES_MAX:
             raise InventoryTooLargeError("inventory is too large")
 
     def receive(self, message: CaptureMessage) -> bool:
@@ -108,7 +112,7 @@ class VolumeInventory:
             hashes += message.data
             if len(hashes) > count_blocks(entry.content_bytes) * HASH_BYTES:
                 raise MalformedMessageError("an inventory has more hashes than blocks")
-        elif not isinstance(message, InventoryEnd):
+        elif not isinstance(message, InventoryEnd | SidecarHeartbeat):
             raise MalformedMessageError(f"unexpected {type(message).__name__} message in an inventory")
         return isinstance(message, InventoryEnd)
 

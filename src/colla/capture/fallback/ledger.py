@@ -13,13 +13,12 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from typing import Final, NamedTuple
+from typing import Final
 
-from ..file_tree import parent_path
+from ..file_tree import FileStamp, parent_path
 from ..protocol import DENSE_BYTES, DIRECTORY, FILE, FileEntry
-from .inventory import VolumeInventory, measure_inode_bytes
+from .inventory import VolumeInventory, measure_inode_bytes, measure_xattrs
 
 RACY_WINDOW_NS: Final = 100_000_000
 """File timestamps are coarse, so a file modified this recently may change again without a new timestamp."""
@@ -29,22 +28,9 @@ COARSE_STEP_NS: Final = 10_000_000
 """A ctime that is a multiple of this may come from such a file system."""
 
 
-class FileStamp(NamedTuple):
-    """The part of a local file's status that stays the same as long as it is not modified."""
-
-    inode: int
-    size: int
-    mtime_ns: int
-    ctime_ns: int
-
-    def is_past(self, now_ns: int) -> bool:
-        """Return whether a write at or after `now_ns` must change this stamp."""
-        return self.ctime_ns < now_ns - (RACY_WINDOW_NS if self.ctime_ns % COARSE_STEP_NS else COARSE_WINDOW_NS)
-
-
-def make_stamp(found: os.stat_result) -> FileStamp:
-    """Return the stamp of a file with this status."""
-    return FileStamp(found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns)
+def is_past(stamp: FileStamp, now_ns: int) -> bool:
+    """Return whether a write at or after `now_ns` must change this stamp."""
+    return stamp.ctime_ns < now_ns - (RACY_WINDOW_NS if stamp.ctime_ns % COARSE_STEP_NS else COARSE_WINDOW_NS)
 
 
 def is_racy(found: os.stat_result) -> bool:
@@ -137,10 +123,12 @@ class CaptureLedger:
         return known
 
     def drop(self, top: bytes) -> list[LedgerEntry]:
-        """Remove a path and everything below it. Return the files that have lost a name and still have one."""
+        """Remove a path and everything below it. Return the files that have lost only some names."""
         self.children.get(parent_path(top), set()).discard(top)
         if self.get_kind(top) == DIRECTORY:
-            self.notes = {path: notes for path, notes in self.notes.items() if not path.startswith(top + b"/")}
+            self.notes = {
+                path: notes for path, notes in self.notes.items() if not path.startswith(top + b"/")
+            }
         self.notes.pop(top, None)
         linked = {}
         pending = [top] if top in self.entries else []
@@ -182,7 +170,7 @@ class CaptureLedger:
         known.racy = False
 
     def _count(self, known: LedgerEntry, sign: int) -> None:
-        self.size_bytes += sign * known.entry.size
+        self.size_bytes += sign * (known.entry.size + measure_xattrs(known.entry))
         self.listed_bytes += sign * measure_inode_bytes(known.entry)
         if known.entry.size > DENSE_BYTES:
             self.long_files ^= {known}

@@ -12,14 +12,15 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from typing import Final
 
-from ..file_tree import KINDS, FileTree, format_path, VolumeScope, strip_sqlite_suffix
+from ..deployed_files import APP_PREFIX
+from ..file_tree import KINDS, FileTree, VolumeScope, format_path, make_stamp, strip_sqlite_suffix
 from ..protocol import (
-    APP,
     BLOCK_BYTES,
     DIRECTORY,
     FILE,
+    IMPORT_MARKER_PREFIX,
+    METADATA_DIR,
     OVERFULL_MARKER,
     PAGE_BYTES,
     SYMLINK,
@@ -35,10 +36,8 @@ from ..protocol import (
 )
 from .comparison import compare_blocks
 from .inventory import list_with_hashes, locate_hash, resize_hashes
-from .ledger import RACY_WINDOW_NS, CaptureLedger, LedgerEntry, is_racy, make_stamp
+from .ledger import RACY_WINDOW_NS, CaptureLedger, LedgerEntry, is_racy
 from .metadata import REFUSALS, apply_metadata, ignore_errors, inspect_path
-
-APP_PREFIX: Final = APP.encode() + b"/"
 
 
 class VolumeMaterializer:
@@ -48,11 +47,9 @@ class VolumeMaterializer:
     raise `OSError` on disk errors.
     """
 
-    def __init__(self, tree: FileTree, scope: VolumeScope, on_progress: Callable[[], None] = lambda: None) -> None:
-        """`on_progress` is called for each file and block."""
+    def __init__(self, tree: FileTree, scope: VolumeScope) -> None:
         self._tree = tree
         self._scope = scope
-        self._on_progress = on_progress
         self.ledger = CaptureLedger()
         self.copied_links: set[bytes] = set()
         """The hard links that the file system has refused, and that have become copies."""
@@ -60,15 +57,16 @@ class VolumeMaterializer:
         """Paths that exist on disk but are not part of the volume."""
         self._changed = tree.stat(OVERFULL_MARKER) is not None
 
-    def scan(self) -> Iterator[CaptureMessage]:
+    def scan(self, on_progress: Callable[[], None] = lambda: None) -> Iterator[CaptureMessage]:
         """Yield the inventory of the files on disk, so that the node sends only changes.
 
         This deletes what cannot be replicated: sockets, pipes, devices and invalid paths. A file with a hard
         link outside the volume is replaced with a copy, because writes through that link cause no event.
+        `on_progress` is called for each file and block.
         """
         linked: dict[int, tuple[LedgerEntry, int]] = {}
         for path, found in self._tree.walk(enter=self._scope.includes):
-            self._on_progress()
+            on_progress()
             if stat.S_IFMT(found.st_mode) not in KINDS or not is_valid_path(path):
                 self._remove(path)
             elif not self._scope.includes(path):
@@ -78,7 +76,7 @@ class VolumeMaterializer:
                 self.ledger.put(link := replace(first, path=path, link=first.path))
                 yield link
             else:
-                known = self._read(path, found)
+                known = self._read(path, found, on_progress)
                 if known.entry.kind != DIRECTORY and found.st_nlink > 1:
                     linked[found.st_ino] = (known, found.st_nlink)
                 yield from list_with_hashes(known.entry, known.hashes)
@@ -90,14 +88,14 @@ class VolumeMaterializer:
                         raise OSError(f"the hard link {format_path(name)} could not be renewed")
         yield InventoryEnd()
 
-    def _read(self, path: bytes, found: os.stat_result) -> LedgerEntry:
+    def _read(self, path: bytes, found: os.stat_result, on_progress: Callable[[], None]) -> LedgerEntry:
         self._grant_owner_access(path, found)
         entry = replace(self._inspect(path)[0], mode=stat.S_IMODE(found.st_mode))
         known = self.ledger.put(entry)
         if entry.size:
             known.hashes = resize_hashes(b"", entry.size)
             with self._tree.open(path) as file:
-                deque(compare_blocks(known.hashes, file, entry.size, self._on_progress), maxlen=0)
+                deque(compare_blocks(known.hashes, file, entry.size, on_progress), maxlen=0)
         return known
 
     def apply(self, change: FileChange) -> None:
@@ -134,7 +132,11 @@ class VolumeMaterializer:
     def _write_block(self, write: PageWrite) -> None:
         offset = write.first_page * PAGE_BYTES
         known = self.ledger.entries.get(write.path)
-        if not known or offset % BLOCK_BYTES or len(write.data) != min(BLOCK_BYTES, known.entry.size - offset):
+        if (
+            not known
+            or offset % BLOCK_BYTES
+            or len(write.data) != min(BLOCK_BYTES, known.entry.size - offset)
+        ):
             raise MalformedMessageError("received pages that are not a block of a file")
         self._changed = True
         known.hashes[locate_hash(offset // BLOCK_BYTES)] = hash_block(write.data)
@@ -147,7 +149,10 @@ class VolumeMaterializer:
             self.apply(PathDeletion(path))
 
     def finish(self, *, keeps_deployed_files: bool = False) -> None:
-        """Remove stale files that are not replicated, set all metadata, and enter the stamps in the ledger."""
+        """Remove stale files that are not replicated, set all metadata, and record the stamps."""
+        # A failover in `available` mode or a restore can bring back a state from the middle of the import.
+        if any(name.startswith(IMPORT_MARKER_PREFIX) for name in self.ledger.children.get(METADATA_DIR, ())):
+            raise OSError("it has only a part of the data that was moved in; restore a later snapshot")
         for path in self._untracked:
             if self._scope.covers(path):
                 # Excluded files (an index, a cache) may describe another state.
@@ -159,7 +164,6 @@ class VolumeMaterializer:
         has_racy_stamps = False
         # A directory comes after its contents, because its mode may close it.
         for path, known in sorted(self.ledger.entries.items(), reverse=True):
-            self._on_progress()
             if path in self.copied_links:
                 self._finish_path(replace(known.entry, path=path))
             elif known.stamp is None:
@@ -217,7 +221,7 @@ class VolumeMaterializer:
             self._create(entry)
             with self._tree.open(entry.path, os.O_WRONLY) as file:
                 holes = resize_hashes(b"", entry.size)
-                for block, data in compare_blocks(holes, source, entry.size, self._on_progress):
+                for block, data in compare_blocks(holes, source, entry.size, lambda: None):
                     _write(file, data, block * BLOCK_BYTES)
 
     def _grant_owner_access(self, path: bytes, found: os.stat_result) -> None:

@@ -27,7 +27,15 @@ from ..protocol import (
     FileEntry,
 )
 
-REFUSALS: Final = (errno.ENOTSUP, errno.EPERM, errno.ENOSPC, errno.E2BIG, errno.ERANGE, errno.EMLINK, errno.EXDEV)
+REFUSALS: Final = (
+    errno.ENOTSUP,
+    errno.EPERM,
+    errno.ENOSPC,
+    errno.E2BIG,
+    errno.ERANGE,
+    errno.EMLINK,
+    errno.EXDEV,
+)
 """The errors with which a file system or a sandbox refuses an attribute or a link."""
 SETUID_BITS: Final = stat.S_ISUID | stat.S_ISGID
 NOTES: Final = {

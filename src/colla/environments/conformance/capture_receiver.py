@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import dataclasses
+import os
 import socket
 from collections import deque
 from collections.abc import Callable, Sequence
 
 from colla.capture import protocol
-from colla.capture.attribute_files import is_attribute_file
+from colla.capture.fallback.inventory import VolumeInventory, diff_inventories
+from colla.capture.file_tree import VolumeScope
 from colla.capture.protocol import (
     BLOCK_BYTES,
     DIRECTORY,
@@ -30,6 +32,8 @@ class InMemoryCaptureReceiver:
         self.entries: dict[bytes, FileEntry] = {}
         self.contents: dict[bytes, bytearray] = {}
         """The content of each file at the last consistency point."""
+        self._names: dict[bytes, set[bytes]] = {}
+        """All names of the inode at each path. They share this set and their content."""
         self.consistency_points: list[protocol.ConsistencyPoint] = []
         self.status = protocol.CaptureStatus("")
         self.pages_bytes = 0
@@ -37,15 +41,12 @@ class InMemoryCaptureReceiver:
         self._timeout_s = timeout_s
         self._barrier_count = 0
 
-    def connect(self, path: str, *, warm: bool = False) -> None:
+    def connect(self, path: str) -> None:
         """Connect to the capture sidecar of a volume at the Unix socket `path`, as a node would.
 
         If the service's program has already started, this sends a listing of the files held in memory.
         Otherwise it sends the files that differ on disk and tells the program to start, with a new volume if
         it holds no files.
-
-        Args:
-            warm: Whether the files on disk come from a warm cache, so that only their hashes are sent.
         """
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self._socket.settimeout(self._timeout_s)
@@ -54,17 +55,15 @@ class InMemoryCaptureReceiver:
         self._received: deque[CaptureMessage] = deque()
         self._batch: list[protocol.CapturedChange] = []
         hello = self._receive()
-        ours = self._inventory()
-        theirs = protocol.VolumeInventory()
+        theirs = VolumeInventory()
         assert isinstance(hello, protocol.SidecarHello), f"expected a hello, got {hello}"
+        ours = self.make_inventory(VolumeScope(os.fsdecode(hello.directories).split("\0"), ()).covers)
         if hello.materialized:
             self._socket.sendall(b"".join(map(protocol.encode, ours.to_messages())))
             return
         while not theirs.receive(self._receive()):
             pass
-        hashes = protocol.vouch_for_unread_files(theirs, ours) if warm else ()
-        initial_changes = [*hashes, *protocol.diff_inventories(theirs, ours, self._read)]
-        for change in initial_changes if self.entries else ():
+        for change in diff_inventories(theirs, ours, self.read_pages) if self.entries else ():
             self._socket.sendall(protocol.encode(change))
         self._socket.sendall(protocol.encode(protocol.StartWorkload(fresh=not self.entries)))
 
@@ -122,16 +121,15 @@ class InMemoryCaptureReceiver:
                     f"partial page written to {path!r}"
                 )
                 content[at:end] = change.data
-                self.pages_bytes += 0 if is_attribute_file(path) else len(change.data)
+                self.pages_bytes += len(change.data)
             elif isinstance(change, protocol.FileCopy):
                 assert len(self.contents[path]) == len(sources[change.source]), f"{path!r} has another size"
                 self.contents[path][:] = sources[change.source]
-            elif isinstance(change, protocol.PathRename):
-                self._rename(change.source, path)
             elif isinstance(change, FileEntry):
                 named.add(path)
                 self._put(change)
             else:
+                assert isinstance(change, protocol.PathDeletion), f"unexpected {change}"
                 self._drop(path)
 
     def _put(self, entry: FileEntry) -> None:
@@ -139,9 +137,15 @@ class InMemoryCaptureReceiver:
         assert not parent or self.entries.get(parent, FileEntry(parent, FILE)).kind == DIRECTORY, (
             f"{parent!r} is not a directory"
         )
-        if self.entries.get(entry.path, entry).kind != entry.kind:
+        if entry.link or self.entries.get(entry.path, entry).kind != entry.kind:
             self._drop(entry.path)
-        self.entries[entry.path] = entry
+        if entry.link:
+            self._names[entry.path] = self._names[entry.link]
+            if entry.kind == FILE:
+                self.contents[entry.path] = self.contents[entry.link]
+        self._names.setdefault(entry.path, set()).add(entry.path)
+        for name in self._names[entry.path]:
+            self.entries[name] = dataclasses.replace(entry, path=name, link=b"")
         if entry.kind == FILE:
             content = self.contents.setdefault(entry.path, bytearray())
             del content[entry.size :]
@@ -152,28 +156,31 @@ class InMemoryCaptureReceiver:
             return [path]
         return [path, *sorted(listed for listed in self.entries if listed.startswith(path + b"/"))]
 
-    def _rename(self, source: bytes, target: bytes) -> None:
-        assert source in self.entries and target not in self.entries, f"{source!r} cannot become {target!r}"
-        for path in self._list_subtree(source):
-            new_path = target + path[len(source) :]
-            if path in self.contents:
-                self.contents[new_path] = self.contents.pop(path)
-            self._put(dataclasses.replace(self.entries.pop(path), path=new_path))
-
     def _drop(self, path: bytes) -> None:
         for dropped in self._list_subtree(path):
             self.entries.pop(dropped, None)
             self.contents.pop(dropped, None)
+            self._names.pop(dropped, set()).discard(dropped)
 
-    def _read(self, path: bytes, offset: int, count: int) -> bytes:
-        return bytes(self.contents[path][offset : offset + count])
+    def read_pages(self, path: bytes, first_page: int, size_bytes: int) -> protocol.PageWrite:
+        """Return a part of a file."""
+        at = first_page * PAGE_BYTES
+        return protocol.PageWrite(path, first_page, bytes(self.contents[path][at : at + size_bytes]))
 
-    def _inventory(self) -> protocol.VolumeInventory:
-        inventory = protocol.VolumeInventory()
-        inventory.entries = self.entries
-        for path, content in self.contents.items():
-            blocks = (self._read(path, at, BLOCK_BYTES) for at in range(0, len(content), BLOCK_BYTES))
-            inventory.hashes[path] = b"".join(map(protocol.hash_block, blocks))
+    def make_inventory(self, covers: Callable[[bytes], bool] = bool) -> VolumeInventory:
+        """List the paths that the service `covers`."""
+        inventory = VolumeInventory()
+        first_names: dict[int, bytes] = {}
+        for path in sorted(filter(covers, self.entries), key=lambda path: path.split(b"/")):
+            first = first_names.setdefault(id(self._names[path]), path)
+            inventory.add(
+                entry := dataclasses.replace(self.entries[path], link=b"" if first == path else first)
+            )
+            blocks = (
+                bytes(self.contents[path][at : at + BLOCK_BYTES])
+                for at in range(0, entry.content_bytes, BLOCK_BYTES)
+            )
+            inventory.hashes[path] = bytearray().join(map(protocol.hash_block, blocks))
         return inventory
 
     def _receive(self) -> CaptureMessage:

@@ -24,7 +24,6 @@ import psutil
 from colla.capture.protocol import (
     DIRECTORY,
     FILE,
-    WARM_MARKER,
     FileEntry,
     PageWrite,
     WorkloadExited,
@@ -495,7 +494,6 @@ async def change_capture(subject: EnvironmentUnderTest) -> None:
     (volume_dir / "data").mkdir()
     (volume_dir / note.decode()).write_bytes(b"here")
     os.utime(volume_dir / note.decode(), ns=(0, 0))
-    (volume_dir / WARM_MARKER.decode()).touch()
     for delete_data in (False, True):
         node = InMemoryCaptureReceiver(OPERATION_TIMEOUT_S)
         node.apply(
@@ -508,7 +506,7 @@ async def change_capture(subject: EnvironmentUnderTest) -> None:
             (await subject.client.wait(spec.replica_id, SHORT_WAIT_S)).phase, "starting", "its phase before"
         )
         with closing(node):
-            await asyncio.to_thread(node.connect, socket, warm=not delete_data)
+            await asyncio.to_thread(node.connect, socket)
             await subject.wait_for_event(spec.replica, ReplicaReadyEvent)
             expect(await asyncio.to_thread(node.flush), "", "the error of a flush barrier")
             expect(node.pages_bytes, 4, "the changed bytes, including the initial content")

@@ -29,9 +29,9 @@ from colla.model.ids import NodeId, ReplicaId, ServiceId, short_id
 from colla.model.volume import VolumeBlocker, VolumePosition
 from colla.node.links import LinkStream
 from colla.node.volumes.fallback.session import FallbackSession
+from colla.node.volumes.fallback.size_limit import write_capture_memory, write_size_limit
 from colla.node.volumes.ingest.change_ingest import NO_ROOM, ChangeIngest
 from colla.node.volumes.ingest.connector import SessionFactory, SidecarConnector
-from colla.node.volumes.ingest.size_limit import write_capture_memory, write_size_limit
 from colla.node.volumes.ingest.trial import VolumeTrial
 from colla.node.volumes.local_volume import LocalVolume
 from colla.node.volumes.replica.budget import NodeBudget
@@ -209,7 +209,7 @@ class VolumeManager:
             await volume_replica.run(partial(self._trash.delete_in_background, abandoned))
         await self._make_room_for_plain_files(volume_replica)
         await write_size_limit(volume_replica)
-        await write_capture_memory(volume_replica, volume_replica.head.totals)
+        await write_capture_memory(volume_replica, on_progress)
         return volume_replica.directory / LIVE_DIRECTORY
 
     async def _make_room_for_plain_files(self, volume_replica: VolumeReplica) -> None:

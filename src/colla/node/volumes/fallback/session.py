@@ -2,24 +2,40 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Iterator
+import os
+from collections.abc import AsyncIterator, Awaitable
 from functools import partial
 
 from colla.capture import protocol
+from colla.capture.fallback.inventory import (
+    ENTRIES_MAX,
+    InventoryTooLargeError,
+    VolumeInventory,
+    measure_listed_bytes,
+)
+from colla.capture.file_tree import VolumeScope
 from colla.capture.protocol import (
     CapturedChange,
     MalformedMessageError,
-    VolumeInventory,
     encode,
 )
 from colla.model.volume import VolumeBallot, VolumePosition, add_reserve
+from colla.node.volumes.fallback.listing import VolumeListing
+from colla.node.volumes.fallback.size_limit import send_size_limits
 from colla.node.volumes.ingest.change_ingest import NO_ROOM, ChangeIngest
 from colla.node.volumes.ingest.session import CaptureSession
 from colla.node.volumes.ingest.sidecar_socket import SidecarSocket
-from colla.node.volumes.ingest.size_limit import send_size_limits
-from colla.node.volumes.replication import wire
-from colla.node.volumes.storage.store import NoRoomError, VolumeVersion, diff_inventories
+from colla.node.volumes.storage.path_reader import PathTooLongError
+from colla.node.volumes.storage.path_writer import write_paths
+from colla.node.volumes.storage.store import NoRoomError, VolumeVersion
 from colla.tasks import race
+
+LONG_FILES_MAX = 4096
+BEYOND_LIMITS = (
+    f"this node cannot mount volumes, and as plain files a volume may have at most {ENTRIES_MAX:,} entries, "
+    f"about 1 TB, and paths of {protocol.PATH_BYTES_MAX:,} bytes. Its data is intact. Run the service on a "
+    "node that can mount; `colla doctor` shows what a node lacks"
+)
 
 
 class FallbackSession(CaptureSession):
@@ -29,6 +45,10 @@ class FallbackSession(CaptureSession):
         super().__init__(ingest, connection, ballot)
         self._precopy_request: bytes | None = None
         self._last_entry_bytes = 0
+        self._listed_bytes = 0
+        """The size of the inventory when the session began."""
+        self._long_files: dict[bytes, int] = {}
+        """The size of the listing of each file since then whose holes the volume's size may omit."""
         self._batch_page_bytes = 0
 
     async def start(self, hello: protocol.SidecarHello) -> None:
@@ -37,11 +57,25 @@ class FallbackSession(CaptureSession):
         self.ingest.is_withholding = self.ingest.trial is not None and self.ingest.trial.marker is None
         await volume_replica.run(volume_replica.store.discard)
         await volume_replica.refresh_and_sync()
+        listing = VolumeListing(volume_replica)
+        scope = VolumeScope(os.fsdecode(hello.directories).split("\0"), ())
+        try:
+            await listing.fill(
+                scope.covers if hello.directories else bool,
+                self.ingest.launch_meter.advance,
+                hides_corrupt=hello.materialized,
+            )
+        except (InventoryTooLargeError, PathTooLongError):
+            if not hello.materialized:
+                while not isinstance(await self.connection.receive(), protocol.InventoryEnd):
+                    self.ingest.launch_meter.advance()
+                await self.connection.send(encode(protocol.StartWorkload(error=BEYOND_LIMITS)))
+            raise MalformedMessageError(BEYOND_LIMITS) from None
+        self._listed_bytes = listing.inventory.listed_bytes
         if hello.materialized:
-            inventory = await volume_replica.build_inventory(volume_replica.head, invalidate_corrupt=True)
-            await self._send(self.connection, inventory.to_messages())
+            await self._send(listing.encode_inventory())
         else:
-            await self._materialize(self.connection, volume_replica.head)
+            await self._materialize(listing)
 
     def list_activities(self) -> list[Awaitable[object]]:
         """Return the senders, and the conditions that need a new comparison."""
@@ -53,7 +87,10 @@ class FallbackSession(CaptureSession):
         return [
             self._precopy_background(self.connection),
             send_size_limits(
-                volume_replica, lambda: ingest.sidecar_bytes_max, self.connection.send_unless_closed
+                volume_replica,
+                lambda: ingest.sidecar_bytes_max,
+                self._estimate_listed_bytes,
+                self.connection.send_unless_closed,
             ),
             # If no other node has a corrupt page, the live directories still do. Reconnecting compares them
             # with the store and restores it.
@@ -80,16 +117,20 @@ class FallbackSession(CaptureSession):
             self._precopy_request = None
             await connection.send_unless_closed(encode(protocol.PrecopyDone()))
 
-    async def _send(self, connection: SidecarSocket, messages: Iterator[protocol.CaptureMessage]) -> None:
-        while frames := await self.volume_replica.run(lambda: wire.encode_batch(messages)):
-            await self.ingest.liveness.wait_for_sidecar(connection.send(frames))
+    def _estimate_listed_bytes(self) -> int:
+        blocks = protocol.count_blocks(self.volume_replica.store.open_version.totals.size_bytes)
+        return max(self._listed_bytes, blocks * protocol.HASH_BYTES) + sum(self._long_files.values())
+
+    async def _send(self, portions: AsyncIterator[bytes]) -> None:
+        async for frames in portions:
+            await self.ingest.liveness.wait_for_sidecar(self.connection.send(frames))
             self.ingest.liveness.note_progress()
             self.ingest.launch_meter.advance()
 
-    async def _materialize(self, connection: SidecarSocket, head: VolumeVersion) -> None:
-        wanted = await self.volume_replica.build_inventory(
-            head, invalidate_corrupt=False, on_progress=self.ingest.launch_meter.advance
-        )
+    async def _materialize(self, listing: VolumeListing) -> None:
+        connection = self.connection
+        head = self.volume_replica.head
+        wanted = listing.inventory
         existing = VolumeInventory()
         while True:
             message = await connection.receive()
@@ -107,9 +148,7 @@ class FallbackSession(CaptureSession):
             await connection.send(encode(protocol.StartWorkload()))
             return
         if head.position.number:
-            async for portion in self.volume_replica.read(head, diff_inventories(existing, wanted)):
-                await connection.send(b"".join(map(encode, portion)))
-                self.ingest.launch_meter.advance()
+            await self._send(listing.encode_changes(existing))
         await connection.send(encode(protocol.StartWorkload(fresh=not head.position.number)))
 
     async def listen(self) -> None:
@@ -134,7 +173,8 @@ class FallbackSession(CaptureSession):
                 except NoRoomError:
                     await self.volume_replica.room.refuse_batch()
                     await race(self._skip_refused_batch(connection, batch[-1]), self.wait_for_room())
-                    self.ingest.barriers.request()  # The next session compares the files. This shows if they fit.
+                    # The next session compares the files. This shows if they fit.
+                    self.ingest.barriers.request()
                     return
             else:
                 self.on_message(message)
@@ -173,9 +213,20 @@ class FallbackSession(CaptureSession):
         """Return how much the next change counts toward `BULK_BYTES`. A copy follows its file's entry."""
         if isinstance(change, protocol.FileEntry):
             self._last_entry_bytes = change.size
+            if change.size > protocol.DENSE_BYTES and len(self._long_files) < LONG_FILES_MAX:
+                self._long_files[change.path] = measure_listed_bytes(change)
         if isinstance(change, protocol.FileCopy):
             return self._last_entry_bytes + protocol.PAGE_BYTES
         return len(change.data) if isinstance(change, protocol.PageWrite) else 0
+
+    def _repair_pages(self, changes: list[CapturedChange]) -> None:
+        """Take corrupt pages from the sidecar's writes, which would count as unchanged by their hashes."""
+        store = self.volume_replica.store
+        for write in (change for change in changes if isinstance(change, protocol.PageWrite)):
+            for key in list(store.corrupt_pages):
+                at = (key[1] - write.first_page) * protocol.PAGE_BYTES
+                if 0 <= at < len(write.data):
+                    store.repair_page(key, write.data[at : at + protocol.PAGE_BYTES])
 
     def _store_batch(
         self,
@@ -193,7 +244,9 @@ class FallbackSession(CaptureSession):
             changes = [change for change in batch if isinstance(change, CapturedChange)]
             if (trial := self.ingest.trial) is not None and trial.marker is not None:
                 changes.append(trial.marker.to_entry())
-            store.write(changes, capacity_bytes)
+            if store.corrupt_pages:
+                self._repair_pages(changes)
+            write_paths(store, changes, capacity_bytes)
             tally = store.open_version.totals
             # A correct sidecar stops at the limit, but within a batch a new file may arrive before the file
             # that it replaces is deleted.

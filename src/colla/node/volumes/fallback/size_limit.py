@@ -8,22 +8,26 @@ much memory the sidecar needs for the files that this node has stored.
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import itertools
 import logging
 import os
 from collections.abc import Awaitable, Callable
 
+from colla.capture.fallback.inventory import ENTRIES_MAX, LISTED_BYTES_MAX, measure_listed_bytes
 from colla.capture.protocol import CAPTURE_MEMORY_FILE, SIZE_LIMIT_FILE, SizeLimit, encode
 from colla.model.ids import short_id
 from colla.model.volume import add_reserve
+from colla.node.volumes.fallback.listing import LISTED_PER_STEP, take_in_steps
 from colla.node.volumes.replica.volume_replica import VolumeReplica
-from colla.node.volumes.storage.store import VolumeTotals
+from colla.node.volumes.storage.path_reader import PathReader, PathTooLongError
 from colla.platforms.files import open_descriptor
 
 log = logging.getLogger(__name__)
 
 LIMIT_POLL_S = 1.0
 ENTRY_MEMORY_BYTES = 2048
-"""What the sidecar and the tracking file system need for one entry, while they compare or rename it."""
+"""What the sidecar needs for one entry, while it compares or renames it."""
 INVENTORY_COPIES = 4
 MEMORY_STEP_BYTES = 16 << 20
 
@@ -35,14 +39,24 @@ async def write_size_limit(volume_replica: VolumeReplica) -> int:
     return bytes_max
 
 
-async def write_capture_memory(
-    volume_replica: VolumeReplica, totals: VolumeTotals, published_bytes: int = -1
-) -> int:
-    """Write `CAPTURE_MEMORY_FILE` if capture needs more than `published_bytes`, and return the larger one."""
-    needed_bytes = totals.entries * ENTRY_MEMORY_BYTES + totals.listed_bytes * INVENTORY_COPIES
-    if (needed_bytes := needed_bytes - needed_bytes % MEMORY_STEP_BYTES) > published_bytes:
-        await _publish(volume_replica, CAPTURE_MEMORY_FILE, needed_bytes)
-    return max(needed_bytes, published_bytes)
+async def write_capture_memory(volume_replica: VolumeReplica, on_progress: Callable[[], None]) -> None:
+    """Write `CAPTURE_MEMORY_FILE` for a start on the newest version. Raises `CollaError`."""
+    head = volume_replica.head
+    listed_bytes = 0
+    # The session reports a volume that is beyond the fallback's limits.
+    with contextlib.suppress(PathTooLongError), volume_replica.pinned(head):
+        paths = itertools.islice(PathReader(volume_replica.store, head).walk(), ENTRIES_MAX)
+        sizes = (measure_listed_bytes(stored.entry) for stored in paths)
+        async for step in take_in_steps(volume_replica, sizes, LISTED_PER_STEP):
+            listed_bytes += sum(step)
+            on_progress()
+    await _publish(volume_replica, CAPTURE_MEMORY_FILE, _estimate_memory(head.totals.entries, listed_bytes))
+
+
+def _estimate_memory(entries: int, listed_bytes: int) -> int:
+    needed_bytes = min(entries, ENTRIES_MAX) * ENTRY_MEMORY_BYTES
+    needed_bytes += min(listed_bytes, LISTED_BYTES_MAX) * INVENTORY_COPIES
+    return needed_bytes - needed_bytes % MEMORY_STEP_BYTES
 
 
 async def _publish(volume_replica: VolumeReplica, name: str, number: int) -> None:
@@ -62,7 +76,10 @@ async def _publish(volume_replica: VolumeReplica, name: str, number: int) -> Non
 
 
 async def send_size_limits(
-    volume_replica: VolumeReplica, get_reported: Callable[[], int], send: Callable[[bytes], Awaitable[None]]
+    volume_replica: VolumeReplica,
+    get_reported: Callable[[], int],
+    get_listed_bytes: Callable[[], int],
+    send: Callable[[bytes], Awaitable[None]],
 ) -> None:
     """Send the limit to a sidecar whenever it differs from the one that it has reported. Never returns.
 
@@ -72,7 +89,8 @@ async def send_size_limits(
     memory_bytes = 0
     while True:
         totals = volume_replica.store.open_version.totals  # One batch may add any number of files.
-        memory_bytes = await write_capture_memory(volume_replica, totals, memory_bytes)
+        if (needed_bytes := _estimate_memory(totals.entries, get_listed_bytes())) > memory_bytes:
+            await _publish(volume_replica, CAPTURE_MEMORY_FILE, memory_bytes := needed_bytes)
         if add_reserve(volume_replica.context.bytes_max(volume_replica.service)) not in (0, get_reported()):
             await send(encode(SizeLimit(await write_size_limit(volume_replica))))
         await asyncio.sleep(LIMIT_POLL_S)
