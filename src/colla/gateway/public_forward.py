@@ -21,7 +21,7 @@ import logging
 import time
 from collections import OrderedDict
 from contextlib import suppress
-from socket import socket
+from socket import SO_RCVBUF, SOL_SOCKET, socket
 from typing import Any, Final
 
 from colla.fair_pool import (
@@ -43,6 +43,10 @@ from colla.tasks import spawn
 log = logging.getLogger(__name__)
 
 CLIENT_CONNECTIONS_MAX: Final = 64
+DATAGRAMS_PER_TURN: Final = 256
+"""How many datagrams are read per iteration of the event loop, so that a flood cannot starve other work."""
+RECEIVE_BUFFER_BYTES: Final = 2 << 20
+"""A full buffer drops everyone's datagrams, before any client's limit applies. Linux may grant less."""
 UDP_SESSIONS_MAX: Final = 512
 OPENS_PER_S: Final = 200
 """How many connections or sessions a port opens per second. Each costs the node a tunnel."""
@@ -143,14 +147,18 @@ class PublicUdpForward(PublicTcpForward):
         self._granted_s: OrderedDict[str, float] = OrderedDict()
         """When each client last got a free packet, the earliest first. `OPENS_PER_S` bounds their number."""
         listener.setblocking(False)
-        # The loop calls this once per iteration, so a flood cannot starve other work.
+        listener.setsockopt(SOL_SOCKET, SO_RCVBUF, RECEIVE_BUFFER_BYTES)
         asyncio.get_running_loop().add_reader(listener, self._receive)
 
     def _receive(self) -> None:
-        try:
-            data, source = self._socket.recvfrom(0xFFFF)
-        except OSError:
-            return  # The kernel has dropped the datagram, or reports that an earlier reply was lost.
+        for _ in range(DATAGRAMS_PER_TURN):
+            try:
+                data, source = self._socket.recvfrom(0xFFFF)
+            except OSError:
+                return  # No datagram is left, or the kernel reports that an earlier reply was lost.
+            self._dispatch(data, source)
+
+    def _dispatch(self, data: bytes, source: Any) -> None:
         if source not in self._sessions and not self._open_session(source):
             return
         session, slot, _ = self._sessions[source]

@@ -229,7 +229,9 @@ class UdpFlood:
         monkeypatch.setattr(public_forward, "time", SimpleNamespace(monotonic=lambda: self.now_s))
 
     def recvfrom(self, size_bytes: int) -> tuple[bytes, tuple[str, int]]:
-        return self._arrived
+        if not self._arrived:
+            raise BlockingIOError
+        return self._arrived.pop()
 
     def sendto(self, data: bytes, source: tuple[str, int]) -> None:
         self.answered.append(source)
@@ -238,7 +240,7 @@ class UdpFlood:
         return getattr(self.listener, name)
 
     def send(self, source: tuple[str, int], size_bytes: int) -> None:
-        self._arrived = (bytes(size_bytes), source)
+        self._arrived = [(bytes(size_bytes), source)]
         self.forward._receive()
 
     async def reply(self, source: tuple[str, int]) -> None:
