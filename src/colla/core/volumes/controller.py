@@ -842,10 +842,7 @@ class VolumeController:
         unwilling = partial(self._subsystem.storage_refusal, service, self.voter.contents.size_bytes)
         next_renewal_s = state.advance(service, unwilling, self._context.own.leaving, has_program, now)
         self.timer.set(next_renewal_s, now)
-        gate = state.compute_gate(service, now)
-        stored = state.list_stored_segments()
-        invariants.check_commit(self.gate, gate, self.voter.state.promised, state.configuration, stored)
-        self._set_gate(replace(gate, blocker=self.disk_stall) if self.disk_stall else gate, now)
+        self._update_gate(service, state, now)
         self._track_last_writes(state, now)
         closed = self.gate.find_blocker(now.boot_s)
         if has_program:
@@ -870,6 +867,38 @@ class VolumeController:
             self._plan_handover(role, now)
             if isinstance(self.role, HandingOver):
                 self._advance_handover(self.role, now)
+
+    def _update_gate(self, service: Service, state: PrimaryState, now: Instant) -> None:
+        gate = state.compute_gate(service, now)
+        stored = state.list_stored_segments()
+        invariants.check_commit(self.gate, gate, self.voter.state.promised, state.configuration, stored)
+        self._set_gate(replace(gate, blocker=self.disk_stall) if self.disk_stall else gate, now)
+
+    def on_segment_stored(self, node: NodeId, position: VolumePosition, now: Instant) -> None:
+        """Count a stored segment. For a steady primary, that only moves the gate."""
+        state = self.primary_state
+        if state is None or state.ballot != position.ballot:
+            return
+        state.on_segment_stored(node, position.number, now)
+        service = self.hosted_service()
+        if service is None or not self._is_steady(service, state, now):
+            self.advance(now)
+            return
+        try:
+            self._update_gate(service, state, now)
+        except invariants.VolumeInvariantError as error:
+            self.halt(str(error), now)
+
+    def _is_steady(self, service: Service, state: PrimaryState, now: Instant) -> bool:
+        """Return whether nothing but the program's responses waits for a segment to be stored."""
+        return (
+            isinstance(self.role, Serving)
+            and self._program is ProgramPhase.RUNNING
+            and state.is_steady(now)
+            and state.ballot.epoch == service.origin.epoch
+            and self.voter.state.sent_segment is None
+            and self.gate.find_blocker(now.boot_s) is None
+        )
 
     def _may_interrupt_term(self, now: Instant) -> bool:
         """Return whether a reelection now would cut off neither a restore nor a program's last writes."""
@@ -1363,14 +1392,8 @@ class VolumeSubsystem:
     def on_segment_stored(
         self, service: ServiceId, node: NodeId, position: VolumePosition, now: Instant
     ) -> None:
-        controller = self.controllers.get(service)
-        if (
-            controller is not None
-            and controller.primary_state is not None
-            and controller.primary_state.ballot == position.ballot
-        ):
-            controller.primary_state.on_segment_stored(node, position.number, now)
-            controller.advance(now)
+        if (controller := self.controllers.get(service)) is not None:
+            controller.on_segment_stored(node, position, now)
 
     @handles(VolumeTransferProgressed)
     def on_transfer_progressed(self, service: ServiceId, node: NodeId, now: Instant) -> None:

@@ -318,6 +318,14 @@ class PrimaryState:
         self._update_standbys(now)
         return self._next_renewal_s
 
+    def is_steady(self, now: Instant) -> bool:
+        """Return whether no renewal is due, and neither the voters nor the primary are about to change."""
+        is_changing = (
+            self.needs_replan or self.configuration.previous is not None or self.has_become_consistent
+        )
+        is_renewal_due = now.boot_s + TIMER_SLACK_S >= self._next_renewal_s
+        return self.successor is None and not is_changing and not is_renewal_due
+
     def should_move_for_room(self, service: Service, now: Instant) -> bool:
         """Return whether this node has been full for a while, and the service would have room elsewhere."""
         if now.boot_s - self._had_room_s < self._config.abandon_after_s or not self.is_replaceable:
