@@ -1,0 +1,177 @@
+"""What a volume costs: processor time per request, and disk, memory and outages with 100,000 files.
+
+    python benchmarks/volume_costs.py [--files 100000] [--only PART ...] [--quick]
+
+Method. Each part starts three real nodes in network namespaces, with a `consistent` volume. To compare two
+commits, run this file in a checkout of each, in turn.
+
+*Requests*: one client reads the demo's SQLite wiki through the primary's gateway, and then writes to it.
+Processor time covers all of colla's processes on the three nodes, without the program.
+
+*Library*: the outages of an empty volume are measured first. Then files of 20 kB are imported in two halves,
+a backup is scheduled and made, and the outages are measured again. An outage lasts until the next
+acknowledged write, after `colla restart` or after all processes of the primary's node are killed. Disk use is
+that of the fullest node's whole directory. Memory is the largest anonymous resident set of a node and of a
+volume's server at rest. The baseline of the import is `rsync -a` to three directories and one `sync`, in the
+same run.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import sys
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
+from statistics import median
+
+import psutil
+
+sys.path.insert(0, str(Path(__file__).parent.parent))
+sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "support"))
+
+import large_volumes
+from databases import list_processes, measure_cpu_s
+from large_volumes import ResourceMeter, measure_disk_bytes, run_cli, wait_until_idle
+from media_cluster import deploy_library
+from real_nodes import RealNode
+from wiki_cluster import WikiCluster, wiki_cluster
+
+from colla.model.service import VolumeSpec
+
+PARTS = ("requests", "library")
+REQUESTS = 1000
+OUTAGES = 3
+
+
+def sum_by_part(cluster: WikiCluster, primary: RealNode) -> Counter[str]:
+    """Return the processor seconds that each part of colla has used so far."""
+    used_s = Counter[str]()
+    for node in cluster.nodes:
+        for role, process in list_processes([node]):
+            if role == "nodes":
+                used_s["primary" if node is primary else "standbys"] += measure_cpu_s(process)
+            elif role != "program":
+                used_s["other processes"] += measure_cpu_s(process)
+    return used_s
+
+
+async def measure_requests(cluster: WikiCluster) -> None:
+    await cluster.deploy_wiki(VolumeSpec(consistency="consistent"))
+    primary = await cluster.wait_for_primary(3)
+    await cluster.write_until_confirmed(primary)
+    await wait_until_idle(cluster)
+
+    async def read() -> bool:
+        return (await cluster.ask(primary, "GET", "/sentences")).status == 200
+
+    async def measure(label: str, send: Callable[[], Awaitable[object]]) -> None:
+        before_s = sum_by_part(cluster, primary)
+        for _ in range(REQUESTS):
+            if not await send():
+                raise RuntimeError(f"A {label} has failed.")
+        used_s = sum_by_part(cluster, primary) - before_s
+        parts = ", ".join(f"{part} {1000 * used_s[part] / REQUESTS:.2f}" for part in sorted(used_s))
+        print(f"{label}: {1000 * used_s.total() / REQUESTS:.2f} CPU ms ({parts})", flush=True)
+
+    await measure("read", read)
+    await measure("write", partial(cluster.write, primary))
+
+
+def measure_anonymous_mb(process: psutil.Process) -> float:
+    memory = process.memory_info()
+    return (memory.rss - memory.shared) / 1e6
+
+
+def is_file_server(process: psutil.Process) -> bool:
+    return any(path.resolve() == Path("/dev/fuse") for path in Path(f"/proc/{process.pid}/fd").iterdir())
+
+
+def describe_memory(cluster: WikiCluster) -> str:
+    processes = list(list_processes(cluster.nodes))
+    node_mb = max(measure_anonymous_mb(process) for role, process in processes if role == "nodes")
+    server_mb = max(measure_anonymous_mb(process) for _, process in processes if is_file_server(process))
+    return f"node {node_mb:.0f} MB, server {server_mb:.0f} MB"
+
+
+async def measure_outages(cluster: WikiCluster, label: str, count: int) -> None:
+    restarts_s = []
+    failovers_s = []
+    for _ in range(count):
+        primary = await cluster.wait_for_primary(3)
+        began_s = time.monotonic()
+        await run_cli(primary, "restart", "wiki")
+        note = await cluster.write_until_confirmed(primary)
+        restarts_s.append(cluster.confirmed[note] - began_s)
+        await wait_until_idle(cluster)
+        primary = await cluster.wait_for_primary(3)
+        _, outage_s = await large_volumes.measure_failover(cluster, primary)
+        failovers_s.append(outage_s)
+        await primary.up()
+        await cluster.wait_for_primary(3)
+        await wait_until_idle(cluster)
+    for kind, times_s in ("restart", restarts_s), ("failover", failovers_s):
+        listed = ", ".join(f"{time_s:.1f}" for time_s in times_s)
+        print(f"{kind}, {label}: median {median(times_s):.1f} s ({listed})", flush=True)
+
+
+async def measure_library(cluster: WikiCluster, files: int, outages: int) -> None:
+    await deploy_library(cluster, max_size_bytes=large_volumes.VOLUME_BYTES)
+    await measure_outages(cluster, "empty", outages)
+    primary = await cluster.wait_for_primary(3)
+    print(f"memory, empty: {describe_memory(cluster)}", flush=True)
+    rsync_s = 0.0
+    import_s = 0.0
+    for half in 1, 2:
+        source = cluster.base / f"half{half}"
+        rsync_s += await asyncio.to_thread(large_volumes.create_library, source, files // 2)
+        meter = ResourceMeter(cluster)
+        await run_cli(primary, "volume", "import", "wiki", source, "--to", f"/data/{source.name}")
+        await wait_until_idle(cluster)
+        import_s += meter.measure_cpu_s()
+        print(f"memory, {half * files // 2} files: {describe_memory(cluster)}", flush=True)
+    print(f"import: {import_s:.0f} CPU s, {import_s / rsync_s:.1f} x rsync ({rsync_s:.1f} CPU s)", flush=True)
+
+    began_s = time.monotonic()
+    await run_cli(primary, "backup", "enable", "wiki", "--to", cluster.base / "repository")
+    await wait_until_idle(cluster)
+    print(f"first backup: {time.monotonic() - began_s:.0f} s", flush=True)
+    disk_bytes = max(measure_disk_bytes(node.directory) for node in cluster.nodes)
+    print(
+        f"disk, with a backup scheduled: {disk_bytes / files / large_volumes.PHOTO_BYTES:.2f} x", flush=True
+    )
+    await measure_outages(cluster, f"{files} files", outages)
+
+
+async def measure(base: Path, part: str, files: int, outages: int) -> None:
+    async with wiki_cluster(base, 3, track_unsynced=False) as cluster:
+        for node in cluster.nodes:
+            await node.ask(lambda client: client.contribute(large_volumes.CONTRIBUTION))
+        if part == "requests":
+            await measure_requests(cluster)
+        else:
+            await measure_library(cluster, files, outages)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--files", type=int, default=large_volumes.PHOTOS)
+    parser.add_argument("--only", choices=PARTS, nargs="+", default=PARTS)
+    parser.add_argument("--quick", action="store_true", help="use 4,000 files, and one outage of each kind")
+    options = parser.parse_args()
+    os.environ["COLLA_PORT_MAPPING"] = "off"
+    files, outages = (4000, 1) if options.quick else (options.files, OUTAGES)
+    for part in options.only:
+        with tempfile.TemporaryDirectory() as directory:
+            asyncio.run(measure(Path(directory), part, files, outages))
+
+
+if __name__ == "__main__":
+    main()
