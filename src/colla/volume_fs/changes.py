@@ -26,6 +26,7 @@ from colla.volume_fs.rows import (
     INODE_MAX,
     LOCAL_FORMAT,
     ROOT,
+    RULES_INODE,
     InodeRecord,
     LocalState,
     NameState,
@@ -107,6 +108,13 @@ _END: Final = struct.Struct("<Q")
 _INODE, _NAME, _HOLE, _PAGE, _CHUNK, _COPY = range(6)
 
 
+def annotate(inode: int, value: bytes) -> InodeChange:
+    """Return the change that stores `value` in one of `ANNOTATION_INODES`, or deletes it for b""."""
+    if not value:
+        return InodeChange(inode, None)
+    return InodeChange(inode, InodeRecord(stat.S_IFREG, links=1, xattrs=((b"value", value),)))
+
+
 def is_valid_name(name: bytes) -> bool:
     """Return whether a directory may have an entry with this name."""
     if name in (b"", b".", b".."):
@@ -131,6 +139,8 @@ def _is_valid_record(inode: int, record: InodeRecord) -> bool:
         return False
     kind = stat.S_IFMT(record.mode)
     if inode == ROOT and (kind, record.links, record.parent) != (stat.S_IFDIR, 1, ROOT):
+        return False
+    if inode >= RULES_INODE and not (record.xattrs and record == annotate(inode, record.xattrs[0][1]).record):
         return False
     times = (record.atime_ns, record.mtime_ns, record.ctime_ns)
     is_directory = kind == stat.S_IFDIR
@@ -164,7 +174,7 @@ def _is_well_formed(change: RowChange) -> bool:
                 return False
             return record is None or _is_valid_record(inode, record)
         case NameChange(_, name, inode, state):
-            is_valid_inode = inode == 0 or ROOT < inode <= INODE_MAX
+            is_valid_inode = inode == 0 or ROOT < inode < RULES_INODE
             return is_valid_inode and is_valid_name(name) and 0 <= state <= NameState.EXCLUDED
         case PageChange(_, first_page, data):
             return bool(data) and 0 <= first_page * PAGE_BYTES <= FILE_BYTES_MAX - len(data)

@@ -33,6 +33,7 @@ from colla.volume_fs.rows import (
     NEWEST,
     ROOT,
     ROOT_RECORD,
+    RULES_INODE,
     STORE_VERSION,
     SUM_MODULUS,
     VISIBLE,
@@ -177,12 +178,12 @@ class StoreReader:
 
     def find_next_inode(self) -> int:
         """Return the first of at least `FREE_INODES_MIN` consecutive numbers that no stored version uses."""
-        highest = self.query("SELECT max(inode) FROM inodes")[0][0] or ROOT
+        query = "SELECT max(inode) FROM inodes WHERE inode <= ?"
+        highest = self.query(query, RULES_INODE - 1)[0][0] or ROOT
         last = max(self.read_usage().last_inode, highest)
         if last > INODE_MAX // 2:
             # Only a hostile writer gets the counter this far. No disk holds enough rows to leave no gap.
             last = ROOT
-            query = "SELECT max(inode) FROM inodes WHERE inode <= ?"
             while (used := self.query(query, last + FREE_INODES_MIN)[0][0] or ROOT) > last:
                 last = used
         return int(last) + 1
@@ -211,6 +212,11 @@ class StoreReader:
         if (row := self.find_inode(inode, version)) is None:
             raise self._build_error(f"inode {inode} is missing")
         return row
+
+    def read_annotation(self, inode: int, version: int = NEWEST) -> bytes:
+        """Return the value in one of `ANNOTATION_INODES`, or b"" if there is none."""
+        row = self.find_inode(inode, version)
+        return row.record.xattrs[0][1] if row else b""
 
     def list_inodes(self, after: int, count: int, version: int = NEWEST) -> list[tuple[int, InodeRow]]:
         """Return the next `count` inodes with their numbers in ascending order, without an implicit root."""

@@ -1,1 +1,11 @@
-"""The store of one volume replica: its versions in a SQLite file."""
+"""Stores the versions of one volume replica in a SQLite file, whose format `colla.volume_fs.rows` defines.
+
+- `store`: `VolumeStore`, through which all else writes. `versions` and `errors` have its types.
+- `database`: the file, its log and its disk space.
+- `row_writer`, `block_writer`: apply changes to the open version. `validation` checks it before a commit.
+- `chunks`: the blocks that files and versions share.
+- `collection`: measures and frees what only old versions have.
+- `scrub`, `scrub_schedule`, `page_repair`: find and repair corruption.
+- `diff`: the changes between two versions.
+- `path_reader`, `path_writer`: read and write versions by path.
+"""

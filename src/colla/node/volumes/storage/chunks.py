@@ -1,38 +1,35 @@
 """The content-addressed chunks in a volume replica's store.
 
-A chunk is one 64 KiB block of a file, or the file's shorter last block, named by the block's hash. Files,
+A chunk is one 64 KiB block of a file, without its trailing zeros, named by the block's hash. Files,
 versions and snapshots that contain the same block share one chunk. A chunk can also be *staged*: stored ahead
 of the version that will need it. Chunks live in the store's SQLite file, so a synced version implies that its
 chunks are synced too (decision 0049).
 
 Invariants:
-- `refs` is the number of rows in `items` that name the chunk, and both change in the same transaction.
+- `refs` is the number of rows in `blocks` that name the chunk, and both change in the same transaction.
 - Only a chunk without references is ever deleted.
 """
 
 from __future__ import annotations
 
+import math
 import sqlite3
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from colla.capture.protocol import BLOCK_BYTES, HASH_BYTES, PAGE_BYTES, combine_page_hashes, hash_page
+from colla.capture.protocol import (
+    BLOCK_BYTES,
+    HASH_BYTES,
+    PAGE_BYTES,
+    combine_page_hashes,
+    hash_bytes,
+    hash_page,
+    trim_page_hashes,
+)
+from colla.volume_fs.rows import split_hashes
 
-CHUNK_ROW_BYTES = 2 * HASH_BYTES
-"""The length of the value of a row in `items` that names a chunk. The value begins with the chunk's hash."""
 DELETE_BATCH = 256
 """How many chunks one step of garbage collection deletes, so that writes can run in between."""
-
-SCHEMA = f"""
-CREATE TABLE chunks (hash BLOB UNIQUE, page_hashes BLOB, content INT, refs INT, expires_s INT);
-CREATE INDEX unreferenced ON chunks (expires_s) WHERE refs = 0;
-CREATE TRIGGER free_chunk AFTER DELETE ON chunks BEGIN DELETE FROM contents WHERE id = old.content; END;
-CREATE TRIGGER release_chunk AFTER DELETE ON items
-WHEN old.page >= 0 AND length(old.value) = {CHUNK_ROW_BYTES} BEGIN
-    UPDATE chunks SET refs = refs - 1, expires_s = expires_s * (refs > 1)
-    WHERE hash = substr(old.value, 1, {HASH_BYTES});
-END;
-"""
 
 
 class VolumeChunk(NamedTuple):
@@ -44,7 +41,8 @@ class VolumeChunk(NamedTuple):
     @classmethod
     def from_data(cls, data: bytes) -> VolumeChunk:
         """Hash the pages of `data`."""
-        return cls(data, [hash_page(data[at : at + PAGE_BYTES]) for at in range(0, len(data), PAGE_BYTES)])
+        view = memoryview(data)
+        return cls(data, [hash_page(view[at : at + PAGE_BYTES]) for at in range(0, len(data), PAGE_BYTES)])
 
     @property
     def hash(self) -> bytes:
@@ -61,6 +59,7 @@ class ChunkTable:
 
     def __init__(self, database: sqlite3.Connection) -> None:
         self._db = database
+        self._staged_since_count = 0
         self.unreferenced_bytes = 0
         """The last result of `measure_unreferenced_bytes`, with an estimate of the changes since."""
 
@@ -81,33 +80,62 @@ class ChunkTable:
             (name,),
         ).fetchone()
         page_hashes = _split_hashes(name, row[0]) if row else None
-        return VolumeChunk(row[1] or b"", page_hashes) if page_hashes else None
+        return VolumeChunk(row[1] or b"", page_hashes) if page_hashes is not None else None
 
-    def put(self, chunk: VolumeChunk, expires_s: int = 0) -> None:
-        """Store a chunk. A stored copy that differs from it, because it is corrupt, is overwritten.
+    def locate(self, name: bytes) -> tuple[int, int] | None:
+        """Return a chunk's ID in `contents` and length, or None if it is missing or its row is corrupt."""
+        row = self._db.execute(
+            "SELECT CAST(page_hashes AS BLOB), content, length(data) FROM chunks "
+            "LEFT JOIN contents ON id = content WHERE hash = ?",
+            (name,),
+        ).fetchone()
+        return (row[1], row[2] or 0) if row and hash_bytes(row[0] or b"") == name else None
+
+    def put(self, chunk: VolumeChunk, expires_s: int = 0, *, is_referenced: bool = False) -> int:
+        """Store a chunk, and return its ID in `contents`. A stored copy that is corrupt is overwritten.
 
         Args:
             expires_s: The Unix time until which the chunk is kept without a reference.
+            is_referenced: Whether to count a reference too.
         """
-        name = chunk.hash
-        page_hashes = b"".join(chunk.page_hashes)
+        page_hashes = trim_page_hashes(chunk.page_hashes)
+        data = chunk.data[: len(page_hashes) * PAGE_BYTES].rstrip(b"\0")
+        joined = b"".join(page_hashes)
+        name = hash_bytes(joined)
         execute = self._db.execute
         row = execute("SELECT content FROM chunks WHERE hash = ?", (name,)).fetchone()
         if row is None:
-            content = execute("INSERT INTO contents VALUES (NULL, ?)", (chunk.data,)).lastrowid
-            execute("INSERT INTO chunks VALUES (?, ?, ?, 0, ?)", (name, page_hashes, content, expires_s))
+            content = execute("INSERT INTO contents VALUES (NULL, ?)", (data,)).lastrowid or 0
+            execute(
+                "INSERT INTO chunks VALUES (?, ?, ?, ?, ?)", (content, name, joined, is_referenced, expires_s)
+            )
             if expires_s:
                 self.unreferenced_bytes += len(chunk.data)
-            return
-        if self.get(name) != chunk:
-            execute("REPLACE INTO contents VALUES (?, ?)", (row[0], chunk.data))
-            execute("UPDATE chunks SET page_hashes = ? WHERE hash = ?", (page_hashes, name))
+            return content
+        content = int(row[0])
+        if self.get(name) != (data, page_hashes):
+            execute("REPLACE INTO contents VALUES (?, ?)", (content, data))
+            execute("UPDATE chunks SET page_hashes = ? WHERE content = ?", (joined, content))
         if expires_s:
-            execute("UPDATE chunks SET expires_s = ? WHERE hash = ?", (expires_s, name))
+            execute("UPDATE chunks SET expires_s = ? WHERE content = ?", (expires_s, content))
+        if is_referenced:
+            self.add_reference(content)
+        return content
 
-    def add_reference(self, name: bytes) -> None:
-        """Count a new row in `items` that names this chunk. A trigger counts the row's deletion."""
-        self._db.execute("UPDATE chunks SET refs = refs + 1 WHERE hash = ?", (name,))
+    def stage(self, staged: Sequence[VolumeChunk], expires_s: int, staged_bytes_max: int) -> None:
+        """Store chunks without a reference. Above `staged_bytes_max` of those, the oldest ones make room."""
+        for chunk in staged:
+            self.put(chunk, expires_s)
+        # Counting takes time in proportion to the staged chunks, so it is done once per step of growth.
+        self._staged_since_count += len(staged) * BLOCK_BYTES
+        if self._staged_since_count > staged_bytes_max // 64:
+            self._staged_since_count = 0
+            excess = (self.measure_unreferenced_bytes() - staged_bytes_max) // BLOCK_BYTES
+            self.delete_unreferenced(math.inf, max(0, excess))
+
+    def add_reference(self, content: int) -> None:
+        """Count a new row in `blocks` that names this chunk. A trigger counts the row's deletion."""
+        self._db.execute("UPDATE chunks SET refs = refs + 1 WHERE content = ?", (content,))
         self.unreferenced_bytes = max(0, self.unreferenced_bytes - BLOCK_BYTES)
 
     def is_shared(self, name: bytes) -> bool:
@@ -141,6 +169,4 @@ class ChunkTable:
 
 
 def _split_hashes(name: bytes, joined: bytes | None) -> list[bytes] | None:
-    if not joined or combine_page_hashes([joined]) != name:
-        return None
-    return [joined[at : at + HASH_BYTES] for at in range(0, len(joined), HASH_BYTES)]
+    return split_hashes(joined) if joined is not None and hash_bytes(joined) == name else None

@@ -1,0 +1,241 @@
+"""Changes the content of files in a store's open version.
+
+A block that is written whole becomes a chunk. Smaller writes lie over it as single pages, so that a database
+keeps its small deltas. Once they hide much of the chunk, its other pages become single ones too.
+
+Invariants:
+- A file has no block beyond its size, and only zeros beyond it in its last block.
+- A row of `pages` lives from the birth of the first block row that names it to the death of the last one.
+- A page that is copied keeps its hash and is not verified, so a corrupt one stays evident and repairable.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable
+from typing import Final
+
+from colla.capture.protocol import (
+    BLOCK_BYTES,
+    PAGE_BYTES,
+    ZERO_BLOCK_HASH,
+    ZERO_PAGE_HASH,
+    MalformedMessageError,
+    combine_page_hashes,
+    count_blocks,
+    hash_page,
+)
+from colla.node.volumes.storage.chunks import ChunkTable, VolumeChunk
+from colla.volume_fs.reader import StoreReader
+from colla.volume_fs.rows import (
+    BLOCK_PAGES,
+    END_BLOCK,
+    BlockRow,
+    InodeRow,
+    Overlays,
+    compute_block_checksum,
+    decode_overlays,
+    encode_overlays,
+    weigh_block,
+)
+
+OVERLAYS_MAX: Final = 4
+"""How many pages may lie over a chunk. This bounds the space of the pages that they hide."""
+ROW_BYTES: Final = 128
+"""About what a row takes with its indexes."""
+
+
+class OpenInode:
+    """An inode that is being changed. Its row, `stored`, is replaced once after all changes."""
+
+    def __init__(self, number: int, stored: InodeRow | None, version: int) -> None:
+        self.number = number
+        self.stored = stored
+        self.record = stored.record if stored else None
+        self.local = stored.local if stored else None
+        self.content_sum = stored.content_sum if stored else 0
+        self.stored_blocks = stored.stored_blocks if stored else 0
+        self.local_since = 0
+        if stored and (stored.born == version or not stored.record.links):
+            self.local_since = stored.local_since
+
+    @property
+    def size(self) -> int:
+        """Its length in bytes."""
+        return self.record.size if self.record else 0
+
+
+class BlockWriter:
+    """Writes the tables `blocks` and `pages` within one transaction, and tells `on_growth` the new bytes."""
+
+    def __init__(
+        self,
+        connection: sqlite3.Connection,
+        reader: StoreReader,
+        chunks: ChunkTable,
+        version: int,
+        on_growth: Callable[[int], None],
+    ) -> None:
+        self._execute = connection.execute
+        self._reader = reader
+        self._chunks = chunks
+        self._version = version
+        self._on_growth = on_growth
+        self.has_changed = False
+
+    def write_pages(self, file: OpenInode, first_page: int, data: bytes) -> None:
+        """Apply a `PageChange`."""
+        room_bytes = file.size - first_page * PAGE_BYTES
+        last_page_at = (len(data) - 1) // PAGE_BYTES * PAGE_BYTES
+        if last_page_at >= room_bytes or data.count(0, room_bytes) < len(data) - room_bytes:
+            raise MalformedMessageError("the pages do not lie within a file")
+        at = 0
+        while at < len(data):
+            block, index = divmod(first_page + at // PAGE_BYTES, BLOCK_PAGES)
+            end = at + (BLOCK_PAGES - index) * PAGE_BYTES
+            self._write_within_block(
+                file, block, index, VolumeChunk.from_data(data[at : min(end, room_bytes)])
+            )
+            at = end
+
+    def _write_within_block(self, file: OpenInode, block: int, first: int, new: VolumeChunk) -> None:
+        old = self._find_block(file, block)
+        page_count = min(BLOCK_PAGES, -(-file.size // PAGE_BYTES) - block * BLOCK_PAGES)
+        if 1 < len(new.page_hashes) == page_count and (name := new.hash) != ZERO_BLOCK_HASH:
+            if old and old.hash == name:
+                return
+            if old is None or name in self._chunks or not self._has_common_page(old, new):
+                self._replace(file, old, block, name, self._chunks.put(new, is_referenced=True), {})
+                self._on_growth(len(new.data))
+                return
+        self._lay_over(file, old, block, first, new)
+
+    def _has_common_page(self, old: BlockRow, new: VolumeChunk) -> bool:
+        pairs = zip(self._reader.read_page_hashes(old), new.page_hashes, strict=False)
+        return any(before == after != ZERO_PAGE_HASH for before, after in pairs)
+
+    def _lay_over(
+        self, file: OpenInode, old: BlockRow | None, block: int, first: int, new: VolumeChunk
+    ) -> None:
+        hashes = self._reader.read_page_hashes(old)
+        overlays = decode_overlays(old.overlays) if old else {}
+        for index, page_hash in enumerate(new.page_hashes, first):
+            if hashes[index] != page_hash:
+                hashes[index] = page_hash
+                overlays[index] = self._insert_page(page_hash, new.get_page(index - first))
+        name = combine_page_hashes(hashes)
+        if old and old.hash == name:
+            return
+        chunk = old.chunk if old else 0
+        if chunk:
+            exposed = [at for at in range(BLOCK_PAGES) if at not in overlays and hashes[at] != ZERO_PAGE_HASH]
+            if len(overlays) > min(OVERLAYS_MAX, len(exposed) // 2):
+                beneath = VolumeChunk(self._reader.read_content(chunk), hashes)
+                for index in exposed:
+                    overlays[index] = self._insert_page(hashes[index], beneath.get_page(index))
+                chunk = 0
+        if chunk:
+            self._chunks.add_reference(chunk)
+        else:
+            overlays = {index: page for index, page in overlays.items() if page[0] != ZERO_PAGE_HASH}
+        self._replace(file, old, block, name, chunk, overlays)
+
+    def write_chunk(self, file: OpenInode, block: int, name: bytes) -> None:
+        """Apply a `ChunkChange`."""
+        old = self._find_block(file, block)
+        if old and old.hash == name:
+            return
+        found = (0, 0) if name == ZERO_BLOCK_HASH else self._chunks.locate(name)
+        if found is None:
+            raise MalformedMessageError("a chunk is neither stored nor supplied")
+        chunk, length = found
+        if max(1, length) > min(BLOCK_BYTES, file.size - block * BLOCK_BYTES):
+            raise MalformedMessageError("a chunk does not fit its block")
+        if chunk:
+            self._chunks.add_reference(chunk)
+        self._replace(file, old, block, name, chunk, {})
+
+    def punch_hole(self, file: OpenInode, first: int, end: int) -> None:
+        """Apply a `HoleChange`."""
+        if file.stored_blocks and first < end:
+            for row in self._reader.iterate_blocks(file.number, first, end):
+                self._end_block(file, row, {})
+
+    def truncate(self, file: OpenInode) -> None:
+        """Cut off the content beyond a file's size."""
+        self.punch_hole(file, count_blocks(file.size), END_BLOCK)
+        block, kept_bytes = divmod(file.size, BLOCK_BYTES)
+        if kept_bytes and (old := self._find_block(file, block)):
+            index, rest_bytes = divmod(kept_bytes, PAGE_BYTES)
+            rest = b""
+            if rest_bytes:
+                rest = self._reader.read_block(file.number, old, index, index + 1)[0][:rest_bytes]
+            hashes = [hash_page(rest)] + [ZERO_PAGE_HASH] * (BLOCK_PAGES - index - 1)
+            self._lay_over(file, old, block, index, VolumeChunk(rest, hashes))
+
+    def copy(self, file: OpenInode, source: OpenInode) -> None:
+        """Apply a `ContentCopy`. Chunks are not read, and equal blocks keep their rows."""
+        end = 0
+        for row in self._reader.iterate_blocks(source.number, 0, count_blocks(file.size)):
+            self.punch_hole(file, end, row.block)
+            end = row.block + 1
+            old = self._find_block(file, row.block)
+            if old and old.hash == row.hash:
+                continue
+            overlays = {
+                index: self._insert_page(page_hash, self._reader.read_content(content))
+                for index, (page_hash, content) in decode_overlays(row.overlays).items()
+            }
+            if row.chunk:
+                self._chunks.add_reference(row.chunk)
+            self._replace(file, old, row.block, row.hash, row.chunk, overlays)
+        self.punch_hole(file, end, END_BLOCK)
+        if source.size > file.size:
+            self.truncate(file)
+
+    def _find_block(self, file: OpenInode, block: int) -> BlockRow | None:
+        return self._reader.find_block(file.number, block) if file.stored_blocks else None
+
+    def _insert_page(self, page_hash: bytes, data: bytes) -> tuple[bytes, int]:
+        if page_hash == ZERO_PAGE_HASH:
+            return page_hash, 0
+        content = self._execute("INSERT INTO contents VALUES (NULL, ?)", (data.rstrip(b"\0"),)).lastrowid or 0
+        self._execute("INSERT INTO pages VALUES (?, ?, NULL, NULL)", (content, self._version))
+        self._on_growth(len(data))
+        return page_hash, content
+
+    def _replace(
+        self, file: OpenInode, old: BlockRow | None, block: int, name: bytes, chunk: int, overlays: Overlays
+    ) -> None:
+        """Give a block a new row, whose reference to `chunk` the caller has counted."""
+        if old:
+            self._end_block(file, old, overlays)
+        row = BlockRow(block, name, chunk, encode_overlays(overlays), self._version)
+        self._execute(
+            "INSERT INTO blocks (inode, block, hash, chunk, overlays, born, checksum) "
+            "VALUES (?, ?, ?, ?, ?, ?, ?)",
+            (file.number, *row, compute_block_checksum(file.number, row)),
+        )
+        file.content_sum += weigh_block(block, name)
+        file.stored_blocks += 1
+        self.has_changed = True
+        self._on_growth(ROW_BYTES)
+
+    def _end_block(self, file: OpenInode, row: BlockRow, kept: Overlays) -> None:
+        death = (self._version, file.local_since or None)
+        ending = build_ending("blocks", row.born, self._version)
+        key = (file.number, row.block, row.born)
+        self._execute(f"{ending} WHERE inode = ?3 AND block = ?4 AND born = ?5", (*death, *key))
+        for index, (page_hash, content) in decode_overlays(row.overlays).items():
+            if content and kept.get(index) != (page_hash, content):
+                update = "UPDATE pages SET died = ?1, local_since = ?2 WHERE content = ?3 AND born < ?1"
+                if not self._execute(update, (*death, content)).rowcount:
+                    self._execute("DELETE FROM pages WHERE content = ?", (content,))
+        file.content_sum -= weigh_block(row.block, row.hash)
+        file.stored_blocks -= 1
+        self.has_changed = True
+
+
+def build_ending(table: str, born: int, version: int) -> str:
+    """Begin a statement that removes a row from the open version `?1`, with `local_since` `?2`."""
+    return f"DELETE FROM {table}" if born == version else f"UPDATE {table} SET died = ?1, local_since = ?2"

@@ -1,0 +1,80 @@
+"""The errors of a volume replica's store."""
+
+from __future__ import annotations
+
+import contextlib
+import sqlite3
+from collections.abc import Iterator
+from pathlib import Path
+
+from colla.capture.protocol import MalformedMessageError
+from colla.model.errors import CollaError, disk_full_error
+from colla.node.storage.durable_files import translate_disk_errors
+from colla.volume_fs.rows import PageKey
+
+
+class StaleEpochError(MalformedMessageError):
+    """An epoch has another generation than the store, or does not follow the last stored one."""
+
+
+class CorruptPageError(CollaError):
+    """A stored page of a volume does not match its hash."""
+
+    def __init__(self, page: PageKey, path: bytes | None = None) -> None:
+        subject = repr(path.decode(errors="replace")[-200:]) if path else "a file"
+        super().__init__(
+            "volume_corrupt",
+            f"A page of {subject} is corrupt on this disk, and no online volume replica has an intact copy.",
+            "Start the other nodes that store the volume, or restore a snapshot with `colla "
+            "restore SERVICE@WHEN`.",
+        )
+        self.page = page
+
+
+class CorruptStoreError(CollaError):
+    """The structure of a volume's store file is corrupt, so its versions can no longer be read."""
+
+    def __init__(self, reason: object) -> None:
+        super().__init__(
+            "volume_corrupt",
+            f"The volume replica on this node is corrupt ({reason}).",
+            "Check this node's disk.",
+        )
+
+
+class NoRoomError(CollaError):
+    """This node has refused a write that needs at least `needed_bytes` on disk. Nothing has failed."""
+
+    def __init__(self, needed_bytes: int = 0, *, is_disk_short: bool = False) -> None:
+        if is_disk_short:
+            super().__init__("disk_full", disk_full_error().message, disk_full_error().hint)
+        else:
+            hint = "The node's owner can raise the limit with `colla node contribute --disk +SIZE`."
+            super().__init__("disk_full", "The disk space that this node contributes is used up.", hint)
+        self.needed_bytes = needed_bytes
+        self.is_disk_short = is_disk_short
+
+
+@contextlib.contextmanager
+def translate_store_errors(path: Path) -> Iterator[None]:
+    """Convert SQLite and OS errors inside the context into `CollaError`.
+
+    The result is a `CorruptStoreError` or has the code `disk_full`, `unreadable` or `disk_failed`.
+    """
+    try:
+        with translate_disk_errors(path):
+            yield
+    except sqlite3.DatabaseError as error:
+        code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+        if code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
+            raise CorruptStoreError(error) from error
+        if code == sqlite3.SQLITE_BUSY:
+            text = "The volume replica on this node cannot be used, because another process has locked it."
+            raise CollaError("disk_failed", text, f"Stop the process that has {path} open.") from error
+        if code == sqlite3.SQLITE_FULL:
+            raise disk_full_error() from error
+        raise CollaError(
+            "disk_failed",
+            f"A disk operation failed on this node ({error}).",
+            "Check the disk's health and free space.",
+        ) from error

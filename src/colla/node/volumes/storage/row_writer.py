@@ -1,0 +1,274 @@
+"""Applies untrusted row changes to a store's open version, and derives the totals from what it stores."""
+
+from __future__ import annotations
+
+import stat
+from typing import Final, assert_never
+
+from msgspec.structs import replace
+
+from colla.capture.protocol import BLOCK_BYTES, MalformedMessageError
+from colla.node.volumes.storage.block_writer import ROW_BYTES, BlockWriter, OpenInode, build_ending
+from colla.node.volumes.storage.chunks import ChunkTable
+from colla.node.volumes.storage.database import StoreDatabase
+from colla.node.volumes.storage.errors import CorruptStoreError
+from colla.node.volumes.storage.versions import LocalTotals, OpenChanges, StoreMetadata, VolumeTotals
+from colla.volume_fs.changes import (
+    ChunkChange,
+    ContentCopy,
+    HoleChange,
+    InodeChange,
+    NameChange,
+    PageChange,
+    RowChange,
+    validate_change,
+)
+from colla.volume_fs.reader import BATCH_ROWS, StoreReader
+from colla.volume_fs.rows import (
+    ANNOTATION_INODES,
+    ROOT,
+    ROOT_RECORD,
+    SUM_MODULUS,
+    InodeRow,
+    NameRow,
+    NameState,
+    compute_name_checksum,
+    encode_inode_row,
+    encode_sum,
+    measure_inode,
+    weigh_inode,
+    weigh_name,
+)
+
+OPEN_INODES_MAX = 256
+UNCHECKED_BYTES_MAX: Final = 1 << 20
+"""A short message can ask for many rows, so the free space is checked after each such growth."""
+COPIED_BLOCKS_MIN = 65536
+"""One write may copy this many blocks, and as many as the volume had before twice over."""
+
+
+class RowWriter:
+    """One write within a transaction, which the caller must roll back if a method raises."""
+
+    def __init__(
+        self,
+        database: StoreDatabase,
+        reader: StoreReader,
+        chunks: ChunkTable,
+        metadata: StoreMetadata,
+        capacity_bytes: int,
+    ) -> None:
+        self._database = database
+        self._execute = database.connection.execute
+        self._reader = reader
+        self._before = metadata
+        self._capacity_bytes = capacity_bytes
+        self._version = metadata.head.number + 1
+        self._blocks = BlockWriter(database.connection, reader, chunks, self._version, self.count_growth)
+        self._inodes: dict[int, OpenInode] = {}
+        totals = metadata.uncommitted or metadata.head.totals
+        self._sum = int.from_bytes(totals.digest)
+        self._size_bytes = totals.size_bytes
+        self._entries = totals.entries
+        self._local_bytes = metadata.local.size_bytes
+        self._local_entries = metadata.local.entries
+        self._pending_bytes = metadata.local.pending_bytes
+        self._local_inodes = metadata.local.inodes
+        self._last_inode = metadata.last_inode
+        self._has_new_shape = metadata.changes.has_new_shape
+        self._miscounted_files = metadata.changes.miscounted_files
+        self._copyable_blocks = COPIED_BLOCKS_MIN + 2 * (self._size_bytes + self._local_bytes) // BLOCK_BYTES
+        self._has_changed = False
+        self._unchecked_bytes = 0
+        self._added_rows = 0
+        self._has_added_data = False
+
+    def apply(self, change: RowChange) -> None:
+        """Apply one change. Raises `MalformedMessageError` and `NoRoomError`."""
+        validate_change(change)
+        if len(self._inodes) >= OPEN_INODES_MAX:
+            self._store_inodes()
+        match change:
+            case InodeChange():
+                self._set_inode(change)
+            case NameChange():
+                self._set_name(change)
+            case PageChange(inode, first_page, data):
+                self._blocks.write_pages(self._open_file(inode), first_page, data)
+            case ChunkChange(inode, block, chunk_hash):
+                self._blocks.write_chunk(self._open_file(inode), block, chunk_hash)
+            case HoleChange(inode, first_block, end_block):
+                self._blocks.punch_hole(self._open_inode(inode), first_block, end_block)
+            case ContentCopy(inode, source):
+                self._copy(self._open_file(inode), self._open_file(source))
+            case _:
+                assert_never(change)
+
+    def drop_local(self) -> None:
+        """Delete all local names and inodes, and the local state of the shared inodes."""
+        for state in NameState.PENDING, NameState.EXCLUDED:
+            after = (0, b"")
+            while names := self._reader.list_local_names(state, after, BATCH_ROWS):
+                for name in names:
+                    self.apply(NameChange(name.parent, name.name, 0))
+                after = names[-1][:2]
+        inode = 0
+        while inodes := self._reader.list_local_inodes(inode, BATCH_ROWS):
+            for inode, row in inodes:
+                self.apply(InodeChange(inode, row.record if row.record.links else None))
+
+    def finish(self) -> StoreMetadata:
+        """Return the store's new metadata, which is the same object if no row has changed."""
+        self._store_inodes()
+        # A deletion needs a little space too, but it is the way out of a full store.
+        is_deletion = self._added_rows < 0 and not self._has_added_data
+        if not is_deletion or self._database.is_log_pinned:
+            self._database.check_capacity(self._capacity_bytes)
+        if not (self._has_changed or self._blocks.has_changed):
+            return self._before
+        return replace(
+            self._before,
+            uncommitted=VolumeTotals(encode_sum(self._sum), self._size_bytes, self._entries),
+            changes=OpenChanges(self._before.changes.author, self._has_new_shape, self._miscounted_files),
+            local=LocalTotals(
+                self._local_bytes, self._local_entries, self._pending_bytes, self._local_inodes
+            ),
+            last_inode=self._last_inode,
+        )
+
+    def count_growth(self, size_bytes: int, *, is_data: bool = True) -> None:
+        """Note that about `size_bytes` have been stored. Raises `NoRoomError`."""
+        self._has_added_data |= is_data
+        self._unchecked_bytes += size_bytes
+        if self._unchecked_bytes > UNCHECKED_BYTES_MAX:
+            self._unchecked_bytes = 0
+            self._database.check_capacity(self._capacity_bytes)
+
+    def _open_inode(self, number: int) -> OpenInode:
+        if number not in self._inodes:
+            may_exist = number <= self._last_inode or number in ANNOTATION_INODES
+            stored = self._reader.find_inode(number) if may_exist else None
+            self._inodes[number] = OpenInode(number, stored, self._version)
+        return self._inodes[number]
+
+    def _open_file(self, number: int) -> OpenInode:
+        file = self._open_inode(number)
+        if file.record is None or not stat.S_ISREG(file.record.mode):
+            raise MalformedMessageError("the content does not belong to a file")
+        return file
+
+    def _copy(self, file: OpenInode, source: OpenInode) -> None:
+        self._copyable_blocks -= source.stored_blocks
+        if self._copyable_blocks < 0:
+            raise MalformedMessageError("the changes copy too much")
+        self._blocks.copy(file, source)
+
+    def _set_inode(self, change: InodeChange) -> None:
+        inode = self._open_inode(change.inode)
+        old_size = inode.size
+        if change.record and change.record.xattrs != (inode.record.xattrs if inode.record else ()):
+            self._has_added_data = True
+        inode.record = change.record or (ROOT_RECORD if change.inode == ROOT else None)
+        inode.local = change.local if change.local and any(change.local) else None
+        if inode.size < old_size:
+            # The page in which the file now ends is rewritten, but that is no new data.
+            has_added_data = self._has_added_data
+            self._blocks.truncate(inode)
+            self._has_added_data = has_added_data
+
+    def _store_inodes(self) -> None:
+        for inode in self._inodes.values():
+            self._store_inode(inode)
+        self._inodes.clear()
+
+    def _store_inode(self, inode: OpenInode) -> None:
+        old = inode.stored
+        new = None
+        if inode.record:
+            if inode.stored_blocks < 0:
+                raise CorruptStoreError("a file has more blocks than its inode")
+            local_since = inode.local_since or (0 if inode.record.links else self._version)
+            content = (inode.content_sum % SUM_MODULUS, inode.stored_blocks)
+            new = InodeRow(inode.record, inode.local, *content, local_since, self._version)
+        if _get_state(old) == _get_state(new):
+            return
+        self._has_changed = True
+        self._has_new_shape |= _get_shape(old) != _get_shape(new)
+        if old:
+            self._count_inode(inode.number, old, -1)
+            values = (self._version, None if old.record.links else old.born, inode.number, old.born)
+            ending = build_ending("inodes", old.born, self._version)
+            self._execute(f"{ending} WHERE inode = ?3 AND born = ?4", values)
+        if new:
+            self._count_inode(inode.number, new, 1)
+            if inode.number != ROOT or new.record != ROOT_RECORD or new.local:
+                self._insert_inode(inode.number, new)
+
+    def _insert_inode(self, number: int, row: InodeRow) -> None:
+        value = encode_inode_row(number, row)
+        self._execute(
+            "INSERT INTO inodes VALUES (?, ?, NULL, NULL, ?, ?, ?, ?)",
+            (number, row.born, row.record.links, row.record.parent, int(_has_local(row)), value),
+        )
+        self.count_growth(len(value), is_data=False)
+
+    def _count_inode(self, number: int, row: InodeRow, sign: int) -> None:
+        self._sum += sign * weigh_inode(number, row)
+        self._added_rows += sign * (1 + row.stored_blocks)
+        if number in ANNOTATION_INODES:
+            return
+        self._last_inode = max(self._last_inode, number)
+        record = row.record
+        if record.blocks != row.stored_blocks:
+            record = record._replace(blocks=row.stored_blocks)
+            if record.links:
+                self._miscounted_files += sign
+        size_bytes = sign * measure_inode(record)
+        if record.links:
+            self._size_bytes += size_bytes
+        else:
+            self._local_bytes += size_bytes
+            if row.local and row.local.pending_links:
+                self._pending_bytes += size_bytes
+        if _has_local(row):
+            self._local_inodes += sign
+
+    def _set_name(self, change: NameChange) -> None:
+        old = self._reader.find_name(change.parent, change.name)
+        if old:
+            if (old.inode, old.state) == (change.inode, change.state):
+                return
+            self._count_name(old, -1)
+            values = (self._version, old.born if old.state else None, old.parent, old.name, old.born)
+            ending = build_ending("names", old.born, self._version)
+            self._execute(f"{ending} WHERE parent = ?3 AND name = ?4 AND born = ?5", values)
+        if change.inode:
+            new = NameRow(change.parent, change.name, change.inode, int(change.state), self._version)
+            self._count_name(new, 1)
+            self._execute(
+                "INSERT INTO names (parent, name, inode, state, born, checksum) VALUES (?, ?, ?, ?, ?, ?)",
+                (*new, compute_name_checksum(new)),
+            )
+            self.count_growth(ROW_BYTES, is_data=False)
+
+    def _count_name(self, row: NameRow, sign: int) -> None:
+        self._has_changed = True
+        self._added_rows += sign
+        if row.state:
+            self._local_entries += sign
+        else:
+            self._has_new_shape = True
+            self._entries += sign
+            self._sum += sign * weigh_name(row)
+
+
+def _has_local(row: InodeRow) -> bool:
+    return row.local is not None or not row.record.links
+
+
+def _get_state(row: InodeRow | None) -> tuple[object, ...]:
+    return (row.record, row.local, row.content_sum) if row else ()
+
+
+def _get_shape(row: InodeRow | None) -> tuple[int, ...]:
+    return (row.record.links, row.record.parent) if row and row.record.links else ()

@@ -1,0 +1,90 @@
+"""The versions of a store, and its root record."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+from colla.capture.protocol import HASH_BYTES
+from colla.model.volume import NO_POSITION, VolumePosition
+from colla.volume_fs.rows import ROOT, MountState
+
+
+class VolumeTotals(msgspec.Struct, frozen=True, array_like=True):
+    """The size, entry count and digest of the shared rows of one version, which are equal on all nodes.
+
+    Attributes:
+        digest: An order-independent hash of the inodes, their content and their names.
+        size_bytes: The sum of `measure_inode`, so a file with several names counts once.
+        entries: The number of names.
+    """
+
+    digest: bytes = bytes(HASH_BYTES)
+    size_bytes: int = 0
+    entries: int = 0
+
+
+class LocalTotals(msgspec.Struct, frozen=True, array_like=True):
+    """The totals of the local rows, as in `StoreUsage`. `inodes` includes shared ones with local state."""
+
+    size_bytes: int = 0
+    entries: int = 0
+    pending_bytes: int = 0
+    inodes: int = 0
+
+
+class VolumeVersion(msgspec.Struct, frozen=True, array_like=True):
+    """One state of a volume's files in this node's store, which keeps several states at once.
+
+    Attributes:
+        number: A counter that is local to this store. Version 0 is the empty tree.
+        position: The identity of the state on all nodes: the term of the primary that wrote it, and the
+            sequence number of its last batch of writes.
+        totals: Its size, entry count and content hash.
+        written_ms: When it was stored here (Unix time in milliseconds).
+        last_inode: The highest inode number up to this version.
+    """
+
+    number: int = 0
+    position: VolumePosition = NO_POSITION
+    totals: VolumeTotals = VolumeTotals()
+    written_ms: int = 0
+    last_inode: int = ROOT
+
+
+EMPTY_VERSION = VolumeVersion()
+
+
+class OpenChanges(msgspec.Struct, frozen=True, array_like=True):
+    """What is known about the changes in the open version.
+
+    Attributes:
+        author: Whether they are a mount's epochs or the node's writes. An annotation has no author.
+        has_new_shape: Whether names, link counts or parents have changed, so the tree must be validated.
+        miscounted_files: How many shared files have another number of blocks than their record says.
+    """
+
+    author: Literal["mount", "node"] | None = None
+    has_new_shape: bool = False
+    miscounted_files: int = 0
+
+
+class StoreMetadata(msgspec.Struct, frozen=True, array_like=True):
+    """The root record of a volume's multi-version store.
+
+    Attributes:
+        head: The newest version.
+        uncommitted: The totals of `head` plus the pending changes, or None if there are no such changes.
+        head_local: The local rows of `head`.
+        local: The local rows of the open version.
+        last_inode: The highest inode number that this store has seen. It never decreases.
+    """
+
+    head: VolumeVersion = EMPTY_VERSION
+    uncommitted: VolumeTotals | None = None
+    changes: OpenChanges = OpenChanges()
+    head_local: LocalTotals = LocalTotals()
+    local: LocalTotals = LocalTotals()
+    last_inode: int = ROOT
+    mount: MountState = MountState()
