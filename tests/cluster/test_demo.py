@@ -28,13 +28,13 @@ if "colla.node" in sys.orig_argv:
     from colla.node.volumes.ingest.change_ingest import ChangeIngest
 
     ChangeIngest.wait_for_release = lambda *_, **__: asyncio.sleep(0)
-    send_segment = replication._send_segment
+    send_segment = replication.ReplicationSender._send_segment
 
     async def send_segment_late(*arguments, **options):
         await asyncio.sleep(2)
         await send_segment(*arguments, **options)
 
-    replication._send_segment = send_segment_late
+    replication.ReplicationSender._send_segment = send_segment_late
 """
 """Asynchronous replication: the primary acknowledges a write at once, and sends it two seconds later."""
 PLANTED_CRASH = """

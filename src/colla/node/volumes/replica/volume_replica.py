@@ -389,12 +389,13 @@ class VolumeReplica(AwaitableState):
 
     # -- versions -------------------------------------------------------------------------------------------
 
-    def advance(self, head: VolumeVersion) -> None:
+    def advance(self, head: VolumeVersion, *, is_synced: bool = False) -> None:
         """Record that the volume's database has committed `head` as its newest version, and wake waiters.
 
         The previous version stays readable for a short time, for peers that lag behind. If the contents
         changed and were not written here as primary, `generation` is incremented, which marks a program that
-        runs here as out of date. Nothing happens if `head` is already the newest version.
+        runs here as out of date. Nothing happens if `head` is already the newest version. `is_synced` says
+        that the store has been synced since that commit.
         """
         if head.position != self.head.position and self.role is not StorageRole.FENCED:
             with self.halt_on_violation():
@@ -407,6 +408,8 @@ class VolumeReplica(AwaitableState):
                 self.generation += 1
             self._recent.append((time.monotonic(), self.head))
             self.head = head
+            if is_synced:
+                self.synced = head
             self.notify_waiters()
 
     async def sync(self) -> None:
@@ -441,21 +444,10 @@ class VolumeReplica(AwaitableState):
                 break
         self.notify_waiters()
 
-    def find_by_digest(self, digest: bytes, *pinned: VolumeVersion) -> VolumeVersion | None:
-        """Return a locally readable version of the volume whose content hash is `digest`, or None.
-
-        A peer reports the hash of its copy, and a match lets this node send only the later changes. The
-        search covers the empty, newest, recent and last quorum-stored versions, and `pinned`, which are older
-        versions that the caller protects from deletion.
-        """
-        return next(
-            (
-                version
-                for version in (EMPTY_VERSION, *self.list_recent_versions(), *pinned)
-                if version.totals.digest == digest
-            ),
-            None,
-        )
+    def list_retained_versions(self) -> Iterator[VolumeVersion]:
+        """Yield the recent versions and those of the snapshots. Pin one before the next wait to read it."""
+        yield from self.list_recent_versions()
+        yield from (entry.version for entry in self.history.entries)
 
     @contextlib.contextmanager
     def pinned(self, version: VolumeVersion) -> Iterator[VolumeVersion]:
@@ -526,6 +518,8 @@ class VolumeReplica(AwaitableState):
 
     def expire_recent_versions(self) -> None:
         """Stop keeping versions for peers that lag by more than `RECENT_S`."""
+        if self.committed.position not in (self.head.position, EMPTY_VERSION.position):
+            return  # The primary may have failed, and the others need a common base after any election.
         while self._recent and self._recent[0][0] < time.monotonic() - RECENT_S:
             self._recent.popleft()
 

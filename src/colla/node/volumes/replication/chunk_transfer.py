@@ -22,16 +22,17 @@ from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from colla.capture.protocol import BLOCK_BYTES, MalformedMessageError
+from colla.capture.protocol import BLOCK_BYTES, ZERO_PAGE_HASH, MalformedMessageError
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, short_id
 from colla.node.volumes.replica.budget import STORE_COST
 from colla.node.volumes.replica.upload_limiter import IDLE_TIMEOUT_S
 from colla.node.volumes.replica.volume_replica import StorageRole, VolumeReplica
 from colla.node.volumes.replication import wire
+from colla.node.volumes.replication.encoding import PreparedSegment
 from colla.node.volumes.replication.repair import repair_page
 from colla.node.volumes.storage.chunks import VolumeChunk
-from colla.node.volumes.storage.store import ZERO_PAGE_HASH, NoRoomError, VolumeStore
+from colla.node.volumes.storage.store import NoRoomError, VolumeStore, VolumeVersion
 from colla.tasks import race, run_all
 
 log = logging.getLogger(__name__)
@@ -130,6 +131,8 @@ class ChunkTransfer:
     def __init__(self, volume_replica: VolumeReplica) -> None:
         self.volume_replica = volume_replica
         volume_replica.repair_page = partial(repair_page, volume_replica)
+        volume_replica.on_commit = self._prepare_segment
+        self.prepared = PreparedSegment()
         self.fetch_failed = False
         """Whether a sender could not deliver a chunk, so the next first segment must not name any."""
         # The primary's state.
@@ -147,6 +150,10 @@ class ChunkTransfer:
         self._in_transit: set[bytes] = set()
         """The chunks that a pre-copy or a segment is fetching or storing, so that the other one does not."""
         self._received_s = self._stored_s = self._staging_from_s = 0.0
+
+    def _prepare_segment(self, before: VolumeVersion, head: VolumeVersion) -> None:
+        if self._queues:  # Only a standby that has caught up can use it.
+            self.prepared.prepare(self.volume_replica.store, before, head)
 
     # -- pre-copy on the primary ----------------------------------------------------------------------------
 

@@ -3,11 +3,9 @@
 This resembles log shipping, but a segment is the difference between any two states. `wire.py` defines the
 messages.
 
-Every session starts from what the receiver actually has, identified by its digest or compared block by block,
-and never from a remembered position. Each standby is served from disk at its own pace, so a slow standby gets
-fewer, larger segments and does not delay the others. A segment is accepted only if it produces the sender's
-digest. The received part of an interrupted segment is not sent again. Bulk content is not part
-of a segment: the receiver fetches the chunks that it names (see `chunk_transfer.py`) before it applies them.
+Every session starts from what the receiver actually has (see `receiving.py`), and never from a remembered
+position. Each standby is served at its own pace, so a slow standby gets fewer, larger segments and does not
+delay the others. A version that changes only local rows keeps its position, and is not sent.
 
 A standby without room for a segment discards it and stays a standby. The primary sends again only once that
 node has more room or the volume has shrunk, and keeps no version for it meanwhile.
@@ -20,23 +18,33 @@ import contextlib
 import logging
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import AsyncIterator
 from functools import partial
-from itertools import islice
 
-from colla.capture.protocol import CaptureFrameDecoder, MalformedMessageError, VolumeInventory
+from colla.capture.protocol import MalformedMessageError
 from colla.core.contract.events import CatchUpProgressed, SegmentStored, VolumeTransferProgressed
 from colla.model.ids import NodeId, short_id
 from colla.model.volume import VolumeBallot, VolumePosition
 from colla.node.volumes.replica import invariants
 from colla.node.volumes.replica.progress_meter import ByteCounter, ProgressMeter
 from colla.node.volumes.replica.standby_room import StandbyRoom
-from colla.node.volumes.replica.volume_replica import SESSION_ERRORS, StorageRole, VolumeReplica
+from colla.node.volumes.replica.volume_replica import SESSION_ERRORS, VolumeReplica
 from colla.node.volumes.replication import wire
 from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
-from colla.node.volumes.replication.wire import ReplicationChannel, SegmentChange
-from colla.node.volumes.storage.chunks import VolumeChunk
-from colla.node.volumes.storage.store import NoRoomError, PageSpan, VolumeVersion, diff_inventories
+from colla.node.volumes.replication.receiving import SegmentReceiver
+from colla.node.volumes.replication.sending import (
+    SegmentSender,
+    find_base,
+    get_committed_segment,
+    receive_state,
+    send_version,
+)
+from colla.node.volumes.replication.wire import ReplicationChannel
+from colla.node.volumes.storage.store import (
+    NoRoomError,
+    VolumeStore,
+    VolumeVersion,
+)
 from colla.tasks import race
 
 log = logging.getLogger(__name__)
@@ -45,8 +53,6 @@ IN_FLIGHT_MAX = 16
 """The limit on unacknowledged segments per standby. Later writes are merged into one segment."""
 IN_FLIGHT_DIVISOR = 16
 """The same happens once those segments take this part of the primary's room, which keeps their versions."""
-MEASURED_CHANGES_MAX = 4096
-"""How many changes are measured in one step on the store's thread, so that writes need not wait long."""
 RETRY_FIRST_S = 0.05
 RETRY_MAX_S = 2.0
 COMMIT_NOTICE_DELAY_S = 0.2
@@ -88,7 +94,7 @@ class ReplicationSender:
         self._meter = _make_meter(volume_replica, node)
         self._catch_up = ByteCounter(self._report_catch_up)
         self._pause_s = RETRY_FIRST_S
-        self._room = volume_replica.quorum_room
+        self._room = volume_replica.room.quorum_room
         self._sent_added_bytes = 0
         """The value of `QuorumRoom.added_bytes` for the last version that was sent."""
         self._pinned_added_bytes: deque[int] = deque()
@@ -169,18 +175,18 @@ class ReplicationSender:
         self._unpin(len(self._sent))
         self._volume_replica.notify_waiters()
 
-    def _is_worth_sending(self, receiver: wire.ReceiverDigest) -> bool:
+    def _is_worth_sending(self, receiver: wire.ReceiverState) -> bool:
         refused_bytes = self._room.refused_bytes.get(self._node)
         if refused_bytes is None:
             return True
         overdue_s = time.monotonic() - self._retry_s
-        if overdue_s < 0 and not self._volume_replica.is_quorum_full:
+        if overdue_s < 0 and not self._volume_replica.room.is_quorum_full:
             return False
         has_shrunk = self._volume_replica.head.totals.size_bytes < refused_bytes
         return has_shrunk or not receiver.is_full or overdue_s > REFUSAL_EXPIRY_S
 
     async def _replicate(self, channel: ReplicationChannel) -> None:
-        receiver = await _receive_digest(channel)
+        receiver = await receive_state(channel)
         if receiver.is_full and self._attempted_bytes is not None:
             self._note_refusal(self._attempted_bytes)
         self._attempted_bytes = None
@@ -188,19 +194,15 @@ class ReplicationSender:
         if not self._is_worth_sending(receiver):
             return
         caught_up = asyncio.Event()
-        base = self._volume_replica.find_by_digest(receiver.digest, *self._sent)
+        base = find_base(self._volume_replica, receiver, *self._sent)
         self._unpin(len(self._sent))
         self._meter.begin_attempt()
         channel.wait_for_turn = partial(self._volume_replica.give_way_to_writes, self._node)
-        await send_first_segment(
-            self._volume_replica,
-            channel,
-            receiver,
-            base and self._pin(base),
-            self._pin_head(),
-            self._meter.advance,
-            self._catch_up,
-        )
+        if base is not None:
+            self._pin(base)
+        head = self._pin_head()
+        sender = SegmentSender(self._volume_replica, channel, head, self._meter.advance, self._catch_up)
+        await sender.send_first(receiver, base)
 
         async def precopy() -> None:
             await caught_up.wait()
@@ -226,7 +228,7 @@ class ReplicationSender:
         def can_send() -> bool:
             in_flight_bytes = self._sent_added_bytes - self._pinned_added_bytes[0]
             has_window = len(sent) <= IN_FLIGHT_MAX and in_flight_bytes <= room_bytes // IN_FLIGHT_DIVISOR
-            return volume_replica.head != sent[-1] and has_window
+            return volume_replica.head.position != sent[-1].position and has_window
 
         while True:
             await volume_replica.wait_until(has_work, COMMIT_NOTICE_DELAY_S)
@@ -237,30 +239,28 @@ class ReplicationSender:
                 room_bytes = volume_replica.budget.get_room(volume_replica.service).write_bytes
                 self._query = (measurement, self._sent_added_bytes)
                 if query.must_measure:  # The standby holds the state before a write until it is committed.
-                    await channel.send(wire.CommitNotice(announced := _committed_segment(volume_replica)))
+                    await channel.send(wire.CommitNotice(announced := get_committed_segment(volume_replica)))
                 await channel.send(query)
             elif can_send():
-                announced = _committed_segment(volume_replica)
-                with volume_replica.pinned(sent[-1]) as base:
-                    head = self._pin_head()
-                    await _send_segment(
-                        volume_replica,
-                        channel,
-                        base.number,
-                        head,
-                        volume_replica.store.plan_changes(base.number, head.number),
-                        self._meter.advance,
-                        name_chunks=True,
-                    )
-            elif announced != _committed_segment(volume_replica):
-                await channel.send(wire.CommitNotice(announced := _committed_segment(volume_replica)))
+                announced = get_committed_segment(volume_replica)
+                await self._send_segment(channel)
+            elif announced != get_committed_segment(volume_replica):
+                await channel.send(wire.CommitNotice(announced := get_committed_segment(volume_replica)))
             else:
                 await volume_replica.wait_until(
                     partial(
-                        lambda known: has_work() or known != _committed_segment(volume_replica), announced
+                        lambda known: has_work() or known != get_committed_segment(volume_replica), announced
                     ),
                     ROOM_QUERY_INTERVAL_S,
                 )
+
+    async def _send_segment(self, channel: ReplicationChannel) -> None:
+        volume_replica = self._volume_replica
+        is_alone = len(self._sent) == 1
+        with volume_replica.pinned(self._sent[-1]) as base:
+            head = self._pin_head()
+            sender = SegmentSender(volume_replica, channel, head, self._meter.advance, is_alone=is_alone)
+            await sender.send_next(base, self._transfer.prepared.find(base, head))
 
     def _on_room_reply(self, reply: wire.RoomReply) -> None:
         if self._query is None:
@@ -292,178 +292,100 @@ class ReplicationSender:
             volume_replica.notify_waiters()
 
 
-def _committed_segment(volume_replica: VolumeReplica) -> int:
-    return volume_replica.gate.confirmed if volume_replica.gate.ballot == volume_replica.ballot else -1
-
-
 async def serve_fetch(volume_replica: VolumeReplica, channel: ReplicationChannel) -> None:
-    """Send this node's newest state of a volume to a peer that is catching up, for example to become primary.
-
-    Only the differences from the peer's own copy are sent. This returns once the peer has closed the stream.
-    """
-    receiver = await _receive_digest(channel)
-    base = volume_replica.find_by_digest(receiver.digest)
-    with volume_replica.pinned(volume_replica.head) as head, volume_replica.pinned(base or head):
-        await send_first_segment(volume_replica, channel, receiver, base, head, lambda: None)
-    await channel.wait_closed()
-
-
-async def _receive_digest(channel: ReplicationChannel) -> wire.ReceiverDigest:
-    receiver = await channel.receive(wire.ReceiverDigest)
-    # The receiver reads nothing here while it fetches chunks, which has timeouts of its own.
-    channel.accept_timeout_s = None
-    return receiver
-
-
-async def send_first_segment(
-    volume_replica: VolumeReplica,
-    channel: ReplicationChannel,
-    receiver: wire.ReceiverDigest,
-    base: VolumeVersion | None,
-    head: VolumeVersion,
-    on_progress: Callable[[], None],
-    counter: ByteCounter | None = None,
-) -> None:
-    """Send the segment that turns the receiver's state into `head`, which the caller has pinned.
-
-    `base` is a pinned version that equals the receiver's state, or None to compare the two block by block.
-    `counter` is given the size of the segment's data, and the part of it that is not sent as chunks.
-    """
-    await channel.send(wire.TransferStart(compare=base is None))
-    make_plan: Callable[[], Iterator[SegmentChange]]
-    if base is not None:
-        make_plan = partial(volume_replica.store.plan_changes, base.number, head.number)
-    else:
-        wanted = await volume_replica.build_inventory(head, invalidate_corrupt=False, on_progress=on_progress)
-        remote = await _receive_inventory(volume_replica, channel, on_progress)
-        make_plan = partial(diff_inventories, remote, wanted)
-    if counter is not None:
-        counter.begin(await _measure_plan(volume_replica, make_plan(), on_progress))
-    base_number = 0 if base is None else base.number
-    name_chunks = not receiver.inline_first
-    await _send_segment(
-        volume_replica, channel, base_number, head, make_plan(), on_progress, name_chunks, counter
-    )
-
-
-async def _receive_inventory(
-    volume_replica: VolumeReplica, channel: ReplicationChannel, on_progress: Callable[[], None]
-) -> VolumeInventory:
-    remote = VolumeInventory()
-    frames = CaptureFrameDecoder()
-
-    def is_last_part(listing: wire.InventoryPart) -> bool:
-        return any(map(remote.receive, frames.feed(wire.decompress(listing.frames))))
-
-    while not await volume_replica.run(partial(is_last_part, await channel.receive(wire.InventoryPart))):
-        on_progress()
-    return remote
-
-
-def _count_data_bytes(changes: Iterable[SegmentChange]) -> int:
-    return sum(change.size_bytes for change in changes if isinstance(change, PageSpan))
-
-
-async def _measure_plan(
-    volume_replica: VolumeReplica, plan: Iterator[SegmentChange], on_progress: Callable[[], None]
-) -> int:
-    """Return how many bytes of file data `plan` names, without reading that data."""
-    total_bytes = 0
-    while True:
-        changes = await volume_replica.run(lambda: list(islice(plan, MEASURED_CHANGES_MAX)))
-        total_bytes += _count_data_bytes(changes)
-        if len(changes) < MEASURED_CHANGES_MAX:
-            return total_bytes
-        on_progress()
-
-
-async def _send_segment(
-    volume_replica: VolumeReplica,
-    channel: ReplicationChannel,
-    base: int,
-    head: VolumeVersion,
-    plan: Iterator[SegmentChange],
-    on_progress: Callable[[], None],
-    name_chunks: bool,
-    counter: ByteCounter | None = None,
-) -> None:
-    batches = wire.PlanBatches[SegmentChange](
-        wire.name_chunks(volume_replica.store, base, head.number, plan) if name_chunks else plan
-    )
-    while not batches.exhausted:
-        packed = await volume_replica.run(
-            lambda: wire.encode_part(volume_replica.store, base, head.number, tuple(batches.current()))
-        )
-        data_bytes = _count_data_bytes(batches.current())
-        batches.advance()
-        end = wire.SegmentEnd(head.position.number, head.totals.digest) if batches.exhausted else None
-        await channel.send(wire.SegmentPart(*packed, end, _committed_segment(volume_replica)))
-        on_progress()
-        if counter is not None:
-            counter.add(data_bytes)
+    """Send this node's newest state to a peer that is catching up, for example to become primary."""
+    await send_version(volume_replica, channel, volume_replica.head)
 
 
 # -- receiving -----------------------------------------------------------------------------------------------
 
 
-async def receive_from_primary(transfer: ChunkTransfer, channel: ReplicationChannel) -> None:
-    """As a standby, apply the primary's batches of writes and acknowledge each once it is on disk.
+class StandbySession:
+    """Applies the segments that a primary sends on one stream, and acknowledges each once it is on disk."""
 
-    Runs until the channel closes.
-    """
-    volume_replica = transfer.volume_replica
-    ballot = volume_replica.ballot
-    segment_complete = asyncio.Event()
-    send_lock = asyncio.Lock()
-    meter = _make_meter(volume_replica, ballot.node)
+    def __init__(self, transfer: ChunkTransfer, channel: ReplicationChannel) -> None:
+        self._volume_replica = transfer.volume_replica
+        self._channel = channel
+        self._ballot = self._volume_replica.ballot
+        meter = _make_meter(self._volume_replica, self._ballot.node)
+        self._receiver = SegmentReceiver(transfer, channel, self._ballot.node, meter.advance)
+        self._send_lock = asyncio.Lock()
 
-    def on_progress() -> None:
-        if not segment_complete.is_set():
-            meter.advance()
+    async def run(self) -> None:
+        """Follow the primary until the channel closes."""
+        async with _refuse_without_room(self._volume_replica):
+            await self._receiver.receive_first(self._commit, timeout_s=None)
+            self._receiver.on_progress = lambda: None  # The core only waits for the first segment.
+            self._advance(is_synced=False)
+            await race(self._receive(), self._acknowledge())
 
-    async def receive() -> None:
+    def _commit(self, end: wire.SegmentEnd) -> None:
+        store = self._volume_replica.store
+        position = store.metadata.head.position
+        if position.ballot == self._ballot and end.number < position.number:
+            raise MalformedMessageError("the segment is older than the current state")
+        _commit_segment(store, self._ballot, end)
+
+    def _advance(self, *, is_synced: bool) -> None:
+        volume_replica = self._volume_replica
+        volume_replica.advance(volume_replica.store.metadata.head, is_synced=is_synced)
+        volume_replica.room.end_refusal()
+        volume_replica.mark_committed(VolumePosition(self._ballot, self._receiver.committed))
+
+    async def _receive(self) -> None:
+        volume_replica = self._volume_replica
         while True:
-            message = await channel.receive(wire.ReplicationMessage, None)
-            if isinstance(message, wire.CommitNotice):
-                volume_replica.mark_committed(VolumePosition(ballot, message.number))
+            message = await self._channel.receive(wire.ReplicationMessage, None)
+            if isinstance(message, wire.SegmentPart):
+                await self._apply(message)
+            elif isinstance(message, wire.CommitNotice):
+                volume_replica.mark_committed(VolumePosition(self._ballot, message.number))
             elif isinstance(message, wire.RoomQuery):
                 if message.must_measure:
                     await volume_replica.budget.measure_usage()
                 room = volume_replica.budget.get_room(volume_replica.service)
-                async with send_lock:
-                    await channel.send(wire.RoomReply(room.write_bytes, room.reserve_bytes))
-            elif not isinstance(message, wire.SegmentPart):
-                raise MalformedMessageError(f"unexpected {type(message).__name__} message between segments")
-            elif await _apply_part(transfer, ballot.node, message, ballot, on_progress):
-                volume_replica.mark_committed(VolumePosition(ballot, message.committed))
-                segment_complete.set()
+                async with self._send_lock:
+                    await self._channel.send(wire.RoomReply(room.write_bytes, room.reserve_bytes))
             else:
-                on_progress()
+                raise MalformedMessageError(f"unexpected {type(message).__name__} message between segments")
 
-    async def acknowledge() -> None:
-        await segment_complete.wait()
+    async def _apply(self, part: wire.SegmentPart) -> None:
+        """Apply a part. A lone segment is synced in the same visit, and the others share a later sync."""
+        volume_replica = self._volume_replica
+        is_alone = part.end is not None and part.end.is_alone and volume_replica.synced == volume_replica.head
+        is_synced = False
+
+        def sync() -> None:
+            nonlocal is_synced
+            if is_alone:
+                # The store raises the error again in the usual sync, which takes it out of service.
+                with contextlib.suppress(OSError):
+                    volume_replica.store.sync()
+                    is_synced = True
+
+        await self._receiver.apply(part, volume_replica.head, self._commit, sync)
+        if part.end is not None:
+            self._advance(is_synced=is_synced)
+
+    async def _acknowledge(self) -> None:
+        volume_replica = self._volume_replica
         next_position = volume_replica.head.position
 
         def is_synced() -> bool:
-            return (
-                volume_replica.synced.position.ballot == ballot
-                and volume_replica.synced.position >= next_position
-            )
+            position = volume_replica.synced.position
+            return position.ballot == self._ballot and position >= next_position
 
         while await volume_replica.wait_until(is_synced):
-            next_position = VolumePosition(ballot, volume_replica.synced.position.number + 1)
-            if volume_replica.ballot != ballot:
+            if volume_replica.ballot != self._ballot:
                 return  # A fence has come first, and its cancellation has not reached this task yet.
-            ack = wire.SegmentAck(next_position.number - 1)
+            ack = wire.SegmentAck(volume_replica.synced.position.number)
+            next_position = VolumePosition(self._ballot, ack.number + 1)
             with volume_replica.halt_on_violation():
                 invariants.check_segment_ack(
-                    VolumePosition(ballot, ack.number), volume_replica.synced.position
+                    VolumePosition(self._ballot, ack.number), volume_replica.synced.position
                 )
-            async with send_lock:
-                await channel.send(ack)
-
-    await _send_local_state(transfer, channel, meter.advance)
-    await race(receive(), acknowledge())
+            async with self._send_lock:
+                await self._channel.send(ack)
 
 
 async def fetch(transfer: ChunkTransfer, source: NodeId, position: VolumePosition) -> None:
@@ -473,100 +395,33 @@ async def fetch(transfer: ChunkTransfer, source: NodeId, position: VolumePositio
     writes. The call fails if `source` is not at exactly that state.
     """
     volume_replica = transfer.volume_replica
-    async with wire.connect(
-        volume_replica.context, source, wire.FetchStateRequest(volume_replica.service, position)
-    ) as channel:
+
+    def commit(end: wire.SegmentEnd) -> None:
+        if end.number != position.number:
+            raise MalformedMessageError("the peer sent a different state than the requested one")
+        _commit_segment(volume_replica.store, position.ballot, end)
+
+    request = wire.FetchStateRequest(volume_replica.service, position)
+    async with (
+        wire.connect(volume_replica.context, source, request) as channel,
+        _refuse_without_room(volume_replica),
+    ):
         meter = _make_meter(volume_replica, source)
-        await _send_local_state(transfer, channel, meter.advance)
-        while True:
-            part = await channel.receive(wire.SegmentPart)
-            if part.end is not None and part.end.number != position.number:
-                raise MalformedMessageError("the peer sent a different state than the requested one")
-            if await _apply_part(transfer, source, part, position.ballot, meter.advance):
-                return
-            meter.advance()
+        await SegmentReceiver(transfer, channel, source, meter.advance).receive_first(commit)
+        volume_replica.advance(volume_replica.store.metadata.head)
+        volume_replica.room.end_refusal()
 
 
-async def _send_local_state(
-    transfer: ChunkTransfer, channel: ReplicationChannel, on_progress: Callable[[], None]
-) -> None:
-    volume_replica = transfer.volume_replica
-    await volume_replica.refresh_and_sync()
-    store = volume_replica.store
-    needs_comparison = (
-        store.metadata.uncommitted is not None or store.corrupt_pages or volume_replica.needs_comparison
-    )
-    digest = b"" if needs_comparison else volume_replica.head.totals.digest
-    is_full = volume_replica.has_refused and not volume_replica.has_gained_room
-    await channel.send(wire.ReceiverDigest(digest, inline_first=transfer.fetch_failed, is_full=is_full))
-    transfer.fetch_failed = False
-    if (await channel.receive(wire.TransferStart)).compare:
-        await send_inventory(volume_replica, channel, store.open_version, on_progress)
-        volume_replica.needs_comparison = False
+def _commit_segment(store: VolumeStore, ballot: VolumeBallot, end: wire.SegmentEnd) -> None:
+    if end.number > SEGMENT_HONEST_MAX + max(0, time.time_ns() // 1000):
+        raise MalformedMessageError("the segment's number is excessive")
+    store.commit(VolumePosition(ballot, end.number), end.last_inode)
 
 
-async def send_inventory(
-    volume_replica: VolumeReplica,
-    channel: ReplicationChannel,
-    version: VolumeVersion,
-    on_progress: Callable[[], None],
-) -> None:
-    """As the receiver of a segment, send the files and block hashes of `version` for a comparison."""
-    messages = (
-        await volume_replica.build_inventory(version, invalidate_corrupt=True, on_progress=on_progress)
-    ).to_messages()
-    while frames := await volume_replica.run(lambda: wire.encode_batch(messages)):
-        await channel.send(wire.InventoryPart(await volume_replica.run(partial(wire.compress, frames))))
-
-
-async def _apply_part(
-    transfer: ChunkTransfer,
-    sender: NodeId,
-    part: wire.SegmentPart,
-    ballot: VolumeBallot,
-    on_progress: Callable[[], None],
-) -> bool:
-    """Apply one part of a segment, after fetching its chunks. Return whether it was the last part."""
-    volume_replica = transfer.volume_replica
-    store = transfer.volume_replica.store
-    end = part.end
-    fetched: dict[bytes, VolumeChunk] = {}
-
-    def apply(capacity_bytes: int) -> VolumeVersion | list[bytes]:
-        head = store.metadata.head
-        changes = wire.decode_part(store, part)
-        # This check and the write are one step on the store's thread, so no chunk is collected in between.
-        if missing := [name for name in store.find_missing_chunks(changes) if name not in fetched]:
-            return missing
-        with store.transaction():
-            store.write(changes, capacity_bytes, list(fetched.values()))
-            if end is None:
-                return head
-            if end.number > SEGMENT_HONEST_MAX + max(0, time.time_ns() // 1000):
-                raise MalformedMessageError("the segment's number is excessive")
-            if end.digest != store.open_version.totals.digest:
-                raise MalformedMessageError("the segment does not produce the digest that it announces")
-            if (
-                head.position.ballot == ballot
-                and end.number < head.position.number
-                and volume_replica.role is StorageRole.STANDBY
-            ):
-                raise MalformedMessageError("the segment is older than the current state")
-            return store.commit(VolumePosition(ballot, end.number))
-
+@contextlib.asynccontextmanager
+async def _refuse_without_room(volume_replica: VolumeReplica) -> AsyncIterator[None]:
     try:
-        with contextlib.ExitStack() as claims:
-            while isinstance(result := await volume_replica.write(apply), list):
-                missing = await transfer.claim_missing(result, claims)
-                fetched |= await transfer.fetch(sender, missing, on_progress)
-        volume_replica.advance(result)
-        transfer.on_stored()
-    except MalformedMessageError:
-        volume_replica.needs_comparison = True
-        raise
+        yield
     except NoRoomError:
-        await volume_replica.refuse_batch()
+        await volume_replica.room.refuse_batch()
         raise
-    if end is not None:
-        volume_replica.end_refusal()
-    return end is not None

@@ -17,9 +17,9 @@ from colla.node.volumes.replica.volume_replica import (
     SESSION_ERRORS,
     StorageRole,
 )
-from colla.node.volumes.replication import segments as replication
 from colla.node.volumes.replication import wire
 from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
+from colla.node.volumes.replication.segments import StandbySession, serve_fetch
 
 log = logging.getLogger(__name__)
 
@@ -83,7 +83,7 @@ async def _serve(
             if volume_replica.role is StorageRole.STANDBY and volume_replica.ballot == ballot:
                 # The previous stream may not have noticed yet that it is dead.
                 volume_replica.fenceable_tasks.cancel()
-                await run_fenceable(volume_replica, replication.receive_from_primary(transfer, channel))
+                await run_fenceable(volume_replica, StandbySession(transfer, channel).run())
         case wire.StartPrecopy(ballot=ballot):
             if volume_replica.role is StorageRole.STANDBY and volume_replica.ballot == ballot:
                 await run_fenceable(volume_replica, transfer.receive_announcements(channel), writes=False)
@@ -91,7 +91,7 @@ async def _serve(
             await transfer.serve(peer, request, channel)
         case wire.FetchStateRequest(position=position):
             if volume_replica.role is StorageRole.FENCED and volume_replica.head.position == position:
-                await run_fenceable(volume_replica, replication.serve_fetch(volume_replica, channel))
+                await run_fenceable(volume_replica, serve_fetch(volume_replica, channel))
         case wire.PageRequest(page=page):
             await channel.send(
                 wire.PageResponse(await volume_replica.run(partial(volume_replica.store.find_page, page)))

@@ -3,76 +3,54 @@
 1. The initiator sends `StartReplication` (it will send) or `FetchStateRequest` (it will receive).
    Alternatively it sends `PageRequest`, which is answered by one `PageResponse`, or it opens one of the
    streams that `chunk_transfer.py` describes.
-2. The receiver sends `ReceiverDigest`, and the sender answers with `TransferStart`. If a comparison is
-   needed, the receiver then sends its inventory as `InventoryPart`s.
+2. The receiver sends `ReceiverState`, and the sender answers with `TransferStart`. If they have no state in
+   common, the parts of the first segment alternate with `RangeQuery` and `RangeReply`.
 3. The sender streams `SegmentPart`s and `CommitNotice`s. The last part of a segment has a `SegmentEnd`.
 4. The receiver sends `SegmentAck` once a segment is synced, and answers each `RoomQuery`. If it has no room
-   for a segment, it closes the stream and says so in its next `ReceiverDigest`.
+   for a segment, it closes the stream and says so in its next `ReceiverState`.
 
-A segment leads from the receiver's state to any later state. A part's pages are compressed with the pages
-that they replace as the zstd dictionary, so unchanged or shifted data costs almost nothing. If that helps
-little, a small part also uses the pages before them, because a log repeats its recent records. Bulk content
-is only named, by `ChunkWrite`s, if the receiver has said that it can fetch chunks.
+A segment leads from the receiver's state to any other state. `encoding.py` defines the contents of its parts.
 """
 
 from __future__ import annotations
 
 import contextlib
-import functools
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Annotated, Generic, TypeVar
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import msgspec
 from msgspec import Meta
 
 from colla.capture import protocol
 from colla.capture.protocol import (
-    FileChange,
-    FileEntry,
     MalformedMessageError,
-    PageWrite,
-    PathDeletion,
-    PathRename,
 )
-from colla.model.errors import DECODE_ERRORS
 from colla.model.ids import NodeId, ServiceId
 from colla.model.volume import Count, VolumeBallot, VolumePosition
 from colla.node.links import LinkError, LinkStream
 from colla.node.links.framing import FrameError, FrameReader, TruncatedStreamError, encode_frame
+from colla.node.volumes.replica.context import VolumeContext
 from colla.node.volumes.replica.upload_limiter import IDLE_TIMEOUT_S, UploadLimiter
-from colla.node.volumes.replica.volume_replica import VolumeContext
-from colla.node.volumes.storage.store import (
-    ChunkWrite,
-    CorruptPageError,
-    PageSpan,
-    PlannedChange,
-    VolumeStore,
-)
+from colla.node.volumes.storage.comparison import PARTS_MAX, RANGES_MAX, RangeSum, RowRange
+from colla.node.volumes.storage.diff import BATCH_BYTES
+from colla.volume_fs.rows import INODE_MAX
 
 if TYPE_CHECKING:
     from zstandard import ZstdCompressionDict
 
 VOLUME_STREAM = "data"
-PART_BYTES = 256 * 1024
-"""The target size of a segment part. Every change counts as at least one page."""
+PART_BYTES = BATCH_BYTES
+"""The target size of a segment part before compression."""
 PART_BYTES_MAX = 2 * PART_BYTES
-LEAD_PAGES_MAX = 16
-"""How many preceding pages the dictionary of one part may hold in all. A larger part uses none."""
-SMALL_PART_BYTES = 1024
-"""Pages that compress to this size are not worth reading a larger dictionary."""
+BASES_MAX = 128
 FRAME_BYTES_MAX = 2 << 20
 REQUEST_BYTES_MAX = 4096
 READ_AHEAD_BYTES = 16384
-INLINE_BYTES_MAX = 256 * 1024
-"""How much new content a segment carries itself, which saves a small write the round trip of a fetch."""
-CHUNK_WRITE_KIND = b"\xff"
-"""The first byte of a `ChunkWrite` in a plan. The other encoded changes start with their capture kind."""
 CHUNKS_PER_MESSAGE_MAX = PART_BYTES_MAX // protocol.PAGE_BYTES
 
-ChunkNames = Annotated[
-    tuple[Annotated[bytes, Meta(max_length=protocol.HASH_BYTES)], ...],
-    Meta(max_length=CHUNKS_PER_MESSAGE_MAX),
-]
+HashBytes = Annotated[bytes, Meta(max_length=protocol.HASH_BYTES)]
+InodeNumber = Annotated[int, Meta(ge=0, le=INODE_MAX)]
+ChunkNames = Annotated[tuple[HashBytes, ...], Meta(max_length=CHUNKS_PER_MESSAGE_MAX)]
 
 
 class ReplicationMessage(msgspec.Struct, frozen=True, array_like=True):
@@ -102,10 +80,10 @@ class FetchStateRequest(ReplicationMessage, frozen=True, tag=1):
 
 
 class PageRequest(ReplicationMessage, frozen=True, tag=2):
-    """Requests one page, identified by path, page number and hash, to repair a corrupt copy."""
+    """Requests one page, identified by inode, page number and hash, to repair a corrupt copy."""
 
     service: ServiceId
-    page: tuple[bytes, Count, bytes]
+    page: tuple[InodeNumber, Count, HashBytes]
 
 
 class PageResponse(ReplicationMessage, frozen=True, tag=3):
@@ -114,40 +92,40 @@ class PageResponse(ReplicationMessage, frozen=True, tag=3):
     data: Annotated[bytes, Meta(max_length=protocol.PAGE_BYTES)]
 
 
-class ReceiverDigest(ReplicationMessage, frozen=True, tag=4):
-    """A message in which the receiver of volume data reports the content hash of its existing copy.
-
-    If the sender has a version with that hash, it sends only the later changes. An empty `digest` asks for a
-    block-by-block comparison instead.
+class ReceiverState(ReplicationMessage, frozen=True, tag=4):
+    """Tells the sender of a volume from which states the receiver can continue.
 
     Attributes:
-        inline_first: Whether the first segment must carry all of its content, because a fetch has failed.
+        digests: Those of its newest state, and then of earlier ones. Without any, it asks for a comparison.
+        size_bytes: About how much content it has. This only serves to report progress.
+        inline_first: Whether the first segment must carry all of its content instead of naming chunks.
         is_full: Whether the last segment did not fit, and the receiver has gained no room since.
     """
 
-    digest: bytes
+    digests: Annotated[tuple[HashBytes, ...], Meta(max_length=BASES_MAX)]
+    size_bytes: Count = 0
     inline_first: bool = False
     is_full: bool = False
 
 
 class TransferStart(ReplicationMessage, frozen=True, tag=5):
-    """The sender's response after a receiver has reported the digest of its copy of a volume.
+    """Names the digest in `ReceiverState` from which the first segment starts, or None for a comparison."""
 
-    If `compare` is set, the sender does not know that state, and the receiver must send its list of files and
-    block hashes.
-    """
-
-    compare: bool
+    base: HashBytes | None
 
 
-class InventoryPart(ReplicationMessage, frozen=True, tag=6):
-    """A message with part of the list of files and block hashes in the receiver's copy of a volume.
+class RangeQuery(ReplicationMessage, frozen=True, tag=6):
+    """Asks for sums over the receiver's rows, with all parts so far applied. See `storage/comparison.py`."""
 
-    The sender of the volume uses the list to find out which blocks to send. `frames` holds the encoded,
-    compressed list items.
-    """
+    ranges: Annotated[list[RowRange], Meta(max_length=RANGES_MAX)]
 
-    frames: bytes
+
+class RangeReply(ReplicationMessage, frozen=True, tag=18):
+    """The parts of each range of a `RangeQuery`. Without any answers, it says that the work goes on."""
+
+    answers: Annotated[
+        list[Annotated[list[RangeSum], Meta(max_length=PARTS_MAX)]], Meta(max_length=RANGES_MAX)
+    ]
 
 
 class SegmentEnd(msgspec.Struct, frozen=True, array_like=True):
@@ -157,17 +135,21 @@ class SegmentEnd(msgspec.Struct, frozen=True, array_like=True):
         number: The segment's sequence number.
         digest: The content hash that the whole volume must have afterward. The receiver rejects the segment
             otherwise.
+        last_inode: The highest inode number that has been used.
+        is_alone: Whether no other segment is in flight, so that a sync would probably cover only this one.
     """
 
     number: Count
-    digest: bytes
+    digest: HashBytes
+    last_inode: InodeNumber = 0
+    is_alone: bool = False
 
 
 class SegmentPart(ReplicationMessage, frozen=True, tag=7):
     """One part of a segment, which is an atomic batch of volume writes sent to another node.
 
     Attributes:
-        plan: The compressed list of changed entries and page ranges.
+        plan: The compressed list of changed rows and page ranges.
         pages: The compressed data of those ranges.
         end: The segment's number and resulting digest on its last part, otherwise None.
         committed: The newest committed segment number, or -1 if it is unknown.
@@ -271,9 +253,10 @@ _MESSAGE_DECODER: msgspec.msgpack.Decoder[ReplicationMessage] = msgspec.msgpack.
     | FetchStateRequest
     | PageRequest
     | PageResponse
-    | ReceiverDigest
+    | ReceiverState
     | TransferStart
-    | InventoryPart
+    | RangeQuery
+    | RangeReply
     | SegmentPart
     | CommitNotice
     | SegmentAck
@@ -286,11 +269,6 @@ _MESSAGE_DECODER: msgspec.msgpack.Decoder[ReplicationMessage] = msgspec.msgpack.
     | RoomQuery
     | RoomReply
 )
-_PLAN_DECODER = msgspec.msgpack.Decoder(
-    Annotated[list[bytes | PageSpan], Meta(max_length=PART_BYTES_MAX // protocol.PAGE_BYTES)]
-)
-SegmentChange = PlannedChange | PathRename | ChunkWrite
-C = TypeVar("C")
 W = TypeVar("W", bound=ReplicationMessage)
 
 
@@ -354,175 +332,6 @@ async def connect(
         yield channel
 
 
-class PlanBatches(Generic[C]):
-    """Splits a sequence of volume changes into batches that cover about 256 KiB of data. Blocking.
-
-    A batch stays `current` until `advance` is called, because reading its pages may have to be retried.
-    """
-
-    def __init__(self, plan: Iterator[C]) -> None:
-        self._plan = plan
-        self._batch: list[C] = []
-        self._size_bytes = 0
-        self.exhausted = False
-
-    def current(self) -> list[C]:
-        """Return the current batch of about 256 KiB of volume changes, filling it first if needed.
-
-        Repeated calls return the same batch until `advance` is called. `exhausted` is set once the iterator
-        has ended, so the last batch may be empty.
-        """
-        while self._size_bytes < PART_BYTES and not self.exhausted:
-            if (change := next(self._plan, None)) is None:
-                self.exhausted = True
-            else:
-                self._batch.append(change)
-                self._size_bytes += max(
-                    protocol.PAGE_BYTES, change.size_bytes if isinstance(change, PageSpan) else 0
-                )
-        return self._batch
-
-    def advance(self) -> None:
-        """Discard the current batch of volume changes, so that `current` returns the next batch to send."""
-        self._batch = []
-        self._size_bytes = 0
-
-
-def name_chunks(
-    store: VolumeStore, base: int, version: int, plan: Iterator[SegmentChange]
-) -> Iterator[SegmentChange]:
-    """Yield `plan` with the blocks that the receiver should find or fetch itself as `ChunkWrite`s. Blocking.
-
-    These are the chunks that it probably has, and new content beyond `INLINE_BYTES_MAX`. A block that
-    replaces other data stays in the segment, where it is compressed against that data.
-    """
-    new_bytes = 0
-    for change in plan:
-        if not (
-            isinstance(change, PageSpan)
-            and (name := store.get_chunk_name(version, change.path, change.first))
-        ):
-            yield change
-        elif store.chunks.is_shared(name):
-            yield ChunkWrite(change.path, change.first, name)
-        elif store.has_data_at(base, change.delta_base, change.first):
-            yield change
-        else:
-            new_bytes += change.size_bytes
-            yield change if new_bytes <= INLINE_BYTES_MAX else ChunkWrite(change.path, change.first, name)
-
-
-@functools.lru_cache(maxsize=4)
-def encode_part(
-    store: VolumeStore, base: int, version: int, plan: tuple[SegmentChange, ...]
-) -> tuple[bytes, bytes]:
-    """Read and compress one batch of volume changes for sending to another node. Blocking.
-
-    The latest results are cached, because all standbys usually get the same batch, and versions never change.
-
-    Args:
-        base: The number of a version that the receiver already has. Its data serves as the compression
-            dictionary, so that similar data costs few bytes.
-        version: The number of the version from which the new data is read.
-        plan: The changes, in which file data is only named by page ranges.
-
-    Returns:
-        The compressed list of changes, and the compressed file data.
-
-    Raises:
-        CorruptPageError: A page of `version` is corrupt.
-    """
-    spans = [change for change in plan if isinstance(change, PageSpan)]
-    new = b"".join([store.read(version, span.path, span.first, span.size_bytes) for span in spans])
-    encoded_plan, pages = _compress_part(store, base, plan, new, 0)
-    if len(pages) > SMALL_PART_BYTES and len(new) <= LEAD_PAGES_MAX * protocol.PAGE_BYTES:
-        return _compress_part(store, base, plan, new, LEAD_PAGES_MAX // len(spans))
-    return encoded_plan, pages
-
-
-def _compress_part(
-    store: VolumeStore, base: int, plan: Iterable[SegmentChange], new: bytes, lead_pages: int
-) -> tuple[bytes, bytes]:
-    encoded_plan: list[bytes | PageSpan] = []
-    old = []
-    for change in plan:
-        if isinstance(change, ChunkWrite):
-            encoded_plan.append(CHUNK_WRITE_KIND + msgspec.msgpack.encode(change))
-        elif not isinstance(change, PageSpan):
-            encoded_plan.append(protocol.encode(change)[protocol.LENGTH.size :])
-        else:
-            span = msgspec.structs.replace(change, lead_pages=min(lead_pages, change.first))
-            try:
-                old.append(_read_reference(store, base, span))
-                encoded_plan.append(span)
-            except CorruptPageError:
-                encoded_plan.append(PageSpan(change.path, change.first, change.size_bytes))
-    return compress(msgspec.msgpack.encode(encoded_plan)), compress(new, b"".join(old))
-
-
-def _read_reference(store: VolumeStore, base: int, span: PageSpan) -> bytes:
-    size_bytes = span.lead_pages * protocol.PAGE_BYTES + span.size_bytes
-    return (
-        store.read(base, span.delta_base, span.first - span.lead_pages, size_bytes)
-        if span.delta_base
-        else b""
-    )
-
-
-def decode_part(store: VolumeStore, part: SegmentPart) -> list[FileChange | PathRename | ChunkWrite]:
-    """Decompress a batch of volume changes from another node, and return them unapplied. Blocking.
-
-    The sender used data that this node already has as the compression dictionary. That data is read from the
-    newest version in `store`.
-
-    Raises:
-        MalformedMessageError: The batch is invalid.
-        CorruptPageError: A local page that is needed for decompression is corrupt.
-    """
-    try:
-        plan: list[bytes | PageSpan] = _PLAN_DECODER.decode(decompress(part.plan))
-    except DECODE_ERRORS as error:
-        raise MalformedMessageError("the part's plan cannot be decoded") from error
-    spans = [change for change in plan if isinstance(change, PageSpan)]
-    size_bytes = sum(span.size_bytes for span in spans)
-    if (
-        size_bytes > PART_BYTES_MAX
-        or sum(span.lead_pages for span in spans) > LEAD_PAGES_MAX
-        or not all(
-            span.size_bytes > 0 and 0 <= span.lead_pages <= span.first < protocol.FILE_BYTES_MAX
-            for span in spans
-        )
-    ):
-        raise MalformedMessageError("the part's page ranges exceed the limits")
-    old = [_read_reference(store, store.metadata.head.number, span) for span in spans]
-    data = decompress(part.pages, b"".join(old))
-    at = 0
-    if len(data) != size_bytes:
-        raise MalformedMessageError("the part's page data does not match its plan")
-    decoded: list[FileChange | PathRename | ChunkWrite] = []
-    for planned in plan:
-        if isinstance(planned, PageSpan):
-            decoded.append(PageWrite(planned.path, planned.first, data[at : at + planned.size_bytes]))
-            at += planned.size_bytes
-        elif planned.startswith(CHUNK_WRITE_KIND):
-            decoded.append(_decode_chunk_write(planned))
-        elif isinstance(change := protocol.decode(planned), FileEntry | PathDeletion | PathRename):
-            decoded.append(change)
-        else:
-            raise MalformedMessageError(f"unexpected {type(change).__name__} in the part's plan")
-    return decoded
-
-
-def _decode_chunk_write(encoded: bytes) -> ChunkWrite:
-    try:
-        change = msgspec.msgpack.decode(encoded[len(CHUNK_WRITE_KIND) :], type=ChunkWrite)
-    except DECODE_ERRORS as error:
-        raise MalformedMessageError("a chunk reference cannot be decoded") from error
-    if len(change.chunk) != protocol.HASH_BYTES or not 0 <= change.first < protocol.FILE_BYTES_MAX:
-        raise MalformedMessageError("a chunk reference exceeds the limits")
-    return change
-
-
 def compress(data: bytes, reference: bytes = b"") -> bytes:
     """Compress `data` with zstd, using `reference`, which the receiver must also have, as the dictionary."""
     import zstandard
@@ -554,11 +363,3 @@ def _dictionary(reference: bytes) -> ZstdCompressionDict | None:
         if reference
         else None
     )
-
-
-def encode_batch(messages: Iterator[protocol.CaptureMessage]) -> bytes:
-    """Consume and encode about 256 KiB of `messages`. Return empty bytes when none are left."""
-    frames = bytearray()
-    while len(frames) < PART_BYTES and (message := next(messages, None)) is not None:
-        frames += protocol.encode(message)
-    return bytes(frames)

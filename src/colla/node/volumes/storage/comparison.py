@@ -132,6 +132,9 @@ class _RoundScanner:
         self._total = 0
 
     def scan(self, within: RowRange) -> Iterator[_WeighedRow | None]:
+        file = self._reader.find_inode(within.inode, self._version.number)
+        if within.table is RowTable.BLOCKS and not (file and file.record.links):
+            return
         total = 0
         previous: RowKey = (-1, b"")
         rest = within
@@ -152,10 +155,8 @@ class _RoundScanner:
             number, name = previous
             rest = within._replace(first=(number, name + b"\0") if name else (number + 1, b""))
         self._total += total
-        if within == _span_file(within.inode):
-            file = self._reader.find_inode(within.inode, self._version.number)
-            if file and file.record.links and encode_sum(total) != encode_sum(file.content_sum):
-                raise CorruptStoreError("the blocks of a file do not match their digest")
+        if file and within == _span_file(within.inode) and encode_sum(total) != encode_sum(file.content_sum):
+            raise CorruptStoreError("the blocks of a file do not match their digest")
 
     def check_digest(self, scanned: Sequence[RowRange]) -> None:
         if tuple(scanned) == WHOLE_VOLUME and encode_sum(self._total) != self._version.totals.digest:

@@ -10,9 +10,8 @@ open version between two steps.
 
 from __future__ import annotations
 
-import stat
 from collections.abc import Callable, Iterable, Iterator
-from itertools import groupby
+from itertools import groupby, product
 from typing import Any, NamedTuple
 
 from colla.capture.protocol import BLOCK_BYTES, PAGE_BYTES, ZERO_BLOCK_HASH
@@ -139,6 +138,16 @@ def diff_versions(
         yield from diff.plan_names()
 
 
+def find_oldest_within(store: VolumeStore, rows_max: int) -> int:
+    """Return the lowest version number since which no table has gained or lost more than `rows_max` rows."""
+    oldest = 0
+    for table, event in product(("inodes", "names", "blocks"), ("born", "died")):
+        query = f"SELECT CAST({event} AS INT) FROM {table} WHERE {event} > 0 ORDER BY {event} DESC LIMIT ?, 1"
+        for (version,) in store.reader.query(query, rows_max):
+            oldest = max(oldest, version)
+    return oldest
+
+
 class _ChangedKeys:
     """Lists the keys of one table whose rows differ between two versions, once each."""
 
@@ -207,10 +216,9 @@ class _VersionDiff:
         for (inode,) in _INODE_KEYS.iterate(self._reader, self._base, self._version):
             old = self._find_inode(inode, self._base)
             new = self._find_inode(inode, self._version)
-            if old and not (new and _is_same_type(old, new)):
-                yield InodeChange(inode, None)
-                old = None
             if new is None:
+                if old is not None:
+                    yield InodeChange(inode, None)
                 continue
             if old is None or old.record != new.record:
                 yield InodeChange(inode, new.record)
@@ -235,7 +243,7 @@ class _VersionDiff:
             return self._patched_sizes.get(inode, 0)
         old = self._find_inode(inode, self._base)
         new = self._find_inode(inode, self._version)
-        return new.record.size if old and new and _is_same_type(old, new) else 0
+        return new.record.size if old and new else 0
 
     def plan_patches(self) -> Iterator[PlannedChange]:
         if not self._patched_sizes:
@@ -273,7 +281,3 @@ class _VersionDiff:
             inode = self._resolve_name(parent, name, self._version)
             if inode != self._resolve_name(parent, name, self._base):
                 yield NameChange(parent, name, inode)
-
-
-def _is_same_type(old: InodeRow, new: InodeRow) -> bool:
-    return stat.S_IFMT(old.record.mode) == stat.S_IFMT(new.record.mode)

@@ -1,0 +1,206 @@
+"""Compresses the parts of a segment, and decodes those of an untrusted peer. Runs on the store's thread.
+
+A part's pages are compressed with the pages that they replace as the zstd dictionary, so unchanged or shifted
+data costs almost nothing. If that helps little, a small part also uses the pages before them, because a log
+repeats its recent records. Bulk content is only named, and the receiver fetches the chunks that it lacks.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+from collections.abc import Iterable
+from itertools import islice
+from typing import Annotated, NamedTuple
+
+import msgspec
+from msgspec import Meta
+
+from colla.capture.protocol import FILE_BYTES_MAX, PAGE_BYTES, MalformedMessageError
+from colla.model.errors import DECODE_ERRORS, CollaError
+from colla.node.volumes.replication import wire
+from colla.node.volumes.storage.diff import (
+    ROW_BYTES,
+    PageSpan,
+    PlanBatches,
+    PlannedChange,
+    diff_versions,
+    measure_change,
+    read_span,
+)
+from colla.node.volumes.storage.store import (
+    CorruptPageError,
+    VolumeStore,
+    VolumeVersion,
+    translate_store_errors,
+)
+from colla.volume_fs.changes import ContentCopy, PageChange, RowChange, encode_changes, iterate_changes
+from colla.volume_fs.rows import BLOCK_PAGES, INODE_MAX, ROOT
+
+log = logging.getLogger(__name__)
+
+LEAD_PAGES_MAX = 16
+"""How many preceding pages the dictionary of one part may hold in all. A larger part uses none."""
+SMALL_PART_BYTES = 1024
+"""Pages that compress to this size are not worth reading a larger dictionary."""
+INLINE_BYTES_MAX = 256 * 1024
+"""How much new content a segment carries itself, which saves a small write the round trip of a fetch."""
+
+_PLAN_DECODER = msgspec.msgpack.Decoder(
+    Annotated[list[bytes | PageSpan], Meta(max_length=wire.PART_BYTES_MAX // ROW_BYTES)]
+)
+
+
+class EncodedPart(NamedTuple):
+    """The compressed list of changes of a `SegmentPart`, and the compressed data of its pages."""
+
+    plan: bytes
+    pages: bytes
+
+
+class DeltaPolicy:
+    """The `ChunkPolicy` of one segment for a receiver that is at the version `base`.
+
+    It names the chunks that the receiver probably has, and new content beyond `INLINE_BYTES_MAX`. A block
+    that replaces other data stays in the segment, where it is compressed against that data.
+    """
+
+    def __init__(self, store: VolumeStore, base: int) -> None:
+        self._store = store
+        self._base = base
+        self._new_bytes = 0
+
+    def __call__(self, span: PageSpan, chunk_hash: bytes) -> bool:
+        """Return whether the segment only names this block."""
+        if self._store.chunks.is_shared(chunk_hash):
+            return True
+        block = span.first_page // BLOCK_PAGES
+        if span.delta_base and self._store.reader.find_block(span.delta_base, block, self._base):
+            return False
+        self._new_bytes += span.size_bytes
+        return self._new_bytes > INLINE_BYTES_MAX
+
+
+class PreparedSegment:
+    """The primary's latest small segment, which is encoded once and needs no further visit to the store."""
+
+    def __init__(self) -> None:
+        self._latest: dict[tuple[bytes, bytes], EncodedPart] = {}
+        """The segment by the digests before and after it. The store's thread replaces this as a whole."""
+
+    def prepare(self, store: VolumeStore, base: VolumeVersion, head: VolumeVersion) -> None:
+        """Encode the segment between two versions, if it has only one part. This raises no store's error."""
+        if base.totals.digest == head.totals.digest:
+            return
+        batches = PlanBatches(diff_versions(store, base.number, head.number, DeltaPolicy(store, base.number)))
+        try:
+            with translate_store_errors(store.path), store.reader.transaction():
+                plan = tuple(batches.current())
+                if batches.exhausted:
+                    part = encode_part(store, base.number, head.number, plan)
+                    self._latest = {(base.totals.digest, head.totals.digest): part}
+        except CollaError as error:
+            # The commit has succeeded. Each sender meets this fault again, and repairs or reports it.
+            log.info("cannot encode a segment in advance: %s", error)
+
+    def find(self, base: VolumeVersion, head: VolumeVersion) -> EncodedPart | None:
+        """Return the whole segment between two versions, if it is the prepared one. This does not block."""
+        return self._latest.get((base.totals.digest, head.totals.digest))
+
+
+@functools.lru_cache(maxsize=4)
+def encode_part(store: VolumeStore, base: int, version: int, plan: tuple[PlannedChange, ...]) -> EncodedPart:
+    """Read a batch of changes from `version`, and compress it for a receiver that has the version `base`.
+
+    The latest results are cached, because all standbys usually get the same batch, and versions never change.
+
+    Raises:
+        CorruptPageError: A page of `version` is corrupt.
+    """
+    spans = [change for change in plan if isinstance(change, PageSpan)]
+    new = b"".join([read_span(store, version, span) for span in spans])
+    part = _compress_part(store, base, plan, new, 0)
+    if len(part.pages) > SMALL_PART_BYTES and len(new) <= LEAD_PAGES_MAX * PAGE_BYTES:
+        return _compress_part(store, base, plan, new, LEAD_PAGES_MAX // len(spans))
+    return part
+
+
+def _compress_part(
+    store: VolumeStore, base: int, plan: Iterable[PlannedChange], new: bytes, lead_pages: int
+) -> EncodedPart:
+    items: list[bytes | PageSpan] = []
+    old = []
+    for change in plan:
+        if not isinstance(change, PageSpan):
+            items.append(encode_changes([change]))
+            continue
+        span = change._replace(lead_pages=min(lead_pages, change.first_page))
+        try:
+            old.append(_read_reference(store, base, span))
+            items.append(span)
+        except CorruptPageError:
+            items.append(change._replace(delta_base=0))
+    return EncodedPart(wire.compress(msgspec.msgpack.encode(items)), wire.compress(new, b"".join(old)))
+
+
+def _read_reference(store: VolumeStore, base: int, span: PageSpan) -> bytes:
+    if not span.delta_base:
+        return b""
+    size_bytes = span.lead_pages * PAGE_BYTES + span.size_bytes
+    return store.reader.read(span.delta_base, span.first_page - span.lead_pages, size_bytes, base)
+
+
+def decode_part(store: VolumeStore, base: int, part: wire.SegmentPart) -> list[RowChange]:
+    """Return the changes of a part that a peer has compressed against this store's version `base`.
+
+    Raises:
+        MalformedMessageError: The part is invalid.
+        CorruptPageError: A page that is needed for decompression is corrupt.
+    """
+    plan = _decode_plan(part.plan)
+    spans = [change for change in plan if isinstance(change, PageSpan)]
+    if sum(span.lead_pages for span in spans) > LEAD_PAGES_MAX:
+        raise MalformedMessageError("the part's dictionary exceeds the limit")
+    for inode in dict.fromkeys(span.delta_base for span in spans if span.delta_base):
+        row = store.reader.find_inode(inode, base)
+        if row is None or not row.record.links:
+            raise MalformedMessageError("the part is compressed against a file that is not shared")
+    data = wire.decompress(part.pages, b"".join([_read_reference(store, base, span) for span in spans]))
+    if len(data) != sum(span.size_bytes for span in spans):
+        raise MalformedMessageError("the part's page data does not match its plan")
+    changes: list[RowChange] = []
+    at = 0
+    for change in plan:
+        if isinstance(change, PageSpan):
+            changes.append(PageChange(change.inode, change.first_page, data[at : at + change.size_bytes]))
+            at += change.size_bytes
+        else:
+            changes.append(change)
+    return changes
+
+
+def _decode_plan(encoded: bytes) -> list[PlannedChange]:
+    try:
+        items: list[bytes | PageSpan] = _PLAN_DECODER.decode(wire.decompress(encoded))
+    except DECODE_ERRORS as error:
+        raise MalformedMessageError("the part's plan cannot be decoded") from error
+    plan = [_decode_item(item) for item in items]
+    if sum(map(measure_change, plan)) > wire.PART_BYTES_MAX:
+        raise MalformedMessageError("the part exceeds the size limit")
+    return plan
+
+
+def _decode_item(item: bytes | PageSpan) -> PlannedChange:
+    if isinstance(item, PageSpan):
+        if not (
+            ROOT <= item.inode <= INODE_MAX
+            and 0 <= item.delta_base <= INODE_MAX
+            and 0 <= item.lead_pages <= item.first_page
+            and 0 < item.size_bytes <= FILE_BYTES_MAX - item.first_page * PAGE_BYTES
+        ):
+            raise MalformedMessageError("a page range exceeds the limits")
+        return item
+    changes = list(islice(iterate_changes(item), 2))
+    if len(changes) != 1 or isinstance(change := changes[0], PageChange | ContentCopy):
+        raise MalformedMessageError("the part's plan has an unexpected change")
+    return change

@@ -1,0 +1,235 @@
+"""Writes another version into a store's open version: one from a peer, or an earlier one of the same store.
+
+A receiver offers its newest state as the base of the first segment, and earlier states to which it can go
+back cheaply, as `pg_rewind` does. So a standby that was ahead of a new primary needs no comparison. A large
+segment that was interrupted is kept and compared, so that its received part is not sent again.
+
+Invariants:
+- The caller holds the volume replica's `write_lock`.
+- Going back happens in the open version, so the newest state stays until the whole segment has arrived.
+- A segment is accepted only if it produces the sender's digest. The commit then verifies the tree.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Callable
+from functools import partial
+
+from colla.capture.protocol import BLOCK_BYTES, MalformedMessageError
+from colla.model.errors import CollaError
+from colla.model.ids import NodeId, short_id
+from colla.node.volumes.replica.upload_limiter import IDLE_TIMEOUT_S
+from colla.node.volumes.replica.volume_replica import VolumeReplica
+from colla.node.volumes.replication import wire
+from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
+from colla.node.volumes.replication.encoding import decode_part
+from colla.node.volumes.storage.chunks import VolumeChunk
+from colla.node.volumes.storage.comparison import sum_ranges
+from colla.node.volumes.storage.diff import PlanBatches, diff_versions, find_oldest_within, load_changes
+from colla.node.volumes.storage.store import EMPTY_VERSION, VolumeStore, VolumeVersion
+
+log = logging.getLogger(__name__)
+
+COMPARED_ROWS_PER_CHANGE = 64
+"""About how many rows can be compared at the cost of undoing one change and receiving it again."""
+REWIND_ROWS_MIN = 256
+"""This many changes are undone even in a small volume, because a comparison sends whole blocks."""
+
+
+async def write_difference(
+    volume_replica: VolumeReplica, version: VolumeVersion, on_progress: Callable[[], None] = lambda: None
+) -> None:
+    """Replace the open version with a pinned version of the same store. Raises `CollaError`."""
+    store = volume_replica.store
+    await volume_replica.run(store.discard)
+    batches = PlanBatches(diff_versions(store, store.metadata.head.number, version.number))
+
+    def write(capacity_bytes: int) -> None:
+        store.write(load_changes(store, version.number, batches.current()), capacity_bytes)
+        if batches.exhausted and store.open_version.totals.digest != version.totals.digest:
+            raise CollaError(
+                "volume_corrupt",
+                "An earlier state of the volume does not match its digest on this node.",
+                "Check this node's disk.",
+            )
+
+    while not batches.exhausted:
+        await volume_replica.write(write)
+        batches.advance()
+        on_progress()
+
+
+async def receive_version(
+    transfer: ChunkTransfer, channel: wire.ReplicationChannel, sender: NodeId | None
+) -> wire.SegmentEnd:
+    """Make the open version equal to what a peer sends with `send_version`. The caller commits or discards.
+
+    Args:
+        sender: The node from which to fetch chunks, or None to receive all content on `channel`.
+
+    Raises:
+        MalformedMessageError: The peer broke the protocol, or its rows do not have the announced digest.
+        OSError: The link failed.
+        CollaError: The disk failed or has no room.
+    """
+    receiver = SegmentReceiver(transfer, channel, sender)
+    # Going back and forth would rewrite rows that are equal in the end, and cost their space.
+    return await receiver.receive_first(lambda end: None, may_rewind=False)
+
+
+def _prepare_store(store: VolumeStore) -> int:
+    """Discard what is not worth resuming, and return the number of the oldest version worth going back to."""
+    head = store.metadata.head
+    rows_max = (head.totals.entries + head.totals.size_bytes // BLOCK_BYTES) // COMPARED_ROWS_PER_CHANGE
+    if store.metadata.changes.author == "mount" or find_oldest_within(store, rows_max) <= head.number:
+        store.discard()
+    return find_oldest_within(store, max(rows_max, REWIND_ROWS_MIN))
+
+
+class SegmentReceiver:
+    """Applies the segments of one stream. Its methods raise what `receive_version` does.
+
+    Their argument `finish` is called on the store's thread, in the transaction of a segment's last part.
+    """
+
+    def __init__(
+        self,
+        transfer: ChunkTransfer,
+        channel: wire.ReplicationChannel,
+        sender: NodeId | None,
+        on_progress: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._transfer = transfer
+        self._volume_replica = transfer.volume_replica
+        self._channel = channel
+        self._sender = sender
+        self.on_progress = on_progress
+        self.committed = -1
+        """The newest segment that a quorum stores, according to the last part."""
+
+    async def receive_first(
+        self,
+        finish: Callable[[wire.SegmentEnd], object],
+        *,
+        may_rewind: bool = True,
+        timeout_s: float | None = IDLE_TIMEOUT_S,
+    ) -> wire.SegmentEnd:
+        """Tell the sender what this store has, and apply the stream's first segment."""
+        volume_replica = self._volume_replica
+        await volume_replica.refresh_and_sync()
+        oldest = await volume_replica.run(partial(_prepare_store, volume_replica.store))
+        base = await self._agree_on_base(oldest if may_rewind else volume_replica.head.number)
+        with volume_replica.pinned(base or EMPTY_VERSION) as reference:
+            if base is None:
+                log.info("volume of %s: comparing it with a peer's", short_id(volume_replica.service))
+            elif base != volume_replica.head:
+                await self._rewind(base)
+            while True:
+                message = await self._channel.receive(wire.ReplicationMessage, timeout_s)
+                if isinstance(message, wire.RangeQuery) and base is None:
+                    await self._answer(message)
+                    continue
+                if not isinstance(message, wire.SegmentPart):
+                    raise MalformedMessageError(f"unexpected {type(message).__name__} message in a segment")
+                await self.apply(message, reference, finish)
+                if message.end is not None:
+                    volume_replica.needs_comparison = False
+                    return message.end
+                self.on_progress()
+
+    def _list_bases(self, oldest: int) -> dict[bytes, VolumeVersion]:
+        """Return the versions that a segment may start from by their digests, beginning with the head."""
+        volume_replica = self._volume_replica
+        store = volume_replica.store
+        if store.has_shared_changes or store.corrupt_pages or volume_replica.needs_comparison:
+            return {}
+        bases = {volume_replica.head.totals.digest: volume_replica.head}
+        for version in sorted(volume_replica.list_retained_versions(), key=lambda v: -v.number):
+            if version.number >= oldest and version.totals.entries and len(bases) < wire.BASES_MAX:
+                bases.setdefault(version.totals.digest, version)
+        return bases
+
+    async def _agree_on_base(self, oldest: int) -> VolumeVersion | None:
+        volume_replica = self._volume_replica
+        bases = self._list_bases(oldest)
+        state = wire.ReceiverState(
+            tuple(bases),
+            # A half-received file already has its full size.
+            size_bytes=min(volume_replica.store.open_version.totals.size_bytes, volume_replica.disk_bytes),
+            inline_first=self._sender is None or self._transfer.fetch_failed,
+            is_full=volume_replica.room.has_refused and not volume_replica.room.has_gained_room,
+        )
+        with contextlib.ExitStack() as pins:
+            for version in bases.values():
+                pins.enter_context(volume_replica.pinned(version))
+            await self._channel.send(state)
+            self._transfer.fetch_failed = False
+            digest = (await self._channel.receive(wire.TransferStart)).base
+        if digest is None:
+            return None
+        if digest not in bases:
+            raise MalformedMessageError("the peer chose a base that was not offered")
+        return bases[digest]
+
+    async def _rewind(self, base: VolumeVersion) -> None:
+        volume_replica = self._volume_replica
+        log.info("volume of %s: going back to a common state", short_id(volume_replica.service))
+        try:
+            await write_difference(volume_replica, base, self.on_progress)
+        except (CollaError, MalformedMessageError):
+            volume_replica.needs_comparison = True  # That needs neither the old version nor room for it.
+            raise
+
+    async def _answer(self, query: wire.RangeQuery) -> None:
+        store = self._volume_replica.store
+        steps = sum_ranges(store, store.open_version, query.ranges)
+        while (answers := await self._volume_replica.run(lambda: next(steps))) is None:
+            await self._channel.send(wire.RangeReply([]))
+            self.on_progress()
+        await self._channel.send(wire.RangeReply(answers))
+
+    async def apply(
+        self,
+        part: wire.SegmentPart,
+        base: VolumeVersion,
+        finish: Callable[[wire.SegmentEnd], object],
+        after_write: Callable[[], None] = lambda: None,
+    ) -> None:
+        """Apply one part of the segment that starts from `base`, after fetching the chunks that it lacks.
+
+        Without such chunks, this visits the store's thread once. `after_write` is the end of that visit.
+        """
+        volume_replica = self._volume_replica
+        store = volume_replica.store
+        fetched: dict[bytes, VolumeChunk] = {}
+
+        def write(capacity_bytes: int) -> list[bytes]:
+            with store.transaction():
+                changes = decode_part(store, base.number, part)
+                # This check and the write are one step, so no chunk is collected in between.
+                if missing := [name for name in store.find_missing_chunks(changes) if name not in fetched]:
+                    return missing
+                store.write(changes, capacity_bytes, list(fetched.values()))
+                if part.end is not None:
+                    if part.end.digest != store.open_version.totals.digest:
+                        raise MalformedMessageError(
+                            "the segment does not produce the digest that it announces"
+                        )
+                    finish(part.end)
+            after_write()
+            return []
+
+        try:
+            with contextlib.ExitStack() as claims:
+                while missing := await volume_replica.write(write):
+                    if self._sender is None:
+                        raise MalformedMessageError("the segment names a chunk that cannot be fetched")
+                    claimed = await self._transfer.claim_missing(missing, claims)
+                    fetched |= await self._transfer.fetch(self._sender, claimed, self.on_progress)
+        except MalformedMessageError:
+            volume_replica.needs_comparison = True
+            raise
+        self.committed = part.committed
+        self._transfer.on_stored()

@@ -1,0 +1,163 @@
+"""Sends one pinned version to a peer, as the difference from whatever that peer has.
+
+The receiver names the states from which it can continue. If this store retains one of them, the segment is a
+diff of two versions. Otherwise the two stores are compared. `receiving.py` is the other side.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from itertools import islice
+
+from colla.node.volumes.replica.progress_meter import ByteCounter
+from colla.node.volumes.replica.volume_replica import VolumeReplica
+from colla.node.volumes.replication import wire
+from colla.node.volumes.replication.encoding import DeltaPolicy, EncodedPart, encode_part
+from colla.node.volumes.storage.comparison import RangeComparison
+from colla.node.volumes.storage.diff import (
+    ChunkPolicy,
+    PageSpan,
+    PlanBatches,
+    PlannedChange,
+    diff_versions,
+    name_every_chunk,
+)
+from colla.node.volumes.storage.store import EMPTY_VERSION, VolumeVersion
+
+MEASURED_CHANGES_MAX = 1024
+"""How many changes are measured in one step on the store's thread, so that writes need not wait long."""
+
+
+async def send_version(
+    volume_replica: VolumeReplica, channel: wire.ReplicationChannel, version: VolumeVersion
+) -> None:
+    """Send a retained version to a peer that runs `receive_version`, and wait until it closes the stream."""
+    with volume_replica.pinned(version):
+        receiver = await receive_state(channel)
+        base = find_base(volume_replica, receiver, version)
+        with volume_replica.pinned(base or version):
+            await SegmentSender(volume_replica, channel, version).send_first(receiver, base)
+        await channel.wait_closed()  # Until then, the peer may fetch the version's chunks.
+
+
+async def receive_state(channel: wire.ReplicationChannel) -> wire.ReceiverState:
+    """Return the receiver's first message."""
+    receiver = await channel.receive(wire.ReceiverState)
+    # The receiver reads nothing here while it fetches chunks, which has timeouts of its own.
+    channel.accept_timeout_s = None
+    return receiver
+
+
+def find_base(
+    volume_replica: VolumeReplica, receiver: wire.ReceiverState, *pinned: VolumeVersion
+) -> VolumeVersion | None:
+    """Return the receiver's newest state that is retained here or among `pinned`. Pin it at once."""
+    retained = (*volume_replica.list_retained_versions(), *pinned, EMPTY_VERSION)
+    by_digest = {version.totals.digest: version for version in sorted(retained, key=lambda v: v.number)}
+    return next((by_digest[digest] for digest in receiver.digests if digest in by_digest), None)
+
+
+def get_committed_segment(volume_replica: VolumeReplica) -> int:
+    """Return the newest segment of the current ballot that a quorum stores, or -1."""
+    return volume_replica.gate.confirmed if volume_replica.gate.ballot == volume_replica.ballot else -1
+
+
+def _name_no_chunk(span: PageSpan, chunk_hash: bytes) -> bool:
+    return False
+
+
+def _count_data_bytes(changes: Iterable[PlannedChange]) -> int:
+    return sum(change.size_bytes for change in changes if isinstance(change, PageSpan))
+
+
+@dataclass(frozen=True)
+class SegmentSender:
+    """Sends one segment. The caller keeps `version` and the base pinned.
+
+    Attributes:
+        on_progress: Is called after each step of bounded size.
+        counter: Is given the size of a first segment's data, and the part that is not sent as chunks.
+        is_alone: Whether the receiver has acknowledged all earlier segments.
+    """
+
+    volume_replica: VolumeReplica
+    channel: wire.ReplicationChannel
+    version: VolumeVersion
+    on_progress: Callable[[], None] = lambda: None
+    counter: ByteCounter | None = None
+    is_alone: bool = False
+
+    async def send_first(self, receiver: wire.ReceiverState, base: VolumeVersion | None) -> None:
+        """Send the first segment of a stream, given the result of `find_base`."""
+        store = self.volume_replica.store
+        await self.channel.send(wire.TransferStart(base and base.totals.digest))
+        if self.counter is not None:
+            self.counter.begin(await self._estimate_data_bytes(receiver, base))
+        policy: ChunkPolicy
+        if receiver.inline_first:
+            policy = _name_no_chunk
+        elif base is not None and base.totals.digest == receiver.digests[0]:
+            policy = DeltaPolicy(store, base.number)
+        else:
+            policy = name_every_chunk  # The receiver has content that this node knows nothing of.
+        if base is None:
+            await self._compare(RangeComparison(store, self.version, policy))
+        else:
+            await self._send_plan(base.number, diff_versions(store, base.number, self.version.number, policy))
+
+    async def send_next(self, base: VolumeVersion, prepared: EncodedPart | None) -> None:
+        """Send the segment that follows `base`. `prepared` is all of it, if it has been encoded already."""
+        if prepared is not None:
+            await self._send_part(prepared, is_last=True)
+            return
+        store = self.volume_replica.store
+        plan = diff_versions(store, base.number, self.version.number, DeltaPolicy(store, base.number))
+        await self._send_plan(base.number, plan)
+
+    async def _estimate_data_bytes(self, receiver: wire.ReceiverState, base: VolumeVersion | None) -> int:
+        if base is None or not base.totals.entries:
+            return max(0, self.version.totals.size_bytes - receiver.size_bytes)
+        plan = diff_versions(self.volume_replica.store, base.number, self.version.number, _name_no_chunk)
+        total_bytes = 0
+        while True:
+            changes = await self.volume_replica.run(lambda: list(islice(plan, MEASURED_CHANGES_MAX)))
+            total_bytes += _count_data_bytes(changes)
+            if len(changes) < MEASURED_CHANGES_MAX:
+                return total_bytes
+            self.on_progress()
+
+    async def _compare(self, comparison: RangeComparison) -> None:
+        while ranges := comparison.take_ranges():
+            await self.channel.send(wire.RangeQuery(ranges))
+            # The answer waits for the chunks of the last round, so it has no time limit either.
+            while not (answers := (await self.channel.receive(wire.RangeReply, None)).answers):
+                self.on_progress()
+            await self._send_plan(0, comparison.plan_round(answers), ends_segment=False)
+        await self._send_plan(0, iter(()))
+
+    async def _send_plan(
+        self, base: int, plan: Iterator[PlannedChange | None], *, ends_segment: bool = True
+    ) -> None:
+        store = self.volume_replica.store
+        batches = PlanBatches(plan)
+
+        def encode() -> EncodedPart:
+            with store.reader.transaction():
+                return encode_part(store, base, self.version.number, tuple(batches.current()))
+
+        while not batches.exhausted:
+            part = await self.volume_replica.run(encode)
+            await self._send_part(part, is_last=ends_segment and batches.exhausted)
+            if self.counter is not None:
+                self.counter.add(_count_data_bytes(batches.current()))
+            batches.advance()
+
+    async def _send_part(self, part: EncodedPart, *, is_last: bool) -> None:
+        version = self.version
+        end = None
+        if is_last:
+            number = version.position.number
+            end = wire.SegmentEnd(number, version.totals.digest, version.last_inode, self.is_alone)
+        await self.channel.send(wire.SegmentPart(*part, end, get_committed_segment(self.volume_replica)))
+        self.on_progress()
