@@ -14,7 +14,7 @@ from typing import IO, Any, Final, Literal
 HEADER_BYTES_MAX: Final = 256 << 10
 _PAX_TYPES: Final = (tarfile.XHDTYPE, tarfile.XGLTYPE, tarfile.SOLARIS_XHDTYPE)
 _RECORD_START: Final = re.compile(rb"(\d{1,7}) [^=]{1,1024}=")
-_LONG_NUMBER: Final = re.compile(rb"(?<!\d)\d{256}")
+LONG_NUMBER: Final = re.compile(rb"(?<!\d)\d{256}")
 
 
 def open_tar(source: Path | IO[bytes], mode: Literal["r", "r:"] = "r") -> tarfile.TarFile:
@@ -53,6 +53,6 @@ class _PaxPayloadReader:
             at += int(start[1])
             if at <= start.end() or records[at - 1 : at] != b"\n":
                 raise ValueError("a pax header is malformed")
-        if data[at:].strip(b"\0") or _LONG_NUMBER.search(data):
+        if data[at:].strip(b"\0") or LONG_NUMBER.search(data):
             raise ValueError("a pax header is malformed")
         return data

@@ -1,6 +1,7 @@
 """Lists and reads single paths of a snapshot, for a volume and for the program of a service without one.
 
 A *subtree* is a tree stream (`tree_stream.py`) of one file or directory, with paths relative to its parent.
+Each hard link in it is a file of its own, because ZIP has no links.
 
 Invariant: no link is followed, because a path is only a key in a table.
 """
@@ -90,15 +91,16 @@ class ProgramFiles:
         self, objects: ObjectStore, files: Sequence[tuple[ManifestEntry, list[ChunkSlice]]], at_s: float
     ) -> None:
         self._objects = objects
-        self._entries = {PROGRAM_DIRECTORY: FileEntry(PROGRAM_DIRECTORY, DIRECTORY, 0o755)}
+        mtime_ns = int(at_s) * 10**9
+        self._entries = {PROGRAM_DIRECTORY: FileEntry(PROGRAM_DIRECTORY, DIRECTORY, 0o755, mtime_ns=mtime_ns)}
         self._slices: dict[bytes, list[ChunkSlice]] = {}
         for file, slices in files:
             for parent in reversed(PurePosixPath(file.path).parents[:-1]):
                 directory = b"%b/%b" % (PROGRAM_DIRECTORY, str(parent).encode())
-                self._entries.setdefault(directory, FileEntry(directory, DIRECTORY, 0o755))
+                self._entries.setdefault(directory, FileEntry(directory, DIRECTORY, 0o755, mtime_ns=mtime_ns))
             path = b"%b/%b" % (PROGRAM_DIRECTORY, file.path.encode())
             mode = 0o755 if file.executable else 0o644
-            self._entries[path] = FileEntry(path, FILE, mode, mtime_ns=int(at_s) * 10**9, size=file.size)
+            self._entries[path] = FileEntry(path, FILE, mode, mtime_ns=mtime_ns, size=file.size)
             self._slices[path] = slices
 
     async def get_entry(self, path: bytes) -> FileEntry | None:
@@ -179,6 +181,8 @@ async def validate_subtree(tree: TreeStream, path: bytes) -> AsyncIterator[FileC
     async for change in validated_changes(tree):
         if not is_within(change.path, get_name(path)):
             raise bad_data_error("it has a file that was not requested")
+        if isinstance(change, FileEntry) and change.link:
+            raise bad_data_error("it has a hard link")
         is_empty = False
         yield change
     if is_empty:

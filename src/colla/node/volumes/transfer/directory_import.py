@@ -19,13 +19,12 @@ from typing import Final
 
 from colla.api.volumes import DirectoryImportProgress, OmittedFiles
 from colla.capture import file_import
-from colla.capture.attribute_files import HOST_LABELS
 from colla.capture.file_import import ADDED, COMPARE, REPLACED, SAME, SETTLE, WRITE
 from colla.capture.file_tree import FileTree, make_stamp, parent_path
 from colla.capture.protocol import (
     BLOCK_BYTES,
     DIRECTORY,
-    ENTRIES_MAX,
+    HOST_LABELS,
     FILE,
     METADATA_DIR,
     PAGE_BYTES,
@@ -37,6 +36,7 @@ from colla.capture.protocol import (
     is_valid_path,
 )
 from colla.model.errors import CollaError
+from colla.node.volumes.storage.scratch import ScratchTable
 from colla.node.volumes.ingest.import_channel import import_error
 from colla.node.volumes.transfer.import_service import ImportCall, ImportCaller
 
@@ -72,10 +72,10 @@ class ImportSender:
     def __init__(self, target: bytes, *, overwrite: bool) -> None:
         self._target = target
         self._overwrite = overwrite
-        self._wanted: list[FileEntry] = []
+        self._wanted = ScratchTable(FileEntry)
         self._unanswered: deque[FileEntry] = deque()
         """The entries that were sent and have no verdict yet."""
-        self._refused_directories: dict[bytes, int] = {}
+        self._refused_directories = ScratchTable(int)
         self._omitted: Counter[str] = Counter()
         self._examples: dict[str, str] = {}
         self._total_files = self._total_bytes = self._copied_files = self._sent_bytes = self._same_files = 0
@@ -92,11 +92,11 @@ class ImportSender:
             if entry is None:
                 yield self._report("comparing")
             elif self._plan(entry, verdict) == ADDED:
-                added_bytes = added_bytes + entry.size
+                added_bytes = added_bytes + entry.content_bytes
                 added_entries = added_entries + 1
         await perform(ImportCall(added_bytes=added_bytes, added_entries=added_entries))
         yield self._report("estimate")
-        changes = itertools.chain.from_iterable(map(read, self._wanted))
+        changes = itertools.chain.from_iterable(map(read, self._wanted.values()))
         async for entry, verdict in self._send(perform, WRITE, changes):
             if entry is None:
                 yield self._report("copying")
@@ -145,18 +145,15 @@ class ImportSender:
 
     def _plan(self, entry: FileEntry, verdict: int) -> int:
         """Queue or skip an entry, and return its verdict, which a refused parent directory overrides."""
-        verdict = self._refused_directories.get(parent_path(entry.path), verdict)
+        if (refusal := self._refused_directories.get(parent_path(entry.path))) is not None:
+            verdict = refusal
         if verdict not in (ADDED, REPLACED):
             self._record_skipped(entry, verdict)
-        elif len(self._wanted) >= ENTRIES_MAX:
-            raise CollaError(
-                "too_large", f"The directory has over {ENTRIES_MAX:,} files.", "Import fewer files."
-            )
         else:
-            self._wanted.append(entry)
+            self._wanted[entry.path] = entry
             if _is_counted(entry):
                 self._total_files += 1
-                self._total_bytes += entry.size
+                self._total_bytes += entry.content_bytes
         return verdict
 
     def _record_skipped(self, entry: FileEntry, verdict: int) -> None:

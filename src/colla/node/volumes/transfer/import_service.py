@@ -159,9 +159,6 @@ def _check_limits(volume_replica: VolumeReplica, call: ImportCall, *, is_over_li
         raise CollaError(
             "too_large", text, "Raise the limit with `colla volume set SERVICE --size SIZE`, and try again."
         )
-    if totals.entries + call.added_entries > protocol.ENTRIES_MAX:
-        text = f"The volume would have more than {protocol.ENTRIES_MAX:,} files and directories."
-        raise CollaError("too_large", text, "Import fewer files.")
 
 
 async def _make_room(volume_replica: VolumeReplica, call: ImportCall) -> None:

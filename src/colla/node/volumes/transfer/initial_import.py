@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import os
 import stat
 import tarfile
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from dataclasses import replace
 from decimal import Decimal
 from functools import partial
 from pathlib import Path
@@ -19,16 +21,18 @@ from typing import IO, Final
 from urllib.parse import quote
 
 from colla.api.volumes import DirectoryImportProgress, InitialImportSource
-from colla.capture.attribute_files import PREFIX
+from colla.capture.file_tree import VolumeScope
 from colla.capture.file_import import SETTLE
-from colla.capture.protocol import FILE, PAGE_BYTES, FileChange, FileEntry, PageWrite
+from colla.capture.protocol import DIRECTORY, FILE, PAGE_BYTES, FileChange, FileEntry, PageWrite, to_volume_path
 from colla.files.bounded_tar import open_tar
 from colla.files.source_files import walk
 from colla.model.errors import CollaError
+from colla.node.volumes.storage.scratch import ScratchTable
 from colla.model.service import CONTAINER_ID_MAX, VolumeSpec
 from colla.node.volumes.transfer.directory_import import PIECE_BYTES, ImportSender
 from colla.node.volumes.transfer.import_service import ImportCall, ImportCaller
-from colla.node.volumes.transfer.tar import ARCHIVE_ERRORS, PATH_ENCODING, XATTR_HEADER, TarListing
+from colla.node.volumes.transfer.tar import ARCHIVE_ERRORS
+from colla.node.volumes.transfer.tar_listing import PATH_ENCODING, TarListing, encode_xattr, normalize_path, read_members
 from colla.platforms.files import NO_FOLLOW, open_descriptor, read_xattrs
 
 SQLITE_SUFFIXES: Final = ("-wal", "-journal")
@@ -40,89 +44,97 @@ MEMBER_TYPES: Final = {
 }
 
 
-class SourceListing(TarListing):
+class SourceListing:
     """The entries of all sources of an import. Its methods block and raise `ARCHIVE_ERRORS`."""
 
     def __init__(
         self, sources: Sequence[InitialImportSource], volume: VolumeSpec, *, keep_owners: bool
     ) -> None:
-        super().__init__(volume.paths, keep_owners=keep_owners)
-        self._openers: dict[tarfile.TarInfo, Callable[[], IO[bytes] | None]] = {}
+        self._listing = TarListing(volume.paths, keep_owners=keep_owners)
+        self._scope = VolumeScope([to_volume_path(path) for path in volume.paths], volume.exclude)
+        self._archives: dict[bytes, tarfile.TarFile] = {}
+        self._special_paths = ScratchTable(bytes)
         with contextlib.ExitStack() as stack:
             for source in sources:
-                if source.is_archive:
-                    members = self._list_archive(stack.enter_context(open_tar(Path(source.path))), source)
-                else:
-                    members = self._list_files(source)
-                for member in members:
+                members = self._list_archive(stack, source) if source.is_archive else _list_files(source)
+                for member, location in members:
                     member.uid, member.gid = source.owner or (member.uid, member.gid)
                     if keep_owners and max(member.uid, member.gid) > CONTAINER_ID_MAX:
                         raise ValueError(f"the owner or group of {member.name} is above {CONTAINER_ID_MAX}")
-                    self._add_member(member)
-            self._make_attribute_files()
+                    if member.isdev():
+                        path = normalize_path(member.name)
+                        self._special_paths[path] = path
+                    self._listing.add(member, location)
             self.close = stack.pop_all().close
-        self.entries = [entry for entry, _ in self._members.values()]
-        self.entries += [change for change in self._attribute_changes if isinstance(change, FileEntry)]
 
-    def _list_archive(self, tar: tarfile.TarFile, source: InitialImportSource) -> Iterator[tarfile.TarInfo]:
-        for member in tar:
+    def _list_archive(
+        self, stack: contextlib.ExitStack, source: InitialImportSource
+    ) -> Iterator[tuple[tarfile.TarInfo, bytes]]:
+        location = os.fsencode(source.path)
+        self._archives[location] = stack.enter_context(open_tar(Path(source.path)))
+        for member in read_members(self._archives[location]):
             member.name = f"{source.target}/{member.name}"
             member.linkname = f"{source.target}/{member.linkname}" if member.islnk() else member.linkname
-            self._openers[member] = partial(tar.extractfile, member)
-            yield member
+            yield member, location
 
-    def _list_files(self, source: InitialImportSource) -> Iterator[tarfile.TarInfo]:
-        if not source.path:
-            return
-        root = Path(source.path)
-        first_names = dict[tuple[int, int], str]()
-        others = (
-            ((f"/{entry.path}", entry.location) for entry in walk(root, None))
-            if root.is_dir()
-            else (
-                (suffix, Path(f"{root}{suffix}"))
-                for suffix in SQLITE_SUFFIXES
-                if os.path.lexists(f"{root}{suffix}")
-            )
-        )
-        for suffix, path in (("", root), *others):
-            member, found = _describe_file(source.target + suffix, path)
-            if member.isreg() and found.st_nlink > 1:
-                member.linkname = first_names.setdefault((found.st_dev, found.st_ino), member.name)
-                member.type = tarfile.REGTYPE if member.linkname == member.name else tarfile.LNKTYPE
-            self._openers[member] = partial(_open_file, path)
-            yield member
+    def list_entries(self) -> Iterator[FileEntry]:
+        """Yield the entries, parents first. No hard link names an excluded path."""
+        return (member.entry for member in self._listing.list_members(self._scope.includes))
 
-    def list_losses(self, *, with_attribute_files: bool) -> Iterator[tuple[str, bytes]]:
+    def check_unchanged(self, later: SourceListing) -> None:
+        """Raise `import_failed` unless a later listing of the same sources has the same entries."""
+        for old, new in itertools.zip_longest(self.list_entries(), later.list_entries()):
+            # A temporary file that has come and gone changes only its directory's time.
+            if old and new and old.kind == DIRECTORY and replace(old, mtime_ns=new.mtime_ns) == new:
+                continue
+            if old != new:
+                is_added = new and new.path not in self._listing.members
+                raise _changed_error(new.path if is_added else old.path)
+
+    def list_losses(self) -> Iterator[tuple[str, bytes]]:
         """Yield each path that the volume does not get entirely, after the reason (see `OmittedFiles`)."""
-        for path, record in self._attributes.items():
-            entry = self._members[path][0] if path in self._members else None
-            if entry is None:
-                yield "special", path
-            elif (
-                record.notes
-                or (entry.kind == FILE and entry.mode & 0o6000)
-                or (not with_attribute_files and (record.xattrs or record.link))
-            ):
-                yield "attributes", path
+        for path in self._special_paths.values():
+            yield "special", path
+        for member in self._listing.members.values():
+            if member.loses_attributes or (member.entry.kind == FILE and member.entry.mode & 0o6000):
+                yield "attributes", member.entry.path
 
     def read(self, entry: FileEntry) -> Iterator[FileChange]:
-        """Yield one of `entries` with its content."""
-        if entry.path not in self._members:
-            yield from (change for change in self._attribute_changes if change.path == entry.path)
-            return
+        """Yield one of the entries with its content."""
         yield entry
-        member = self._members[entry.path][1]
-        if member and entry.size and (file := self._openers[member]()):
-            with file:
+        if entry.content_bytes:
+            with self._open(entry.path) as file:
                 for at in range(0, entry.size, PIECE_BYTES):
                     if len(data := file.read(count := min(PIECE_BYTES, entry.size - at))) < count:
                         raise _changed_error(entry.path)
                     yield PageWrite(entry.path, at // PAGE_BYTES, data)
 
+    def _open(self, path: bytes) -> IO[bytes]:
+        member = self._listing.members.get(path)
+        assert member is not None
+        if member.offset:
+            return member.open_in(self._archives[member.location])
+        return os.fdopen(open_descriptor(os.fsdecode(member.location), os.O_RDONLY | NO_FOLLOW), "rb")
 
-def _open_file(path: Path) -> IO[bytes]:
-    return os.fdopen(open_descriptor(path, os.O_RDONLY | NO_FOLLOW), "rb")
+
+def _list_files(source: InitialImportSource) -> Iterator[tuple[tarfile.TarInfo, bytes]]:
+    if not source.path:
+        return
+    root = Path(source.path)
+    first_names = ScratchTable(bytes)
+    if root.is_dir():
+        others = ((f"/{entry.path}", entry.location) for entry in walk(root, None))
+    else:
+        suffixes = [suffix for suffix in SQLITE_SUFFIXES if os.path.lexists(f"{root}{suffix}")]
+        others = ((suffix, Path(f"{root}{suffix}")) for suffix in suffixes)
+    for suffix, path in itertools.chain([("", root)], others):
+        member, found = _describe_file(source.target + suffix, path)
+        if member.isreg() and found.st_nlink > 1:
+            name = member.name.encode(*PATH_ENCODING)
+            if (first := first_names.setdefault(b"%d %d" % (found.st_dev, found.st_ino), name)) != name:
+                member.type = tarfile.LNKTYPE
+                member.linkname = first.decode(*PATH_ENCODING)
+        yield member, os.fsencode(path)
 
 
 def _describe_file(name: str, path: Path) -> tuple[tarfile.TarInfo, os.stat_result]:
@@ -136,8 +148,7 @@ def _describe_file(name: str, path: Path) -> tuple[tarfile.TarInfo, os.stat_resu
     member.size = found.st_size
     member.linkname = os.readlink(path) if member.issym() else ""  # noqa: PTH115 - pathlib would normalize it
     member.pax_headers = headers = {"mtime": str(Decimal(found.st_mtime_ns).scaleb(-9))}
-    for key, value in read_xattrs(path).items():
-        headers[XATTR_HEADER + quote(os.fsencode(key))] = value.decode(*PATH_ENCODING)
+    headers.update(encode_xattr(os.fsencode(key), value) for key, value in read_xattrs(path).items())
     return member, found
 
 
@@ -154,36 +165,31 @@ class InitialImport(ImportSender):
     ) -> None:
         super().__init__(b"", overwrite=True)
         self._list = partial(SourceListing, sources, volume, keep_owners=keep_owners)
-        self._sends_attribute_files = True
 
     async def run(self, perform: ImportCaller) -> AsyncIterator[DirectoryImportProgress]:
         """Yield the progress, and raise, like `DirectoryImport.run`."""
         try:
             with contextlib.closing(await asyncio.to_thread(self._list)) as listing:
                 async for progress in self._transfer(
-                    perform, iter(listing.entries), partial(self._read, listing)
+                    perform, listing.list_entries(), partial(self._read, listing)
                 ):
                     yield progress
             yield self._report("replicating")
             with contextlib.closing(await asyncio.to_thread(self._list)) as again:
-                if changed := {*listing.entries} ^ {*again.entries}:
-                    raise _changed_error(max(entry.path for entry in changed))
+                await asyncio.to_thread(listing.check_unchanged, again)
         except ARCHIVE_ERRORS as error:
             text = f"The existing data cannot be copied: {error}."
             raise CollaError("import_failed", text, "Correct that, and deploy again.") from error
-        for reason, path in listing.list_losses(with_attribute_files=self._sends_attribute_files):
-            self._omit(reason, path)
+        await asyncio.to_thread(self._record_losses, listing)
         await perform(ImportCall(SETTLE))
         yield self._report("done")
 
     def _read(self, listing: SourceListing, entry: FileEntry) -> Iterator[FileChange]:
         for change in listing.read(entry):
-            if isinstance(change, PageWrite) and not entry.path.startswith(PREFIX):
+            if isinstance(change, PageWrite):
                 self._sent_bytes += len(change.data)
             yield change
 
-    def _record_skipped(self, entry: FileEntry, verdict: int) -> None:
-        if entry.path.startswith(PREFIX):
-            self._sends_attribute_files = False
-        else:
-            super()._record_skipped(entry, verdict)
+    def _record_losses(self, listing: SourceListing) -> None:
+        for reason, path in listing.list_losses():
+            self._omit(reason, path)

@@ -24,7 +24,7 @@ from urllib.parse import unquote_to_bytes
 
 import msgspec
 
-from colla.capture import attribute_files, protocol
+from colla.node.volumes.transfer.tar_listing import PATH_ENCODING, TarListing, encode_xattr, is_in_volume, list_volume_roots, normalize_path, read_members
 from colla.capture.protocol import (
     DIRECTORY,
     FILE,
@@ -44,6 +44,7 @@ from colla.node.volumes.transfer.tree_stream import (
     TreeBatch,
     TreeStream,
     fill_holes,
+    read_in_thread,
     validated_batches,
 )
 from colla.platforms.files import create_private_file, sync_directory, sync_file
@@ -55,12 +56,7 @@ OLD_EXPORT_HINT: Final = "Unpack it with tar, and copy its files in with `colla 
 SECRETS_FILE: Final = b"colla-secrets.json"
 """A top-level archive member that maps the names of the service's secrets to their plaintext values."""
 SECRETS_BYTES_MAX: Final = 1 << 20
-ALL_HEADERS_BYTES_MAX = 256 << 20
-"""Limits on the extended headers of one member and of all members, because tarfile keeps them in memory."""
-MTIME_S_MAX: Final = (2**63 - 1) // 10**9
-XATTR_HEADER: Final = "SCHILY.xattr."
 TAR_TYPES: Final = {FILE: tarfile.REGTYPE, DIRECTORY: tarfile.DIRTYPE, SYMLINK: tarfile.SYMTYPE}
-PATH_ENCODING: Final = ("utf-8", "surrogateescape")
 ARCHIVE_ERRORS: Final = (
     tarfile.TarError,
     OSError,
@@ -93,12 +89,18 @@ class _TarHeaders:
         The node that ran the service chose the names and modes, and the owner may extract them at home or as
         root.
         """
-        path = entry.path
-        if path != SECRETS_FILE and not _is_in_volume(path, entry.kind == DIRECTORY, self._roots):
-            path = self._stray_prefix + path
         return dataclasses.replace(
-            entry, path=path, mode=entry.mode & (0o1777 if entry.kind == FILE else 0o7777)
+            entry,
+            path=self._confine(entry.path, is_directory=entry.kind == DIRECTORY),
+            mode=entry.mode & (0o1777 if entry.kind == FILE else 0o7777),
+            # Some systems follow a symlink when they make a hard link to it.
+            link=self._confine(entry.link, is_directory=False) if entry.link and entry.kind == FILE else b"",
         )
+
+    def _confine(self, path: bytes, *, is_directory: bool) -> bytes:
+        if path == SECRETS_FILE or is_in_volume(path, is_directory, self._roots):
+            return path
+        return self._stray_prefix + path
 
 
 class _TarWriter:
@@ -116,7 +118,7 @@ class _TarWriter:
                 continue
             self._file.seek(self._end)
             self._start = self._end + self._file.write(self._headers.encode(change))
-            self._end = self._start + change.size + -change.size % tarfile.BLOCKSIZE
+            self._end = self._start + change.content_bytes + -change.content_bytes % tarfile.BLOCKSIZE
             self.files += change.kind == FILE and change.path.partition(b"/")[0] not in (
                 METADATA_DIR,
                 SECRETS_FILE,
@@ -128,31 +130,21 @@ class _TarWriter:
         return self._file.tell()
 
 
-def _volume_roots(directories: Sequence[str]) -> list[bytes]:
-    return [protocol.to_volume_path(directory).encode() for directory in directories]
-
-
-def _is_in_volume(path: bytes, is_directory: bool, roots: Sequence[bytes]) -> bool:
-    """Return whether `path` is a volume directory, lies inside one, or is a parent directory of one."""
-    return any(
-        path.startswith(root + b"/") or (is_directory and (root + b"/").startswith(path + b"/"))
-        for root in (METADATA_DIR, *roots)
-    )
-
-
 def _tar_header(entry: FileEntry, *, is_first: bool) -> bytes:
     info = tarfile.TarInfo(entry.path.decode(*PATH_ENCODING))
-    info.type = TAR_TYPES[entry.kind]
+    info.type = tarfile.LNKTYPE if entry.link else TAR_TYPES[entry.kind]
     info.mode = entry.mode
     info.uid = entry.uid
     info.gid = entry.gid
-    info.size = entry.size
-    info.linkname = entry.target.decode(*PATH_ENCODING)
-    info.mtime = entry.mtime_ns // 10**9 if entry.kind == FILE else int(time.time())
+    info.size = entry.content_bytes
+    info.linkname = (entry.link or entry.target).decode(*PATH_ENCODING)
+    info.mtime = entry.mtime_ns // 10**9
+    headers = dict(encode_xattr(name, value) for name, value in entry.xattrs)
     if entry.mtime_ns % 10**9:
-        info.pax_headers = {"mtime": f"{Decimal(entry.mtime_ns).scaleb(-9):f}"}
+        headers["mtime"] = f"{Decimal(entry.mtime_ns).scaleb(-9):f}"
     if is_first:
-        info.pax_headers = {**info.pax_headers, "comment": f"{VERSION_COMMENT}{EXPORT_VERSION}"}
+        headers["comment"] = f"{VERSION_COMMENT}{EXPORT_VERSION}"
+    info.pax_headers = headers
     return info.tobuf(tarfile.PAX_FORMAT, *PATH_ENCODING)
 
 
@@ -173,14 +165,14 @@ async def write_archive(
     Raises:
         CollaError: `target_exists`, `directory_missing`, `bad_volume_data`, or a disk error.
     """
-    return await _write_tar(target, _add_secrets(tree, secrets), _volume_roots(directories))
+    return await _write_tar(target, _add_secrets(tree, secrets), list_volume_roots(directories))
 
 
 async def stream_archive(
     tree: TreeStream, secrets: Mapping[str, str], directories: Sequence[str]
 ) -> AsyncGenerator[bytes, None]:
     """Yield the archive that `write_archive` would write, in pieces. Raises `bad_volume_data`."""
-    headers = _TarHeaders(_volume_roots(directories))
+    headers = _TarHeaders(list_volume_roots(directories))
     padding = b""
 
     def encode(item: FileEntry | bytes) -> bytes:
@@ -188,7 +180,7 @@ async def stream_archive(
         if isinstance(item, bytes):
             return item
         piece = padding + headers.encode(item)
-        padding = bytes(-item.size % tarfile.BLOCKSIZE)
+        padding = bytes(-item.content_bytes % tarfile.BLOCKSIZE)
         return piece
 
     async for batch in fill_holes(_add_secrets(tree, secrets)):
@@ -226,7 +218,8 @@ async def _add_secrets(tree: TreeStream, secrets: Mapping[str, str]) -> AsyncIte
         yield PageWrite(SECRETS_FILE, 0, text)
     async for change in tree:
         # A workload must not be able to choose the secrets that it is restored with.
-        if change.path.partition(b"/")[0] != SECRETS_FILE:
+        link = change.link if isinstance(change, FileEntry) else b""
+        if SECRETS_FILE not in (change.path.partition(b"/")[0], link.partition(b"/")[0]):
             yield change
 
 
@@ -269,76 +262,7 @@ def _check_target(target: Path) -> None:
         )
 
 
-class TarListing:
-    """Converts the members of tar archives into a volume's entries and attribute files."""
-
-    def __init__(self, directories: Sequence[str], *, keep_owners: bool) -> None:
-        self._keep_owners = keep_owners
-        self._roots = _volume_roots(directories)
-        self._members: dict[bytes, tuple[FileEntry, tarfile.TarInfo | None]] = {}
-        self._attributes: dict[bytes, attribute_files.PathAttributes] = {}
-        self._attribute_changes: list[FileChange] = []
-
-    def _add_member(self, member: tarfile.TarInfo) -> None:
-        path = _normalize_path(member.name)
-        if path and not member.isdev():
-            self._add(path, member)
-            self._add_attributes(path, member)
-        elif protocol.is_valid_path(path):
-            self._attributes[path] = attribute_files.PathAttributes(notes=("special",))
-
-    def _add_attributes(self, path: bytes, member: tarfile.TarInfo) -> None:
-        """Record what `tar --xattrs --acls` stores of a member beyond its `FileEntry`."""
-        if member.islnk():
-            first = _normalize_path(member.linkname)
-            record = self._attributes.get(first, attribute_files.NO_ATTRIBUTES)
-            record = dataclasses.replace(record, link=record.link or first)
-            self._attributes[path] = self._attributes[first] = record
-            return
-        xattrs = {}
-        notes = set()
-        for key, value in member.pax_headers.items():
-            name = unquote_to_bytes(key.removeprefix(XATTR_HEADER).encode(*PATH_ENCODING))
-            if key.startswith(XATTR_HEADER) and name.startswith(attribute_files.USER_PREFIX):
-                xattrs[name] = value.encode(*PATH_ENCODING)
-            elif key.startswith(XATTR_HEADER) and not name.startswith(attribute_files.HOST_LABELS):
-                notes.add("acl" if b"acl" in name else "xattr")
-            elif key.startswith("SCHILY.acl.") and ("mask:" in value or key.endswith(".default")):
-                notes.add("acl")
-        mtime_ns = None if member.isreg() else _read_mtime_ns(member)
-        self._attributes[path] = attribute_files.PathAttributes(
-            tuple(sorted(xattrs.items())), mtime_ns, notes=tuple(sorted(notes))
-        )
-
-    def _make_attribute_files(self) -> None:
-        """Convert the attributes in another program's archive. An export contains the attribute files."""
-        self._members.setdefault(METADATA_DIR, (FileEntry(METADATA_DIR, DIRECTORY, 0o700), None))
-        self._attribute_changes += attribute_files.list_file_changes(attribute_files.CURRENT_MARKER, b"")
-        for path, records in attribute_files.group_records(self._attributes).items():
-            content = attribute_files.encode_records(records)
-            self._attribute_changes += attribute_files.list_file_changes(path, content)
-
-    def _add(self, path: bytes, member: tarfile.TarInfo) -> None:
-        if not protocol.is_valid_path(path) or not _is_in_volume(path, member.isdir(), self._roots):
-            raise ValueError(f"{member.name!r} is outside the volume's directories")
-        if member.islnk():
-            member = self._members[_normalize_path(member.linkname)][1] or member
-        names = path.split(b"/")
-        for parent in (b"/".join(names[:depth]) for depth in range(1, len(names))):
-            self._members.setdefault(parent, (FileEntry(parent, DIRECTORY, 0o755), None))
-        uid, gid = (member.uid, member.gid) if self._keep_owners else (0, 0)
-        mode = member.mode & 0o7777
-        if member.isdir():
-            entry = FileEntry(path, DIRECTORY, mode, uid, gid)
-        elif member.issym():
-            entry = FileEntry(path, SYMLINK, mode, uid, gid, target=member.linkname.encode(*PATH_ENCODING))
-        else:
-            entry = FileEntry(path, FILE, mode, uid, gid, _read_mtime_ns(member), member.size)
-        protocol.decode(protocol.encode(entry)[protocol.LENGTH.size :])  # Raises if the entry is invalid.
-        self._members[path] = (entry, member)
-
-
-class VolumeArchive(TarListing):
+class VolumeArchive:
     """A validated tar archive, optionally compressed, from which a volume can be restored.
 
     The constructor blocks while it lists the archive. Call `close` when done. Invalid archives raise
@@ -352,7 +276,7 @@ class VolumeArchive(TarListing):
             directories: The paths of the service's volume.
             keep_owners: Whether to preserve user and group IDs. Pass False if the workload has only one user.
         """
-        super().__init__(directories, keep_owners=keep_owners)
+        self._listing = TarListing(directories, keep_owners=keep_owners)
         self.secrets: dict[str, str] = {}
         self._path = path
         with self._translate_errors(), contextlib.ExitStack() as stack:
@@ -363,10 +287,13 @@ class VolumeArchive(TarListing):
             except tarfile.ReadError:
                 raise ValueError("it is not a tar archive") from None
             self._list()
+            self.size_bytes = 0
+            self.written_at_s = 0.0
+            for member in self._listing.list_members():
+                if member.entry.kind == FILE:
+                    self.size_bytes += member.entry.content_bytes
+                    self.written_at_s = max(self.written_at_s, member.entry.mtime_ns / 1e9)
             self.close = stack.pop_all().close
-        self.size_bytes = sum(entry.size for entry, _ in self._members.values())
-        times_ns = (entry.mtime_ns for entry, member in self._members.values() if member)
-        self.written_at_s = max(times_ns, default=0) / 1e9
 
     async def read_tree(self) -> AsyncIterator[FileChange]:
         """Yield the archive's contents for restoring a volume: each entry's metadata, then any data.
@@ -374,24 +301,22 @@ class VolumeArchive(TarListing):
         The file with the service's secrets is left out. Its values are in `secrets`.
         """
         with self._translate_errors():
-            for entry, member in self._members.values():
-                yield entry
-                if member is not None and entry.size and (content := self._tar.extractfile(member)):
-                    for offset in range(0, entry.size, BATCH_BYTES):
-                        yield PageWrite(
-                            entry.path,
-                            offset // PAGE_BYTES,
-                            await asyncio.to_thread(content.read, BATCH_BYTES),
-                        )
-        for change in self._attribute_changes:
-            yield change
+            async for change in read_in_thread(self._read_changes()):
+                yield change
+
+    def _read_changes(self) -> Iterator[FileEntry | PageWrite]:
+        for member in self._listing.list_members():
+            yield member.entry
+            with member.open_in(self._tar) as content:
+                for offset in range(0, member.entry.content_bytes, BATCH_BYTES):
+                    yield PageWrite(member.entry.path, offset // PAGE_BYTES, content.read(BATCH_BYTES))
 
     @contextlib.contextmanager
     def _translate_errors(self) -> Iterator[None]:
         try:
             yield
         except ARCHIVE_ERRORS as error:
-            roots = " ".join(root.decode() for root in self._roots)
+            roots = " ".join(root.decode() for root in self._listing.roots)
             hint = (
                 "Use a file written by `colla volume export`, or pack the volume's directories: tar cf "
                 f"FILE {roots}"
@@ -399,38 +324,19 @@ class VolumeArchive(TarListing):
             raise CollaError("bad_archive", f"{self._path} cannot be restored: {error}.", hint) from None
 
     def _list(self) -> None:
-        headers_bytes = 0
-        is_export = False
-        for count, member in enumerate(self._tar):
+        for member in read_members(self._tar):
             if (comment := member.pax_headers.get("comment", "")).startswith(VERSION_COMMENT):
                 found = int(comment.removeprefix(VERSION_COMMENT))
                 check_format_version(self._path, found, EXPORT_VERSION, OLD_EXPORT_HINT)
-                is_export = True
-            texts = (member.name, member.linkname, *member.pax_headers, *member.pax_headers.values())
-            headers_bytes += sum(len(text) + 16 for text in texts)
-            path = _normalize_path(member.name)
-            if max(count, len(self._members)) > protocol.ENTRIES_MAX or headers_bytes > ALL_HEADERS_BYTES_MAX:
-                raise ValueError("it has too many files")
-            if path == SECRETS_FILE and (content := self._tar.extractfile(member)):
+            is_secrets = member.isreg() and normalize_path(member.name) == SECRETS_FILE
+            if is_secrets and (content := self._tar.extractfile(member)):
                 self.secrets = msgspec.json.decode(content.read(SECRETS_BYTES_MAX), type=dict[str, str])
             else:
-                self._add_member(member)
+                self._listing.add(member)
         # tarfile does not notice an archive that is truncated between two members.
         assert self._tar.fileobj is not None
         self._tar.fileobj.seek(self._tar.offset)
         if self._tar.fileobj.read(tarfile.BLOCKSIZE) != bytes(tarfile.BLOCKSIZE):
             raise ValueError("it is truncated")
-        if not any(root in self._members for root in self._roots):
+        if not any(root in self._listing.members for root in self._listing.roots):
             raise ValueError("it contains none of the volume's directories")
-        if not is_export and not any(map(attribute_files.is_attribute_file, self._members)):
-            self._make_attribute_files()
-
-
-def _read_mtime_ns(member: tarfile.TarInfo) -> int:
-    if abs(mtime_s := Decimal(member.pax_headers.get("mtime", member.mtime))) > MTIME_S_MAX:
-        raise ValueError(f"the modification time of {member.name!r} is out of range")
-    return int(mtime_s.scaleb(9))
-
-
-def _normalize_path(name: str) -> bytes:
-    return b"/".join(part for part in name.encode(*PATH_ENCODING).split(b"/") if part not in (b"", b"."))

@@ -7,12 +7,12 @@ has checked it.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterable, AsyncIterator, Iterator
 from typing import Final, TypeAlias
 
 from colla.capture.protocol import (
     DIRECTORY,
-    ENTRIES_MAX,
     FILE,
     PAGE_BYTES,
     FileChange,
@@ -21,13 +21,12 @@ from colla.capture.protocol import (
     is_valid_path,
 )
 from colla.model.errors import CollaError
+from colla.node.volumes.storage.scratch import ScratchTable
 
 BATCH_BYTES: Final = 1 << 20
 """The approximate size of a batch that is passed to a thread or sent to a peer."""
 CHANGE_OVERHEAD_BYTES: Final = 256
 """The size that each change counts for in addition to its path and content."""
-TREE_ENTRIES_MAX: Final = ENTRIES_MAX + 1
-"""An export adds the file with the secrets to a volume's entries."""
 
 TreeStream: TypeAlias = AsyncIterable[FileChange]
 TreeBatch: TypeAlias = list[FileEntry | PageWrite]
@@ -42,44 +41,79 @@ def bad_data_error(reason: str) -> CollaError:
     )
 
 
+class _EarlierEntries:
+    """The kind and size of each path that a stream has had so far."""
+
+    def __init__(self) -> None:
+        self._shapes = ScratchTable(tuple[int, int])
+        self._last_parent = b""
+
+    def add(self, entry: FileEntry) -> None:
+        parent = entry.path.rpartition(b"/")[0]
+        shape = (entry.kind, entry.size)
+        has_parent = parent in (b"", self._last_parent) or self._shapes.get(parent) == (DIRECTORY, 0)
+        is_bad_link = entry.link and (entry.kind == DIRECTORY or self._shapes.get(entry.link) != shape)
+        if not is_valid_path(entry.path) or not has_parent or is_bad_link or entry.path in self._shapes:
+            name = entry.path.decode(errors="replace")
+            raise bad_data_error(f"{name!r} is an invalid, duplicate or misplaced entry")
+        self._shapes[entry.path] = shape
+        self._last_parent = parent
+
+
+def _measure_change(change: FileEntry | PageWrite) -> int:
+    size_bytes = CHANGE_OVERHEAD_BYTES + len(change.path)
+    if isinstance(change, PageWrite):
+        return size_bytes + len(change.data)
+    xattrs_bytes = sum(CHANGE_OVERHEAD_BYTES + len(name) + len(value) for name, value in change.xattrs)
+    return size_bytes + len(change.target) + len(change.link) + xattrs_bytes
+
+
+async def read_in_thread(changes: Iterator[FileEntry | PageWrite]) -> AsyncIterator[FileChange]:
+    """Yield the items of a blocking iterator, with one visit to a thread for about 1 MiB."""
+
+    def read_batch() -> TreeBatch:
+        batch: TreeBatch = []
+        size_bytes = 0
+        while size_bytes < BATCH_BYTES and (change := next(changes, None)):
+            batch.append(change)
+            size_bytes += _measure_change(change)
+        return batch
+
+    while batch := await asyncio.to_thread(read_batch):
+        for change in batch:
+            yield change
+
+
 async def validated_batches(tree: TreeStream) -> AsyncIterator[TreeBatch]:
     """Check an untrusted stream of a volume's full contents, and yield its items in lists of about 1 MiB.
 
     In a valid stream, each path is safe, occurs once and follows its parent directory. A file's data directly
-    follows its metadata, in order and within its size.
+    follows its metadata, in order and within its size. A hard link names an earlier entry of its kind and
+    size.
 
     Raises:
         CollaError: `bad_volume_data` at the first item that breaks these rules.
     """
-    kinds = {b"": DIRECTORY}
+    earlier = _EarlierEntries()
     last = FileEntry(b"", DIRECTORY)
     offset = 0
     batch: TreeBatch = []
     size = 0
     async for change in tree:
         if isinstance(change, FileEntry):
-            has_parent = (
-                is_valid_path(change.path) and kinds.get(change.path.rpartition(b"/")[0]) == DIRECTORY
-            )
-            if not has_parent or change.path in kinds or len(kinds) > TREE_ENTRIES_MAX:
-                raise bad_data_error(
-                    f"{change.path.decode(errors='replace')!r} is an invalid, duplicate or misplaced entry"
-                )
-            kinds[change.path] = change.kind
+            earlier.add(change)
             last = change
             offset = 0
-            size += len(change.target)
         elif isinstance(change, PageWrite) and (change.path, FILE) == (last.path, last.kind):
             start = change.first_page * PAGE_BYTES
             end = start + len(change.data)
-            if not offset <= start < end <= last.size or (end % PAGE_BYTES and end != last.size):
+            if not offset <= start < end <= last.content_bytes or (end % PAGE_BYTES and end != last.size):
                 raise bad_data_error("file data is out of order or exceeds the file's size")
             offset = end
-            size += len(change.data)
         else:
             raise bad_data_error("file data does not follow its file entry")
         batch.append(change)
-        size += CHANGE_OVERHEAD_BYTES + len(change.path)
+        size += _measure_change(change)
         if size >= BATCH_BYTES:
             yield batch
             batch = []
@@ -109,7 +143,7 @@ async def fill_holes(tree: TreeStream) -> AsyncIterator[list[FileEntry | bytes]]
     size = 0
     async for item in _read_contiguously(tree):
         batch.append(item)
-        size += len(item) if isinstance(item, bytes) else CHANGE_OVERHEAD_BYTES + len(item.path)
+        size += len(item) if isinstance(item, bytes) else _measure_change(item)
         if size >= BATCH_BYTES:
             yield batch
             batch = []
@@ -128,7 +162,7 @@ async def _read_contiguously(tree: TreeStream) -> AsyncIterator[FileEntry | byte
                 yield zeros
             if isinstance(change, FileEntry):
                 offset = 0
-                size = change.size
+                size = change.content_bytes
                 yield change
             else:
                 offset = end + len(change.data)

@@ -11,14 +11,16 @@ import asyncio
 import io
 import re
 import stat
+import tempfile
 import threading
 import time
 import zipfile
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Iterator, Sequence
 from typing import IO, Any, Final
 
 from colla.capture.protocol import DIRECTORY, FileEntry
-from colla.node.volumes.transfer.tree_stream import TreeStream, fill_holes
+from colla.node.volumes.storage.scratch import ScratchTable
+from colla.node.volumes.transfer.tree_stream import BATCH_BYTES, TreeStream, fill_holes
 
 _UNSAFE_PATTERN: Final = re.compile(
     r'[\x00-\x1f\x7f\\:*?"<>|\u202a-\u202e\u2066-\u2069\udc80-\udcff]|[. ](?=/|\Z)|%(?=[0-9A-F]{2})'
@@ -32,22 +34,46 @@ class _OutputBuffer(io.RawIOBase):
     """An unseekable file, for which `zipfile` writes each size and checksum after the data."""
 
     def __init__(self) -> None:
-        self._data = bytearray()
+        self.target: IO[bytes] = io.BytesIO()
 
     def write(self, data: Any) -> int:
-        self._data += data
-        return len(data)
+        return self.target.write(data)
 
     def take(self) -> bytes:
-        data = bytes(self._data)
-        self._data.clear()
+        self.target.seek(0)
+        data = self.target.read()
+        self.target = io.BytesIO()
         return data
+
+
+class _MemberList:
+    """Stands in for the list from which `zipfile` writes the central directory, and keeps it on disk."""
+
+    def __init__(self) -> None:
+        self._members = ScratchTable(dict[str, Any])
+        self._count = 0
+
+    def append(self, info: zipfile.ZipInfo) -> None:
+        names: Sequence[str] = vars(zipfile.ZipInfo)["__slots__"]
+        self._members[self._count] = {name: getattr(info, name, None) for name in names}
+        self._count += 1
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __iter__(self) -> Iterator[zipfile.ZipInfo]:
+        for fields in self._members.values():
+            info = zipfile.ZipInfo()
+            for name, value in fields.items():
+                setattr(info, name, value)
+            yield info
 
 
 class _ZipWriter:
     def __init__(self) -> None:
         self._output = _OutputBuffer()
         self._archive = zipfile.ZipFile(self._output, "w")
+        self._archive.filelist = _MemberList()  # type: ignore[assignment]
         self._member: IO[bytes] = io.BytesIO()
         self._lock = threading.Lock()
         """A canceled download finishes the archive while a thread may still write to it."""
@@ -61,13 +87,15 @@ class _ZipWriter:
                     self._member.close()
                     self._member = self._archive.open(_describe_member(item), "w")
                     self._member.write(item.target)
+            self._archive.NameToInfo.clear()
             return self._output.take()
 
-    def finish(self) -> bytes:
+    def finish(self, ending: IO[bytes]) -> None:
         with self._lock:
+            self._output.target = ending
             self._member.close()
             self._archive.close()
-            return self._output.take()
+            ending.seek(0)
 
 
 def _escape(match: re.Match[str]) -> str:
@@ -91,9 +119,11 @@ def _describe_member(entry: FileEntry) -> zipfile.ZipInfo:
 async def stream_zip(tree: TreeStream) -> AsyncGenerator[bytes, None]:
     """Yield an untrusted tree as the pieces of a ZIP archive. Raises `bad_volume_data` if it is invalid."""
     writer = _ZipWriter()
-    try:
-        async for batch in fill_holes(tree):
-            yield await asyncio.to_thread(writer.write, batch)
-    finally:
-        central_directory = await asyncio.to_thread(writer.finish)
-    yield central_directory
+    with tempfile.SpooledTemporaryFile(BATCH_BYTES) as ending:
+        try:
+            async for batch in fill_holes(tree):
+                yield await asyncio.to_thread(writer.write, batch)
+        finally:
+            await asyncio.to_thread(writer.finish, ending)
+        while piece := await asyncio.to_thread(ending.read, BATCH_BYTES):
+            yield piece
