@@ -13,12 +13,12 @@ from __future__ import annotations
 
 import dataclasses
 import hashlib
+import itertools
 import os
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Final
 
-from colla.capture.attribute_files import MTIME_NS_MIN, PREFIX
 from colla.capture.file_import import ADDED, COMPARE, DIFFERENT, EXCLUDED, REPLACED, SAME, WRITE
 from colla.capture.file_tree import VolumeScope, parent_path, strip_sqlite_suffix
 from colla.capture.protocol import (
@@ -26,6 +26,7 @@ from colla.capture.protocol import (
     FILE,
     IMPORT_MARKER_PREFIX,
     METADATA_DIR,
+    MTIME_NS_MIN,
     PAGE_BYTES,
     CaptureFrameDecoder,
     FileChange,
@@ -42,10 +43,14 @@ from colla.node.volumes.ingest.change_ingest import wait_at_gate
 from colla.node.volumes.ingest.import_channel import import_error
 from colla.node.volumes.manager import run_fenceable
 from colla.node.volumes.replica.volume_replica import StorageRole, VolumeReplica
-from colla.node.volumes.warm_cache import revoke_stat_cache
+from colla.node.volumes.storage.path_reader import PathReader
+from colla.node.volumes.storage.path_writer import write_paths
+from colla.node.volumes.storage.scratch import ScratchTable
 
 UNCONFIRMED_MAX: Final = 32
 """How many commits may be ahead of the quorum, so that the progress shown is that of the replication."""
+STEP_PATHS: Final = 1000
+"""How many paths of an earlier attempt one visit to the store lists or deletes."""
 
 
 def _is_within(path: bytes, targets: Sequence[bytes]) -> bool:
@@ -53,6 +58,12 @@ def _is_within(path: bytes, targets: Sequence[bytes]) -> bool:
     return any(
         path.startswith(target + b"/") or target in (path, strip_sqlite_suffix(path)) for target in targets
     )
+
+
+def _walk_target(reader: PathReader, target: bytes) -> Iterator[FileEntry]:
+    """Yield the stored entries for which `_is_within` holds."""
+    for suffix in (b"", b"-wal", b"-shm", b"-journal"):
+        yield from (stored.entry for stored in reader.walk(target + suffix))
 
 
 def _make_marker(target: bytes) -> bytes:
@@ -69,97 +80,119 @@ class StoreImporter:
         self._targets = [os.fsencode(to_volume_path(target)) for target in targets]
         self._kept: list[bytes] = []
         """The targets in which the volume has data of its own."""
-        self._entries: dict[bytes, FileEntry] = {}
-        self._obsolete: dict[bytes, None] = {}
+        self._obsolete = ScratchTable(bytes)
         """The paths of earlier attempts that the source has not listed."""
-        self._has_other_data = False
-        """Whether the attribute files describe a program's files, and must therefore stay as they are."""
         self._unfinished: FileEntry | None = None
 
     async def begin(self) -> None:
-        """List the volume, and mark the targets as unfinished."""
+        """List the targets, and mark those without a program's data as unfinished."""
         volume_replica = self._volume_replica
         with volume_replica.pinned(volume_replica.head) as head:
             self._position = head.position
-            entries = (await volume_replica.build_inventory(head, invalidate_corrupt=False)).entries
-        content = [path for path, entry in entries.items() if entry.kind != DIRECTORY]
-        self._kept = [
-            target
-            for target in self._targets
-            if _make_marker(target) not in entries and any(_is_within(path, [target]) for path in content)
-        ]
-        self._entries = entries
-        self._targets = [target for target in self._targets if target not in self._kept]
-        self._has_other_data = any(
-            parent_path(path) != METADATA_DIR and not _is_within(path, self._targets) for path in content
-        )
-        self._obsolete = dict.fromkeys(filter(self._is_writable, entries))
+            steps = self._survey(PathReader(volume_replica.store, head))
+            while await volume_replica.run(lambda: list(itertools.islice(steps, STEP_PATHS))):
+                pass
         markers = [FileEntry(_make_marker(target), FILE) for target in self._targets]
         volume_replica.generation += 1
-        await volume_replica.run(partial(revoke_stat_cache, volume_replica.directory))
         await self._commit([FileEntry(METADATA_DIR, DIRECTORY, 0o700), *markers])
+
+    def _survey(self, reader: PathReader) -> Iterator[None]:
+        """Find the kept targets, and what the others hold. Yield after each path."""
+        for target in self._targets:
+            for entry in () if reader.find(_make_marker(target)) else _walk_target(reader, target):
+                yield
+                if entry.kind != DIRECTORY:
+                    self._kept.append(target)
+                    break
+        self._targets = [target for target in self._targets if target not in self._kept]
+        for target in self._targets:
+            for entry in _walk_target(reader, target):
+                self._obsolete[entry.path] = entry.path
+                yield
 
     async def perform(self, step: int, frames: bytes) -> bytes:
         """Perform a step and return its verdicts. Raises `MalformedMessageError` for invalid frames."""
         changes = CaptureFrameDecoder().feed(frames)
         if step == COMPARE:
-            return bytes(self._compare(change) for change in changes if isinstance(change, FileEntry))
+            return await self._compare_all([change for change in changes if isinstance(change, FileEntry)])
         if step == WRITE:
             return await self._write(changes)
         if self._unfinished:
             raise MalformedMessageError("a file is incomplete")
-        removed = (*self._obsolete, *map(_make_marker, self._targets))
-        await self._commit([PathDeletion(path) for path in removed], unconfirmed_max=0)
+        deletions = map(PathDeletion, self._obsolete.values())
+        while batch := list(itertools.islice(deletions, STEP_PATHS)):
+            await self._commit(batch)
+        await self._commit([PathDeletion(_make_marker(target)) for target in self._targets], unconfirmed_max=0)
         # This keeps a state without the data from winning after a partition in `available` mode.
         self._volume_replica.context.post(WriteAcknowledged(self._volume_replica.service))
         return b""
 
-    def _is_writable(self, path: bytes) -> bool:
-        return not self._has_other_data if path.startswith(PREFIX) else _is_within(path, self._targets)
+    async def _compare_all(self, entries: Sequence[FileEntry]) -> bytes:
+        def compare() -> bytes:
+            store = self._volume_replica.store
+            reader = PathReader(store, store.metadata.head)
+            return bytes(self._compare(reader, entry) for entry in entries)
 
-    def _compare(self, entry: FileEntry) -> int:
+        return await self._volume_replica.run(compare) if entries else b""
+
+    def _is_writable(self, path: bytes) -> bool:
+        return _is_within(path, self._targets) and self._scope.includes(path)
+
+    def _compare(self, reader: PathReader, entry: FileEntry) -> int:
         path = entry.path
-        known = self._entries.get(entry.path)
         if not self._scope.includes(path):
             return EXCLUDED
-        if not self._is_writable(path):
-            if known == entry:  # An attempt may have ended after its last commit, but before its record.
+        known = reader.find(path)
+        is_equal = known is not None and known.entry == dataclasses.replace(entry, link=b"")
+        if not _is_within(path, self._targets):
+            if is_equal:  # An attempt may have ended after its last commit, but before its record.
                 return SAME
-            if entry.kind != DIRECTORY or _is_within(path, self._kept):
+            if entry.kind != DIRECTORY:
                 return DIFFERENT
-            return SAME if known or path == METADATA_DIR else ADDED  # It is a parent of a target.
-        self._obsolete.pop(path, None)
+            if not _is_within(path, self._kept):  # It is a parent of a target.
+                return SAME if known else ADDED
+            return SAME if known and known.entry.kind == DIRECTORY else DIFFERENT
+        self._obsolete.discard(path)
         if known is None:
             return ADDED
-        # An attribute file has no modification time that would show a change.
-        return SAME if known == entry and not path.startswith(PREFIX) else REPLACED
+        # Equal metadata do not show whether the same paths still share a file.
+        return SAME if is_equal and not entry.link and not known.has_other_names else REPLACED
+
+    async def _check_entries(self, entries: Sequence[FileEntry]) -> None:
+        verdicts = await self._compare_all([entry for entry in entries if not self._is_writable(entry.path)])
+        links = (entry.link for entry in entries if entry.link)
+        if {*verdicts} - {ADDED} or not all(map(self._is_writable, links)):
+            raise MalformedMessageError("an entry is not part of the import")
 
     async def _write(self, changes: Sequence[object]) -> bytes:
+        await self._check_entries([change for change in changes if isinstance(change, FileEntry)])
         written: list[FileChange] = []
         complete = 0
         for change in changes:
             if isinstance(change, FileEntry) and not self._unfinished:
-                if self._compare(change) not in (ADDED, REPLACED):
-                    raise MalformedMessageError("an entry is not part of the import")
                 entry = change
                 end = 0
-                # A file gets its time after its last page, so that the next attempt recognizes a partial one.
-                if entry.size:
-                    written.append(dataclasses.replace(entry, mtime_ns=MTIME_NS_MIN))
+                self._obsolete.discard(entry.path)
+                if entry.kind != DIRECTORY:  # An earlier attempt may have linked it to another path.
+                    written.append(PathDeletion(entry.path))
+                written.append(entry)
             elif isinstance(change, PageWrite) and self._unfinished and self._unfinished.path == change.path:
                 entry = self._unfinished
                 end = change.first_page * PAGE_BYTES + len(change.data)
+                if not written:
+                    written.append(entry)
                 written.append(change)
             else:
                 raise MalformedMessageError("a file's content is out of order")
-            self._unfinished = entry if end < entry.size else None
+            self._unfinished = entry if end < entry.content_bytes else None
             if not self._unfinished:
-                written.append(entry)
                 complete += 1
+        if self._unfinished:  # The next attempt recognizes a partial file by this time.
+            written.append(dataclasses.replace(self._unfinished, mtime_ns=MTIME_NS_MIN))
         await self._commit(written)
         return bytes([ADDED]) * complete
 
-    async def _commit(self, changes: list[FileChange], unconfirmed_max: int = UNCONFIRMED_MAX) -> None:
+    async def _commit(self, changes: Sequence[FileChange], unconfirmed_max: int = UNCONFIRMED_MAX) -> None:
         volume_replica = self._volume_replica
         store = self._volume_replica.store
 
@@ -172,7 +205,7 @@ class StoreImporter:
                 or volume_replica.head.position != self._position
             ):
                 raise import_error("the volume's primary or its contents have changed")
-            await volume_replica.write(partial(store.write, changes))
+            await volume_replica.write(partial(write_paths, store, changes))
             self._position = VolumePosition(volume_replica.ballot, self._position.number + 1)
             volume_replica.advance(await volume_replica.run(partial(store.commit, self._position)))
 
