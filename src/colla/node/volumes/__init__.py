@@ -26,9 +26,9 @@ The core (`colla.core.volumes`) decides which node may write. This package perfo
 """
 
 from colla.node.volumes.manager import VolumeManager
+from colla.node.volumes.replica.read_view import ReadView
 from colla.node.volumes.replica.upload_limiter import UploadLimiter
 from colla.node.volumes.replica.volume_replica import VolumeContext
 from colla.node.volumes.replication.wire import VOLUME_STREAM
-from colla.node.volumes.transfer.read_view import ReadView
 
 __all__ = ["VOLUME_STREAM", "ReadView", "UploadLimiter", "VolumeContext", "VolumeManager"]

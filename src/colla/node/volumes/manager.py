@@ -35,6 +35,7 @@ from colla.node.volumes.ingest.connector import SessionFactory, SidecarConnector
 from colla.node.volumes.ingest.trial import VolumeTrial
 from colla.node.volumes.local_volume import LocalVolume
 from colla.node.volumes.replica.budget import NodeBudget
+from colla.node.volumes.replica.read_view import ReadView
 from colla.node.volumes.replica.trash import DirectoryTrash
 from colla.node.volumes.replica.volume_replica import (
     LIVE_DIRECTORY,
@@ -48,7 +49,6 @@ from colla.node.volumes.replication.stream_server import VolumeStreamServer
 from colla.node.volumes.snapshots.history import VolumeHistory
 from colla.node.volumes.snapshots.volume_histories import VolumeHistories
 from colla.node.volumes.storage.store import NoRoomError
-from colla.node.volumes.transfer.read_view import ReadView
 from colla.tasks import BackgroundTasks
 
 log = logging.getLogger(__name__)

@@ -24,12 +24,12 @@ from colla.model.manifest import ChunkData
 from colla.node.objects import ObjectStore, StoredObject
 from colla.node.storage.settings import read_node_key, read_settings
 from colla.node.volumes.replica.budget import NodeBudget
+from colla.node.volumes.replica.read_view import ReadView
 from colla.node.volumes.replica.snapshot_entries import SnapshotEntry
 from colla.node.volumes.replica.volume_replica import VolumeContext, VolumeReplica
 from colla.node.volumes.snapshots import retention
 from colla.node.volumes.snapshots.history import SnapshotHistory, VolumeHistory, release_history
 from colla.node.volumes.snapshots.stateless import StatelessHistory, list_stored_services
-from colla.node.volumes.transfer.read_view import ReadView
 
 log = logging.getLogger(__name__)
 

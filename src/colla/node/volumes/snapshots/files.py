@@ -27,13 +27,12 @@ from colla.capture.protocol import (
 from colla.model.errors import CollaError
 from colla.model.manifest import ChunkSlice, ManifestEntry
 from colla.node.objects import ObjectStore
-from colla.node.volumes.ingest.trial import MARKER_PATH
 from colla.node.volumes.snapshots.rpc import PAGE_ENTRIES_MAX, DirectoryPage, ListedFile, PathRequest
 from colla.node.volumes.transfer.tree_stream import TreeStream, bad_data_error, validated_changes
 
 PROGRAM_DIRECTORY: Final = b"program"
 """Where the snapshot of a service without a volume has its files."""
-_HIDDEN_PATHS: Final = (METADATA_DIR, MARKER_PATH)
+_HIDDEN_PATHS: Final = (METADATA_DIR,)
 _ESCAPE_PATTERN: Final = re.compile(rb"\\x([0-9a-f]{2})")
 _LIST_HINT: Final = "Run `colla snapshot ls SERVICE@WHEN` to list its files."
 

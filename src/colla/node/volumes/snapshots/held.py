@@ -38,6 +38,7 @@ from colla.node.links.peer_rpc import PeerRpc
 from colla.node.objects import ObjectStore
 from colla.node.objects.service import ObjectService
 from colla.node.volumes.replica.budget import count_available_bytes
+from colla.node.volumes.replica.read_view import ReadView
 from colla.node.volumes.replica.snapshot_entries import ServiceDefinition, SnapshotEntry
 from colla.node.volumes.snapshots import retention
 from colla.node.volumes.snapshots.archived import ArchivedHistory, load_archived
@@ -66,7 +67,6 @@ from colla.node.volumes.snapshots.rpc import (
 )
 from colla.node.volumes.snapshots.stateless import StatelessHistorySet
 from colla.node.volumes.snapshots.timeline import shorten_id
-from colla.node.volumes.transfer.read_view import ReadView
 
 log = logging.getLogger(__name__)
 

@@ -26,6 +26,7 @@ from colla.core.contract.effects import LocalEvent
 from colla.model.errors import CollaError
 from colla.model.ids import ObjectId, ServiceId, short_id
 from colla.model.volume import NO_POSITION, VolumeBranch, VolumePosition
+from colla.node.volumes.replica.read_view import ReadView
 from colla.node.volumes.replica.snapshot_entries import (
     HistoryRecord,
     ServiceDefinition,
@@ -35,7 +36,6 @@ from colla.node.volumes.replica.snapshot_entries import (
 from colla.node.volumes.replica.volume_replica import StorageRole, VolumeReplica
 from colla.node.volumes.snapshots import retention
 from colla.node.volumes.storage.store import OldContent, VolumeStore, VolumeVersion
-from colla.node.volumes.transfer.read_view import ReadView
 
 log = logging.getLogger(__name__)
 

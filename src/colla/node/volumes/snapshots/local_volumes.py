@@ -8,10 +8,10 @@ from typing import Protocol
 from colla.capture.protocol import CaptureStatus
 from colla.model.ids import ServiceId
 from colla.node.volumes.ingest.change_ingest import ChangeIngest
+from colla.node.volumes.replica.read_view import ReadView
 from colla.node.volumes.replica.volume_replica import VolumeContext, VolumeReplica
 from colla.node.volumes.snapshots.history import VolumeHistory
 from colla.node.volumes.snapshots.volume_histories import VolumeHistories
-from colla.node.volumes.transfer.read_view import ReadView
 
 
 class LocalVolumes(Protocol):

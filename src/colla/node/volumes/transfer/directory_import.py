@@ -24,8 +24,8 @@ from colla.capture.file_tree import FileTree, make_stamp, parent_path
 from colla.capture.protocol import (
     BLOCK_BYTES,
     DIRECTORY,
-    HOST_LABELS,
     FILE,
+    HOST_LABELS,
     METADATA_DIR,
     PAGE_BYTES,
     FileChange,
@@ -36,8 +36,8 @@ from colla.capture.protocol import (
     is_valid_path,
 )
 from colla.model.errors import CollaError
-from colla.node.volumes.storage.scratch import ScratchTable
 from colla.node.volumes.ingest.import_channel import import_error
+from colla.node.volumes.storage.scratch import ScratchTable
 from colla.node.volumes.transfer.import_service import ImportCall, ImportCaller
 
 PIECE_BYTES: Final = 4 * BLOCK_BYTES

@@ -12,27 +12,40 @@ import itertools
 import os
 import stat
 import tarfile
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from dataclasses import replace
 from decimal import Decimal
 from functools import partial
 from pathlib import Path
 from typing import IO, Final
-from urllib.parse import quote
 
 from colla.api.volumes import DirectoryImportProgress, InitialImportSource
-from colla.capture.file_tree import VolumeScope
 from colla.capture.file_import import SETTLE
-from colla.capture.protocol import DIRECTORY, FILE, PAGE_BYTES, FileChange, FileEntry, PageWrite, to_volume_path
+from colla.capture.file_tree import VolumeScope
+from colla.capture.protocol import (
+    DIRECTORY,
+    FILE,
+    PAGE_BYTES,
+    FileChange,
+    FileEntry,
+    PageWrite,
+    to_volume_path,
+)
 from colla.files.bounded_tar import open_tar
 from colla.files.source_files import walk
 from colla.model.errors import CollaError
-from colla.node.volumes.storage.scratch import ScratchTable
 from colla.model.service import CONTAINER_ID_MAX, VolumeSpec
+from colla.node.volumes.storage.scratch import ScratchTable
 from colla.node.volumes.transfer.directory_import import PIECE_BYTES, ImportSender
 from colla.node.volumes.transfer.import_service import ImportCall, ImportCaller
 from colla.node.volumes.transfer.tar import ARCHIVE_ERRORS
-from colla.node.volumes.transfer.tar_listing import PATH_ENCODING, TarListing, encode_xattr, normalize_path, read_members
+from colla.node.volumes.transfer.tar_listing import (
+    PATH_ENCODING,
+    TarListing,
+    encode_xattr,
+    normalize_path,
+    read_members,
+)
 from colla.platforms.files import NO_FOLLOW, open_descriptor, read_xattrs
 
 SQLITE_SUFFIXES: Final = ("-wal", "-journal")

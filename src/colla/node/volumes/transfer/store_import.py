@@ -20,7 +20,7 @@ from functools import partial
 from typing import Final
 
 from colla.capture.file_import import ADDED, COMPARE, DIFFERENT, EXCLUDED, REPLACED, SAME, WRITE
-from colla.capture.file_tree import VolumeScope, parent_path, strip_sqlite_suffix
+from colla.capture.file_tree import VolumeScope, strip_sqlite_suffix
 from colla.capture.protocol import (
     DIRECTORY,
     FILE,
@@ -122,7 +122,9 @@ class StoreImporter:
         deletions = map(PathDeletion, self._obsolete.values())
         while batch := list(itertools.islice(deletions, STEP_PATHS)):
             await self._commit(batch)
-        await self._commit([PathDeletion(_make_marker(target)) for target in self._targets], unconfirmed_max=0)
+        await self._commit(
+            [PathDeletion(_make_marker(target)) for target in self._targets], unconfirmed_max=0
+        )
         # This keeps a state without the data from winning after a partition in `available` mode.
         self._volume_replica.context.post(WriteAcknowledged(self._volume_replica.service))
         return b""

@@ -20,11 +20,9 @@ from decimal import Decimal
 from pathlib import Path
 from struct import error as OutOfRange
 from typing import IO, Final
-from urllib.parse import unquote_to_bytes
 
 import msgspec
 
-from colla.node.volumes.transfer.tar_listing import PATH_ENCODING, TarListing, encode_xattr, is_in_volume, list_volume_roots, normalize_path, read_members
 from colla.capture.protocol import (
     DIRECTORY,
     FILE,
@@ -39,6 +37,15 @@ from colla.files.bounded_tar import open_tar
 from colla.model.errors import CollaError
 from colla.model.formats import check_format_version
 from colla.node.storage.durable_files import translate_disk_errors
+from colla.node.volumes.transfer.tar_listing import (
+    PATH_ENCODING,
+    TarListing,
+    encode_xattr,
+    is_in_volume,
+    list_volume_roots,
+    normalize_path,
+    read_members,
+)
 from colla.node.volumes.transfer.tree_stream import (
     BATCH_BYTES,
     TreeBatch,

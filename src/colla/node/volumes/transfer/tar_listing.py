@@ -131,7 +131,9 @@ def encode_xattr(name: bytes, value: bytes) -> tuple[str, str]:
     """Return the key and value of the pax header with which `tar --xattrs` stores an extended attribute."""
     if LONG_NUMBER.search(value):  # `open_tar` would refuse it.
         return BASE64_XATTR_HEADER + quote(name), base64.b64encode(value).decode()
-    key = _QUOTED_IN_KEYS.sub(lambda match: quote(match[0].encode(*PATH_ENCODING)), name.decode(*PATH_ENCODING))
+    key = _QUOTED_IN_KEYS.sub(
+        lambda match: quote(match[0].encode(*PATH_ENCODING)), name.decode(*PATH_ENCODING)
+    )
     return XATTR_HEADER + key, value.decode(*PATH_ENCODING)
 
 

@@ -32,7 +32,7 @@ import urllib.parse
 from collections.abc import Awaitable, Callable, Hashable
 from functools import partial
 
-from colla.capture.protocol import BLOCK_BYTES, FILE, PAGE_BYTES
+from colla.capture.protocol import BLOCK_BYTES, PAGE_BYTES
 from colla.fair_pool import widen_address
 from colla.gateway.http1 import SAFE_METHODS, ChunkedDecoder
 from colla.gateway.identity_proxy import RequestRejectedError, RequestSummary
@@ -54,6 +54,7 @@ from colla.node.volumes.replica.spools import Spool, choose_spool_to_evict
 from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
 from colla.node.volumes.uploads.relaxed_reads import RelaxedRead
 from colla.tasks import spawn
+from colla.volume_fs.reader import BATCH_ROWS
 
 log = logging.getLogger(__name__)
 
@@ -362,20 +363,19 @@ async def _measure_largest_file(ingest: ChangeIngest, names: set[bytes]) -> int:
     """Return the size of the volume's largest file with one of these names, or 0. Raises `CollaError`."""
     volume_replica = ingest.volume_replica
 
-    def search_batch(after: bytes) -> tuple[list[int], bytes]:
-        store = volume_replica.store
-        entries = store.list_entries(store.metadata.head.number, after)
-        named = [entry for entry in entries if entry.path.rpartition(b"/")[2] in names]
-        return [entry.size for entry in named if entry.kind == FILE], entries[-1].path if entries else b""
+    def search_batch(after: tuple[int, bytes]) -> tuple[list[int], tuple[int, bytes] | None]:
+        reader = volume_replica.store.reader
+        rows = reader.list_all_names(after, BATCH_ROWS)
+        inodes = [reader.find_inode(row.inode) for row in rows if row.name in names and not row.state]
+        sizes = [inode.record.size for inode in inodes if inode]
+        return sizes, (rows[-1].parent, rows[-1].name) if rows else None
 
     largest_bytes = 0
-    last_path = b""
+    last_name: tuple[int, bytes] | None = (0, b"")
     async with ingest.replacement_search:
-        while names:
-            sizes, last_path = await volume_replica.run(partial(search_batch, last_path))
+        while names and last_name:
+            sizes, last_name = await volume_replica.run(partial(search_batch, last_name))
             largest_bytes = max([largest_bytes, *sizes])
-            if not last_path:
-                break
     return largest_bytes
 
 

@@ -1,0 +1,60 @@
+"""Reads the files of a retained version from the event loop, with the repair of corrupt pages."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator
+from functools import partial
+from typing import Final
+
+from colla.capture.protocol import PAGE_BYTES, FileChange, FileEntry
+from colla.node.volumes.replica.volume_replica import VolumeReplica
+from colla.node.volumes.storage.path_reader import PathReader, PathSpan
+from colla.node.volumes.storage.store import VolumeVersion
+
+READ_BYTES: Final = 1 << 20
+"""About how much one visit to the store's thread reads. An entry counts as a page."""
+
+
+class ReadView:
+    """A read-only view of a pinned version. Methods raise `CollaError` if the data cannot be read."""
+
+    def __init__(self, volume_replica: VolumeReplica, version: VolumeVersion) -> None:
+        self._volume_replica = volume_replica
+        self._reader = PathReader(volume_replica.store, version)
+        self.position = version.position
+        self.size_bytes = version.totals.size_bytes
+        self.version = version
+
+    def changes(self) -> AsyncIterator[FileChange]:
+        """Yield the volume's full contents as the changes that would recreate it in an empty directory.
+
+        The entries come depth first. A file's data follows its entry, without the blocks that are all zeros.
+        Only the regular end of the stream shows that nothing is missing.
+        """
+        return self._read(self._reader.plan())
+
+    async def get_entry(self, path: bytes) -> FileEntry | None:
+        """Return the metadata of `path`, or None if it does not exist."""
+        return await self._volume_replica.run(partial(self._reader.get_entry, path))
+
+    async def list_directory(self, path: bytes, after: bytes, count_max: int) -> list[FileEntry]:
+        """Return the first entries directly in `path` whose names sort after `after`."""
+        return await self._volume_replica.run(partial(self._reader.list_directory, path, after, count_max))
+
+    def read_path(self, path: bytes) -> AsyncIterator[FileChange]:
+        """Yield `path` and everything below it as `changes` would, but with hard links as separate files."""
+        return self._read(self._reader.plan(path, with_links=False))
+
+    async def _read(self, plan: Iterator[FileEntry | PathSpan]) -> AsyncIterator[FileChange]:
+        while batch := await self._volume_replica.run(partial(_take_batch, plan)):
+            for change in await self._volume_replica.run(partial(self._reader.load, batch)):
+                yield change
+
+
+def _take_batch(plan: Iterator[FileEntry | PathSpan]) -> list[FileEntry | PathSpan]:
+    batch = []
+    size_bytes = 0
+    while size_bytes < READ_BYTES and (step := next(plan, None)):
+        batch.append(step)
+        size_bytes += step.size_bytes if isinstance(step, PathSpan) else PAGE_BYTES
+    return batch
