@@ -39,7 +39,7 @@ from colla.model.ids import MemberId, NodeId, ObjectId, ReplicaId, ServiceId
 from colla.model.service import SettingOrigins, SignedSpecification, VolumeSpec
 from colla.model.volume import GateState, VolumeBallot, VolumePosition
 from colla.node.volumes import UploadLimiter, VolumeContext, VolumeManager
-from colla.node.volumes.ingest.change_ingest import SidecarSocket
+from colla.node.volumes.ingest.sidecar_socket import SidecarSocket
 from colla.node.volumes.ingest.trial import VolumeTrial
 from colla.node.volumes.replica.snapshot_entries import ServiceDefinition
 from colla.tasks import BackgroundTasks
@@ -305,7 +305,8 @@ async def real_capture(
     exclude: Sequence[str] = (),
 ) -> AsyncIterator[tuple[Path, Callable[[], Awaitable[None]]]]:
     """Yield a directory that the real sidecar captures, and a function that waits until it is replicated."""
-    root = await host.data.prepare_live_directory(SERVICE, trial=trial)
+    host.can_mount = method == "tracking"
+    root = await host.data.prepare_live_directory(SERVICE, trial=trial, is_mounted=host.can_mount)
     replica = ReplicaId(next(_numbers).to_bytes(16))
     root.mkdir(exist_ok=True)
     with socket.socket(socket.AF_UNIX) as listener, ExitStack() as stack:

@@ -16,6 +16,7 @@ from colla.model.ids import ReplicaId
 from colla.node.volumes.ingest.change_ingest import ChangeIngest
 from colla.node.watchdog import HUNG_ROUNDS, ROUND_S, probe_disk, wait_for_hang
 from colla.platforms.local_sockets import open_local_connection
+from colla.tasks import race
 
 log = logging.getLogger(__name__)
 
@@ -26,15 +27,19 @@ HUNG_REASON: Final = (
 )
 
 
-async def wait_for_hung_replica(replica: ReplicaId, ingest: ChangeIngest) -> None:
-    """Wait until a part of a stateful replica's write path has hung."""
+async def wait_for_hung_replica(replica: ReplicaId, ingest: ChangeIngest) -> str:
+    """Wait until a part of a stateful replica's write path has hung or was rejected, and return why."""
 
     def is_helper(command_line: list[str]) -> bool:
         # Every process that colla runs for a replica has its ID there, and the program does not.
         return any(replica.hex() in word for word in command_line)
 
     find_helpers = partial(find_by_command_line, is_helper)
-    await wait_for_hang(ingest.liveness.wait_for_heartbeat, find_helpers, ingest.volume_replica.wait_for_disk)
+    await race(
+        wait_for_hang(ingest.liveness.wait_for_heartbeat, find_helpers, ingest.volume_replica.wait_for_disk),
+        ingest.volume_replica.wait_until(lambda: ingest.rejection),
+    )
+    return ingest.rejection or HUNG_REASON
 
 
 async def kill_hung_servers(kind: str, path: Path) -> None:

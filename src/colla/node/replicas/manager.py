@@ -63,7 +63,7 @@ from colla.model.service import SignedSpecification, Specification
 from colla.model.single_sign_on import OIDC_SIGNING_KEY
 from colla.node.objects import ObjectStore
 from colla.node.replicas.failures import PROGRAM_FAULTS, classify_exit, classify_launch_error, log_crashes
-from colla.node.replicas.hangs import HUNG_REASON, kill_hung_servers, wait_for_hung_replica
+from colla.node.replicas.hangs import kill_hung_servers, wait_for_hung_replica
 from colla.node.volumes import VolumeManager
 from colla.node.volumes.ingest.change_ingest import ChangeIngest
 from colla.node.volumes.ingest.trial import VolumeTrial
@@ -475,6 +475,7 @@ class ReplicaManager:
             await self._wake(client)
             client.allow_unsandboxed = self._unsandboxed()
             await _prepare(client, specification, artifact, on_progress, repair=attempts.needs_repair)
+            volume_dir, volume_store = await self._prepare_volume(tracked, client, on_progress, trial)
             own_hosts, own_ports = self._own_address(effect.service)
             allowance = self._get_allowance(specification.owner)
             spec = protocol.ReplicaSpec(
@@ -488,9 +489,8 @@ class ReplicaManager:
                 },
                 workload_api=self._workload_access(self.derive_token(effect.replica)),
                 labels=tracked.labels,
-                volume_dir=str(await self._volumes.prepare_live_directory(effect.service, on_progress, trial))
-                if tracked.has_volume and self._volumes
-                else "",
+                volume_dir=volume_dir,
+                volume_store=volume_store,
                 listen="fds" if specification.socket_activation else "auto",
                 contributed_cpus=allowance.cpus,
                 own_hosts=own_hosts,
@@ -511,6 +511,23 @@ class ReplicaManager:
         if not hidden:
             self._endpoints[effect.replica] = _endpoint(started.endpoint)
         return ReplicaLaunched(effect.id, effect.replica)
+
+    async def _prepare_volume(
+        self,
+        tracked: TrackedReplica,
+        client: EnvironmentClient,
+        on_progress: Callable[[], None],
+        trial: VolumeTrial | None,
+    ) -> tuple[str, str]:
+        """Return the `volume_dir` and `volume_store` of a replica that is about to start."""
+        if not (tracked.has_volume and self._volumes):
+            return "", ""
+        is_mounted = not client.info.uses_capture_fallback
+        live = await self._volumes.prepare_live_directory(
+            tracked.service, on_progress, trial, is_mounted=is_mounted
+        )
+        store = self._volumes.get_volume_replica(tracked.service).store
+        return str(live), str(store.path) if is_mounted else ""
 
     def _begin_attempt(self, effect: LaunchReplica, hidden: bool) -> StartAttempts:
         first = StartAttempts(effect.specification.version, effect.specification.healthcheck.start_period_s)
@@ -563,13 +580,13 @@ class ReplicaManager:
                 self._watchdogs[replica] = spawn_restarting(partial(self._kill_when_hung, replica, ingest))
 
     async def _kill_when_hung(self, replica: ReplicaId, ingest: ChangeIngest) -> None:
-        """Fail and kill the replica if its write path hangs. No response has left since the hang began."""
-        await wait_for_hung_replica(replica, ingest)
-        log.warning("replica %s: %s", short_id(replica), HUNG_REASON)
-        self._record_failure(replica, "node_failed", f"The replica failed, because {HUNG_REASON}.")
+        """Fail and kill the replica if its write path hangs or is rejected. No response has left since."""
+        reason = await wait_for_hung_replica(replica, ingest)
+        log.warning("replica %s: %s", short_id(replica), reason)
+        self._record_failure(replica, "node_failed", f"The replica failed, because {reason}.")
         self._remove_endpoint(replica)
         if replica not in self._hidden:
-            self._post(ReplicaHung(replica, HUNG_REASON))
+            self._post(ReplicaHung(replica, reason))
         # The core's own stop may already be under way, and would wait for the volume's last changes.
         while not ingest.finished:
             try:

@@ -10,8 +10,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import assert_never
 
 from colla.core.contract.effects import (
@@ -230,6 +232,17 @@ class LocalVolume:
                     replication.ReplicationSender(self.transfer, node).run
                 )
 
+    async def remove_plain_files(self) -> None:
+        """Delete what the fallback has left here, in the background. An empty directory stays as a lock."""
+        live = self.volume_replica.directory / LIVE_DIRECTORY
+
+        def remove() -> None:
+            if _may_have_files(live):
+                self._trash.delete_in_background(live)
+
+        await self.volume_replica.run(remove)
+        self.account.forget_live_directory()
+
     async def delete_if_unused(self) -> None:
         """Delete a store that was kept only for snapshots that are now gone."""
         volume_replica = self.volume_replica
@@ -256,6 +269,16 @@ class LocalVolume:
         await history.free_space()
         if volume_replica.directory.parent.exists():
             await volume_replica.run(partial(sync_directory, volume_replica.directory.parent))
+
+
+def _may_have_files(directory: Path) -> bool:
+    try:
+        with os.scandir(directory) as entries:
+            return any(entries)
+    except FileNotFoundError:
+        return False
+    except PermissionError:
+        return True  # A pod's user owns it.
 
 
 def _salvage_live_directory(volume_replica: VolumeReplica) -> None:

@@ -32,8 +32,10 @@ from colla.node.volumes.fallback.session import FallbackSession
 from colla.node.volumes.fallback.size_limit import write_capture_memory, write_size_limit
 from colla.node.volumes.ingest.change_ingest import NO_ROOM, ChangeIngest
 from colla.node.volumes.ingest.connector import SessionFactory, SidecarConnector
-from colla.node.volumes.ingest.trial import VolumeTrial
+from colla.node.volumes.ingest.trial import VolumeTrial, make_lost_trial_error
 from colla.node.volumes.local_volume import LocalVolume
+from colla.node.volumes.mount.preparation import prepare_mount
+from colla.node.volumes.mount.session import MountSession
 from colla.node.volumes.replica.budget import NodeBudget
 from colla.node.volumes.replica.read_view import ReadView
 from colla.node.volumes.replica.trash import DirectoryTrash
@@ -194,19 +196,27 @@ class VolumeManager:
         service: ServiceId,
         on_progress: Callable[[], None] = lambda: None,
         trial: VolumeTrial | None = None,
+        *,
+        is_mounted: bool = False,
     ) -> Path:
-        """Return the directory that will hold the volume's files for a replica that is about to start.
+        """Prepare the volume for a replica that is about to start, and return its `ReplicaSpec.volume_dir`.
 
-        If this node has maintained a plain-file copy of the volume as a standby, that copy is moved there
-        first. `on_progress` is called while that copy is brought up to date. The files that an earlier
-        program of `trial` has left are never replaced.
+        The changes that an earlier program of `trial` has left are kept. `on_progress` is called while
+        the volume is listed for plain files.
 
         Raises:
-            NoRoomError: The files are not here yet, and do not fit.
+            NoRoomError: The replica needs plain files, which are not here yet and do not fit.
+            CollaError: This node is not the primary, the trial's changes are lost, or the disk failed.
         """
         volume_replica = self.get_volume_replica(service)
         for abandoned in volume_replica.directory.glob(f"{ABANDONED_PREFIX}*"):
             await volume_replica.run(partial(self._trash.delete_in_background, abandoned))
+        if is_mounted:
+            await prepare_mount(volume_replica, trial)
+            await self._volumes[service].remove_plain_files()
+            return volume_replica.directory / LIVE_DIRECTORY
+        if trial is not None and trial.mount_state is not None:
+            raise make_lost_trial_error()
         await self._make_room_for_plain_files(volume_replica)
         await write_size_limit(volume_replica)
         await write_capture_memory(volume_replica, on_progress)
@@ -396,4 +406,4 @@ class VolumeManager:
 
 
 def _choose_session(hello: SidecarHello) -> SessionFactory:
-    return FallbackSession
+    return MountSession if hello.mounted else FallbackSession

@@ -29,6 +29,7 @@ from colla.node.volumes.storage.path_reader import PathTooLongError
 from colla.node.volumes.storage.path_writer import write_paths
 from colla.node.volumes.storage.store import NoRoomError, VolumeVersion
 from colla.tasks import race
+from colla.volume_fs.rows import MARKER_INODE
 
 LONG_FILES_MAX = 4096
 BEYOND_LIMITS = (
@@ -242,11 +243,11 @@ class FallbackSession(CaptureSession):
             return head  # Fenced: the start of this batch may have been discarded.
         with store.transaction():
             changes = [change for change in batch if isinstance(change, CapturedChange)]
-            if (trial := self.ingest.trial) is not None and trial.marker is not None:
-                changes.append(trial.marker.to_entry())
             if store.corrupt_pages:
                 self._repair_pages(changes)
             write_paths(store, changes, capacity_bytes)
+            if (trial := self.ingest.trial) is not None and trial.marker is not None:
+                store.set_annotation(MARKER_INODE, trial.marker.encode())
             tally = store.open_version.totals
             # A correct sidecar stops at the limit, but within a batch a new file may arrive before the file
             # that it replaces is deleted.

@@ -78,6 +78,8 @@ class ChangeIngest:
         """The limit that the connected sidecar enforces, or 0 if it has not reported one."""
         self.imports = ImportChannel(volume_replica)
         """The channel of the current connection, which is usable while `sidecar_bytes_max` is set."""
+        self.rejection: str | None = None
+        """Why no write of the replica can ever be stored again, so that it must be killed."""
         self.finished = False
         """Whether the replica has exited and no more changes will arrive."""
         self.replacement_search = asyncio.Lock()
@@ -97,7 +99,12 @@ class ChangeIngest:
         after this object was created. The program's writes are then no longer accepted, and its responses are
         not released.
         """
-        return self._generation != self.volume_replica.generation
+        return self._generation != self.volume_replica.generation or self.rejection is not None
+
+    def reject(self, reason: str) -> None:
+        """Release no more of the replica's output, and have it killed. `reason` is a sentence fragment."""
+        self.rejection = reason
+        self.barriers.fail_pending(reason)
 
     def on_resumed(self) -> None:
         """Note that this node has become primary. The writes that it found are not this replica's."""
@@ -144,6 +151,7 @@ class ChangeIngest:
             CollaError: `volume_unavailable`, like `wait_replicated`. The changes may then have been stored.
         """
         assert self.trial is not None
+        await self.wait_captured()  # No earlier consistency point may get the marker.
         self.trial.marker = marker
         self.volume_replica.notify_waiters()
         await wait_at_gate(
@@ -216,8 +224,8 @@ class ChangeIngest:
                 self.allowance.open_reserve(deletion)
             with contextlib.suppress(CollaError):  # The output gate reports the same to the client.
                 await self.volume_replica.room.measure_room()
-                await self.allowance.update()
-                await self.wait_captured()  # The sidecar handles its messages in order.
+                self.allowance.update()
+                await self.wait_captured()  # The allowance reaches the server before this barrier.
 
     async def wait_for_release(self, *, exempt_before_s: float = -math.inf) -> None:
         """Call `wait_replicated`, and halt the volume replica if it returns early. All output passes here."""
@@ -259,7 +267,11 @@ class ChangeIngest:
         while not is_committed() or volume_replica.gate.lost:
             if may_skip():
                 return
-            await wait_at_gate(volume_replica, self._generation, lambda: is_committed() or may_skip())
+            if self.rejection is not None:
+                raise CollaError("volume_unavailable", self.rejection)
+            await wait_at_gate(
+                volume_replica, self._generation, lambda: is_committed() or may_skip() or bool(self.rejection)
+            )
         if number > self._acknowledged_segment:
             self._acknowledged_segment = number
             volume_replica.context.post(WriteAcknowledged(volume_replica.service))
@@ -270,6 +282,8 @@ class ChangeIngest:
         Return False as soon as `may_skip` is true. Raises `CollaError` like `wait_replicated`.
         """
         barrier = self.barriers.request()
+        if self.rejection is not None:
+            self.barriers.fail_pending(self.rejection)
 
         def is_answered() -> bool:
             return self.barriers.is_answered(barrier) or self.finished

@@ -1,25 +1,25 @@
 """The trial of a new version on a volume, and the marker that records the last trial that passed.
 
-A trial is a transaction. Its programs write to the live directories as usual, but the node discards what the
-capture sidecar reports, so the store and the standbys stay at the state before the trial. To commit, the node
-has the sidecar compare everything again, and stores the result and the marker as one version.
+A trial is a transaction, during which the newest version and the standbys stay as they were. The writes to a
+mount gather in the store's open version. The fallback leaves them in its plain files, and compares those
+again at the end. The result and the marker are committed as one version.
 
 Invariants:
 - Every stored version has either all changes of a trial and its marker, or neither. A trial that ends in any
   other way, including a crash, therefore needs no restore.
-- The marker is a symbolic link under a name that sidecars and warm caches ignore. Snapshots and exports
-  omit it, so restored data gets its release command again.
+- The marker is an annotation, which has no path. Restores and exports omit it, so restored data gets its
+  release command again.
 """
 
 from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from colla.capture.protocol import LOCAL_PREFIX, SYMLINK, FileEntry
+from colla.model.errors import CollaError
 from colla.model.volume import VolumeBallot
 from colla.node.volumes.replica.volume_replica import StorageRole, VolumeReplica
+from colla.volume_fs.rows import MARKER_INODE, MountState
 
-MARKER_PATH: Final = LOCAL_PREFIX + b"release"
 MARKER_FORMAT_VERSION: Final = 2
 
 
@@ -29,34 +29,46 @@ class ReleaseMarker(NamedTuple):
     release_id: int = 0
     version: int = 0
 
-    def to_entry(self) -> FileEntry:
-        """Return the marker as the volume stores it."""
-        target = b"%d %d %d" % (MARKER_FORMAT_VERSION, self.release_id, self.version)
-        return FileEntry(MARKER_PATH, SYMLINK, 0o777, target=target)
+    def encode(self) -> bytes:
+        """Return the value of the annotation `MARKER_INODE`."""
+        return b"%d %d %d" % (MARKER_FORMAT_VERSION, self.release_id, self.version)
 
 
 async def read_marker(volume_replica: VolumeReplica) -> ReleaseMarker:
     """Return the marker of the newest stored version, or zeros if it has none. Raises `CollaError`."""
     store = volume_replica.store
-    entry = await volume_replica.run(lambda: store.get_entry(store.metadata.head.number, MARKER_PATH))
+    value = await volume_replica.run(
+        lambda: store.reader.read_annotation(MARKER_INODE, store.metadata.head.number)
+    )
     # A later format may append fields.
-    fields = entry.target.split()[1:3] if entry is not None else []
+    fields = value.split()[1:3]
     return ReleaseMarker(*map(int, fields)) if all(map(bytes.isdigit, fields)) else ReleaseMarker()
+
+
+def make_lost_trial_error() -> CollaError:
+    """Return the error for a program that cannot get the changes of the trial's earlier program."""
+    return CollaError(
+        "volume_unavailable",
+        "The changes of the release command were not all stored.",
+        "Check that the volume has room, then deploy again.",
+    )
 
 
 class VolumeTrial:
     """One trial on the primary, which consists of one or two programs that run in turn.
 
     Attributes:
-        has_files: Whether an earlier program of the trial has left the live directories for the next one.
+        has_files: Whether an earlier program of the trial has left its changes for the next one.
         holds_output: Whether the program's output to other services waits until the trial is committed.
-        marker: The marker to store with the changes. While it is None, they are discarded.
+        marker: The marker to store with the changes. While it is None, they are not committed.
+        mount_state: The state of the store when a program with a mount had exited and all of it was stored.
     """
 
     def __init__(self, volume_replica: VolumeReplica) -> None:
         self._volume_replica = volume_replica
         self._began: tuple[VolumeBallot, int] = (volume_replica.ballot, volume_replica.generation)
         self.has_files = self.holds_output = False
+        self.mount_state: MountState | None = None
         self.marker: ReleaseMarker | None = None
 
     @property

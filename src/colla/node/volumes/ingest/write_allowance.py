@@ -1,4 +1,4 @@
-"""Tells the tracking file system how much the program may write, so that what it writes can be committed.
+"""Tells a volume's server how much the program may write, so that what it writes can be committed.
 
 This is credit-based flow control. The file system counts new content, including overwritten pages. The node
 sets the limit to the count that it has stored, plus the least of its own room and that of a quorum. Only
@@ -10,15 +10,16 @@ room is short, the node instead measures it before a request begins and before a
 
 from __future__ import annotations
 
-import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 
-from colla.capture.protocol import WriteAllowance, encode
+from colla.capture.protocol import WriteAllowance
 from colla.node.volumes.replica.room import FULL_BELOW_BYTES
 from colla.node.volumes.replica.volume_replica import VolumeReplica
 
-POLL_S = 1.0
+UPDATE_INTERVAL_S = 0.25
+AMPLE_BYTES = 64 << 20
+"""With this much left, the room is computed once in `UPDATE_INTERVAL_S`, and not for every point."""
 MEASURE_DIVISOR = 8
 """The room is measured again once this part of it has been written. Changes of half as much are sent."""
 DELETION_BYTES = 1 << 20
@@ -30,12 +31,13 @@ COUNT_MAX = 1 << 61
 
 
 class AllowanceSender:
-    """Keeps the allowance of one replica current. It does nothing for a sidecar that cannot refuse writes."""
+    """Keeps the allowance of one replica current. It does nothing in the fallback, which cannot refuse."""
 
     def __init__(self, volume_replica: VolumeReplica) -> None:
         self._volume_replica = volume_replica
-        self._send: Callable[[bytes], Awaitable[None]] | None = None
+        self._send: Callable[[WriteAllowance], None] | None = None
         self._sent: WriteAllowance | None = None
+        self._updated_s = 0.0
         self._stored_bytes = 0
         self._measured_at_bytes = 0
         self._own_room_bytes = 0
@@ -60,40 +62,48 @@ class AllowanceSender:
         """End what `open_reserve` began, if anything."""
         self._reserve_users.pop(user, None)
 
-    async def on_count(self, written_bytes: int, send: Callable[[bytes], Awaitable[None]]) -> None:
-        """Answer a sidecar's `WriteCount`, after the batches before it were stored."""
+    def connect(self, written_bytes: int, send: Callable[[WriteAllowance], None]) -> None:
+        """Send the first allowance of a session. `written_bytes` is the count that the store has."""
         self._send = send
         self._stored_bytes = min(max(0, written_bytes), COUNT_MAX)
+        self._measured_at_bytes = self._stored_bytes
+        self.update()
+
+    def disconnect(self) -> None:
+        """Forget the session."""
+        self._send = None
+        self._sent = None
+        self.is_batch_open = False
+
+    async def on_point(self, written_bytes: int) -> None:
+        """Renew the allowance if needed, after a consistency point with this count has been stored."""
+        added_bytes = max(0, min(written_bytes, COUNT_MAX) - self._stored_bytes)
+        self._stored_bytes += added_bytes
+        self.is_batch_open = False
+        self._volume_replica.room.quorum_room.note_batch(
+            added_bytes, self._volume_replica.head.totals.size_bytes
+        )
         if self._own_room_bytes and self.is_short_of(0):
             self._volume_replica.budget.note_exhaustion(self._volume_replica.service, self._own_room_bytes)
         if self.is_short_of(MEASURE_DIVISOR * (self._stored_bytes - self._measured_at_bytes)):
             self._measured_at_bytes = self._stored_bytes
             await self._volume_replica.room.measure_room()
-        await self.update()
+            self.update()
+        elif time.monotonic() - self._updated_s > UPDATE_INTERVAL_S or self.is_short_of(AMPLE_BYTES):
+            self.update()
 
-    async def run(self) -> None:
-        """Follow changes of the room that the program has not caused, for as long as a session lasts."""
-        try:
-            while True:
-                await asyncio.sleep(POLL_S)
-                if not self.is_batch_open:
-                    await self.update()
-        finally:
-            self._send = None
-            self._sent = None
-            self.is_batch_open = False
-
-    async def update(self) -> None:
+    def update(self) -> None:
         """Send the allowance, unless it has hardly changed."""
         if self._send is None:
             return
+        self._updated_s = time.monotonic()
         allowance = self._compute_allowance()
         if self._sent is not None:
             change_bytes = abs(allowance.written_bytes_max - self._sent.written_bytes_max)
             if allowance == self._sent or not self.is_short_of(2 * MEASURE_DIVISOR * change_bytes):
                 return
         self._sent = allowance
-        await self._send(encode(allowance))
+        self._send(allowance)
 
     def _compute_allowance(self) -> WriteAllowance:
         volume_replica = self._volume_replica

@@ -1,1 +1,10 @@
-"""The node's side of a mounted volume."""
+"""The node's side of a mounted volume, whose server (`colla.volume_fs`) can only read the store.
+
+| file | owns |
+| --- | --- |
+| `preparation.py` | handing the store to a new server, before a launch |
+| `session.py` | the handshake, barriers, limits and reports |
+| `epochs.py` | storing and committing the server's changes |
+| `server_requests.py` | pre-copying background files and repairing pages for the server |
+| `server_socket.py` | the connection to the server |
+"""

@@ -45,6 +45,7 @@ class ReplicaMaintenance:
         """Start the tasks. They end early if a sync fails."""
         for work in (self._sync_loop, self._maintenance_loop, self._probe_disk_loop):
             self.tasks.spawn_restarting(work)
+        self.tasks.spawn_restarting(self._volume_replica.scrubber.run)
 
     async def _sync_loop(self) -> None:
         volume_replica = self._volume_replica

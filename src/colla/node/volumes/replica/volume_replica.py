@@ -54,6 +54,7 @@ from colla.node.volumes.replica.context import StorageRole as StorageRole
 from colla.node.volumes.replica.context import VolumeContext as VolumeContext
 from colla.node.volumes.replica.maintenance import ReplicaMaintenance
 from colla.node.volumes.replica.room import ReplicaRoom
+from colla.node.volumes.replica.scrubber import StoreScrubber
 from colla.node.volumes.replica.snapshot_entries import HistoryRecord
 from colla.node.volumes.replica.spools import Spool
 from colla.node.volumes.replica.waiters import AwaitableState
@@ -75,7 +76,7 @@ log = logging.getLogger(__name__)
 STORE_FILE = "store.db"
 CORRUPT_STORE_FILE = "corrupt.db"
 LIVE_DIRECTORY = "live"
-"""Where the program finds the volume: the mount point, or the plain files of the fallback."""
+"""Holds the plain files of the fallback. With a mount, it is empty, and the running replica locks it."""
 RECENT_MAX = 64
 """How many recent versions are retained.
 
@@ -137,6 +138,7 @@ class VolumeReplica(AwaitableState):
         """Replaces a corrupt page with another node's copy, and returns whether it could."""
         self.budget = budget
         self.room = ReplicaRoom(self)
+        self.scrubber = StoreScrubber(self)
         self.spools: list[Spool] = []
         self.staged_s = -math.inf
         """When chunks were last staged, in seconds of `time.monotonic()`."""
@@ -217,10 +219,7 @@ class VolumeReplica(AwaitableState):
                 return await self._run_on(self._thread, work)
             except CorruptPageError as corruption:
                 if corruption.page == repaired or not await self.repair_page(corruption.page):
-                    if not self.unrepaired:
-                        self.context.notify(LocalEvent("volume_corrupt", str(corruption), self.service))
-                    self.unrepaired += 1
-                    self.notify_waiters()
+                    self.report_unrepaired(corruption)
                     raise
                 repaired = corruption.page
             except CorruptStoreError as error:
@@ -231,6 +230,13 @@ class VolumeReplica(AwaitableState):
                     self.generation += 1
                     self.context.post(VolumeReplicaFailed(self.service, error.message, corrupted=True))
                 raise
+
+    def report_unrepaired(self, corruption: CorruptPageError) -> None:
+        """Count a page that no other node could supply, and tell the node's owner of the first one."""
+        if not self.unrepaired:
+            self.context.notify(LocalEvent("volume_corrupt", str(corruption), self.service))
+        self.unrepaired += 1
+        self.notify_waiters()
 
     async def write(self, work: Callable[[int], T]) -> T:
         """Like `run`, within the node's budget. See `ReplicaRoom.write`."""
@@ -267,7 +273,7 @@ class VolumeReplica(AwaitableState):
 
         def open_store() -> None:
             if self._corrupt:
-                for suffix in ("-wal", ""):
+                for suffix in ("-shm", "-wal", ""):
                     with contextlib.suppress(FileNotFoundError):
                         (self.directory / f"{STORE_FILE}{suffix}").replace(
                             self.directory / f"{CORRUPT_STORE_FILE}{suffix}"

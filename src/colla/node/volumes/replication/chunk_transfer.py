@@ -172,20 +172,29 @@ class ChunkTransfer:
         Raises:
             CollaError: `disk_full` if there is no room for staged chunks on this node, or the disk failed.
         """
-        volume_replica = self.volume_replica
         if not self._queues:
             return
+        await self._wait_for_backlog(backlog_s)
+        runs = [data] if isinstance(data, bytes) else data
+        chunks = await asyncio.to_thread(lambda: [chunk for run in runs for chunk in _split_into_chunks(run)])
+        await self._stage(chunks)
+        self._announce([chunk.hash for chunk in chunks])
+
+    async def precopy_stored(self, names: list[bytes], backlog_s: float) -> None:
+        """Like `precopy`, for the hashes of chunks that the store has already."""
+        await self._wait_for_backlog(backlog_s)
+        self._announce(names)
+
+    async def _wait_for_backlog(self, backlog_s: float) -> None:
         await self._wait_for_standbys(
             lambda queue: queue.fits_within(backlog_s),
             lambda queue: queue.fits_within(STANDBY_BACKLOG_S),
         )
-        runs = [data] if isinstance(data, bytes) else data
-        chunks = await asyncio.to_thread(lambda: [chunk for run in runs for chunk in _split_into_chunks(run)])
-        await self._stage(chunks)
-        names = [chunk.hash for chunk in chunks]
+
+    def _announce(self, names: list[bytes]) -> None:
         for queue in self._queues.values():
             queue.add(names)
-        volume_replica.notify_waiters()
+        self.volume_replica.notify_waiters()
 
     async def wait_precopied(self) -> None:
         """Wait until enough standbys for a quorum have fetched what `precopy` has announced so far.

@@ -380,6 +380,10 @@ class VolumeStore:
                 return True
         return self._database.vacuum_step()
 
+    def drop_cache(self) -> None:
+        """Empty SQLite's page cache, which could hide damage that another connection sees."""
+        self._db.execute("PRAGMA shrink_memory")
+
     def shrink(self) -> None:
         """Return the free pages and the write-ahead log to the file system."""
         self._database.shrink()

@@ -43,12 +43,12 @@ from colla.http.head import HEAD_END
 from colla.model.errors import CollaError
 from colla.model.ids import short_id
 from colla.node.volumes.ingest.change_ingest import (
-    BULK_BYTES,
     GATE_POLL_S,
     NO_ROOM,
     ChangeIngest,
     VolumeOverLimitError,
 )
+from colla.node.volumes.ingest.lag import BULK_BYTES
 from colla.node.volumes.replica.budget import count_available_bytes
 from colla.node.volumes.replica.spools import Spool, choose_spool_to_evict
 from colla.node.volumes.replication.chunk_transfer import ChunkTransfer

@@ -1,0 +1,134 @@
+"""Stores the epochs of a volume's server, and commits those that end at a consistency point.
+
+Invariants:
+- An epoch and its commit are one transaction, so a stored epoch needs no further work after a crash.
+- An epoch is stored only directly after its predecessor, and only under the server's own generation.
+- The server is not trusted to keep the size limit. An epoch that makes nothing larger is never over it.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from colla.capture.protocol import (
+    MalformedMessageError,
+)
+from colla.model.volume import VolumeBallot, VolumePosition, add_reserve
+from colla.node.volumes.ingest.change_ingest import NO_ROOM, ChangeIngest
+from colla.node.volumes.replica.fencing import make_fenced_error
+from colla.node.volumes.storage.store import (
+    NoRoomError,
+    StaleEpochError,
+    VolumeStore,
+    VolumeVersion,
+)
+from colla.volume_fs.changes import iterate_changes
+from colla.volume_fs.protocol import (
+    Epoch,
+    ServerHello,
+)
+from colla.volume_fs.rows import MARKER_INODE, RULES_INODE, MountState
+
+OVER_LIMIT = "the data exceeds the `size` limit in [volume]"
+LOCAL_SPARE_BYTES = 4 << 30
+"""No environment lets its server keep more local files than this beyond the size limit."""
+OPEN_VERSION_FACTOR = 2
+"""Before a point, a new file may arrive earlier than the deletion of the file that it replaces."""
+
+
+class EpochOverLimitError(Exception):
+    """An epoch would take the volume beyond its size limit."""
+
+
+class EpochWriter:
+    """Writes one server's epochs during one session.
+
+    Attributes:
+        state: The server's generation and its last stored epoch.
+        refusal: Why the epoch after that was refused, as a sentence fragment, or None if it was not.
+    """
+
+    def __init__(self, ingest: ChangeIngest, ballot: VolumeBallot) -> None:
+        self._ingest = ingest
+        self._volume_replica = ingest.volume_replica
+        self._ballot = ballot
+        self.state = MountState()
+        self.refusal: str | None = None
+
+    async def accept(self, hello: ServerHello) -> None:
+        """Raise `MalformedMessageError` unless the store has exactly the state that a server builds on."""
+        store = self._volume_replica.store
+        self.state = await self._volume_replica.run(lambda: store.mount_state)
+        if hello.generation != self.state.generation or hello.stored_epoch > self.state.epoch:
+            raise MalformedMessageError("the volume has changed since it was mounted")
+
+    async def write(self, epoch: Epoch) -> bool:
+        """Store the next epoch, or set `refusal` and return False.
+
+        Raises:
+            MalformedMessageError: The epoch is invalid, or does not continue the store's state.
+            CollaError: This node was fenced, or the disk failed.
+        """
+        volume_replica = self._volume_replica
+        if epoch.number != self.state.epoch + 1:
+            raise MalformedMessageError("an epoch is missing")
+        state = MountState(self.state.generation, epoch.number)
+        bytes_max = add_reserve(volume_replica.context.bytes_max(volume_replica.service))
+        try:
+            head = await volume_replica.write(partial(self._store, state, epoch, bytes_max))
+        except StaleEpochError:
+            raise MalformedMessageError("the volume has changed since it was mounted") from None
+        except EpochOverLimitError:
+            self.refusal = OVER_LIMIT
+            return False
+        except NoRoomError:
+            await volume_replica.room.note_refusal()
+            self.refusal = NO_ROOM
+            return False
+        self.state = state
+        self.refusal = None
+        volume_replica.room.end_refusal()
+        volume_replica.advance(head)
+        return True
+
+    def _store(self, state: MountState, epoch: Epoch, bytes_max: int, capacity_bytes: int) -> VolumeVersion:
+        """Apply and commit an epoch, and prepare its segment, in one visit of the store's thread."""
+        if self._volume_replica.ballot != self._ballot:
+            raise make_fenced_error()
+        store = self._volume_replica.store
+        before = store.metadata.head
+        with store.transaction():
+            total_bytes = _count_all_bytes(store)
+            store.write_epoch(state, iterate_changes(epoch.changes), capacity_bytes)
+            if epoch.rules:
+                store.set_annotation(RULES_INODE, epoch.rules)
+            if bytes_max:
+                _check_size(store, bytes_max, total_bytes, is_point=epoch.is_point)
+            if not epoch.is_point or self._ingest.is_withholding:
+                return before
+            head = self._commit(store)
+        if head.position != before.position:
+            self._volume_replica.on_commit(before, head)
+        return head
+
+    def _commit(self, store: VolumeStore) -> VolumeVersion:
+        trial = self._ingest.trial
+        if trial is not None and trial.marker is not None:
+            store.set_annotation(MARKER_INODE, trial.marker.encode())
+        number = store.metadata.head.position.number
+        if store.has_shared_changes:
+            number += 1
+        return store.commit(VolumePosition(self._ballot, number))
+
+
+def _count_all_bytes(store: VolumeStore) -> int:
+    return store.open_version.totals.size_bytes + store.local_bytes
+
+
+def _check_size(store: VolumeStore, bytes_max: int, total_before_bytes: int, *, is_point: bool) -> None:
+    shared_bytes_max = max(bytes_max, store.metadata.head.totals.size_bytes)
+    # A background file that is being changed is there twice, until its draft is published.
+    total_bytes_max = max(OPEN_VERSION_FACTOR * shared_bytes_max + LOCAL_SPARE_BYTES, total_before_bytes)
+    is_shared_over = is_point and store.open_version.totals.size_bytes > shared_bytes_max
+    if is_shared_over or _count_all_bytes(store) > total_bytes_max:
+        raise EpochOverLimitError

@@ -1,0 +1,203 @@
+"""The session with a mounted volume's sidecar and server (see `colla.volume_fs.protocol`).
+
+A flush barrier goes to the sidecar, which flushes mapped files, and then to the server, which answers.
+
+Invariants:
+- A barrier completes only if every epoch up to its consistency point is stored.
+- A server whose epochs can never be stored is rejected, which ends its replica. It would only repeat them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Awaitable
+from dataclasses import replace
+
+from colla.capture import protocol
+from colla.capture.protocol import (
+    CaptureStatus,
+    MalformedMessageError,
+    SizeLimit,
+    WorkloadExited,
+    encode,
+)
+from colla.model.volume import VolumeBallot, add_reserve
+from colla.node.volumes.ingest.change_ingest import ChangeIngest
+from colla.node.volumes.ingest.session import CaptureSession
+from colla.node.volumes.ingest.sidecar_socket import SidecarSocket
+from colla.node.volumes.mount.epochs import OVER_LIMIT, EpochWriter
+from colla.node.volumes.mount.server_requests import ServerRequests
+from colla.node.volumes.mount.server_socket import ServerSocket
+from colla.node.volumes.storage.store import CorruptPageError
+from colla.volume_fs.protocol import (
+    BarrierReached,
+    Epoch,
+    EpochRefused,
+    EpochStored,
+    MountAccepted,
+    PrecopyRequest,
+    RepairRequest,
+    ServerHello,
+)
+
+LIMIT_POLL_S = 1.0
+
+
+class MountSession(CaptureSession):
+    """Stores the epochs of a volume's server, and completes the barriers that they answer."""
+
+    def __init__(self, ingest: ChangeIngest, connection: SidecarSocket, ballot: VolumeBallot) -> None:
+        super().__init__(ingest, connection, ballot)
+        self._server = ServerSocket()
+        self._epochs = EpochWriter(ingest, ballot)
+        self._requests = ServerRequests(ingest, self._server)
+        self._server_bytes_max = 0
+        self._server_status = CaptureStatus("")
+        self._sidecar_status: CaptureStatus | None = None
+        """This is None until the sidecar has added the deployed files, and takes imports."""
+
+    async def run(self, hello: protocol.SidecarHello) -> None:
+        """Run the session, and reject the replica if its writes can never be stored."""
+        try:
+            await super().run(hello)
+        except (MalformedMessageError, CorruptPageError) as error:
+            self.ingest.reject(f"its writes cannot be stored: {error}")
+            raise
+        finally:
+            self.ingest.allowance.disconnect()
+            self._server.close()
+
+    async def start(self, hello: protocol.SidecarHello) -> None:
+        """Connect to the server through the sidecar, and check that it serves the store's state."""
+        ingest = self.ingest
+        ingest.is_withholding = ingest.trial is not None and ingest.trial.marker is None
+        await self.volume_replica.refresh_and_sync()
+        ours, theirs = socket.socketpair()
+        with theirs:
+            await self._server.open(ours)
+            socket.send_fds(self.connection.socket, [encode(protocol.AttachServer())], [theirs.fileno()])
+        greeting = await ingest.liveness.wait_for_sidecar(self._server.receive())
+        if not isinstance(greeting, ServerHello):
+            raise MalformedMessageError("the volume's server did not start with a hello message")
+        await self._epochs.accept(greeting)
+        self._server_bytes_max = greeting.bytes_max
+        self._server.send(MountAccepted(self._epochs.state.epoch))
+        ingest.allowance.connect(greeting.written_bytes, self._server.send)
+        if not hello.materialized:
+            await self.connection.send(encode(protocol.StartWorkload()))
+
+    def list_activities(self) -> list[Awaitable[object]]:
+        """Return the work for the sidecar and for the server's requests."""
+        activities: list[Awaitable[object]] = [
+            self._listen_to_sidecar(),
+            self._send_limits(),
+            self._requests.run_precopies(),
+            self._requests.run_repairs(),
+        ]
+        if self.ingest.is_withholding and (trial := self.ingest.trial):
+            # The next session begins with a consistency point, which it commits with the marker.
+            activities.append(self.volume_replica.wait_until(lambda: trial.marker))
+        return activities
+
+    async def listen(self) -> None:
+        """Handle the server's messages. Heartbeats are due only while none of them waits for this node."""
+        while True:
+            message = await self.ingest.liveness.wait_for_sidecar(self._server.receive())
+            match message:
+                case BarrierReached(barrier, epoch):
+                    self._answer_barrier(barrier, epoch)
+                case Epoch():
+                    await self._on_epoch(message)
+                case PrecopyRequest() | RepairRequest():
+                    self._requests.submit(message)
+                case SizeLimit(bytes_max):
+                    self._server_bytes_max = bytes_max
+                    self._report_status()
+                case CaptureStatus():
+                    self._server_status = message
+                    self._report_status()
+                case WorkloadExited():
+                    self._on_exited()
+                case _:
+                    raise MalformedMessageError(f"unexpected {type(message).__name__} message")
+
+    async def _on_epoch(self, epoch: Epoch) -> None:
+        refusal = self._epochs.refusal
+        # The epochs that were already under way when one was refused come again, merged with that one.
+        if refusal is None or epoch.number <= self._epochs.state.epoch + 1:
+            await self._store_or_refuse(epoch)
+        if self._epochs.refusal != refusal:
+            self._report_status()
+        if epoch.is_point and epoch.barrier:
+            self._answer_barrier(epoch.barrier, epoch.number)
+
+    async def _store_or_refuse(self, epoch: Epoch) -> None:
+        ingest = self.ingest
+        ingest.lag.on_content(len(epoch.changes))
+        ingest.allowance.is_batch_open = True
+        if not await self._epochs.write(epoch):
+            ingest.lag.forget_batch()
+            ingest.allowance.is_batch_open = False
+            self._server.send(EpochRefused(epoch.number))
+            return
+        self._server.send(EpochStored(epoch.number))
+        if self._sidecar_status is None:
+            ingest.launch_meter.advance()
+        if epoch.is_point:
+            ingest.lag.on_committed(self.volume_replica.head.position.number)
+            await ingest.allowance.on_point(epoch.written_bytes)
+
+    def _answer_barrier(self, barrier: int, epoch: int) -> None:
+        if epoch <= self._epochs.state.epoch:
+            self.ingest.on_barrier_ack(barrier)
+        elif self._epochs.refusal is not None:
+            self.ingest.on_barrier_ack(barrier, self._epochs.refusal)
+        else:
+            raise MalformedMessageError("a flush barrier was answered before its epoch")
+
+    def _on_exited(self) -> None:
+        if self._epochs.refusal is not None:
+            raise MalformedMessageError("the last epoch was not stored")
+        if self.ingest.trial is not None:
+            self.ingest.trial.mount_state = self._epochs.state
+        self.ingest.barriers.on_exited()
+
+    async def _listen_to_sidecar(self) -> None:
+        barriers = self.ingest.barriers
+        while not isinstance(message := await self.connection.receive(), WorkloadExited):
+            if isinstance(message, CaptureStatus):
+                self._sidecar_status = message
+                self._report_status()
+            elif isinstance(message, protocol.FlushBarrierAck) and not message.error:
+                raise MalformedMessageError("only the volume's server can complete a flush barrier")
+            else:
+                self.on_message(message)
+        # The server has said the same before, but over another socket.
+        await self.volume_replica.wait_until(lambda: barriers.has_exited)
+
+    def _report_status(self) -> None:
+        if (status := self._sidecar_status) is None:
+            return
+        status = replace(status, reason=self._server_status.reason + status.reason)
+        if self._epochs.refusal is OVER_LIMIT:
+            status = replace(
+                status, error=f"New writes are not saved, because {OVER_LIMIT}.", code="over_limit"
+            )
+        elif self._server_status.error:
+            error = f"{self._server_status.error} {status.error}".strip()
+            status = replace(status, error=error, code=self._server_status.code)
+        self.ingest.on_status(status)
+        self.ingest.sidecar_bytes_max = self._server_bytes_max
+        self.volume_replica.notify_waiters()
+
+    async def _send_limits(self) -> None:
+        """Follow resizes, and changes of the room that the program has not caused."""
+        volume_replica = self.volume_replica
+        while True:
+            bytes_max = add_reserve(volume_replica.context.bytes_max(volume_replica.service))
+            if bytes_max not in (0, self._server_bytes_max):
+                self._server.send(SizeLimit(bytes_max))
+            await asyncio.sleep(LIMIT_POLL_S)
+            if not self.ingest.allowance.is_batch_open:
+                self.ingest.allowance.update()

@@ -1,0 +1,122 @@
+"""The weekly scrub of a store, which finds and repairs corruption in data that nobody reads.
+
+A scrub of a large volume takes hours, so it keeps its place in a file and resumes after a restart.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import struct
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, TypeVar
+
+from colla.model.errors import CollaError
+from colla.model.ids import short_id
+from colla.node.volumes.storage.scrub import ScrubCursor, scrub_content, verify_version
+from colla.node.volumes.storage.scrub_schedule import SCRUB_INTERVAL_S, compute_scrub_delay_s
+from colla.node.volumes.storage.store import CorruptPageError, PageKey
+
+if TYPE_CHECKING:
+    from colla.node.volumes.replica.volume_replica import VolumeReplica
+
+log = logging.getLogger(__name__)
+
+SCRUB_MARKER = "scrubbed"
+CURSOR_FILE = "scrub-cursor"
+CURSOR_FORMAT = struct.Struct("<3q")
+SAVE_INTERVAL_S = 10.0
+VERIFY_AFTER_S = 30.0
+RETRY_FIRST_S = 300.0
+"""The pause after a failed scrub. It doubles each time, because some pages can never be repaired."""
+VERIFY_SHARE = 0.1
+"""The fraction of time that a scrub may spend reading."""
+
+T = TypeVar("T")
+
+
+class StoreScrubber:
+    """Scrubs the store of one volume replica."""
+
+    def __init__(self, volume_replica: VolumeReplica) -> None:
+        self._volume_replica = volume_replica
+        self._cursor_file = volume_replica.directory / CURSOR_FILE
+        self._is_suspected = asyncio.Event()
+
+    def suspect_damage(self) -> None:
+        """Scrub now, because a reader that is not trusted has reported damage."""
+        self._is_suspected.set()
+
+    async def run(self) -> None:
+        """Scrub whenever that is due. Never returns."""
+        volume_replica = self._volume_replica
+        marker = volume_replica.directory / SCRUB_MARKER
+        pause_s = max(VERIFY_AFTER_S, compute_scrub_delay_s(marker))
+        retry_s = RETRY_FIRST_S
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(pause_s):
+                    await self._is_suspected.wait()
+            self._is_suspected.clear()
+            try:
+                await self.verify()
+                await volume_replica.run(marker.touch)
+                pause_s = SCRUB_INTERVAL_S
+                retry_s = RETRY_FIRST_S
+            except CollaError as error:
+                log.warning("volume of %s: scrubbing failed: %s", short_id(volume_replica.service), error)
+                pause_s = retry_s
+                retry_s = min(2 * retry_s, SCRUB_INTERVAL_S)
+
+    async def verify(self) -> None:
+        """Check the newest version's rows and the content of all versions, and repair pages from other nodes.
+
+        Raises:
+            CollaError: `volume_corrupt` if corruption is found that cannot be repaired.
+        """
+        volume_replica = self._volume_replica
+        store = volume_replica.store
+        await volume_replica.run(store.drop_cache)
+        with volume_replica.pinned(volume_replica.head) as head:
+            steps = verify_version(store, head)
+            while await self._run_paced(partial(next, steps, False)):
+                pass
+        if unrepaired := await self._scrub_content():
+            page = min(unrepaired)
+            error = CorruptPageError(page, await volume_replica.run(partial(store.reader.find_path, page[0])))
+            volume_replica.report_unrepaired(error)
+            raise error
+
+    async def _scrub_content(self) -> set[PageKey]:
+        """Read all content after the saved cursor, and return the pages that are still corrupt."""
+        volume_replica = self._volume_replica
+        store = volume_replica.store
+        unrepaired: set[PageKey] = set()
+        cursor: ScrubCursor | None = await volume_replica.run(self._load_cursor)
+        saved_s = time.monotonic()
+        while cursor is not None:
+            # The cursor stays before an unrepaired page, so that a restart does not forget it.
+            if not unrepaired and time.monotonic() - saved_s >= SAVE_INTERVAL_S:
+                await volume_replica.run(partial(self._cursor_file.write_bytes, CURSOR_FORMAT.pack(*cursor)))
+                saved_s = time.monotonic()
+            cursor = await self._run_paced(partial(scrub_content, store, cursor))
+            for page in list(store.corrupt_pages):
+                if page not in unrepaired and not await volume_replica.repair_page(page):
+                    unrepaired.add(page)
+        await volume_replica.run(partial(self._cursor_file.unlink, missing_ok=True))
+        return unrepaired
+
+    def _load_cursor(self) -> ScrubCursor:
+        try:
+            return ScrubCursor(*CURSOR_FORMAT.unpack(self._cursor_file.read_bytes()))
+        except (FileNotFoundError, struct.error):
+            return ScrubCursor()
+
+    async def _run_paced(self, step: Callable[[], T]) -> T:
+        began_s = time.monotonic()
+        result = await self._volume_replica.run(step)
+        await asyncio.sleep(min(1.0, (time.monotonic() - began_s) * (1 / VERIFY_SHARE - 1)))
+        return result
