@@ -63,8 +63,9 @@ from colla.node.monitoring.service import MetricsEndpointSettings
 from colla.node.objects import materializer, transfer
 from colla.node.replicas import rpc as replica_rpc
 from colla.node.replicas.release_output import StoredReleaseOutput
+from colla.node.volumes.replica import snapshot_entries
 from colla.node.volumes.replication import wire
-from colla.node.volumes.snapshots import entries, rpc
+from colla.node.volumes.snapshots import rpc
 from colla.node.volumes.storage import store
 from colla.node.volumes.transfer import import_service
 from colla.project.app_catalog import AppCatalog
@@ -123,13 +124,14 @@ _TYPES: dict[str, Any] = {
     "object/encrypted-index": materializer.EncryptedObjectIndex,
     "object/materialization-marker": materializer._TargetMarker,
     "volume/metadata": store.StoreMetadata,
-    "volume/snapshots": entries.HistoryRecord,
+    "volume/snapshots": snapshot_entries.HistoryRecord,
     "stream/replication-span": store.PageSpan,
     "stream/replication-chunk": store.ChunkWrite,
     "stream/tunnel": TunnelHeader,
     "rpc/volume-request": rpc.VolumeRequest,
     "rpc/snapshot-request": rpc.SnapshotRequest,
     "rpc/snapshot-response": rpc.SnapshotResponse,
+    "rpc/snapshot-proof": rpc.SnapshotProof,
     "rpc/snapshot-query": rpc.SnapshotQuery,
     "rpc/snapshot-listing": rpc.SnapshotListing,
     "rpc/snapshot-ref": rpc.SnapshotRef,
@@ -138,7 +140,7 @@ _TYPES: dict[str, Any] = {
     "rpc/take-snapshot": rpc.TakeSnapshotRequest,
     "rpc/retain-version": rpc.RetainVersionRequest,
     "rpc/snapshot-taken": rpc.SnapshotTaken,
-    "rpc/service-definition": entries.ServiceDefinition,
+    "rpc/service-definition": snapshot_entries.ServiceDefinition,
     "rpc/import-call": import_service.ImportCall,
     "rpc/backup-file": backup_host.LIST_FILES.request,
     "rpc/backup-file-range": backup_host.READ_FILE.request,

@@ -303,12 +303,15 @@ async def check_restore_room(
 ) -> VolumeSource:
     """Raise `disk_full` if there is no room to restore a snapshot, and otherwise return where to read it.
 
-    That is the primary if it has the same state, because it then needs no copy. With `is_chosen`, a
+    That is the primary if it has the same state, because nothing is sent then. With `is_chosen`, a
     person has named the node, and that choice stands.
     """
     primary = await wait_for_primary(call, service)
     snapshot = source.ref.id if source.node == primary or not is_chosen else None
-    request = SnapshotRequest(service.id, "check", snapshot, size_bytes=size_bytes)
+    is_difference = source.node != primary and source.ref.service == service.id
+    request = SnapshotRequest(
+        service.id, "check", snapshot, size_bytes=size_bytes, is_difference=is_difference
+    )
     reply = await call.node.snapshot_service.call(primary, request)
     return VolumeSource(primary, source.ref) if reply.name == snapshot else source
 
@@ -326,8 +329,10 @@ async def _replace_contents(
     rpc = SnapshotRequest(service.id, "replace", version=version, size_bytes=size_bytes)
     if not isinstance(source, VolumeSource):
         reply = await snapshot_service.call(primary, rpc, source)
-    elif source.node == primary:
-        reply = await snapshot_service.call(primary, replace(rpc, snapshot=source.ref.id))
+    elif source.ref.service == service.id:
+        reply = await snapshot_service.restore_from(
+            source.node, primary, replace(rpc, snapshot=source.ref.id)
+        )
     else:
         reply = await snapshot_service.call(primary, rpc, call.node.snapshots.read(source.node, source.ref))
     return shorten_id(reply.name)

@@ -120,8 +120,8 @@ class HistoryRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 def compute_snapshot_id(
-    service: ServiceId, position_number: int, content_digest: bytes, definition: ServiceDefinition
+    service: ServiceId, position_number: int, content_digest: bytes, fingerprint: bytes
 ) -> str:
-    """Return the hash of a state of a service, as 64 hexadecimal digits."""
-    state = (service, position_number, content_digest, definition.fingerprint)
+    """Return the hash of a service's data and `ServiceDefinition.fingerprint`, as 64 hexadecimal digits."""
+    state = (service, position_number, content_digest, fingerprint)
     return digest(msgspec.msgpack.encode(state)).hex()

@@ -34,6 +34,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId, short_id
 from colla.model.secret_encryption import decrypt_value, unwrap_content_key
 from colla.model.service import Service
+from colla.node.links import LinkStream
 from colla.node.links.peer_rpc import PeerRpc
 from colla.node.objects import ObjectStore
 from colla.node.objects.service import ObjectService
@@ -46,6 +47,7 @@ from colla.node.volumes.snapshots.files import ProgramFiles, SnapshotFiles, list
 from colla.node.volumes.snapshots.history import SnapshotHistory, VolumeHistory
 from colla.node.volumes.snapshots.key_values import KeyValueRecorder
 from colla.node.volumes.snapshots.local_volumes import LocalVolumes
+from colla.node.volumes.snapshots.restore import offer_snapshot
 from colla.node.volumes.snapshots.rpc import (
     CONFIRM_SNAPSHOT,
     DELETE_SNAPSHOT,
@@ -53,6 +55,7 @@ from colla.node.volumes.snapshots.rpc import (
     LIST_PATH,
     LIST_SNAPSHOTS,
     LISTED_MAX,
+    OFFER_SNAPSHOT,
     READ_PATH,
     READ_SNAPSHOT,
     DirectoryPage,
@@ -60,6 +63,7 @@ from colla.node.volumes.snapshots.rpc import (
     SnapshotListing,
     SnapshotQuery,
     SnapshotRef,
+    SnapshotResponse,
     SnapshotSummary,
     authorize_request,
     encode_tree,
@@ -67,6 +71,7 @@ from colla.node.volumes.snapshots.rpc import (
 )
 from colla.node.volumes.snapshots.stateless import StatelessHistorySet
 from colla.node.volumes.snapshots.timeline import shorten_id
+from colla.node.volumes.snapshots.tunnel import serve_tunnel
 
 log = logging.getLogger(__name__)
 
@@ -149,6 +154,7 @@ class HeldSnapshots:
         rpc.register(LIST_SNAPSHOTS, self._list, authorize=rpc.require_member)
         rpc.register(DESCRIBE_SNAPSHOT, self._describe, authorize=self.find)
         rpc.register(READ_SNAPSHOT, self._send_tree, authorize=self.find)
+        rpc.register(OFFER_SNAPSHOT, self._offer, authorize=self.find)
         rpc.register(LIST_PATH, self._list_path, authorize=self.find)
         rpc.register(READ_PATH, self._send_path, authorize=self.find)
         rpc.register(DELETE_SNAPSHOT, self._delete_unprotected, authorize=self._authorize_deletion)
@@ -373,6 +379,20 @@ class HeldSnapshots:
                     yield change
 
         return encode_tree(read_tree())
+
+    def _offer(
+        self, caller: NodeId, ref: SnapshotRef, inputs: AsyncIterator[bytes]
+    ) -> AsyncGenerator[bytes | SnapshotResponse, None]:
+        async def send(stream: LinkStream) -> SnapshotResponse:
+            held, entry = await self.find(caller, ref)
+            if entry.definition.specification.volume is None:
+                hint = "Run `colla snapshot ls` to find another one."
+                raise CollaError("no_volume", "The service had no volume at the time of that snapshot.", hint)
+            async with self._open_view(held, entry) as view:
+                await offer_snapshot(view.volume_replica, entry, stream)
+            return SnapshotResponse()
+
+        return serve_tunnel(inputs, send)
 
     async def _list_path(self, caller: NodeId, request: PathRequest) -> DirectoryPage:
         async with self._open_files(caller, request) as files:

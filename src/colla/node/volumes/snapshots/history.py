@@ -365,7 +365,7 @@ class SnapshotHistory(ABC):
         self, reason: SnapshotReason, version: VolumeVersion, definition: ServiceDefinition
     ) -> SnapshotEntry:
         snapshot_id = compute_snapshot_id(
-            self.service, version.position.number, version.totals.digest, definition
+            self.service, version.position.number, version.totals.digest, definition.fingerprint
         )
         clock_s = self.clock_s if self.entries else 0.0
         return SnapshotEntry(snapshot_id, reason, False, time.time(), clock_s, version, definition)

@@ -1,91 +1,248 @@
 """Replaces the contents of a volume on its primary, after checking that the nodes have room for that.
 
-The source is a version of the volume's own store, or one that was staged in a temporary store. Only the
-difference is written.
+The source is a snapshot in the volume's own store, a snapshot on another node, or a tree of paths. Only the
+difference is written, and for a snapshot only the difference is read and sent.
 
-Invariant: a restore that is refused for lack of room leaves the volume as it was.
+Invariants:
+- A restore that is refused or fails before its commit leaves the volume as it was.
+- Another node's snapshot is committed only if it has the digest that its ID covers.
+- A restore removes the release marker, so that the data get their release command again. If it changes
+  anything, it also removes the excluded files, which may describe another state.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterable, Callable, Iterator
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
 from functools import partial
 from itertools import islice
+from typing import Final
 
-from colla.capture import protocol
-from colla.capture.protocol import FileChange, MalformedMessageError, VolumeInventory, locate_hash
+import msgspec
+
+from colla.capture.protocol import FileEntry, MalformedMessageError
 from colla.core.contract.events import WriteAcknowledged
 from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
-from colla.model.volume import NO_POSITION, VolumePosition, add_reserve
-from colla.node.volumes.account import estimate_plain_bytes
+from colla.model.volume import VolumePosition, add_reserve
+from colla.node.links import LinkStream
+from colla.node.links.framing import FrameReader, encode_frame
 from colla.node.volumes.ingest.change_ingest import wait_at_gate
-from colla.node.volumes.ingest.trial import MARKER_PATH
-from colla.node.volumes.replica.budget import STORE_COST, compute_room, count_storable_bytes
-from colla.node.volumes.replica.snapshot_entries import SnapshotEntry
-from colla.node.volumes.replica.volume_replica import VolumeReplica
-from colla.node.volumes.replication import wire
-from colla.node.volumes.snapshots.history import VolumeHistory
-from colla.node.volumes.storage.store import (
-    BATCH_ROWS,
-    BLOCK_PAGES,
-    NoRoomError,
-    PageSpan,
-    PlannedChange,
-    VolumeStore,
-    VolumeVersion,
-    diff_inventories,
+from colla.node.volumes.replica.budget import (
+    STORE_COST,
+    compute_room,
+    count_storable_bytes,
+    estimate_plain_bytes,
 )
-from colla.node.volumes.warm_cache import revoke_stat_cache
+from colla.node.volumes.replica.context import StorageRole
+from colla.node.volumes.replica.fencing import make_fenced_error, run_fenceable
+from colla.node.volumes.replica.snapshot_entries import SnapshotEntry, compute_snapshot_id
+from colla.node.volumes.replica.volume_replica import VolumeReplica
+from colla.node.volumes.replication.versions import receive_version, send_version, write_difference
+from colla.node.volumes.replication.wire import ReplicationChannel
+from colla.node.volumes.snapshots.local_volumes import LocalVolumes
+from colla.node.volumes.snapshots.rpc import IDLE_TIMEOUT_S, SnapshotProof
+from colla.node.volumes.snapshots.tree_spool import PART_DIVISOR, TreeSpool
+from colla.node.volumes.storage.diff import PageSpan, PlannedChange, diff_versions
+from colla.node.volumes.storage.path_writer import TreeReplacement
+from colla.node.volumes.storage.store import VolumeTotals, VolumeVersion
+from colla.node.volumes.transfer.tree_stream import TreeStream, bad_data_error, validated_batches
+from colla.volume_fs.rows import MARKER_INODE
 
-ROW_BYTES = 128
-"""What a change adds to the store if its content is there already."""
-
-
-def check_size_limit(volume_replica: VolumeReplica, size_bytes: int) -> None:
-    """Raise `too_large` if the volume may not hold `size_bytes`."""
-    if 0 < add_reserve(volume_replica.context.bytes_max(volume_replica.service)) < size_bytes:
-        hint = "Raise the limit with `colla volume set SERVICE --size SIZE`."
-        raise CollaError("too_large", "The data exceeds the size limit of the service's volume.", hint)
-
-
-async def check_room_for_tree(volume_replica: VolumeReplica, size_bytes: int) -> None:
-    """Raise `disk_full` unless a tree of `size_bytes` can be staged and stored, even if all of it is new."""
-    # The plain files grow only after the staged copy is gone, and by less than its size.
-    await _check_room(volume_replica, size_bytes, int(STORE_COST * size_bytes))
-
-
-async def check_room_for_version(volume_replica: VolumeReplica, version: VolumeVersion) -> None:
-    """Raise `disk_full` unless there is room to restore a pinned version of the volume's own store."""
-    store = volume_replica.store
-    with volume_replica.pinned(volume_replica.head) as head:
-        plan, wanted = await _plan(volume_replica, head, store, version)
-
-    def measure_change(change: PlannedChange) -> int:
-        if not isinstance(change, PageSpan):
-            return ROW_BYTES + 3 * len(change.path)
-        name = bytes(wanted.hashes[change.path][locate_hash(change.first // BLOCK_PAGES)])
-        return ROW_BYTES if name in store.chunks else ROW_BYTES + change.size_bytes
-
-    content_bytes = 0
-    while batch_bytes := await volume_replica.run(lambda: sum(map(measure_change, islice(plan, BATCH_ROWS)))):
-        content_bytes += batch_bytes
-    grown_bytes = estimate_plain_bytes(version.totals) - estimate_plain_bytes(head.totals)
-    await _check_room(volume_replica, content_bytes, max(0, grown_bytes))
+ROW_BYTES: Final = 192
+"""What a change adds to the store apart from its content."""
+MEASURED_ROWS: Final = 1024
+"""How many changes are measured in one visit to the store's thread."""
+PROOF_BYTES_MAX: Final = 16 << 10
+READY: Final = b"\1"
+"""Tells a snapshot's holder that the program has stopped."""
+TRANSFER_BYTES_PER_S_MIN: Final = 16 << 10
+"""The rate that bounds how long a snapshot's holder can keep the program stopped."""
 
 
-async def _check_room(volume_replica: VolumeReplica, content_bytes: int, further_bytes: int) -> None:
-    """Check the room for new content, and for `further_bytes` on this disk. A repair may use the reserve."""
-    await volume_replica.room.measure_room()
-    space = volume_replica.budget.usage
-    needed_bytes = int(STORE_COST * content_bytes) + further_bytes
-    if (lacking_bytes := needed_bytes - count_storable_bytes(space, volume_replica.service)) > 0:
-        raise _make_no_room_error("primary lacks", lacking_bytes)
-    quorum_bytes = (
-        volume_replica.room.get_quorum_room() + compute_room(space, volume_replica.service).reserve_bytes
-    )
-    if content_bytes > quorum_bytes:
-        raise _make_no_room_error("standbys lack", int(STORE_COST * (content_bytes - quorum_bytes)))
+class VolumeRestore:
+    """Restores one open volume whose primary is this node.
+
+    Each `restore_*` method stops the program, waits for a quorum, and returns the ID of the snapshot of the
+    previous contents, or "" if the volume had never been written.
+
+    Raises:
+        CollaError: The data are invalid or too large, there is no room (`disk_full`), the disk fails, or this
+            node is no longer primary.
+    """
+
+    def __init__(self, volumes: LocalVolumes, service: ServiceId) -> None:
+        self._volumes = volumes
+        self._service = service
+        self._history = volumes.get_history(service)
+        self._volume_replica = self._history.volume_replica
+
+    # -- room -----------------------------------------------------------------------------------------------
+
+    async def check_room_for_version(self, version: VolumeVersion) -> None:
+        """Raise `disk_full` unless there is room to restore a snapshot of the volume's own store."""
+        volume_replica = self._volume_replica
+        content_bytes = 0
+        with self._history.read_version(version), volume_replica.pinned(volume_replica.head) as head:
+            sizes = map(_measure_change, diff_versions(volume_replica.store, head.number, version.number))
+            while batch_bytes := await volume_replica.run(lambda: sum(islice(sizes, MEASURED_ROWS))):
+                content_bytes += batch_bytes
+        await self._check_room(content_bytes, self._count_plain_growth(version.totals))
+
+    async def check_room_for_difference(self, size_bytes: int) -> None:
+        """Raise `disk_full` if another node's snapshot of `size_bytes` cannot fit, whatever it shares."""
+        grown_bytes = max(0, size_bytes - self._volume_replica.head.totals.size_bytes)
+        await self._check_room(grown_bytes, self._count_plain_growth(VolumeTotals(size_bytes=size_bytes)))
+
+    async def check_room_for_tree(self, size_bytes: int, spooled_bytes: int = 0) -> None:
+        """Raise `disk_full` unless a tree of `size_bytes` fits, even if all of it is new."""
+        plain_bytes = self._count_plain_growth(VolumeTotals(size_bytes=size_bytes))
+        await self._check_room(size_bytes, plain_bytes + size_bytes // PART_DIVISOR - spooled_bytes)
+
+    def _count_plain_growth(self, totals: VolumeTotals) -> int:
+        if self._volume_replica.context.can_mount(self._service):
+            return 0
+        return max(0, estimate_plain_bytes(totals) - estimate_plain_bytes(self._volume_replica.head.totals))
+
+    async def _check_room(self, content_bytes: int, further_bytes: int) -> None:
+        """Check the room for new content, and for `further_bytes` here. A repair may use the reserve."""
+        await self._volume_replica.room.measure_room()
+        storable_bytes = count_storable_bytes(self._volume_replica.budget.usage, self._service)
+        if (lacking_bytes := int(STORE_COST * content_bytes) + further_bytes - storable_bytes) > 0:
+            raise _make_no_room_error("primary lacks", lacking_bytes)
+        self._check_standbys(content_bytes)
+
+    def _check_standbys(self, content_bytes: int) -> None:
+        reserve_bytes = compute_room(self._volume_replica.budget.usage, self._service).reserve_bytes
+        lacking_bytes = content_bytes - self._volume_replica.room.get_quorum_room() - reserve_bytes
+        if lacking_bytes > 0:
+            raise _make_no_room_error("standbys lack", int(STORE_COST * lacking_bytes))
+
+    def _check_size_limit(self, size_bytes: int) -> None:
+        if 0 < add_reserve(self._volume_replica.context.bytes_max(self._service)) < size_bytes:
+            hint = "Raise the limit with `colla volume set SERVICE --size SIZE`."
+            raise CollaError("too_large", "The data exceeds the size limit of the service's volume.", hint)
+
+    # -- the three sources ----------------------------------------------------------------------------------
+
+    async def restore_version(self, version: VolumeVersion) -> str:
+        """Restore a snapshot of the volume's own store."""
+        with self._history.read_version(version):
+            self._check_size_limit(version.totals.size_bytes)
+            await self.check_room_for_version(version)
+            return await self._replace(partial(write_difference, self._volume_replica, version))
+
+    async def restore_difference(self, stream: LinkStream, snapshot_id: str, size_bytes: int) -> str:
+        """Restore a snapshot of `size_bytes` from a node that runs `offer_snapshot` on `stream`."""
+        volume_replica = self._volume_replica
+        decoder = msgspec.msgpack.Decoder(SnapshotProof)
+        proof = await FrameReader(stream, IDLE_TIMEOUT_S).read_frame(decoder, PROOF_BYTES_MAX)
+        if compute_snapshot_id(self._service, proof.number, proof.digest, proof.fingerprint) != snapshot_id:
+            raise bad_data_error("the node has offered another state than that snapshot")
+        self._check_size_limit(size_bytes)
+        await self.check_room_for_difference(size_bytes)
+
+        async def receive() -> None:
+            before_bytes = await self._measure_charged_store()
+            channel = ReplicationChannel(stream, volume_replica.context.upload)
+            async with asyncio.timeout(2 * IDLE_TIMEOUT_S + size_bytes / TRANSFER_BYTES_PER_S_MIN):
+                await stream.write(READY)
+                await receive_version(self._volumes.get_chunk_transfer(self._service), channel, None)
+            totals = await volume_replica.run(lambda: volume_replica.store.open_version.totals)
+            if totals.digest != proof.digest:
+                raise bad_data_error("the node has sent another state than that snapshot")
+            self._check_standbys(int((await self._measure_charged_store() - before_bytes) / STORE_COST))
+
+        return await self._replace(receive)
+
+    async def _measure_charged_store(self) -> int:
+        space = await self._history.measure_space(at_once=True)
+        return sum(space) - space.reclaimable_bytes
+
+    async def restore_tree(self, tree: TreeStream, size_bytes: int = 0) -> str:
+        """Restore an archive, a backup or another volume's snapshot. Paths that stay keep their inodes.
+
+        Args:
+            tree: The complete new contents, which are read and validated before the program is stopped. Any
+                exception that it raises is propagated.
+            size_bytes: Their expected size. If there is no room for that, they are not even read.
+        """
+        await self.check_room_for_tree(size_bytes)
+        async with contextlib.aclosing(TreeSpool(self._volume_replica)) as spool:
+            listed_bytes = 0
+            async for batch in validated_batches(tree):
+                listed_bytes += sum(change.content_bytes for change in batch if isinstance(change, FileEntry))
+                self._check_size_limit(listed_bytes)
+                await spool.append(batch)
+            # Other writes may have taken the room meanwhile, and the announced size was only a claim.
+            await self.check_room_for_tree(spool.size_bytes, spool.size_bytes)
+            return await self._replace(partial(self._write_tree, spool))
+
+    async def _write_tree(self, spool: TreeSpool) -> None:
+        volume_replica = self._volume_replica
+        with TreeReplacement(volume_replica.store) as replacement:
+            async for batch in spool.drain():
+                await volume_replica.write(partial(replacement.write, batch))
+            while await volume_replica.write(replacement.finish):
+                pass
+
+    # -- committing -----------------------------------------------------------------------------------------
+
+    async def _replace(self, write: Callable[[], Awaitable[None]]) -> str:
+        """Stop the program, let `write` fill the store's open version, and commit that."""
+        async with self._volumes.suspend_program(self._service):
+            try:
+                return await run_fenceable(self._volume_replica, self._write_and_commit(write))
+            except MalformedMessageError as error:
+                raise bad_data_error(str(error)) from error
+
+    async def _write_and_commit(self, write: Callable[[], Awaitable[None]]) -> str:
+        volume_replica = self._volume_replica
+        store = volume_replica.store
+        if volume_replica.role is not StorageRole.PRIMARY:
+            raise make_fenced_error()
+        volume_replica.generation += 1
+        await volume_replica.run(store.discard)
+        await volume_replica.refresh_and_sync()
+        position = VolumePosition(volume_replica.ballot, volume_replica.head.position.number + 1)
+        try:
+            await write()
+            await volume_replica.run(partial(store.set_annotation, MARKER_INODE, b""))
+            self._check_size_limit(await volume_replica.run(lambda: store.open_version.totals.size_bytes))
+            undo_id = await self._retain_previous()
+            volume_replica.advance(await volume_replica.run(partial(store.commit, position)))
+        except BaseException:
+            await volume_replica.run(store.discard)
+            await volume_replica.refresh_and_sync()  # A cancellation does not stop a commit.
+            raise
+        await wait_at_gate(
+            volume_replica,
+            volume_replica.generation,
+            lambda: volume_replica.gate.confirmed >= position.number,
+        )
+        volume_replica.context.post(WriteAcknowledged(self._service))
+        return undo_id
+
+    async def _retain_previous(self) -> str:
+        if not self._volume_replica.head.position.number:
+            return ""
+        entry = await self._history.retain("restore")
+        self._volumes.histories.on_snapshot_taken(self._service, entry)
+        return entry.id
+
+
+async def offer_snapshot(volume_replica: VolumeReplica, entry: SnapshotEntry, stream: LinkStream) -> None:
+    """Send a pinned snapshot to a primary that runs `VolumeRestore.restore_difference` on `stream`."""
+    version = entry.version
+    proof = SnapshotProof(version.position.number, version.totals.digest, entry.definition.fingerprint)
+    await stream.write(encode_frame(proof))
+    if await stream.read(len(READY)) == READY:
+        await send_version(volume_replica, ReplicationChannel(stream, volume_replica.context.upload), version)
+
+
+def _measure_change(change: PlannedChange) -> int:
+    return ROW_BYTES + (change.size_bytes if isinstance(change, PageSpan) else 0)
 
 
 def _make_no_room_error(subject: str, lacking_bytes: int) -> CollaError:
@@ -96,84 +253,3 @@ def _make_no_room_error(subject: str, lacking_bytes: int) -> CollaError:
         "Free disk space there or run `colla node contribute --disk +SIZE`, and try again. To get single "
         "files back without any space, run `colla volume export SERVICE@WHEN --path PATH`.",
     )
-
-
-async def stage_tree(
-    volume_replica: VolumeReplica, staged: VolumeStore, full_tree: AsyncIterable[FileChange]
-) -> VolumeVersion:
-    """Validate a tree, and write it to one of `staged_restores` within the budget. Raises `CollaError`."""
-    batch: list[FileChange] = []
-    batch_bytes = 0
-
-    def write(capacity_bytes: int) -> None:
-        staged.write(batch, staged.used_bytes + capacity_bytes - volume_replica.disk_bytes)
-
-    async def flush() -> None:
-        await volume_replica.write(write)
-        check_size_limit(volume_replica, staged.open_version.totals.size_bytes)
-
-    try:
-        async for change in full_tree:
-            frame = protocol.encode(change)
-            protocol.decode(frame[protocol.LENGTH.size :])
-            batch.append(change)
-            if (batch_bytes := batch_bytes + len(frame)) >= wire.PART_BYTES:
-                await flush()
-                batch = []
-                batch_bytes = 0
-        await flush()
-    except MalformedMessageError as error:
-        raise CollaError(
-            "bad_volume_data",
-            f"The data cannot be stored in the volume: {error}.",
-            "Nothing was changed. Restore from another snapshot or archive.",
-        ) from error
-    version = await volume_replica.run(partial(staged.commit, NO_POSITION))
-    await volume_replica.run(staged.shrink)
-    # Other writes may have taken the room meanwhile, and the announced size was only a claim.
-    await _check_room(volume_replica, min(version.totals.size_bytes, int(staged.used_bytes / STORE_COST)), 0)
-    return version
-
-
-async def _plan(
-    volume_replica: VolumeReplica, head: VolumeVersion, source: VolumeStore, version: VolumeVersion
-) -> tuple[Iterator[PlannedChange], VolumeInventory]:
-    current = await volume_replica.build_inventory(head, invalidate_corrupt=True)
-    wanted = await volume_replica.build_inventory(version, invalidate_corrupt=False, store=source)
-    wanted.entries.pop(MARKER_PATH, None)
-    return diff_inventories(current, wanted), wanted
-
-
-async def write_version(
-    history: VolumeHistory,
-    source: VolumeStore,
-    version: VolumeVersion,
-    on_snapshot_taken: Callable[[ServiceId, SnapshotEntry], None],
-) -> str:
-    """Commit the contents of `version` on a quorum. The caller is the primary, and has the write lock.
-
-    Returns:
-        The ID of the snapshot of the previous contents, or "" if the volume had never been written.
-    """
-    volume_replica = history.volume_replica
-    volume_replica.generation += 1
-    await volume_replica.run(partial(revoke_stat_cache, volume_replica.directory))
-    await volume_replica.run(volume_replica.store.discard)
-    await volume_replica.refresh_and_sync()
-    plan, _ = await _plan(volume_replica, volume_replica.head, source, version)
-    try:
-        async for batch in volume_replica.read(version, plan, source):
-            await volume_replica.write(partial(volume_replica.store.write, batch))
-    except NoRoomError:
-        await volume_replica.run(volume_replica.store.discard)
-        raise
-    before = await history.retain("restore") if volume_replica.head.position.number else None
-    if before is not None:
-        on_snapshot_taken(history.service, before)
-    position = VolumePosition(volume_replica.ballot, volume_replica.head.position.number + 1)
-    volume_replica.advance(await volume_replica.run(partial(volume_replica.store.commit, position)))
-    await wait_at_gate(
-        volume_replica, volume_replica.generation, lambda: volume_replica.gate.confirmed >= position.number
-    )
-    volume_replica.context.post(WriteAcknowledged(volume_replica.service))
-    return before.id if before else ""

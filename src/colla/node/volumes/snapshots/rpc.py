@@ -28,6 +28,7 @@ from colla.node.volumes.storage.store import DIGEST_BYTES
 from colla.node.volumes.transfer.tree_stream import TreeStream, bad_data_error, validated_batches
 
 CHUNK_BYTES_MAX: Final = 4 << 20
+TUNNEL_BYTES_MAX: Final = 128 << 10
 RPCS_MAX: Final = 8
 """The limit on one node's concurrent calls of each method. A shared limit could cancel a restore halfway."""
 RESPONSE_TIMEOUT_S: Final = 15.0
@@ -209,12 +210,22 @@ class SnapshotRequest(VolumeRequest, frozen=True):
         snapshot: A snapshot on the receiving node. Without one, `replace` reads the call's inputs.
         version: The receiver waits until it knows at least this version of the service.
         size_bytes: The size of the contents to restore.
+        is_difference: For `check`, whether another node would send them by `RESTORE_DIFFERENCE`.
     """
 
     operation: Literal["capture", "check", "replace"]
     snapshot: SnapshotId | None = None
     version: Count = 0
     size_bytes: Count = 0
+    is_difference: bool = False
+
+
+class SnapshotProof(msgspec.Struct, frozen=True):
+    """What a snapshot's ID is the hash of (`compute_snapshot_id`), so that its data can be verified."""
+
+    number: Count
+    digest: bytes
+    fingerprint: bytes
 
 
 class SnapshotResponse(msgspec.Struct, frozen=True):
@@ -247,6 +258,28 @@ MANAGE_VOLUME: Final = RpcMethod(
     idle_timeout_s=IDLE_TIMEOUT_S,
     hint=VOLUME_HINT,
 )
+OFFER_SNAPSHOT: Final[RpcMethod[SnapshotRef, bytes | SnapshotResponse]] = RpcMethod(
+    "offer-snapshot",
+    SnapshotRef,
+    bytes | SnapshotResponse,
+    concurrent_max=RPCS_MAX,
+    limits_each_node=True,
+    inputs=bytes,
+    idle_timeout_s=IDLE_TIMEOUT_S,
+    hint=VOLUME_HINT,
+)
+"""The holder's end of a restore's tunnel (`tunnel.py`)."""
+RESTORE_DIFFERENCE: Final[RpcMethod[SnapshotRequest, bytes | SnapshotResponse]] = RpcMethod(
+    "restore-difference",
+    SnapshotRequest,
+    bytes | SnapshotResponse,
+    concurrent_max=RPCS_MAX,
+    limits_each_node=True,
+    inputs=bytes,
+    idle_timeout_s=IDLE_TIMEOUT_S,
+    hint=VOLUME_HINT,
+)
+"""The primary's end of a restore's tunnel (`tunnel.py`)."""
 TAKE_SNAPSHOT: Final = RpcMethod(
     "take-snapshot",
     TakeSnapshotRequest,

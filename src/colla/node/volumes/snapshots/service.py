@@ -18,18 +18,20 @@ from colla.core.node import Core
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId, short_id
 from colla.model.service import Service
+from colla.node.links import LinkStream
 from colla.node.links.peer_rpc import PeerRpc
 from colla.node.volumes.replica.snapshot_entries import SnapshotEntry
 from colla.node.volumes.replica.volume_replica import StorageRole
 from colla.node.volumes.snapshots.client import SnapshotClient
 from colla.node.volumes.snapshots.local_volumes import LocalVolumes
-from colla.node.volumes.snapshots.restore import check_room_for_tree, check_room_for_version
+from colla.node.volumes.snapshots.restore import VolumeRestore
 from colla.node.volumes.snapshots.retention import DAY_S
 from colla.node.volumes.snapshots.rpc import (
     IDLE_TIMEOUT_S,
     MANAGE_VOLUME,
     READ_VOLUME,
     RESPONSE_TIMEOUT_S,
+    RESTORE_DIFFERENCE,
     RETAIN_VERSION,
     TAKE_SNAPSHOT,
     RequestedReason,
@@ -45,7 +47,8 @@ from colla.node.volumes.snapshots.rpc import (
     encode_tree,
 )
 from colla.node.volumes.snapshots.timeline import shorten_id
-from colla.node.volumes.transfer.tree_stream import TreeStream, validated_changes
+from colla.node.volumes.snapshots.tunnel import relay_restore, serve_tunnel
+from colla.node.volumes.transfer.tree_stream import TreeStream
 from colla.tasks import BackgroundTasks, run_all
 
 log = logging.getLogger(__name__)
@@ -69,6 +72,7 @@ class SnapshotService:
         volumes.histories.on_snapshot_taken = self._share_later
         rpc.register(READ_VOLUME, self._send_tree, authorize=self._authorize_reading)
         rpc.register(MANAGE_VOLUME, self._execute, authorize=self._authorize_operation)
+        rpc.register(RESTORE_DIFFERENCE, self._restore_difference, authorize=self._authorize_restore)
         rpc.register(TAKE_SNAPSHOT, self._take_for_caller, authorize=self._authorize_taking)
         rpc.register(RETAIN_VERSION, self._retain_for_primary, authorize=self._require_primary)
 
@@ -203,6 +207,19 @@ class SnapshotService:
             node, MANAGE_VOLUME, request, timeout_s, encode_tree(tree) if tree else None
         )
 
+    async def restore_from(
+        self, holder: NodeId, primary: NodeId, request: SnapshotRequest
+    ) -> SnapshotResponse:
+        """Like `call`, to restore a snapshot of the same volume that `holder` has."""
+        if holder == primary:
+            return await self.call(primary, request)
+        return await relay_restore(self._rpc, holder, primary, request)
+
+    async def _authorize_restore(self, caller: NodeId, request: SnapshotRequest) -> None:
+        authorize_request(
+            self._core(), await self._wait_for_service(request.service, request.version), caller
+        )
+
     async def _authorize_reading(self, caller: NodeId, request: VolumeRequest) -> None:
         authorize_request(self._core(), await self._wait_for_service(request.service), caller)
 
@@ -229,24 +246,41 @@ class SnapshotService:
     def _find_own_entry(self, request: SnapshotRequest) -> SnapshotEntry | None:
         return self._volumes.get_history(request.service).find(request.snapshot) if request.snapshot else None
 
+    async def _open_restore(self, request: SnapshotRequest) -> VolumeRestore:
+        await self._volumes.open_existing(request.service)
+        return VolumeRestore(self._volumes, request.service)
+
     async def _check_room(self, request: SnapshotRequest) -> str:
-        volume_replica = self._volumes.get_volume_replica(request.service)
-        if (entry := self._find_own_entry(request)) is None:
-            await check_room_for_tree(volume_replica, request.size_bytes)
-            return ""
-        with volume_replica.pinned(entry.version):
-            await check_room_for_version(volume_replica, entry.version)
-        return entry.id
+        restore = await self._open_restore(request)
+        if entry := self._find_own_entry(request):
+            await restore.check_room_for_version(entry.version)
+            return entry.id
+        if request.is_difference:
+            await restore.check_room_for_difference(request.size_bytes)
+        else:
+            await restore.check_room_for_tree(request.size_bytes)
+        return ""
+
+    def _restore_difference(
+        self, caller: NodeId, request: SnapshotRequest, inputs: AsyncIterator[bytes]
+    ) -> AsyncGenerator[bytes | SnapshotResponse, None]:
+        async def receive(stream: LinkStream) -> SnapshotResponse:
+            restore = await self._open_restore(request)
+            undo_id = await restore.restore_difference(stream, request.snapshot or "", request.size_bytes)
+            return SnapshotResponse(undo_id)
+
+        return serve_tunnel(inputs, receive)
 
     async def _replace(self, request: SnapshotRequest, chunks: AsyncIterator[bytes]) -> str:
+        restore = await self._open_restore(request)
         if entry := self._find_own_entry(request):
-            return await self._volumes.restore_version(request.service, entry.version)
+            return await restore.restore_version(entry.version)
         if request.snapshot:  # It may be in the archive of an earlier node of this computer.
             ref = SnapshotRef(request.service, request.snapshot)
             tree = self._snapshots.read(self._core().identity.node, ref)
         else:
             tree = decode_tree(chunks)
-        return await self._volumes.replace(request.service, validated_changes(tree), request.size_bytes)
+        return await restore.restore_tree(tree, request.size_bytes)
 
     async def _execute(
         self, caller: NodeId, request: SnapshotRequest, chunks: AsyncIterator[bytes]

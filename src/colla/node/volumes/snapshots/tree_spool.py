@@ -1,0 +1,86 @@
+"""Holds the tree of a restore on disk, so that the program runs on until all of it is known to be valid.
+
+The spool consists of several unnamed files, each of which is freed once it has been read. A restore therefore
+needs room for little more than one copy.
+"""
+
+from __future__ import annotations
+
+import tempfile
+from collections import deque
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import IO, Final, cast
+
+from colla.capture import protocol
+from colla.capture.protocol import FileChange
+from colla.node.volumes.replica.volume_replica import VolumeReplica
+from colla.node.volumes.storage.store import NoRoomError
+
+PART_DIVISOR: Final = 20
+"""A file holds about this fraction of what was spooled up to its end. A terabyte then takes 230 files."""
+READ_BYTES: Final = 256 << 10
+
+
+@dataclass
+class SpoolPart:
+    """One file of a spool."""
+
+    file: IO[bytes]
+    size_bytes: int = 0
+
+
+class TreeSpool:
+    """Encoded file changes that count against a volume's budget. Coroutines raise `CollaError`."""
+
+    def __init__(self, volume_replica: VolumeReplica) -> None:
+        self._volume_replica = volume_replica
+        self._parts: deque[SpoolPart] = deque()
+        self.size_bytes = 0
+
+    async def append(self, changes: Sequence[FileChange]) -> None:
+        """Add changes. Raises `NoRoomError` if they do not fit."""
+        volume_replica = self._volume_replica
+        budget = volume_replica.budget
+        data = b"".join(map(protocol.encode, changes))
+        if not await budget.free_space(volume_replica.service, len(data), uses_reserve=True):
+            raise NoRoomError(len(data), is_disk_short=budget.usage.is_disk_short)
+        self._charge(len(data))
+        # The store's thread finishes this before `aclose`, even after a cancellation.
+        await volume_replica.run(lambda: self._write(data))
+
+    def _write(self, data: bytes) -> None:
+        if not self._parts or self._parts[-1].size_bytes >= self.size_bytes // PART_DIVISOR:
+            self._parts.append(SpoolPart(tempfile.TemporaryFile(dir=self._volume_replica.directory)))  # noqa: SIM115
+        part = self._parts[-1]
+        part.file.write(data)
+        part.file.flush()
+        part.size_bytes += len(data)
+
+    def _charge(self, size_bytes: int) -> None:
+        self.size_bytes += size_bytes
+        self._volume_replica.budget.restoring_bytes[self._volume_replica.service] += size_bytes
+
+    async def drain(self) -> AsyncIterator[list[FileChange]]:
+        """Yield the changes in batches, and free their space."""
+        run = self._volume_replica.run
+        decoder = protocol.CaptureFrameDecoder()
+        while self._parts:
+            file = self._parts[0].file
+            file.seek(0)
+            while data := await run(partial(file.read, READ_BYTES)):
+                yield cast("list[FileChange]", decoder.feed(data))
+            await run(file.close)
+            self._charge(-self._parts.popleft().size_bytes)
+
+    async def aclose(self) -> None:
+        """Free what is left."""
+        try:
+            await self._volume_replica.run(self._close_files)
+        finally:
+            self._charge(-self.size_bytes)
+
+    def _close_files(self) -> None:
+        while self._parts:
+            self._parts.pop().file.close()
