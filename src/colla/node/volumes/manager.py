@@ -51,7 +51,7 @@ from colla.node.volumes.replication.stream_server import VolumeStreamServer
 from colla.node.volumes.snapshots.history import VolumeHistory
 from colla.node.volumes.snapshots.volume_histories import VolumeHistories
 from colla.node.volumes.storage.store import NoRoomError
-from colla.tasks import BackgroundTasks
+from colla.tasks import BackgroundTasks, TaskScope
 
 log = logging.getLogger(__name__)
 
@@ -284,11 +284,20 @@ class VolumeManager:
         async with self._suspension_locks[service]:
             try:
                 await self._submit(SuspendProgram(service, SUSPEND_S))
-                yield
+                async with TaskScope() as scope:
+                    scope.spawn_linked(self._renew_suspension(service))
+                    yield
             finally:
                 # If the request is refused, there is no suspension to lift.
                 with contextlib.suppress(CollaError):
                     await self._submit(SuspendProgram(service, 0))
+
+    async def _renew_suspension(self, service: ServiceId) -> None:
+        # A refusal means that this node is no longer primary, which has fenced the caller's work.
+        with contextlib.suppress(CollaError):
+            while True:
+                await asyncio.sleep(SUSPEND_S / 3)
+                await self._submit(SuspendProgram(service, SUSPEND_S))
 
     def _get_latest_ingest(self, service: ServiceId) -> ChangeIngest | None:
         volume = self._volumes.get(service)

@@ -19,7 +19,7 @@ class ReadView:
     """A read-only view of a pinned version. Methods raise `CollaError` if the data cannot be read."""
 
     def __init__(self, volume_replica: VolumeReplica, version: VolumeVersion) -> None:
-        self._volume_replica = volume_replica
+        self.volume_replica = volume_replica
         self._reader = PathReader(volume_replica.store, version)
         self.position = version.position
         self.size_bytes = version.totals.size_bytes
@@ -35,19 +35,19 @@ class ReadView:
 
     async def get_entry(self, path: bytes) -> FileEntry | None:
         """Return the metadata of `path`, or None if it does not exist."""
-        return await self._volume_replica.run(partial(self._reader.get_entry, path))
+        return await self.volume_replica.run(partial(self._reader.get_entry, path))
 
     async def list_directory(self, path: bytes, after: bytes, count_max: int) -> list[FileEntry]:
         """Return the first entries directly in `path` whose names sort after `after`."""
-        return await self._volume_replica.run(partial(self._reader.list_directory, path, after, count_max))
+        return await self.volume_replica.run(partial(self._reader.list_directory, path, after, count_max))
 
     def read_path(self, path: bytes) -> AsyncIterator[FileChange]:
         """Yield `path` and everything below it as `changes` would, but with hard links as separate files."""
         return self._read(self._reader.plan(path, with_links=False))
 
     async def _read(self, plan: Iterator[FileEntry | PathSpan]) -> AsyncIterator[FileChange]:
-        while batch := await self._volume_replica.run(partial(_take_batch, plan)):
-            for change in await self._volume_replica.run(partial(self._reader.load, batch)):
+        while batch := await self.volume_replica.run(partial(_take_batch, plan)):
+            for change in await self.volume_replica.run(partial(self._reader.load, batch)):
                 yield change
 
 

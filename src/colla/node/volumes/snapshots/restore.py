@@ -39,7 +39,8 @@ from colla.node.volumes.replica.context import StorageRole
 from colla.node.volumes.replica.fencing import make_fenced_error, run_fenceable
 from colla.node.volumes.replica.snapshot_entries import SnapshotEntry, compute_snapshot_id
 from colla.node.volumes.replica.volume_replica import VolumeReplica
-from colla.node.volumes.replication.versions import receive_version, send_version, write_difference
+from colla.node.volumes.replication.receiving import receive_version, write_difference
+from colla.node.volumes.replication.sending import send_version
 from colla.node.volumes.replication.wire import ReplicationChannel
 from colla.node.volumes.snapshots.local_volumes import LocalVolumes
 from colla.node.volumes.snapshots.rpc import IDLE_TIMEOUT_S, SnapshotProof
@@ -181,11 +182,11 @@ class VolumeRestore:
 
     async def _write_tree(self, spool: TreeSpool) -> None:
         volume_replica = self._volume_replica
-        with TreeReplacement(volume_replica.store) as replacement:
-            async for batch in spool.drain():
-                await volume_replica.write(partial(replacement.write, batch))
-            while await volume_replica.write(replacement.finish):
-                pass
+        replacement = await volume_replica.run(partial(TreeReplacement, volume_replica.store))
+        async for batch in spool.drain():
+            await volume_replica.write(partial(replacement.write, batch))
+        while await volume_replica.write(replacement.finish):
+            pass
 
     # -- committing -----------------------------------------------------------------------------------------
 

@@ -24,7 +24,6 @@ from colla.model.service import SECRETS_MAX, Service
 from colla.model.volume import Count, VolumePosition
 from colla.node.links.peer_rpc import RpcMethod
 from colla.node.volumes.replica.snapshot_entries import ServiceDefinition
-from colla.node.volumes.storage.store import DIGEST_BYTES
 from colla.node.volumes.transfer.tree_stream import TreeStream, bad_data_error, validated_batches
 
 CHUNK_BYTES_MAX: Final = 4 << 20
@@ -189,7 +188,7 @@ class RetainVersionRequest(VolumeRequest, frozen=True):
     reason: RequestedReason
     version: Count
     position: VolumePosition
-    digest: Annotated[bytes, Meta(max_length=DIGEST_BYTES)]
+    digest: Annotated[bytes, Meta(max_length=protocol.HASH_BYTES)]
     name: SnapshotName = ""
 
 

@@ -15,6 +15,7 @@ from typing import Final
 
 import msgspec
 
+from colla.capture.protocol import HASH_BYTES
 from colla.core.node import Core
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FormatHeader, check_format_version
@@ -25,7 +26,7 @@ from colla.node.volumes.replica.snapshot_entries import HistoryRecord, ServiceDe
 from colla.node.volumes.snapshots import retention
 from colla.node.volumes.snapshots.history import SnapshotHistory
 from colla.node.volumes.snapshots.retention import HOUR_S
-from colla.node.volumes.storage.store import DIGEST_BYTES, EMPTY_VERSION, VolumeTotals, VolumeVersion
+from colla.node.volumes.storage.store import EMPTY_VERSION, VolumeTotals, VolumeVersion
 from colla.platforms.files import sync_directory
 
 log = logging.getLogger(__name__)
@@ -105,7 +106,7 @@ class StatelessHistory(SnapshotHistory):
             self._head = EMPTY_VERSION
         elif current is not None and is_new:
             self._follow_definition()
-            fingerprint = current.fingerprint[:DIGEST_BYTES]
+            fingerprint = current.fingerprint[:HASH_BYTES]
             if fingerprint != self._head.totals.digest:
                 totals = VolumeTotals(fingerprint, current.specification.object_bytes, entries=1)
                 self._head = VolumeVersion(1, VolumePosition(number=1), totals, int(time.time() * 1000))
