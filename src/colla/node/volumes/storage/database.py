@@ -10,6 +10,7 @@ import contextlib
 import os
 import shutil
 import sqlite3
+import threading
 from pathlib import Path
 from typing import Final
 
@@ -47,6 +48,8 @@ class StoreDatabase:
     def __init__(self, path: Path) -> None:
         """Open or create the file at `path` and sync its contents to disk."""
         self._path = path
+        self._sync_lock = threading.Lock()
+        self._sync_error: OSError | None = None
         self._pinned_log_bytes = 0
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with contextlib.ExitStack() as stack:
@@ -75,8 +78,16 @@ class StoreDatabase:
             self._truncate_log()
 
     def sync(self) -> None:
-        """Make all completed transactions durable. Any thread may call this."""
-        sync_file(self._wal_fd, data_only=True)
+        """Make all completed transactions durable. Any thread may call this. A failure is permanent."""
+        # The kernel reports a lost write only once, so a later or concurrent sync would prove nothing.
+        with self._sync_lock:
+            if self._sync_error is not None:
+                raise self._sync_error
+            try:
+                sync_file(self._wal_fd, data_only=True)
+            except OSError as error:
+                self._sync_error = error
+                raise
 
     def save_record(self, record: int, value: bytes) -> None:
         """Write a row of the table `metadata`."""

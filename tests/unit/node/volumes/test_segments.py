@@ -1,0 +1,128 @@
+"""What a standby does with the segments of a hostile primary."""
+
+from __future__ import annotations
+
+import stat
+from contextlib import closing, suppress
+from pathlib import Path
+from random import Random
+
+import msgspec
+import pytest
+from volume_replicas import SERVICE, three_hosts
+
+from colla.capture.protocol import BLOCK_BYTES, ZERO_BLOCK_HASH, MalformedMessageError
+from colla.core.contract.effects import ReplicateFromPrimary
+from colla.core.contract.events import VolumeReplicaFailed
+from colla.model.volume import NO_POSITION
+from colla.node.links import LinkError
+from colla.node.volumes.replication import wire
+from colla.node.volumes.replication.encoding import decode_part
+from colla.node.volumes.storage.diff import PageSpan, PlannedChange
+from colla.node.volumes.storage.store import VolumeStore
+from colla.volume_fs.changes import (
+    ChunkChange,
+    ContentCopy,
+    HoleChange,
+    InodeChange,
+    NameChange,
+    PageChange,
+    encode_changes,
+)
+from colla.volume_fs.rows import ROOT, InodeRecord, NameState
+
+FILE = InodeRecord(stat.S_IFREG, size=8 * BLOCK_BYTES, links=1)
+DIRECTORY = InodeRecord(stat.S_IFDIR, links=1)
+VALID = [InodeChange(10, FILE), NameChange(ROOT, b"file", 10)]
+SEGMENTS = {
+    "valid": VALID,
+    "cycle": [
+        InodeChange(10, DIRECTORY._replace(parent=11)),
+        InodeChange(11, DIRECTORY._replace(parent=10)),
+        NameChange(10, b"down", 11),
+        NameChange(11, b"up", 10),
+    ],
+    "link count": [*VALID, NameChange(ROOT, b"second", 10)],
+    "orphan": VALID[:1],
+    "dangling name": VALID[1:],
+    "name in a file": [*VALID, InodeChange(11, FILE), NameChange(10, b"inner", 11)],
+    "uncounted block": [*VALID, PageSpan(10, 0, 100)],
+    "local name": [NameChange(ROOT, b"hidden", 10, NameState.EXCLUDED)],
+    "quota": [*VALID, InodeChange(10, FILE._replace(blocks=7)), PageSpan(10, 0, 7 * BLOCK_BYTES)],
+}
+
+
+def build_part(plan: list[PlannedChange], size_bytes: int) -> wire.SegmentPart:
+    items = [change if isinstance(change, PageSpan) else encode_changes([change]) for change in plan]
+    return wire.SegmentPart(
+        wire.compress(msgspec.msgpack.encode(items)), wire.compress(Random(0).randbytes(size_bytes))
+    )
+
+
+@pytest.mark.parametrize("case", SEGMENTS)
+async def test_standby_refuses_a_bad_segment_with_the_right_digest(tmp_path: Path, case: str) -> None:
+    plan = SEGMENTS[case]
+    part = build_part(plan, sum(change.size_bytes for change in plan if isinstance(change, PageSpan)))
+    with closing(VolumeStore(tmp_path / "forge.db")) as forge:
+        forge.write_epoch(forge.begin_mount()._replace(epoch=1), decode_part(forge, 0, part), 1 << 30)
+        end = wire.SegmentEnd(1, forge.open_version.totals.digest)
+    async with three_hosts(tmp_path) as (a, b, _):
+        b.contributed_bytes = 500_000
+        await a.become_primary()
+        await b.do(ReplicateFromPrimary, a.volume_replica.ballot)
+        request = wire.StartReplication(SERVICE, a.volume_replica.ballot)
+        async with wire.connect(a.volume_replica.context, b.node, request) as channel:
+            await channel.send(wire.TransferStart((await channel.receive(wire.ReceiverState)).digests[0]))
+            await channel.send(msgspec.structs.replace(part, end=end))
+            if case == "valid":
+                assert await channel.receive(wire.SegmentAck) == wire.SegmentAck(1)
+                return
+            with pytest.raises(LinkError):
+                await channel.receive(wire.SegmentAck)
+        assert b.volume_replica.store.metadata.head.position == NO_POSITION
+        assert b.volume_replica.room.has_refused == (case == "quota")
+        assert not b.volume_replica.violation and not b.events_of(VolumeReplicaFailed)
+        await a.feed(b)
+        await a.wait_replicated_to(b)
+
+
+@pytest.mark.parametrize(
+    ("plan", "size_bytes"),
+    [
+        ([PageSpan(10, 0, 5)], 4),
+        ([PageSpan(10, 0, 9), PageSpan(10, 0, -5)], 4),
+        ([PageSpan(10, -1, 4)], 4),
+        ([PageSpan(10, 1 << 63, 4, ROOT)], 4),
+        ([PageSpan(10, 0, 4, 1 << 63)], 4),
+        ([PageSpan(10, 0, 4, 10)], 4),
+        ([PageSpan(10, 0, 4, ROOT, 1)], 4),
+        ([PageSpan(10, 99, 4, ROOT, 17)], 4),
+        ([PageSpan(10, 0, 1 << 20)], 1 << 20),
+        ([], 3 << 20),
+        ([ChunkChange(10, 0, ZERO_BLOCK_HASH)] * 129, 0),
+        ([NameChange(ROOT, b"..", 10)], 0),
+        ([ContentCopy(10, 11)], 0),
+        ([PageChange(10, 0, b"unmeasured")], 0),
+    ],
+)
+def test_invalid_part_is_rejected(tmp_path: Path, plan: list[PlannedChange], size_bytes: int) -> None:
+    with closing(VolumeStore(tmp_path / "store.db")) as store, pytest.raises(MalformedMessageError):
+        decode_part(store, 0, build_part(plan, size_bytes))
+
+
+@pytest.mark.extended
+def test_mutated_part_is_applied_or_rejected(tmp_path: Path) -> None:
+    content = [PageSpan(10, 1, 100, ROOT, 1), ChunkChange(10, 1, ZERO_BLOCK_HASH), HoleChange(10, 0, 2)]
+    part = build_part([*VALID, *content], 100)
+    random = Random(0)
+    accepted = 0
+    with closing(VolumeStore(tmp_path / "store.db")) as store:
+        for _ in range(2000):
+            plan = bytearray(wire.decompress(part.plan))
+            plan[random.randrange(len(plan))] = random.choice([0, 255, random.randrange(256)])
+            with suppress(MalformedMessageError), store.transaction():
+                store.write(decode_part(store, 0, wire.SegmentPart(wire.compress(plan), part.pages)), 1 << 30)
+                store.commit(NO_POSITION)
+                store.clear()
+                accepted += 1
+    assert 0 < accepted < 2000
