@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from pathlib import Path, PurePath
 from typing import Annotated
@@ -38,6 +39,8 @@ CAPTURE_METHODS = {
     "tracking": "each changed page",
     "freeze": "by briefly freezing the program",
 }
+UNREADABLE_CODES = ("volume_corrupt", "disk_failed", "path_too_long", "no_data", "unreachable")
+"""The errors of an export after which one from a node's directory may still work."""
 VOTING_ROLES = {"voter": "voter", "non_voter": "non-voter", "witness": "witness", "former": "former"}
 
 
@@ -188,7 +191,7 @@ async def _resize_volume(context: CommandContext, name: str, size: str) -> None:
 
 async def export_volume(
     context: CommandContext,
-    reference: StateArgument,
+    reference: StateArgument = "",
     target: Annotated[
         Path | None,
         typer.Argument(
@@ -204,6 +207,14 @@ async def export_volume(
         ),
     ] = "",
     node: HolderOption = "",
+    source: Annotated[
+        Path | None,
+        typer.Option(
+            "--from",
+            metavar="DIRECTORY",
+            help="Read a node's data directory or a store file, without any node.",
+        ),
+    ] = None,
 ) -> None:
     """Export a service's volume to a tar archive, or get one file back from a snapshot.
 
@@ -211,13 +222,55 @@ async def export_volume(
     secrets unencrypted. You can also export any snapshot on this node, but without the secrets of another
     member's service. If the service had no volume, the archive has its deployed files.
 
+    With --from, colla saves what it can read, names what is damaged, and then exits with an error if anything
+    was. Without SERVICE, it lists the volumes there.
+
     Examples:
         colla volume export wiki
         colla volume export wiki@2027-02-01 monday.tar
         colla volume export wiki@yesterday --path data/uploads/cat.jpg
+        colla volume export wiki --from ~/.local/share/colla
     """
-    name, _, when = reference.partition("@")
     target = target or Path()
+    if source is not None:
+        if "@" in reference or path or node:
+            text = "--from exports the whole newest state of a volume."
+            raise CollaError("bad_request", text, "Leave out @WHEN, --path and --node.")
+        await _export_offline(context, source, reference, target)
+        return
+    if not reference:
+        raise typer.BadParameter("Name the service to export.", param_hint="SERVICE")
+    try:
+        await _export_through_node(context, reference, target, path, node)
+    except CollaError as error:
+        if error.code not in UNREADABLE_CODES:
+            raise
+        hint = (
+            f"{error.hint} To save what is readable in the data directory of a node that stores the volume, "
+            f"run `colla volume export {reference.partition('@')[0]} --from DIRECTORY`{ELSEWHERE}on that node."
+        )
+        raise CollaError(error.code, error.message, hint.strip()) from error
+
+
+async def _export_offline(context: CommandContext, source: Path, name: str, target: Path) -> None:
+    from colla.cli.offline_export import export_stored_volume, list_stored_volumes
+
+    if not name:
+        await list_stored_volumes(context, source)
+        return
+    if await asyncio.to_thread(target.is_dir):
+        target /= _make_archive_name(name)
+    await export_stored_volume(context, source, name, target)
+
+
+def _make_archive_name(name: str) -> str:
+    return f"{name}-{time.strftime('%Y-%m-%d-%H%M%S')}.tar"
+
+
+async def _export_through_node(
+    context: CommandContext, reference: str, target: Path, path: str, node: str
+) -> None:
+    name, _, when = reference.partition("@")
     offline = []
     async with context.open_client() as client:
         snapshot = None
@@ -226,7 +279,7 @@ async def export_volume(
             context.out.note(f"This is {describe_snapshot(snapshot)} on {node or format_holders(snapshot)}.")
         elif path or node:
             raise make_missing_state_error(name)
-        if target.is_dir():
+        if await asyncio.to_thread(target.is_dir):
             target /= await _choose_file_name(client, name, snapshot, path, node)
         with context.out.show_progress(f"{name}: writing {target}"):
             if snapshot:
@@ -258,7 +311,7 @@ async def _choose_file_name(
     """Return the name under which an export is saved. It never comes from the node that has the snapshot."""
     base = PurePath(path).name
     if snapshot is None or not base:
-        return f"{name}-{time.strftime('%Y-%m-%d-%H%M%S')}.tar"
+        return _make_archive_name(name)
     listing = await client.list_snapshot_files(snapshot, path, node=node)
     is_file = any(entry.path == listing.path and entry.kind == "file" for entry in listing.entries)
     return base if is_file else f"{base}.tar"
