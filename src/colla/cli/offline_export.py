@@ -8,7 +8,7 @@ from pathlib import Path
 from colla.api.volumes import VolumeExportResponse
 from colla.cli.context import CommandContext
 from colla.cli.output import format_count, format_size, format_time
-from colla.model.errors import CollaError
+from colla.model.errors import CollaError, ErrorDetail
 from colla.node.volumes.snapshots.files import format_path
 from colla.node.volumes.transfer.offline_export import StoredVolume, choose_volume, export_store, find_volumes
 
@@ -28,11 +28,15 @@ async def export_stored_volume(context: CommandContext, source: Path, service: s
     """Write the archive and print each loss. Raises `volume_corrupt` afterward if there was any."""
     volume = await asyncio.to_thread(choose_volume, source, service)
     losses = 0
+    details: list[ErrorDetail] = []
 
     def report(path: bytes, text: str) -> None:
         nonlocal losses
         losses += 1
-        context.out.note_verbatim(f"{format_path(path)}: {text}" if path else text)
+        detail = ErrorDetail(format_path(path), text)
+        context.out.note_verbatim(str(detail))
+        if context.out.json:
+            details.append(detail)
 
     if volume.written_at_s:
         context.out.note(
@@ -47,6 +51,7 @@ async def export_stored_volume(context: CommandContext, source: Path, service: s
             f"The export is incomplete, with {format_count(losses, 'problem')}. {target} has what could be "
             f"read: {summary}.",
             "Get the rest from another node's directory or from a backup.",
+            details,
         )
     response = VolumeExportResponse(str(target), files, size_bytes)
     context.out.print_result(response, f"{target}: {summary}, without the service's secrets.")

@@ -234,20 +234,22 @@ async def export_volume(
     target = target or Path()
     if source is not None:
         if "@" in reference or path or node:
-            text = "--from exports the whole newest state of a volume."
-            raise CollaError("bad_request", text, "Leave out @WHEN, --path and --node.")
+            raise typer.BadParameter(
+                "it cannot be combined with @WHEN, --path or --node", param_hint="--from"
+            )
         await _export_offline(context, source, reference, target)
         return
     if not reference:
-        raise typer.BadParameter("Name the service to export.", param_hint="SERVICE")
+        raise typer.BadParameter("name the service to export", param_hint="SERVICE")
     try:
         await _export_through_node(context, reference, target, path, node)
     except CollaError as error:
         if error.code not in UNREADABLE_CODES:
             raise
+        name = reference.partition("@")[0]
         hint = (
             f"{error.hint} To save what is readable in the data directory of a node that stores the volume, "
-            f"run `colla volume export {reference.partition('@')[0]} --from DIRECTORY`{ELSEWHERE}on that node."
+            f"run `colla volume export {name} --from DIRECTORY`{ELSEWHERE}on that node."
         )
         raise CollaError(error.code, error.message, hint.strip()) from error
 

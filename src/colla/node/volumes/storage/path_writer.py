@@ -65,7 +65,7 @@ def write_paths(store: VolumeStore, changes: Iterable[CapturedChange], capacity_
 @contextlib.contextmanager
 def _edit_tree(store: VolumeStore, capacity_bytes: int) -> Iterator[_TreeEditor]:
     with store.transaction():
-        store.write((), capacity_bytes)  # What only a mount had must be gone before anything is looked up.
+        store.drop_local()  # What only a mount had must be gone before anything is looked up.
         rows = _RowBuffer(store, capacity_bytes)
         yield _TreeEditor(store, rows)
         rows.flush()

@@ -1,0 +1,290 @@
+"""Reading and writing a store by path, and the streams and archives that are built on that."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import stat
+import tarfile
+import tracemalloc
+import zipfile
+from dataclasses import replace
+from functools import partial
+from random import Random
+
+import pytest
+
+from colla.capture.protocol import (
+    BLOCK_BYTES,
+    DIRECTORY,
+    FILE,
+    FILE_BYTES_MAX,
+    PAGE_BYTES,
+    SYMLINK,
+    FileCopy,
+    FileEntry,
+    MalformedMessageError,
+    PageWrite,
+    PathDeletion,
+    PathRename,
+)
+from colla.model.errors import CollaError
+from colla.model.volume import NO_POSITION
+from colla.node.volumes.storage import path_reader, path_writer
+from colla.node.volumes.storage.path_reader import PathReader, PathTooLongError
+from colla.node.volumes.storage.path_writer import TreeReplacement, write_paths
+from colla.node.volumes.storage.store import EMPTY_VERSION, CorruptStoreError, NoRoomError, VolumeStore
+from colla.node.volumes.transfer.tar import VolumeArchive, write_archive
+from colla.node.volumes.transfer.tree_stream import read_in_thread, validated_changes
+from colla.node.volumes.transfer.zip import stream_zip
+from colla.volume_fs.changes import InodeChange, NameChange
+from colla.volume_fs.rows import ROOT, InodeRecord, LocalState, NameState
+
+CAPACITY_BYTES = 1 << 40
+NOISE = Random(0).randbytes(4 * BLOCK_BYTES)
+SIZES = (0, 1, PAGE_BYTES, 5000, BLOCK_BYTES, 150_000)
+
+
+@pytest.fixture
+def store(tmp_path):
+    with contextlib.closing(VolumeStore(tmp_path / "store.db")) as opened:
+        yield opened
+
+
+def commit(store, *changes) -> PathReader:
+    write_paths(store, changes, CAPACITY_BYTES)
+    return PathReader(store, store.commit(NO_POSITION))
+
+
+def collect(changes) -> dict[FileEntry, bytearray]:
+    tree = {}
+    for change in changes:
+        if isinstance(change, FileEntry):
+            content = tree[change] = bytearray(change.content_bytes)
+        else:
+            start = change.first_page * PAGE_BYTES
+            content[start : start + len(change.data)] = change.data
+    return tree
+
+
+def generate_pages(random: Random, path: bytes, size: int):
+    step = random.choice((3 * PAGE_BYTES, BLOCK_BYTES, 2 * BLOCK_BYTES))
+    for start in range(0, size, step):
+        if source := random.choice((NOISE, NOISE, bytes(size), None)):
+            yield PageWrite(path, start // PAGE_BYTES, source[start : min(size, start + step)])
+
+
+def generate_tree(random: Random, files: list[FileEntry], prefix: bytes = b""):
+    for path in (prefix + name for name in (b"a", b"b", b"c", b"d")):
+        kind = random.choice(("file", "file", "link", "directory", "directory", "symlink", "nothing"))
+        if kind == "file":
+            xattrs = random.choice(((), ((b"user.a", b"1"),)))
+            files.append(FileEntry(path, FILE, size=random.choice(SIZES), xattrs=xattrs))
+            yield files[-1]
+            yield from generate_pages(random, path, files[-1].size)
+        elif kind == "link" and files:
+            first = random.choice(files)
+            yield replace(first, path=path, link=first.path)
+        elif kind == "symlink":
+            yield FileEntry(path, SYMLINK, target=random.choice((b"x", b"y")))
+        elif kind == "directory" and len(path) < 5:
+            yield FileEntry(path, DIRECTORY, mtime_ns=random.randrange(2))
+            yield from generate_tree(random, files, path + b"/")
+
+
+def replace_tree(store, changes) -> PathReader:
+    def run_twice(step):
+        with contextlib.suppress(NoRoomError):
+            return step(0)
+        return step(CAPACITY_BYTES)
+
+    replacement = TreeReplacement(store)
+    for start in range(0, len(changes), 5):
+        run_twice(partial(replacement.write, changes[start : start + 5]))
+    while run_twice(replacement.finish):
+        pass
+    return PathReader(store, store.commit(NO_POSITION))
+
+
+@pytest.mark.parametrize("batch", [2, 3, 256])
+def test_any_tree_replaces_any_other_and_an_equal_one_changes_nothing(store, monkeypatch, batch):
+    monkeypatch.setattr(path_writer, "BUFFERED_CHANGES_MAX", batch)
+    monkeypatch.setattr(path_writer, "SWEPT_NAMES", batch)
+    monkeypatch.setattr(path_reader, "LISTED_NAMES", batch)
+    random = Random(batch)
+    contents = {}
+    for _ in range(30):
+        changes = list(generate_tree(random, []))
+        reader = replace_tree(store, changes)
+        assert collect(reader.load(reader.plan())) == collect(changes)
+        for stored in reader.walk():
+            content = reader.read(stored.entry.path, 0, stored.entry.size)
+            assert contents.setdefault((stored.inode, stored.record.ctime_ns), content) == content
+        head = store.metadata.head
+        replace_tree(store, changes)
+        assert store.metadata.head == head
+
+
+@pytest.mark.parametrize("batch", [3, 256])
+def test_resizes_writes_and_copies_in_one_call_apply_in_order(store, monkeypatch, batch):
+    monkeypatch.setattr(path_writer, "BUFFERED_CHANGES_MAX", batch)
+    random = Random(batch)
+    files = {}
+    for _ in range(30):
+        committed = {path: bytes(content) for path, content in files.items()}
+        changes = []
+        for path in random.choices((b"a", b"b"), k=4):
+            if random.random() < 0.2:
+                changes.append(PathDeletion(path))
+                files.pop(path, None)
+            elif committed and random.random() < 0.3:
+                source = random.choice(list(committed))
+                files[path] = bytearray(committed[source])
+                changes += [FileEntry(path, FILE, size=len(files[path])), FileCopy(path, source)]
+            else:
+                size = random.choice(SIZES)
+                files[path] = files.get(path, bytearray())[:size].ljust(size, b"\0")
+                changes.append(FileEntry(path, FILE, size=size))
+                for pages in generate_pages(random, path, size):
+                    start = pages.first_page * PAGE_BYTES
+                    files[path][start : start + len(pages.data)] = pages.data
+                    changes.append(pages)
+        reader = commit(store, *changes)
+        assert {entry.path: data for entry, data in collect(reader.load(reader.plan())).items()} == files
+
+
+def test_new_content_raises_the_ctime_even_if_the_clock_goes_back(store, monkeypatch):
+    old = commit(store, FileEntry(b"f", FILE, size=1), PageWrite(b"f", 0, b"a")).find(b"f")
+    monkeypatch.setattr(path_writer.time, "time_ns", lambda: 0)
+    new = commit(store, PageWrite(b"f", 0, b"b")).find(b"f")
+    assert (new.inode, new.entry) == (old.inode, old.entry)
+    assert new.record.ctime_ns > old.record.ctime_ns
+
+
+@pytest.mark.parametrize(
+    "lie",
+    [
+        [FileEntry(b"link", SYMLINK, target=b"/etc"), FileEntry(b"link/passwd", FILE)],
+        [FileEntry(b"no/folder", FILE)],
+        [FileEntry(b"d", DIRECTORY), FileEntry(b"d/f", FILE), PathDeletion(b"d"), FileEntry(b"d/g", FILE)],
+        [PageWrite(b"nothing", 0, b"x")],
+        [FileEntry(b"f", FILE, size=1), PageWrite(b"f", 1, b"x")],
+        [FileEntry(b"f", FILE, size=9), PageWrite(b"f", 0, b"x")],
+        [FileEntry(b"f", FILE, size=FILE_BYTES_MAX + 1)],
+        [FileEntry(b"f", FILE, link=b"nothing")],
+        [FileEntry(b"d", DIRECTORY), FileEntry(b"f", FILE, link=b"d")],
+        [FileEntry(b"f", FILE), FileCopy(b"f", b"nothing")],
+        [PathRename(b"new", b"nothing")],
+        [FileEntry(b"f", FILE), FileEntry(b"g", FILE), PathRename(b"g", b"f")],
+        [FileEntry(b"f", FILE), PathRename(b"f", b"f")],
+        [FileEntry(b"f", FILE), PathRename(b"no/folder", b"f")],
+        [FileEntry(b"f", FILE), FileEntry(b"link", SYMLINK, target=b"/etc"), PathRename(b"link/f", b"f")],
+        [FileEntry(b"d", DIRECTORY), PathRename(b"d/inside", b"d")],
+    ],
+)
+def test_invalid_tree_changes_are_rejected_atomically(store, lie):
+    with pytest.raises(MalformedMessageError):
+        write_paths(store, lie, CAPACITY_BYTES)
+    assert store.commit(NO_POSITION) == EMPTY_VERSION
+    assert not list(PathReader(store, store.open_version).walk())
+
+
+def test_a_deep_tree_is_read_until_a_rename_makes_it_too_long_and_can_be_replaced(store):
+    deep = [FileEntry(b"/".join([b"d"] * depth), DIRECTORY) for depth in range(1, 1025)]
+    assert list(commit(store, *deep).plan()) == deep
+    with pytest.raises(PathTooLongError):
+        list(commit(store, PathRename(b"longer", b"d")).walk())
+    assert not list(replace_tree(store, []).walk())
+
+
+def test_local_rows_are_skipped_and_give_way(store):
+    inode = store.reader.find_next_inode()
+    local = [
+        InodeChange(inode, InodeRecord(stat.S_IFREG), LocalState(1)),
+        NameChange(ROOT, b"log", inode, NameState.EXCLUDED),
+    ]
+    store.write_epoch(store.begin_mount()._replace(epoch=1), local, CAPACITY_BYTES)
+    reader = PathReader(store, store.commit(NO_POSITION))
+    assert (list(reader.walk()), reader.find(b"log"), reader.list_directory(b"", b"", 9)) == ([], None, [])
+    assert list(commit(store, FileEntry(b"log", FILE)).plan()) == [FileEntry(b"log", FILE)]
+
+
+@pytest.mark.parametrize("table", ["names", "inodes", "blocks"])
+def test_a_lost_row_is_noticed(store, table):
+    reader = commit(store, FileEntry(b"f", FILE, size=1), PageWrite(b"f", 0, b"a"))
+    store.reader.query(f"DELETE FROM {table}")
+    with pytest.raises(CorruptStoreError):
+        list(reader.plan())
+
+
+async def read_archive(path) -> dict[FileEntry, bytearray]:
+    with contextlib.closing(VolumeArchive(path, ["/data"], keep_owners=True)) as archive:
+        return collect([change async for change in validated_changes(archive.read_tree())])
+
+
+async def test_an_archive_keeps_links_times_and_any_extended_attribute(tmp_path):
+    xattrs = ((b"user.%3D=\xff", b"\0\n\xff"), (b"user.digits", b"1" * 300), (b"user.empty", b""))
+    first = FileEntry(b"data/f", FILE, mtime_ns=2**63 - 1, size=1, xattrs=xattrs)
+    tree = [
+        FileEntry(b"data", DIRECTORY, mtime_ns=-(2**63), xattrs=xattrs),
+        first,
+        PageWrite(b"data/f", 0, b"x"),
+        replace(first, path=b"data/g", link=b"data/f"),
+        FileEntry(b"data/s", SYMLINK, mtime_ns=7, target=b"f"),
+    ]
+    await write_archive(tmp_path / "a.tar", read_in_thread(iter(tree)), {}, ["/data"])
+    assert await read_archive(tmp_path / "a.tar") == collect(tree)
+
+
+async def test_a_link_keeps_its_content_when_an_appended_member_replaces_the_first_name(tmp_path):
+    first = tarfile.TarInfo("data/f")
+    first.size = 3
+    link = tarfile.TarInfo("data/g")
+    link.type = tarfile.LNKTYPE
+    link.linkname = first.name
+    with tarfile.open(tmp_path / "a.tar", "w") as archive:
+        archive.addfile(first, io.BytesIO(b"old"))
+        archive.addfile(link)
+        archive.addfile(first, io.BytesIO(b"new"))
+    assert list((await read_archive(tmp_path / "a.tar")).values()) == [b"", b"new", b"old"]
+
+
+@pytest.mark.parametrize("link", [b"etc/passwd", b"data", b"data/s", b"data/f"])
+async def test_a_stream_may_link_only_to_an_earlier_file(tmp_path, link):
+    tree = [
+        FileEntry(b"data", DIRECTORY),
+        FileEntry(b"data/s", SYMLINK, target=b"/etc/passwd"),
+        FileEntry(b"data/f", FILE, link=link),
+    ]
+    with pytest.raises(CollaError, match="cannot be used"):
+        await write_archive(tmp_path / "a.tar", read_in_thread(iter(tree)), {}, ["/data"])
+
+
+@pytest.mark.extended
+async def test_the_memory_for_archives_does_not_grow_with_the_number_of_files(tmp_path, monkeypatch):
+    monkeypatch.setattr("colla.node.volumes.transfer.tree_stream.BATCH_BYTES", 10_000)
+    monkeypatch.setattr("colla.node.volumes.transfer.zip.BATCH_BYTES", 10_000)
+
+    async def generate(count: int):
+        yield FileEntry(b"data", DIRECTORY)
+        for number in range(count):
+            yield FileEntry(b"data/%090d" % number, FILE)
+
+    peaks = []
+    for count in (600, 2400):
+        path = tmp_path / str(count)
+        tracemalloc.start()
+        try:
+            await write_archive(path, generate(count), {}, ["/data"])
+            with (
+                contextlib.closing(VolumeArchive(path, ["/data"], keep_owners=True)) as archive,
+                path.with_suffix(".zip").open("wb") as output,
+            ):
+                async for piece in stream_zip(archive.read_tree()):
+                    output.write(piece)
+            peaks.append(tracemalloc.get_traced_memory()[1])
+        finally:
+            tracemalloc.stop()
+        with zipfile.ZipFile(path.with_suffix(".zip")) as packed:
+            assert len(packed.namelist()) == count + 1
+    assert peaks[1] - peaks[0] < 1800 * 100, "a path alone takes more than 100 bytes"
