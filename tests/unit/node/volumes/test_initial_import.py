@@ -9,11 +9,11 @@ from pathlib import Path
 from random import randbytes
 
 import pytest
+from colla.capture.materialize import VolumeMaterializer
 from volume_replicas import SERVICE, VolumeHost, three_hosts
 
 from colla.api.volumes import DirectoryImportProgress, InitialImportSource
 from colla.capture.file_tree import FileTree, VolumeScope
-from colla.capture.materialize import VolumeMaterializer
 from colla.capture.protocol import IMPORT_MARKER_PREFIX, METADATA_DIR
 from colla.model.errors import CollaError
 from colla.model.service import VolumeSpec
@@ -73,7 +73,7 @@ class ImportGroup:
         async with self.standby.data.read_view(SERVICE) as view:
             async for change in view.changes():
                 materializer.apply(change)
-        materializer.finish({}, None)
+        materializer.finish()
 
 
 @pytest.fixture
@@ -127,6 +127,23 @@ async def test_an_interrupted_import_cannot_start_and_resumes(group: ImportGroup
     done = await group.run()
     assert await group.read_files() == group.list_source()
     assert (done.same_files, done.copied_files) == (1, 3), "b was complete, and c was not"
+
+
+async def test_a_hard_link_has_its_content_although_its_first_name_is_excluded(group: ImportGroup) -> None:
+    (group.source / "cache").write_text("shared")
+    (group.source / "kept").hardlink_to(group.source / "cache")
+    await group.run()
+    assert await group.read_files() == {"data/kept": b"shared"}
+
+
+async def test_a_resumed_import_separates_files_that_are_no_longer_linked(group: ImportGroup) -> None:
+    group.fill()
+    (twin := group.source / "a2").hardlink_to(group.source / "a")
+    await group.interrupt()
+    twin.unlink()
+    twin.write_text("separate")
+    await group.run()
+    assert await group.read_files() == group.list_source()
 
 
 async def test_a_complete_import_that_was_not_recorded_omits_nothing(group: ImportGroup) -> None:

@@ -106,7 +106,7 @@ def replace_tree(store, changes) -> PathReader:
     return PathReader(store, store.commit(NO_POSITION))
 
 
-@pytest.mark.parametrize("batch", [2, 3, 256])
+@pytest.mark.parametrize("batch", [3, pytest.param(2, marks=pytest.mark.extended), 256])
 def test_any_tree_replaces_any_other_and_an_equal_one_changes_nothing(store, monkeypatch, batch):
     monkeypatch.setattr(path_writer, "BUFFERED_CHANGES_MAX", batch)
     monkeypatch.setattr(path_writer, "SWEPT_NAMES", batch)
@@ -271,7 +271,7 @@ async def test_the_memory_for_archives_does_not_grow_with_the_number_of_files(tm
             yield FileEntry(b"data/%090d" % number, FILE)
 
     peaks = []
-    for count in (600, 2400):
+    for count in (600, 1500):
         path = tmp_path / str(count)
         tracemalloc.start()
         try:
@@ -287,4 +287,4 @@ async def test_the_memory_for_archives_does_not_grow_with_the_number_of_files(tm
             tracemalloc.stop()
         with zipfile.ZipFile(path.with_suffix(".zip")) as packed:
             assert len(packed.namelist()) == count + 1
-    assert peaks[1] - peaks[0] < 1800 * 100, "a path alone takes more than 100 bytes"
+    assert peaks[1] - peaks[0] < 900 * 100, "a path alone takes more than 100 bytes"

@@ -23,6 +23,8 @@ from colla.node.dashboard.downloads import send_snapshot
 from colla.node.volumes.snapshots.archived import ArchivedHistory
 from colla.node.volumes.snapshots.files import check_page
 from colla.node.volumes.snapshots.rpc import DirectoryPage, ListedFile, PathRequest
+from colla.node.volumes.storage.path_reader import PathReader
+from colla.node.volumes.storage.path_writer import write_paths
 from colla.node.volumes.storage.store import CorruptStoreError, VolumeStore
 from colla.node.volumes.transfer.tar import VolumeArchive
 
@@ -182,6 +184,7 @@ async def test_a_forged_or_interrupted_stream_leaves_no_file(album, tmp_path):
     directory = FileEntry(b"a", DIRECTORY)
     for lie in (
         [],
+        [directory, FileEntry(b"a/f", FILE), FileEntry(b"a/g", FILE, link=b"a/f")],
         [directory, *file(b".bashrc", b"evil")],
         [directory, FileEntry(b"a/l", SYMLINK, target=b"/"), *file(b"a/l/x", b"evil")],
     ):
@@ -210,7 +213,7 @@ def test_a_forged_listing_is_refused(paths):
 @pytest.fixture
 def store(tmp_path):
     made = VolumeStore(tmp_path / "store.db")
-    made.write([*TREE, FileEntry(b"data/big", DIRECTORY)], 1 << 30)
+    write_paths(made, [*TREE, FileEntry(b"data/big", DIRECTORY)], 1 << 30)
     yield made
     made.close()
 
@@ -219,17 +222,20 @@ def test_the_cost_does_not_depend_on_other_directories(store):
     def count_steps() -> int:
         steps = []
         store._db.set_progress_handler(lambda: steps.append(1), 1)
-        store.list_directory(1, b"data", b"", 100)
-        store.load_changes(1, store.plan_subtree(1, b"data/a"))
+        reader = PathReader(store, store.open_version)
+        reader.list_directory(b"data", b"", 100)
+        reader.load(reader.plan(b"data/a"))
         store._db.set_progress_handler(None, 1)
         return len(steps)
 
     before = count_steps()
-    store.write([change for number in range(1000) for change in file(b"data/big/%d" % number, b"x")], 1 << 30)
+    write_paths(
+        store, [change for number in range(1000) for change in file(b"data/big/%d" % number, b"x")], 1 << 30
+    )
     assert count_steps() < before + 200
 
 
 def test_a_lost_page_is_not_read_as_zeros(store):
-    store._db.execute("DELETE FROM items WHERE page = 2")
+    store._db.execute("DELETE FROM blocks WHERE block = 0")
     with pytest.raises(CorruptStoreError):
-        list(store.plan_subtree(1, b"data/a/holes"))
+        list(PathReader(store, store.open_version).plan(b"data/a/holes"))

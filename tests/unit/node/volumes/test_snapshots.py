@@ -75,7 +75,9 @@ async def as_stream(changes):
 async def collect_tree(tree) -> dict:
     found = {}
     async for change in validated_changes(tree):
-        if isinstance(change, FileEntry):
+        if isinstance(change, FileEntry) and change.link:
+            found[change] = next(data for entry, data in found.items() if entry.path == change.link)
+        elif isinstance(change, FileEntry):
             content = found[change] = bytearray(change.size)
         else:
             start = change.first_page * PAGE_BYTES
@@ -157,7 +159,6 @@ async def test_handmade_tar_can_be_imported(tmp_path):
     found = {
         (entry.path, entry.uid, bytes(content))
         for entry, content in (await collect_tree(archive.read_tree())).items()
-        if not entry.path.startswith(b".colla")
     }
     archive.close()
     assert found == {

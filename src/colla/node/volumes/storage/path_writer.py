@@ -162,8 +162,11 @@ class _TreeEditor:
         """Return the directory that holds a path, or 0 if there is none, and the name in it."""
         directory, _, name = path.rpartition(b"/")
         if directory != self._last_directory[0]:
-            inode = ROOT
-            for part in directory.split(b"/") if directory else ():
+            known, inode = self._last_directory
+            rest = directory.removeprefix(known + b"/")
+            if rest == directory:
+                inode = ROOT
+            for part in rest.split(b"/") if rest else ():
                 inode = self._rows.look_up(inode, part)
             if not inode or not stat.S_ISDIR(self._rows.read_record(inode).mode):
                 return 0, name
