@@ -2,375 +2,647 @@
 
 from __future__ import annotations
 
-import asyncio
+import copy
+import os
+import shutil
+import sqlite3
+import stat
+import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from random import Random
 
-import msgspec
 import pytest
-from link_streams import stream_pair
-from volume_replicas import Tree, apply_changes, file
 
-from colla.capture import protocol
 from colla.capture.protocol import (
-    DIRECTORY,
-    FILE,
-    SYMLINK,
-    FileChange,
-    FileEntry,
+    BLOCK_BYTES,
+    DENSE_BYTES,
+    PAGE_BYTES,
     MalformedMessageError,
-    PageWrite,
-    PathDeletion,
-    PathRename,
-    VolumeInventory,
+    count_blocks,
+    hash_block,
+    hash_page,
 )
+from colla.model.errors import CollaError
 from colla.model.volume import NO_POSITION
-from colla.node.volumes.replication import wire
-from colla.node.volumes.storage import store as stores
+from colla.node.volumes.storage import collection, database, row_writer
 from colla.node.volumes.storage.chunks import VolumeChunk
+from colla.node.volumes.storage.scrub import scrub_content, verify_version
 from colla.node.volumes.storage.store import (
     EMPTY_VERSION,
-    ChunkWrite,
+    CorruptPageError,
     CorruptStoreError,
-    PageSpan,
+    NoRoomError,
+    StaleEpochError,
     VolumeStore,
     VolumeVersion,
-    diff_inventories,
+    translate_store_errors,
+)
+from colla.volume_fs.changes import (
+    ChunkChange,
+    ContentCopy,
+    HoleChange,
+    InodeChange,
+    NameChange,
+    PageChange,
+    RowChange,
+    annotate,
+    decode_changes,
+    encode_changes,
+)
+from colla.volume_fs.reader import FREE_INODES_MIN, StoreReader, connect_read_only
+from colla.volume_fs.rows import (
+    INODE_MAX,
+    MARKER_INODE,
+    NEWEST,
+    ROOT,
+    ROOT_RECORD,
+    RULES_INODE,
+    TABLE_KEYS,
+    InodeRecord,
+    LocalState,
+    MountState,
+    NameState,
 )
 
 CAPACITY_BYTES = 1 << 30
-BLOCKS = [
-    bytes(65536),
-    b"\1" * 65536,
-    Random(0).randbytes(65536),
-    Random(1).randbytes(9000).ljust(65536, b"\0"),
-]
+NOISE = Random(0).randbytes(BLOCK_BYTES)
+BLOCKS = [bytes(BLOCK_BYTES), b"\1" * BLOCK_BYTES, NOISE, NOISE[:9000].ljust(BLOCK_BYTES, b"\0")]
+FILE = InodeRecord(stat.S_IFREG | 0o644, links=1)
 
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[VolumeStore]:
-    with closing(VolumeStore(tmp_path / "store.db")) as made:
+    with closing(VolumeStore(tmp_path / "volume" / "store.db")) as made:
         yield made
 
 
-def random_changes(rng: Random, tree: Tree) -> list[FileChange]:
-    above = rng.choice([b"", *(path + b"/" for path, (entry, _) in tree.items() if entry.kind == DIRECTORY)])
-    path = above + rng.choice([b"a", b"a.", b"a0", b"\xff\n'"])
-    sources = [source for source in tree if not path.startswith(source + b"/")]
-    if sources and path not in tree and rng.random() < 0.4:
-        return [PathRename(path, rng.choice(sources))]
-    if rng.random() < 0.35:
-        return [
-            rng.choice(
-                [
-                    PathDeletion(path),
-                    FileEntry(path, DIRECTORY, uid=999),
-                    FileEntry(path, SYMLINK, target=b"/etc"),
-                ]
-            )
-        ]
-    size = rng.choice([0, 1, 4096, 5000, 65536, 70000, 140000])
-    if rng.random() < 0.5:
-        # Whole blocks become chunks. So few contents make files and versions share them.
-        return file(path, b"".join(rng.choices(BLOCKS, k=3))[:size])
-    found: list[FileChange] = [FileEntry(path, FILE, 0o4755, mtime_ns=rng.randrange(-1, 2), size=size)]
-    for page in range(-(-size // 4096)):
-        if rng.random() < 0.4:
-            found.append(PageWrite(path, page, bytes([rng.randrange(3)]) * min(4096, size - page * 4096)))
-    return found
+def file(inode: int, data: bytes = b"", parent: int = ROOT, **fields: object) -> list[RowChange]:
+    record = FILE._replace(size=len(data), blocks=count_blocks(len(data)))._replace(**fields)
+    pages = [PageChange(inode, 0, data)] if data else []
+    return [InodeChange(inode, record), NameChange(parent, b"%d" % inode, inode), *pages]
 
 
-def read_inventory(store: VolumeStore, version: VolumeVersion) -> VolumeInventory:
-    list(store.fill_inventory(version, inventory := VolumeInventory(), invalidate_corrupt=False))
-    return inventory
+def directory(inode: int, parent: int = ROOT) -> list[RowChange]:
+    return [InodeChange(inode, ROOT_RECORD._replace(parent=parent)), NameChange(parent, b"%d" % inode, inode)]
+
+
+def delete(inode: int, parent: int = ROOT) -> list[RowChange]:
+    return [InodeChange(inode, None), NameChange(parent, b"%d" % inode, 0)]
+
+
+def exclude(inode: int, data: bytes) -> list[RowChange]:
+    change, name, pages = file(inode, data, links=0)
+    return [change._replace(local=LocalState(1)), name._replace(state=NameState.EXCLUDED), pages]
+
+
+def commit(store: VolumeStore, changes: list[RowChange]) -> VolumeVersion:
+    store.write(changes, CAPACITY_BYTES)
+    return store.commit(NO_POSITION)
+
+
+def write_epoch(store: VolumeStore, changes: list[RowChange]) -> None:
+    generation, epoch = store.mount_state
+    store.write_epoch(
+        MountState(generation, epoch + 1), decode_changes(encode_changes(changes)), CAPACITY_BYTES
+    )
+
+
+def collect(store: VolumeStore, *wanted: VolumeVersion) -> None:
+    while store.collect_garbage([version.number for version in (*wanted, store.metadata.head)]):
+        pass
+
+
+def scrub(store: VolumeStore) -> None:
+    cursor = scrub_content(store)
+    while cursor:
+        cursor = scrub_content(store, cursor)
+
+
+class ModelFile:
+    def __init__(self) -> None:
+        self.data = b""
+        self.present: set[int] = set()
+        self.is_shared = True
+
+    def describe(self, inode: int) -> list[RowChange]:
+        change, name = file(inode, size=len(self.data), blocks=len(self.present), links=int(self.is_shared))
+        return [change, name._replace(state=NameState.SHARED if self.is_shared else NameState.EXCLUDED)]
+
+    def resize(self, size: int) -> None:
+        self.data = self.data[:size].ljust(size, b"\0")
+        self.present &= set(range(count_blocks(size)))
+
+    def write(self, at: int, data: bytes) -> bytes:
+        data = data[: len(self.data) - at]
+        self.data = self.data[:at] + data + self.data[at + len(data) :]
+        self.present |= set(range(at // BLOCK_BYTES, count_blocks(at + len(data))))
+        return data
+
+
+def change_model(rng: Random, files: dict[int, ModelFile], store: VolumeStore) -> list[RowChange]:
+    inode, source = rng.sample(range(2, 6), 2)
+    model = files.setdefault(inode, ModelFile())
+    size = len(model.data)
+    action = rng.choice(["delete", "resize", "share", "hole", "copy", "chunk", "block", *["pages"] * 3])
+    block = rng.randrange(count_blocks(size) or 1)
+    content: list[RowChange] = []
+    if action == "resize" or not size:
+        model.resize(rng.choice([0, 1, 4096, 5000, 60000, 65536, 70000, 140000, 140000]))
+    elif action == "delete":
+        del files[inode]
+        return delete(inode)
+    elif action == "share":
+        model.is_shared = not model.is_shared
+    elif action == "hole":
+        model.write(block * BLOCK_BYTES, BLOCKS[0])
+        model.present.remove(block)
+        content = [HoleChange(inode, block, block + 1)]
+    elif action == "copy" and source in files:
+        model.data = files[source].data
+        model.present = set(files[source].present)
+        model.resize(size)
+        content = [ContentCopy(inode, source)]
+    elif action == "chunk":
+        chunk = VolumeChunk.from_data(model.write(block * BLOCK_BYTES, rng.choice(BLOCKS)))
+        store.stage([chunk], CAPACITY_BYTES, CAPACITY_BYTES)
+        content = [ChunkChange(inode, block, chunk.hash)]
+    elif action == "block":
+        content = [PageChange(inode, block * 16, model.write(block * BLOCK_BYTES, rng.choice(BLOCKS) * 2))]
+    else:
+        page = rng.randrange(size) // PAGE_BYTES
+        data = bytes([rng.randrange(3)]) * PAGE_BYTES * rng.randint(1, 4)
+        content = [PageChange(inode, page, model.write(page * PAGE_BYTES, data))]
+    return model.describe(inode) + content
+
+
+def compare_content(store: VolumeStore, version: int, files: dict[int, ModelFile]) -> None:
+    for inode, model in files.items():
+        assert store.reader.read(inode, 0, 200_000, version) == model.data.ljust(200_000, b"\0")
+        assert store.reader.find_path(inode, version) == b"%d" % inode
+        hashes = {at: hash_block(model.data[at * BLOCK_BYTES :][:BLOCK_BYTES]) for at in model.present}
+        assert {row.block: row.hash for row in store.reader.iterate_blocks(inode, version=version)} == hashes
+
+
+def write_as_pages(store: VolumeStore, files: dict[int, ModelFile]) -> VolumeVersion:
+    store.clear()
+    changes = []
+    for inode, model in files.items():
+        changes += model.describe(inode)
+        for at in range(0, len(model.data), PAGE_BYTES):
+            if at // BLOCK_BYTES in model.present:
+                changes.append(PageChange(inode, at // PAGE_BYTES, model.data[at : at + PAGE_BYTES]))
+    return commit(store, changes)
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("seed", range(4))
-def test_retained_versions_are_readable_and_diffable(
-    store: VolumeStore, seed: int, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("seed", range(6))
+def test_retained_versions_match_a_model_whatever_the_form_of_their_rows(
+    store: VolumeStore, tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if seed % 2:
-        monkeypatch.setattr(stores, "SORTED_MAX", 3)
-        monkeypatch.setattr(stores, "BATCH_ROWS", 5)
+        monkeypatch.setattr(collection, "COLLECTED_ROWS_MAX", 3)
+        monkeypatch.setattr(row_writer, "OPEN_INODES_MAX", 1)
     rng = Random(seed)
-    wanted = {EMPTY_VERSION: {}}
-    empty_bytes = store.used_bytes
-    for _ in range(60):
-        tree = wanted[store.metadata.head]
-        for _ in range(rng.randint(1, 4)):
-            store.write(batch := random_changes(rng, tree), CAPACITY_BYTES)
-            tree = apply_changes(tree, batch)
-            store.collect_garbage([version.number for version in wanted])
+    head: dict[int, ModelFile] = {}
+    retained = {EMPTY_VERSION: head}
+    for _ in range(80):
+        files = copy.deepcopy(head)
+        for _ in range(rng.randint(1, 3)):
+            write_epoch(store, [change for _ in range(3) for change in change_model(rng, files, store)])
+            store.collect_garbage([version.number for version in retained])
         if rng.random() < 0.2:
             store.discard()
-            continue
-        wanted = {version: retained for version, retained in wanted.items() if rng.random() < 0.8}
-        wanted |= {EMPTY_VERSION: {}, store.commit(NO_POSITION): tree}
-        old, new = sorted(rng.choices(list(wanted), k=2), key=lambda version: version.number)
-        assert (
-            apply_changes(
-                wanted[old], store.load_changes(new.number, store.plan_changes(old.number, new.number))
-            )
-            == wanted[new]
-        )
-        back = diff_inventories(had := read_inventory(store, new), read_inventory(store, old))
-        assert apply_changes(wanted[new], store.load_changes(old.number, back)) == wanted[old]
-        for path, (_, data) in wanted[new].items():
-            blocks = [data[at : at + 65536] for at in range(0, len(data), 65536)]
-            assert had.hashes.get(path, b"") == b"".join(map(protocol.hash_block, blocks))
-    assert sorted(path.name for path in store.path.parent.iterdir()) == ["store.db", "store.db-wal"]
+        else:
+            head = files
+            retained = {version: kept for version, kept in retained.items() if rng.random() < 0.85}
+            retained[store.commit(NO_POSITION)] = {
+                inode: model for inode, model in head.items() if model.is_shared
+            }
+        compare_content(store, NEWEST, head)
+        assert store.local_bytes == sum(len(model.data) for model in head.values() if not model.is_shared)
+        version = rng.choice(list(retained))
+        compare_content(store, version.number, retained[version])
+        list(verify_version(store, version))
+    scrub(store)
+    assert not store.corrupt_pages
+    with closing(VolumeStore(tmp_path / "pages" / "store.db")) as pages:
+        for version, files in retained.items():
+            assert write_as_pages(pages, files).totals == version.totals
+        assert not pages.reader.query("SELECT 1 FROM chunks")
     last = store.clear()
-    while store.collect_garbage([last.number]):
+    while store.collect_garbage([last.number], including_staged=True):
         pass
-    assert store.used_bytes == empty_bytes
+    for table in (*TABLE_KEYS, "chunks", "contents"):
+        assert not store.reader.query(f"SELECT 1 FROM {table}")
+
+
+def is_tree(inodes: dict[int, InodeRecord | None], names: dict[tuple[int, bytes], int]) -> bool:
+    shared = {inode: record for inode, record in inodes.items() if record and record.links}
+    links = [(parent, inode) for (parent, _), inode in names.items() if inode]
+    if any(inode not in shared or shared[inode].parent not in (0, parent) for parent, inode in links):
+        return False
+    reached = {ROOT}
+    for _ in links:
+        reached |= {inode for parent, inode in links if parent in reached and shared[inode].parent}
+    counted = all(record.links == list(names.values()).count(inode) for inode, record in shared.items())
+    return counted and all(parent in reached for parent, _ in links)
+
+
+@pytest.mark.extended
+def test_commit_accepts_exactly_the_valid_trees(store: VolumeStore) -> None:
+    rng = Random(0)
+    head: tuple[dict, dict] = ({}, {})
+    reasons = set()
+    for _ in range(1500):
+        inodes, names = map(dict, head)
+        inode = rng.randint(2, 5)
+        parent = rng.randint(1, 5)
+        changes = [NameChange(*key, 0) for key in names if names[key] == inode]
+        changes += rng.choice(
+            [directory(inode, parent), file(inode, parent=parent, links=rng.randrange(3)), delete(inode)]
+        )
+        changes = [change for change in changes if rng.random() < 0.85]
+        inodes |= {change.inode: change.record for change in changes if isinstance(change, InodeChange)}
+        names |= {change[:2]: change.inode for change in changes if isinstance(change, NameChange)}
+        write_epoch(store, changes)
+        if is_tree(inodes, names):
+            store.commit(NO_POSITION)
+            head = (inodes, names)
+            continue
+        with pytest.raises(MalformedMessageError) as refusal:
+            store.commit(NO_POSITION)
+        reasons.add(str(refusal.value))
+        store.discard()
+    assert len(reasons) == 4
 
 
 @pytest.mark.parametrize(
     "lie",
     [
-        [FileEntry(b"link", SYMLINK, target=b"/etc"), FileEntry(b"link/passwd", FILE)],
-        [FileEntry(b"no/folder", FILE)],
-        [PageWrite(b"nothing", 0, b"x")],
-        [FileEntry(b"f", FILE, size=1), PageWrite(b"f", 1, b"x")],
-        [FileEntry(b"f", FILE, size=9), PageWrite(b"f", 0, b"x")],
-        [FileEntry(b"f", FILE, size=protocol.FILE_BYTES_MAX)],
-        [PathRename(b"new", b"nothing")],
-        [FileEntry(b"f", FILE), FileEntry(b"g", FILE), PathRename(b"g", b"f")],
-        [FileEntry(b"f", FILE), PathRename(b"f", b"f")],
-        [FileEntry(b"f", FILE), PathRename(b"no/folder", b"f")],
-        [FileEntry(b"f", FILE), FileEntry(b"link", SYMLINK, target=b"/etc"), PathRename(b"link/f", b"f")],
-        [FileEntry(b"d", DIRECTORY), PathRename(b"d/inside", b"d")],
-        [FileEntry(b"d", DIRECTORY), FileEntry(b"d/" + b"f" * 2046, FILE), PathRename(b"dd", b"d")],
+        file(2, b"x", blocks=0),
+        file(2, size=1, blocks=1),
+        [change for inode in range(40) for change in directory(2 + inode, 2 + (inode + 1) % 40)],
     ],
 )
-def test_invalid_tree_changes_are_rejected_atomically(store: VolumeStore, lie: list[FileChange]) -> None:
-    with pytest.raises(MalformedMessageError):
+def test_invalid_open_version_is_refused_also_after_a_restart(tmp_path: Path, lie: list[RowChange]) -> None:
+    with closing(VolumeStore(tmp_path / "store.db")) as store:
         store.write(lie, CAPACITY_BYTES)
-    assert (
-        store.commit(NO_POSITION) == EMPTY_VERSION and not read_inventory(store, store.open_version).entries
-    )
+    with closing(VolumeStore(store.path)) as store, pytest.raises(MalformedMessageError):
+        store.commit(NO_POSITION)
 
 
 @pytest.mark.parametrize(
-    ("plan", "size"),
+    "lie",
     [
-        ([PageSpan(b"f", 0, 1 << 40, b"f")], 0),
-        ([PageSpan(b"f", -1, 1)], 1),
-        ([PageSpan(b"f", 0, 2)], 1),
-        ([PageSpan(b"f", 0, 1, b"f", 1)], 1),
-        ([PageSpan(b"f", 1 << 30, 1, b"f", 1 << 30)], 1),
-        ([], 3 << 20),
-        ([protocol.encode(PathDeletion(b"../x"))[4:]], 0),
-        ([protocol.encode(PathRename(b"../x", b"x"))[4:]], 0),
-        ([protocol.encode(PathRename(b"x", b"../x"))[4:]], 0),
-        ([protocol.encode(protocol.StartWorkload())[4:]], 0),
-        ("no plan", 0),
+        PageChange(9, 0, b"x"),
+        PageChange(ROOT, 0, b"x"),
+        PageChange(2, 1, b"\0"),
+        PageChange(2, 0, b"xx"),
+        PageChange(2, -1, b"x"),
+        HoleChange(2, 0, 1 << 63),
+        ContentCopy(2, 2),
+        ContentCopy(2, 9),
+        ChunkChange(2, 0, hash_block(b"?")),
+        ChunkChange(2, 0, hash_block(b"xx")),
+        ChunkChange(2, 1, hash_block(b"")),
+        NameChange(ROOT, b"..", 2),
+        NameChange(ROOT, b"a/b", 2),
+        NameChange(ROOT, b"a" * 256, 2),
+        NameChange(ROOT, b"a", ROOT),
+        NameChange(ROOT, b"a", MARKER_INODE),
+        NameChange(ROOT, b"a", 2, NameState.EXCLUDED),
+        InodeChange(1 << 63, FILE),
+        InodeChange(ROOT, FILE),
+        InodeChange(RULES_INODE, FILE),
+        InodeChange(2, FILE, LocalState(draft=3)),
+        InodeChange(2, FILE._replace(links=0)),
+        InodeChange(2, FILE._replace(size=1 << 63)),
+        InodeChange(2, FILE._replace(mtime_ns=1 << 63)),
+        InodeChange(2, FILE._replace(mode=stat.S_IFBLK)),
+        InodeChange(2, FILE._replace(mode=stat.S_IFLNK, target=b"a" * 4096)),
+        InodeChange(2, FILE._replace(xattrs=((b"a", b""), (b"a", b"")))),
+        InodeChange(2, FILE._replace(xattrs=((b"a", NOISE * 2),))),
     ],
 )
-def test_invalid_replication_piece_is_rejected(store: VolumeStore, plan: object, size: int) -> None:
+def test_invalid_changes_are_rejected_atomically(store: VolumeStore, lie: RowChange) -> None:
+    before = store.metadata
     with pytest.raises(MalformedMessageError):
-        wire.decode_part(
-            store, wire.SegmentPart(wire.compress(msgspec.msgpack.encode(plan)), wire.compress(bytes(size)))
-        )
+        store.write([*file(2, b"x"), lie], CAPACITY_BYTES, [VolumeChunk.from_data(b"xx")])
+    assert store.metadata == before and not store.reader.list_names(ROOT, b"", 1)
 
 
-@pytest.mark.parametrize("limit", ["RENAMED_ENTRIES_MAX", "INVENTORY_BYTES_MAX"])
-def test_work_of_renames_is_bounded(store: VolumeStore, monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
-    store.write([FileEntry(b"d", DIRECTORY), FileEntry(b"d/f", FILE)], CAPACITY_BYTES)
-    monkeypatch.setattr(stores, limit, 7)
+def test_damaged_encoding_is_refused_or_canonical() -> None:
+    changes = [
+        *exclude(2, b"x"),
+        *delete(3),
+        annotate(RULES_INODE, b"r"),
+        HoleChange(2, 0, 1),
+        ContentCopy(2, 3),
+    ]
+    data = encode_changes(changes)
+    assert decode_changes(data) == changes
+    for at in range(len(data)):
+        for damaged in data[:at], data[:at] + b"\xff" + data[at + 1 :]:
+            try:
+                decoded = decode_changes(damaged)
+            except MalformedMessageError:
+                continue
+            assert encode_changes(decoded) == damaged
+
+
+def test_work_and_space_of_short_changes_are_bounded(
+    store: VolumeStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pages = [PageChange(2, page, NOISE[:PAGE_BYTES]) for page in range(16)]
+    commit(store, [*file(2, size=BLOCK_BYTES, blocks=1, xattrs=((b"a", NOISE),)), *pages, *file(3)])
+    copies = (change for at in range(4, 99) for change in (*file(at, size=BLOCK_BYTES), ContentCopy(at, 2)))
+    with pytest.raises(NoRoomError):
+        store.write(copies, store.used_bytes)
+    assert next(copies)
+    monkeypatch.setattr(row_writer, "COPIED_BLOCKS_MIN", 50)
     with pytest.raises(MalformedMessageError):
-        store.write([PathRename(b"long", b"d"), PathRename(b"d", b"long")] * 2, CAPACITY_BYTES)
+        commit(store, [ContentCopy(3, 2)] * 99)
+    monkeypatch.setattr(row_writer, "OPEN_INODES_MAX", 1)
+    with pytest.raises(MalformedMessageError):
+        commit(store, pages)
 
 
-def shuffle_tree(rng: Random, tree: Tree) -> list[FileChange | PathRename]:
-    """Return a change that is mostly a rename. Its few names collide, also with the temporary ones."""
-    above = rng.choice([b"", *(path + b"/" for path, (entry, _) in tree.items() if entry.kind == DIRECTORY)])
-    path = above + rng.choice([b"0", b"0.", b"\xff"])
-    sources = [source for source in tree if not (path + b"/").startswith(source + b"/")]
-    if not sources or rng.random() < 0.3:
-        return rng.choice([[FileEntry(path, DIRECTORY, uid=rng.randrange(9))], file(path, rng.randbytes(9))])
-    source = rng.choice(sources)
-    if path not in tree:
-        return [PathRename(path, source)]
-    is_swap = not source.startswith(path + b"/") and rng.random() < 0.8
-    vacate = PathRename(source, path) if is_swap else PathDeletion(path)
-    return [PathRename(b"aside", source), vacate, PathRename(path, b"aside")]
+def test_hostile_numbers_do_not_exhaust_the_inodes(store: VolumeStore) -> None:
+    commit(store, [*file(7), annotate(RULES_INODE, b"rules")])
+    assert store.reader.find_next_inode() == 8
+    commit(store, file(INODE_MAX - 2) + file(FREE_INODES_MIN))
+    store.commit(NO_POSITION, 1 << 70)
+    assert store.reader.find_next_inode() == FREE_INODES_MIN + 1
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("seed", range(2))
-def test_receiver_reaches_any_version_across_renames(store: VolumeStore, tmp_path: Path, seed: int) -> None:
-    rng = Random(seed)
-    trees: dict[VolumeVersion, Tree] = {}
-    tree: Tree = {}
-    base = EMPTY_VERSION
-    with closing(VolumeStore(tmp_path / "other" / "store.db")) as other:
-        for _ in range(100):
-            for _ in range(rng.randint(1, 6)):
-                store.write(batch := shuffle_tree(rng, tree), CAPACITY_BYTES)
-                tree = apply_changes(tree, batch)
-            trees[store.commit(NO_POSITION)] = tree
-            store.collect_garbage([base.number, *(version.number for version in list(trees)[-6:])])
-            wanted = rng.choice(list(trees)[-6:])
-            changes = store.load_changes(wanted.number, store.plan_changes(base.number, wanted.number))
-            had = {data for _, data in trees.get(base, {}).values()}
-            assert not any(change.data in had for change in changes if isinstance(change, PageWrite))
-            other.write(changes, CAPACITY_BYTES)
-            received = other.commit(NO_POSITION)
-            other.collect_garbage([received.number])
-            assert received.totals == wanted.totals
-            listed = read_inventory(other, received).entries.values()
-            assert received.totals.listed_bytes == sum(map(protocol.measure_listed_bytes, listed))
-            contents = other.load_changes(received.number, other.plan_contents(received.number))
-            assert apply_changes({}, contents) == trees[wanted]
-            base = wanted
+def test_only_other_writers_fence_a_mount(store: VolumeStore) -> None:
+    fences = [store.discard, store.clear, store.begin_mount, lambda: store.write(file(9), CAPACITY_BYTES)]
+    for number, fence in enumerate(fences, 2):
+        generation = store.begin_mount().generation
+        write_epoch(store, file(number))
+        store.relabel(NO_POSITION)
+        store.set_annotation(MARKER_INODE, b"passed")
+        assert store.reader.read_mount_state() == (generation, 1)
+        with pytest.raises(StaleEpochError):
+            store.write_epoch(MountState(generation, 3), [], CAPACITY_BYTES)
+        with pytest.raises(MalformedMessageError):
+            write_epoch(store, [annotate(MARKER_INODE, b"forged")])
+        fence()
+        assert store.reader.read_mount_state().generation != generation
+        with pytest.raises(StaleEpochError):
+            store.write_epoch(MountState(generation, 2), [], CAPACITY_BYTES)
+    assert [row.inode for row in store.reader.list_names(ROOT, b"", 9)] == [9]
+
+
+def test_snapshot_retains_no_local_content(store: VolumeStore) -> None:
+    commit(store, file(2, NOISE + b"x"))
+    write_epoch(store, exclude(2, NOISE + b"x"))
+    store.commit(NO_POSITION)
+    write_epoch(store, exclude(3, BLOCKS[1] + b"y"))
+    assert not store.has_shared_changes
+    collect(store, snapshot := store.commit(NO_POSITION))
+    assert snapshot.totals == EMPTY_VERSION.totals and store.local_bytes == 2 * BLOCK_BYTES + 2
+    commit(store, file(4))
+    assert list(store.measure_old_content([snapshot.number])) == [frozenset()]
+    collect(store, snapshot)
+    assert not store.local_bytes and not store.reader.query("SELECT 1 FROM contents")
 
 
 def test_snapshot_shares_a_renamed_file_until_it_is_deleted(store: VolumeStore) -> None:
-    store.write(file(b"old", content := BLOCKS[2] + b"a page of its own"), CAPACITY_BYTES)
-    snapshot = store.commit(NO_POSITION)
-    for change, old_bytes in (PathRename(b"new", b"old"), 0), (PathDeletion(b"new"), len(content)):
-        store.write([change], CAPACITY_BYTES)
-        store.collect_garbage([snapshot.number, store.commit(NO_POSITION).number])
+    snapshot = commit(store, file(2, content := NOISE + b"a page of its own"))
+    rename = [NameChange(ROOT, b"2", 0), NameChange(ROOT, b"new", 2)]
+    for changes, old_bytes in (rename, 0), ([*delete(2), NameChange(ROOT, b"new", 0)], len(content)):
+        collect(store, snapshot, commit(store, changes))
         assert old_bytes <= sum(store.measure_old_content([snapshot.number]).values()) < old_bytes + 2000
-        assert store.read(snapshot.number, b"old", 0, len(content)) == content
+        assert store.reader.read(2, 0, len(content), snapshot.number) == content
 
 
-def test_small_changes_do_not_scan_the_store(store: VolumeStore) -> None:
-    store.write([change for number in range(500) for change in file(b"%d" % number, b"x")], CAPACITY_BYTES)
-    base = store.commit(NO_POSITION)
-    instructions = []
-    store._db.set_progress_handler(lambda: instructions.append(100), 100)
-    store.write([PathDeletion(b"1"), PathRename(b"1", b"2"), *file(b"new", b"y")], CAPACITY_BYTES)
-    list(store.plan_changes(base.number, store.commit(NO_POSITION).number))
-    assert store.find_page((b"1", 0, protocol.hash_page(b"x"))) == b"x"
-    assert sum(instructions) < 3000
+def test_small_changes_scan_neither_the_store_nor_old_versions(store: VolumeStore) -> None:
+    def change(number: int) -> None:
+        commit(store, directory(3) + file(2, b"%d" % number, 3))
+        store.reader.read(2, 0, 1)
+        store.reader.find_path(2)
+        store.reader.list_names(3, b"", 9)
+        store.reader.find_next_inode()
+        commit(store, delete(2, 3) + delete(3))
+
+    def count_instructions() -> int:
+        instructions = []
+        store._db.set_progress_handler(lambda: instructions.append(1), 1)
+        change(0)
+        store._db.set_progress_handler(None, 0)
+        return len(instructions)
+
+    change(0)
+    few = count_instructions()
+    commit(store, [change for inode in range(4, 300) for change in file(inode, b"x")])
+    for number in range(60):
+        change(number)
+    assert count_instructions() < few + 100
 
 
-def test_sparse_file_counts_by_its_data_in_either_form(store: VolumeStore) -> None:
-    def write(*changes: FileChange) -> int:
-        store.write(changes, CAPACITY_BYTES)
-        return store.commit(NO_POSITION).totals.size_bytes - protocol.DENSE_BYTES
+def test_library_takes_its_size_and_a_full_store_can_delete_it(store: VolumeStore) -> None:
+    empty_bytes = store.used_bytes
+    library = [change for inode in range(2, 302) for change in file(inode, os.urandom(20_000))]
+    version = commit(store, library)
+    assert store.used_bytes - empty_bytes < 1.1 * version.totals.size_bytes
+    before = (store.metadata, store._db.total_changes)
+    store.write(library, 0)
+    assert (store.metadata, store._db.total_changes) == before
+    with pytest.raises(NoRoomError):
+        store.write([*delete(2), *delete(3), *file(999, NOISE)], 0)
+    touch = InodeChange(ROOT, ROOT_RECORD._replace(mtime_ns=1))
+    store.write([touch, *(change for inode in range(2, 302) for change in delete(inode))], 0)
+    collect(store, store.commit(NO_POSITION))
+    store.shrink()
+    assert store.path.stat().st_size == empty_bytes and not store.overhead_bytes
 
-    far = 1 << 20
-    assert write(FileEntry(b"a", FILE, size=16 << 30)) == 0
-    assert write(PageWrite(b"a", 0, BLOCKS[2]), PageWrite(b"a", far, BLOCKS[3])) == 3 * 4096
-    assert write(PageWrite(b"a", far + 9, BLOCKS[2][:4096])) == 4 * 4096
-    assert len(list(diff_inventories(VolumeInventory(), read_inventory(store, store.metadata.head)))) == 3
-    assert write(FileEntry(b"a", FILE, size=far * 4096 + 10)) == 10
-    assert write(PathDeletion(b"a")) == -protocol.DENSE_BYTES
 
-
-def test_missing_row_is_detected_as_corruption(store: VolumeStore) -> None:
-    store.write([*file(b"f", b"x" * 9000), PageWrite(b"f", 0, b"y" * 4096)], CAPACITY_BYTES)
-    version = store.commit(NO_POSITION)
-    store._db.execute("DELETE FROM items WHERE page = 1")
-    with pytest.raises(CorruptStoreError):
-        read_inventory(store, version)
+def test_sparse_file_counts_by_its_blocks(store: VolumeStore) -> None:
+    assert commit(store, file(2, size=16 << 30)).totals.size_bytes == DENSE_BYTES
+    pages = [PageChange(2, 32 * block, b"x") for block in range(1025)]
+    assert commit(store, file(2, size=16 << 30, blocks=1025) + pages).totals.size_bytes == 1025 * BLOCK_BYTES
+    assert commit(store, delete(2)).totals == EMPTY_VERSION.totals
 
 
 @pytest.mark.parametrize(
     "damage",
     [
-        "DELETE FROM items WHERE page = 16",
-        "UPDATE items SET page = 32 WHERE page = 16",
-        "UPDATE items SET value = CAST(zeroblob(16) || substr(value, 17) AS BLOB) WHERE page = 16",
-        "DELETE FROM items WHERE page >= 0",
-        "UPDATE items SET number = 9 WHERE page < 0",
-        "UPDATE items SET owner = 9 WHERE page = 16",
-        "UPDATE items SET owner = x'67' WHERE page < 0",
+        "DELETE FROM blocks WHERE block = 1",
+        "UPDATE blocks SET block = 9 WHERE block = 1",
+        "UPDATE blocks SET inode = 9 WHERE block = 1",
+        "UPDATE blocks SET hash = zeroblob(16)",
+        "UPDATE blocks SET overlays = NULL",
         "DELETE FROM chunks",
         "UPDATE chunks SET page_hashes = zeroblob(256)",
+        "DELETE FROM inodes",
+        "UPDATE inodes SET value = substr(value, 2)",
+        "UPDATE inodes SET value = 7",
+        "UPDATE names SET inode = 1",
+        "UPDATE names SET name = CAST(x'ff' AS TEXT)",
     ],
 )
-def test_damaged_chunk_row_is_detected_as_corruption(store: VolumeStore, damage: str) -> None:
-    store.write(file(b"f", BLOCKS[1] + BLOCKS[2] + BLOCKS[0]), CAPACITY_BYTES)
-    version = store.commit(NO_POSITION)
+def test_reads_and_the_scrub_detect_damaged_rows(store: VolumeStore, damage: str) -> None:
+    version = commit(store, file(2, BLOCKS[1] + NOISE + b"x"))
     store._db.execute(damage)
     with pytest.raises(CorruptStoreError):
-        read_inventory(store, version)
-        store.read(version.number, b"f", 16, 4096)
+        inode = store.reader.list_all_names((0, b""), 1)[0].inode
+        store.reader.read(inode, 0, store.reader.read_inode(inode).record.size)
+    with pytest.raises(CorruptStoreError):
+        scrub(store)
+        list(verify_version(store, version))
 
 
-def write_as_pages(store: VolumeStore, batch: list[FileChange]) -> None:
-    """Write one page at a time, which gives the rows of a version 1 store."""
-    for change in batch:
-        pages = range(0, len(change.data), 4096) if isinstance(change, PageWrite) else ()
-        single = [
-            PageWrite(change.path, change.first_page + at // 4096, change.data[at : at + 4096])
-            for at in pages
-        ]
-        store.write(single or [change], CAPACITY_BYTES)
+@pytest.mark.parametrize("table", ["names", "blocks"])
+def test_scrub_detects_lost_rows_that_no_read_can_miss(store: VolumeStore, table: str) -> None:
+    version = commit(store, file(2, b"x", size=1 << 20))
+    store._db.execute(f"DELETE FROM {table}")
+    with pytest.raises(CorruptStoreError):
+        list(verify_version(store, version))
 
 
-def count_chunk_rows(store: VolumeStore) -> int:
-    return store._query_value("SELECT count(*) FROM items WHERE page >= 0 AND length(value) = 32")
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize("seed", range(2))
-def test_digest_ignores_the_form_of_the_rows(store: VolumeStore, tmp_path: Path, seed: int) -> None:
-    rng = Random(seed)
-    tree = {}
-    versions = {}
-    path = tmp_path / "pages" / "store.db"
-    with closing(VolumeStore(path)) as pages:
-        for number in range(40):
-            batch = random_changes(rng, tree) if number % 8 else file(b"%d" % number, rng.randbytes(140_000))
-            tree = apply_changes(tree, batch)
-            store.write(batch, CAPACITY_BYTES)
-            write_as_pages(pages, batch)
-            versions[version := pages.commit(NO_POSITION)] = tree
-            assert version.totals == store.commit(NO_POSITION).totals
-        assert count_chunk_rows(store) and not count_chunk_rows(pages)
-        for version, tree in versions.items():
-            read_inventory(pages, version)
-            changes = pages.load_changes(version.number, pages.plan_changes(0, version.number))
-            assert apply_changes({}, changes) == tree
-
-
-def test_a_plan_leaves_out_the_unchanged_pages_of_a_split_chunk(store: VolumeStore) -> None:
-    store.write(whole := file(b"table", BLOCKS[2]), CAPACITY_BYTES)
-    old = store.commit(NO_POSITION)
-    store.write([PageWrite(b"table", 3, b"\1" * 4096), PageWrite(b"table", 9, bytes(4096))], CAPACITY_BYTES)
-    new = store.commit(NO_POSITION)
-    spans = [PageSpan(b"table", page, 4096, b"table") for page in (3, 9)]
-    assert list(store.plan_changes(old.number, new.number)) == [whole[0], *spans]
-    assert list(store.plan_changes(new.number, old.number))[1:] == [PageSpan(b"table", 0, 65536, b"table")]
+@pytest.mark.parametrize("damage", ["DELETE FROM contents", "UPDATE contents SET data = x'07'"])
+def test_corrupt_pages_of_a_snapshot_are_found_and_repaired(store: VolumeStore, damage: str) -> None:
+    snapshot = commit(store, file(2, bytes(40 * BLOCK_BYTES)) + file(3, NOISE + b"x"))
+    commit(store, delete(3))
+    store._db.execute(damage)
+    scrub(store)
+    assert len(store.corrupt_pages) == 17
+    with pytest.raises(CorruptPageError) as failure:
+        store.reader.read(3, 16, 1, snapshot.number)
+    assert (key := failure.value.page) == (3, 16, hash_page(b"x"))
+    assert not store.find_page(key) and not store.repair_page(key, b"y")
+    assert store.repair_page(key, b"x") and store.find_page(key) == b"x"
+    commit(store, file(4, BLOCKS[1][:PAGE_BYTES] + NOISE))
+    assert not store.corrupt_pages
+    assert store.reader.read(3, 0, BLOCK_BYTES + 1, snapshot.number) == NOISE + b"x"
 
 
 def test_staged_chunks_are_bounded_and_collected_only_while_unused(store: VolumeStore) -> None:
     used, *unused = (VolumeChunk.from_data(Random(number).randbytes(65536)) for number in range(4))
     store.stage([used, *unused], CAPACITY_BYTES, CAPACITY_BYTES)
     assert store.commit(NO_POSITION) == EMPTY_VERSION and not store.collect_garbage([0])
-    store.write([FileEntry(b"f", FILE, size=65536), ChunkWrite(b"f", 0, used.hash)], CAPACITY_BYTES)
+    store.write([*file(2, size=65536, blocks=1), ChunkChange(2, 0, used.hash)], CAPACITY_BYTES)
     store.stage(unused[:1], CAPACITY_BYTES, 2 * 65536)
     assert sum(chunk.hash in store.chunks for chunk in unused) == 2
     store.collect_garbage([0], including_staged=True)
     assert not any(chunk.hash in store.chunks for chunk in unused)
-    assert store.read(store.commit(NO_POSITION).number, b"f", 0, 65536) == used.data
+    assert store.reader.read(2, 0, 65536, store.commit(NO_POSITION).number) == used.data
 
 
-@pytest.mark.parametrize(("size", "first", "known"), [(65536, 0, False), (9000, 0, True), (1 << 20, 1, True)])
-def test_chunk_that_is_unknown_or_does_not_fit_is_rejected(
-    store: VolumeStore, size: int, first: int, known: bool
+def test_old_store_is_refused_unchanged(tmp_path: Path) -> None:
+    with closing(sqlite3.connect(path := tmp_path / "store.db")) as old:
+        old.executescript("PRAGMA journal_mode = WAL; CREATE TABLE items (owner); PRAGMA user_version = 5")
+    before = path.read_bytes()
+    with pytest.raises(CollaError) as refusal:
+        VolumeStore(path)
+    assert refusal.value.code == "format_too_old" and path.read_bytes() == before
+
+
+def test_log_that_a_stopped_reader_pins_counts_as_used(
+    store: VolumeStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    chunk = VolumeChunk.from_data(BLOCKS[2])
-    changes = [FileEntry(b"f", FILE, size=size), ChunkWrite(b"f", first, chunk.hash)]
-    with pytest.raises(MalformedMessageError):
-        store.write(changes, CAPACITY_BYTES, [chunk] if known else [])
+    def rewrite() -> None:
+        for _ in range(30):
+            store.write(file(2, os.urandom(BLOCK_BYTES)), 1 << 20)
+            collect(store, store.commit(NO_POSITION))
+
+    monkeypatch.setattr(database, "LOG_BYTES_MAX", 1 << 20)
+    with closing(connect_read_only(store.path)) as connection:
+        reader = StoreReader(connection)
+        with reader.transaction():
+            reader.read_mount_state()
+            with pytest.raises(NoRoomError):
+                rewrite()
+            assert 1 << 20 < store.overhead_bytes < 2 << 20
+        rewrite()
 
 
-async def test_streams_share_upload_limit_and_commit_overtakes_initial_sync() -> None:
-    upload = wire.UploadLimiter(lambda: 1_000_000)
-    clock = asyncio.get_running_loop().time
-    began_s = clock()
-    copies = asyncio.gather(*(upload.send(stream_pair()[0], bytes(200_000)) for _ in range(2)))
-    await asyncio.sleep(0)
-    await upload.send(stream_pair()[0], b"a commit")
-    assert not copies.done()
-    await copies
-    assert clock() - began_s >= 0.39 - wire.BURST_S
+LOCKER = """
+import fcntl, sys
+fcntl.lockf(file := open(sys.argv[1] + "-shm"), fcntl.LOCK_SH)
+print(flush=True)
+sys.stdin.read()
+"""
+READER = """
+import os, select, sys
+from colla.volume_fs.reader import StoreReader, connect_read_only
+assert not os.access(sys.argv[1] + "-shm", os.W_OK)
+reader = StoreReader(connect_read_only(sys.argv[1]))
+while True:
+    is_asked = select.select([0], [], [], 0)[0]
+    with reader.transaction():
+        number = reader.read_inode(2).record.uid
+        assert reader.read(2, 0, 9000) == bytes([number]) * 9000
+    if is_asked:
+        if not os.read(0, 1):
+            break
+        print(number, flush=True)
+"""
+KILLED_WRITER = """
+import os, pathlib, sys
+from colla.node.volumes.storage.store import VolumeStore
+from colla.volume_fs.changes import decode_changes
+store = VolumeStore(pathlib.Path(sys.argv[1]))
+store.write(decode_changes(sys.stdin.buffer.read()), 1 << 30)
+with store.transaction():
+    store.clear()
+    store._db.execute("INSERT INTO contents VALUES (NULL, zeroblob(4000000))")
+    os.kill(os.getpid(), 9)
+"""
+
+
+@pytest.mark.extended
+def test_hostile_lock_fails_a_write_instead_of_blocking_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(database, "LOCK_WAIT_MS", 10)
+    with closing(VolumeStore(tmp_path / "store.db")) as store:
+        command = [sys.executable, "-c", LOCKER, store.path]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as locker:
+            assert locker.stdout.readline()
+            with pytest.raises(CollaError, match="locked it"), translate_store_errors(store.path):
+                commit(store, file(2))
+        assert commit(store, file(2)).totals.entries == 1
+
+
+@pytest.mark.extended
+@pytest.mark.skipif(not shutil.which("bwrap"), reason="needs bubblewrap")
+@pytest.mark.parametrize("starts_after_crash", [False, True])
+def test_reader_on_a_read_only_mount_follows_a_node_that_restarts(
+    tmp_path: Path, starts_after_crash: bool
+) -> None:
+    def fill(number: int) -> list[RowChange]:
+        return file(2, bytes([number]) * 9000, uid=number)
+
+    def crash(number: int) -> None:
+        command = [sys.executable, "-c", KILLED_WRITER, path]
+        assert subprocess.run(command, input=encode_changes(fill(number)), check=False).returncode == -9
+
+    def ask() -> int:
+        reader.stdin.write(b"?")
+        return int(reader.stdout.readline())
+
+    path = tmp_path / "store.db"
+    if starts_after_crash:
+        crash(1)
+    else:
+        with closing(VolumeStore(path)) as store:
+            commit(store, fill(1))
+    command = ["bwrap", "--ro-bind", "/", "/", sys.executable, "-c", READER, path]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as reader:
+        assert ask() == 1
+        for _ in range(2):
+            with closing(VolumeStore(path)) as store:
+                for number in range(2, 60):
+                    collect(store, commit(store, fill(number) + file(3, os.urandom(100_000))))
+                    if number % 10 == 0:
+                        store.shrink()
+                    assert ask() == number
+            assert ask() == 59
+            crash(99)
+            assert ask() == 99
+    assert reader.returncode == 0

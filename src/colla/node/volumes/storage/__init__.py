@@ -6,6 +6,6 @@
 - `chunks`: the blocks that files and versions share.
 - `collection`: measures and frees what only old versions have.
 - `scrub`, `scrub_schedule`, `page_repair`: find and repair corruption.
-- `diff`: the changes between two versions.
+- `diff`, `comparison`: the changes between two versions of one store, and of two stores.
 - `path_reader`, `path_writer`: read and write versions by path.
 """

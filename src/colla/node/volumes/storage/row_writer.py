@@ -7,7 +7,7 @@ from typing import Final, assert_never
 
 from msgspec.structs import replace
 
-from colla.capture.protocol import BLOCK_BYTES, MalformedMessageError
+from colla.capture.protocol import BLOCK_BYTES, PAGE_BYTES, MalformedMessageError
 from colla.node.volumes.storage.block_writer import ROW_BYTES, BlockWriter, OpenInode, build_ending
 from colla.node.volumes.storage.chunks import ChunkTable
 from colla.node.volumes.storage.database import StoreDatabase
@@ -34,6 +34,7 @@ from colla.volume_fs.rows import (
     NameState,
     compute_name_checksum,
     encode_inode_row,
+    encode_record,
     encode_sum,
     measure_inode,
     weigh_inode,
@@ -98,7 +99,7 @@ class RowWriter:
             case ChunkChange(inode, block, chunk_hash):
                 self._blocks.write_chunk(self._open_file(inode), block, chunk_hash)
             case HoleChange(inode, first_block, end_block):
-                self._blocks.punch_hole(self._open_inode(inode), first_block, end_block)
+                self._blocks.punch_hole(self._open_content(inode), first_block, end_block)
             case ContentCopy(inode, source):
                 self._copy(self._open_file(inode), self._open_file(source))
             case _:
@@ -151,17 +152,29 @@ class RowWriter:
             self._inodes[number] = OpenInode(number, stored, self._version)
         return self._inodes[number]
 
+    def _open_content(self, number: int) -> OpenInode:
+        if number in self._inodes:
+            return self._inodes[number]
+        inode = self._open_inode(number)
+        # A change of a few bytes has the inode's row rewritten, with all of its extended attributes.
+        if inode.record and inode.record.xattrs:
+            self._count_copied(len(encode_record(inode.record)) // PAGE_BYTES)
+        return inode
+
     def _open_file(self, number: int) -> OpenInode:
-        file = self._open_inode(number)
+        file = self._open_content(number)
         if file.record is None or not stat.S_ISREG(file.record.mode):
             raise MalformedMessageError("the content does not belong to a file")
         return file
 
     def _copy(self, file: OpenInode, source: OpenInode) -> None:
-        self._copyable_blocks -= source.stored_blocks
+        self._count_copied(source.stored_blocks)
+        self._blocks.copy(file, source)
+
+    def _count_copied(self, blocks: int) -> None:
+        self._copyable_blocks -= blocks
         if self._copyable_blocks < 0:
             raise MalformedMessageError("the changes copy too much")
-        self._blocks.copy(file, source)
 
     def _set_inode(self, change: InodeChange) -> None:
         inode = self._open_inode(change.inode)
