@@ -7,7 +7,8 @@ is closed. Each message on the connection is one line of JSON.
 Only a process that uses the mount can make the kernel hand over what was written through a mapping. So for
 each `FlushBarrier` of the node and each `FlushRequest` of the server, the sidecar calls fdatasync on the
 files of the latest `FlushRequest`, and sends `TakePoint`. The server then answers the node directly. A
-connection begins with the empty list, whose number is 0. This module uses only the standard library.
+connection begins with the empty list, whose number is 0, and there is no point before its first `TakePoint`.
+This module uses only the standard library.
 """
 
 from __future__ import annotations
@@ -20,6 +21,10 @@ from .protocol import LOCAL_PREFIX, MalformedMessageError
 
 ALIAS_PREFIX: Final = LOCAL_PREFIX + b"inode-"
 """This name in the mount's root, followed by an inode number, is the *alias* of a file that is open."""
+UNPUBLISHED_XATTR: Final = b"colla.unpublished"
+"""An unlisted extended attribute that a background file has until other nodes get its present content."""
+UNSEEDED_XATTR: Final = b"colla.unseeded"
+"""Another one, which a persistent directory has if the stored volume lacked it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -76,7 +76,6 @@ class Epoch:
         barrier: The highest `FlushBarrier` of this connection that the point answers, or 0.
         written_bytes: The write count at its end, to which a `WriteAllowance` refers.
         pause_us: How long the program was frozen for the point.
-        rules: The new encoded rules for local names, or b"" if they stay.
     """
 
     number: int
@@ -85,7 +84,6 @@ class Epoch:
     barrier: int = 0
     written_bytes: int = 0
     pause_us: int = 0
-    rules: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +117,7 @@ class EpochRefused:
 class PrecopyRequest:
     """Asks the node to send the chunks of closed background files to the standbys, at the lowest priority.
 
-    The inodes are local, and their epochs are stored. They may have changed or be gone since. After
+    The inodes are local, and their epochs precede this. They may have changed or be gone since. After
     `PrecopyDone`, which promises nothing, the server publishes the unchanged ones in an ordinary epoch.
     """
 
@@ -128,7 +126,10 @@ class PrecopyRequest:
 
 @dataclass(frozen=True, slots=True)
 class RepairRequest:
-    """Asks the node to fetch a corrupt page of the newest rows. The program's request waits meanwhile."""
+    """Asks the node to fetch a corrupt page of the newest rows. The program's request waits meanwhile.
+
+    With the inode 0, it reports other damage and gets no reply. The node then verifies the store.
+    """
 
     inode: int
     page: int
@@ -162,7 +163,7 @@ MountMessage = (
 )
 
 _FIELDS: Final[dict[type[MountMessage], str]] = {
-    ServerHello: "Qqqq", MountAccepted: "q", Epoch: "qy?QqQy", BarrierReached: "Qq", EpochStored: "q",
+    ServerHello: "Qqqq", MountAccepted: "q", Epoch: "qy?QqQ", BarrierReached: "Qq", EpochStored: "q",
     EpochRefused: "q", PrecopyRequest: "n", PrecopyDone: "", RepairRequest: "qIy", RepairResult: "qI?",
     CaptureStatus: "tttt", SizeLimit: "Q", WriteAllowance: "qq", WorkloadExited: "",
 }  # fmt: skip

@@ -38,7 +38,6 @@ from ..protocol import (
     hash_block,
     is_valid_path,
 )
-from ..wal_index import resembles_wal_index
 from .inotify import METADATA, OPEN, SUSPECT, WRITTEN, InotifyWatcher
 from .inventory import (
     ENTRIES_MAX,
@@ -52,6 +51,7 @@ from .inventory import (
 )
 from .ledger import CaptureLedger, LedgerEntry, is_racy
 from .metadata import can_store_xattrs, inspect_path
+from .wal_index import resembles_wal_index
 
 PATHS_MAX: Final = 100_000
 """How many paths are remembered as dirty, as noted or as too large."""

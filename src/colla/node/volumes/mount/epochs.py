@@ -27,7 +27,7 @@ from colla.volume_fs.protocol import (
     Epoch,
     ServerHello,
 )
-from colla.volume_fs.rows import MARKER_INODE, RULES_INODE, MountState
+from colla.volume_fs.rows import MARKER_INODE, MountState
 
 OVER_LIMIT = "the data exceeds the `size` limit in [volume]"
 LOCAL_SPARE_BYTES = 4 << 30
@@ -100,8 +100,6 @@ class EpochWriter:
         with store.transaction():
             total_bytes = _count_all_bytes(store)
             store.write_epoch(state, iterate_changes(epoch.changes), capacity_bytes)
-            if epoch.rules:
-                store.set_annotation(RULES_INODE, epoch.rules)
             if bytes_max:
                 _check_size(store, bytes_max, total_bytes, is_point=epoch.is_point)
             if not epoch.is_point or self._ingest.is_withholding:

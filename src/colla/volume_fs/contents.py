@@ -1,0 +1,154 @@
+"""Reads and changes the content of files.
+
+Each operation reads and checks everything first, so that a corrupt page or a limit leaves the file as it was.
+
+Invariant: the bytes of a file's last page beyond its size are zeros.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from colla.capture.file_tree import SQLITE_MAGIC
+from colla.capture.protocol import BLOCK_BYTES, PAGE_BYTES, count_blocks
+from colla.volume_fs.epochs import Inode
+from colla.volume_fs.quota import LENGTH_BYTES_MAX, VolumeLimit, VolumeQuotaError
+from colla.volume_fs.rows import BLOCK_PAGES, END_BLOCK
+from colla.volume_fs.tree import SQLITE_SUFFIXES, VolumeTree
+
+
+class FileContents:
+    """The operations on content, which raise `OSError`. Offsets and counts are in bytes."""
+
+    def __init__(self, tree: VolumeTree) -> None:
+        self._tree = tree
+        self._inodes = tree.inodes
+        self._pages = tree.inodes.pages
+
+    def read(self, inode: Inode, offset: int, count: int) -> bytes:
+        """Return a part of a file, which is shorter than `count` only at the file's end."""
+        content = self._inodes.get_content(inode)
+        end = min(offset + count, content.size)
+        if offset >= end:
+            return b""
+        first, lead = divmod(offset, PAGE_BYTES)
+        pages = self._pages.read(content.number, first, -(-end // PAGE_BYTES))
+        return b"".join(pages)[lead : lead + end - offset]
+
+    def iterate_blocks(self, content: Inode, first: int, end: int = END_BLOCK) -> Iterator[int]:
+        """Yield the blocks within a range that are not holes. `content` is from `InodeTable.get_content`."""
+        return self._pages.iterate_blocks(content.number, first, min(end, count_blocks(content.size)))
+
+    def _count_present(self, content: Inode, first: int, end: int = END_BLOCK) -> int:
+        if content.is_dense or (first, end) == (0, END_BLOCK):
+            return max(0, min(end, content.blocks) - first)
+        return sum(1 for _ in self.iterate_blocks(content, first, end))
+
+    def _measure_filled(self, content: Inode, offset: int, end: int) -> tuple[int, int]:
+        """Return the size and the number of blocks that a file has after a write."""
+        touched = range(offset // BLOCK_BYTES, count_blocks(end))
+        holes = len(touched) - self._count_present(content, touched.start, touched.stop)
+        return max(content.size, end), content.blocks + holes
+
+    def _admit(self, inode: Inode, size: int, blocks: int, count: int = 0) -> int:
+        """Check that a file may get this size and number of blocks, with `count` bytes of new data.
+
+        Returns:
+            The bytes that it gains without data, for which its nodes are charged too.
+        """
+        quota = self._tree.quota
+        content = self._inodes.get_content(inode)
+        more_bytes = 0
+        if size > content.size or blocks > content.blocks:
+            if size > max(content.size, LENGTH_BYTES_MAX):
+                raise VolumeQuotaError(VolumeLimit.LENGTH)
+            more_bytes = content.measure(size, blocks)[1] - content.charged[1]
+            quota.check_growth(inode.measure(size, blocks)[0] - inode.charged[0], more_bytes)
+        if (needed_bytes := max(count, more_bytes)) > quota.allowed_bytes:
+            is_database = self._may_delete_rows(inode, grows=size > content.size)
+            quota.check_allowance(needed_bytes, is_database=is_database)
+        return needed_bytes - count
+
+    def _may_delete_rows(self, inode: Inode, *, grows: bool) -> bool:
+        """Return whether SQLite could need a write to this file for a deletion."""
+        if inode.name_count and self._tree.buffer.get_link(inode)[1].endswith(SQLITE_SUFFIXES):
+            return True
+        return not grows and self.read(inode, 0, len(SQLITE_MAGIC)) == SQLITE_MAGIC
+
+    def _begin_change(self, inode: Inode) -> Inode:
+        """Return the inode whose content is to be changed."""
+        if not inode.draft and self._tree.is_published(inode):
+            self._inodes.begin_draft(inode)
+        self._inodes.note_activity(inode)
+        return self._inodes.get_content(inode)
+
+    def _fill_pages(self, inode: Inode, offset: int, data: bytes | memoryview) -> bytes | memoryview:
+        """Return `data` with the rest of its first and last page."""
+        end = offset + len(data)
+        lead = offset % PAGE_BYTES
+        rest = -end % PAGE_BYTES
+        if not (lead or rest):
+            return data
+        before = self.read(inode, offset - lead, lead).ljust(lead, b"\0")
+        return b"".join((before, data, self.read(inode, end, rest).ljust(rest, b"\0")))
+
+    def write(self, inode: Inode, offset: int, data: bytes | memoryview, *, is_mapped: bool = False) -> None:
+        """Write to a file. No limit applies to pages of a mapping, because no system call could fail."""
+        if not data:
+            return
+        size, blocks = self._measure_filled(self._inodes.get_content(inode), offset, offset + len(data))
+        extension_bytes = 0 if is_mapped else self._admit(inode, size, blocks, len(data))
+        pages = self._fill_pages(inode, offset, data)
+        content = self._begin_change(inode)
+        self._pages.write(content.number, offset // PAGE_BYTES, pages)
+        self._tree.buffer.written_bytes += extension_bytes
+        content.size = size
+        content.blocks = blocks
+        self._inodes.touch(content, is_modified=True)
+
+    def check_room(self, inode: Inode, offset: int, end: int) -> None:
+        """Raise unless a range could be written now. As on ZFS, no space is reserved."""
+        self._admit(inode, *self._measure_filled(self._inodes.get_content(inode), offset, end))
+
+    def resize(self, inode: Inode, size: int) -> None:
+        """Truncate or extend a file."""
+        content = self._inodes.get_content(inode)
+        if size >= content.size:
+            self._tree.buffer.written_bytes += self._admit(inode, size, content.blocks)
+            content = self._begin_change(inode)
+        else:
+            block, rest = divmod(size, BLOCK_BYTES)
+            has_rest = rest and self._count_present(content, block, block + 1)
+            kept = self.read(inode, size - rest, rest) if has_rest else b""
+            cut_count = self._count_present(content, block)
+            content = self._begin_change(inode)
+            self._pages.clear(content.number, block)
+            content.blocks -= cut_count
+            if kept:
+                self._pages.write(content.number, block * BLOCK_PAGES, kept + bytes(-rest % PAGE_BYTES))
+                content.blocks += 1
+        content.size = size
+        self._inodes.touch(content, is_modified=True)
+
+    def punch_hole(self, inode: Inode, offset: int, end: int) -> None:
+        """Fill the part of a range that lies within a file with zeros, and free its whole blocks."""
+        content = self._inodes.get_content(inode)
+        if offset >= content.size:
+            return
+        if end >= content.size:
+            end = count_blocks(content.size) * BLOCK_BYTES
+        whole = range(count_blocks(offset), end // BLOCK_BYTES)
+        edges = {}
+        for block in offset // BLOCK_BYTES, (end - 1) // BLOCK_BYTES:
+            if block not in whole and self._count_present(content, block, block + 1):
+                start = max(offset, block * BLOCK_BYTES)
+                zeros = bytes(min(end, content.size, (block + 1) * BLOCK_BYTES) - start)
+                edges[start // PAGE_BYTES] = self._fill_pages(inode, start, zeros)
+        cut_count = self._count_present(content, whole.start, whole.stop)
+        content = self._begin_change(inode)
+        if cut_count:
+            self._pages.clear(content.number, whole.start, whole.stop)
+            content.blocks -= cut_count
+        for first, pages in edges.items():
+            self._pages.write(content.number, first, pages)
+        self._inodes.touch(content, is_modified=True)

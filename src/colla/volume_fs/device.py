@@ -1,0 +1,266 @@
+"""Reads the kernel's requests from /dev/fuse, and answers or parks them.
+
+Back-pressure: as the write buffer fills, first the files that fill it wait, and then all changes. Reads go
+on. The kernel can neither freeze nor kill a process whose request the server has read, so a request uses the
+buffer's reserve once its process has a signal, and fails with EINTR if even that stays full.
+
+Invariant: an error after the first changed row of a request ends the process, so that no version has half
+of a change.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import errno
+import math
+import os
+import sqlite3
+import struct
+import time
+from collections.abc import Callable
+from typing import Final
+
+from colla.capture.protocol import PAGE_BYTES
+from colla.volume_fs.quota import VolumeLimit, VolumeQuotaError
+from colla.volume_fs.reader import CorruptRowError
+from colla.volume_fs.requests import (
+    NUMBER,
+    RMDIR,
+    TRANSFER_IN,
+    UNLINK,
+    WRITE,
+    WRITE_BYTES_MAX,
+    WRITE_FROM_MAPPING,
+    StoreFileSystem,
+)
+from colla.volume_fs.rows import NEWEST, ROOT, PageKey
+from colla.volume_fs.tree import WalkInProgressError
+
+THROTTLE_BYTES: Final = 6 << 20
+"""Above this weight of the buffer, files and directories with more than `SMALL_WRITER_BYTES` of it wait."""
+SMALL_WRITER_BYTES: Final = 512 << 10
+FULL_BYTES: Final = 12 << 20
+"""Above this weight, all changes wait."""
+BUFFER_BYTES_MAX: Final = 24 << 20
+"""The weight including the reserve."""
+DELETION_BYTES_MAX: Final = 64 << 20
+"""The weight up to which names can be deleted while the node has no room. They take a tenth of it."""
+EPOCHS_PER_ALLOWANCE: Final = 8
+PARKED_BYTES_MAX: Final = 64 << 20
+"""If the parked requests take more than this, further ones stay in the kernel."""
+INTERRUPTED_S_MAX: Final = 2.0
+SPACE_WAIT_S: Final = 1.0
+"""How long a request waits for the space of deleted files, which the kernel frees a moment late."""
+REPAIR_WAIT_S: Final = 60.0
+DAMAGED_ROW: Final[PageKey] = (0, 0, b"")
+"""Stands for damage that no page of a peer can repair."""
+
+IN_HEADER: Final = struct.Struct("<4xIQQII8x")
+"""The operation, the request's number, the inode, and the caller's user and group ID."""
+OUT_HEADER: Final = struct.Struct("<IiQ")
+FORGET: Final = 2
+INTERRUPT: Final = 36
+BATCH_FORGET: Final = 42
+
+
+@dataclasses.dataclass(slots=True)
+class KernelRequest:
+    """An unanswered request, with the fields of `IN_HEADER`. Times are monotonic.
+
+    Attributes:
+        deadline_s: When it stops waiting for space or a repair.
+        interrupt_s: When it fails because its process has a signal.
+        corrupt_page: The last page whose repair it has asked for.
+    """
+
+    code: int
+    number: int
+    inode: int
+    uid: int
+    gid: int
+    body: memoryview
+    deadline_s: float = math.inf
+    interrupt_s: float = math.inf
+    corrupt_page: PageKey | None = None
+
+    @property
+    def is_mapped_write(self) -> bool:
+        """Whether it has pages of a mapping, so that no system call waits for its result."""
+        return self.code == WRITE and bool(TRANSFER_IN.unpack_from(self.body)[3] & WRITE_FROM_MAPPING)
+
+
+class FuseDevice:
+    """One mount's requests. Methods raise `StateReplacedError`, and `SystemExit` if a change is lost.
+
+    Attributes:
+        repairs: The corrupt pages for which requests wait.
+        is_freezing: Whether all requests may use the reserve, because the program is about to be frozen.
+    """
+
+    def __init__(
+        self, file_system: StoreFileSystem, device: int, repair: Callable[[PageKey], None] | None = None
+    ) -> None:
+        """`repair` starts to fetch a page, which must lead to `end_repair`. Without it, the read fails."""
+        self._file_system = file_system
+        self._tree = file_system.tree
+        self._buffer = file_system.tree.buffer
+        self._device = device
+        self._repair = repair
+        self._received = memoryview(bytearray(WRITE_BYTES_MAX + PAGE_BYTES))
+        self._parked: dict[int, KernelRequest] = {}
+        self._parked_bytes = 0
+        self.repairs: set[PageKey] = set()
+        self.is_freezing = False
+
+    @property
+    def has_parked(self) -> bool:
+        """Whether a request is waiting."""
+        return bool(self._parked)
+
+    @property
+    def can_read(self) -> bool:
+        """Whether there is room to park another request."""
+        return self._parked_bytes < PARKED_BYTES_MAX
+
+    @property
+    def due_s(self) -> float:
+        """When `retry_parked` must be called at the latest."""
+        return min((min(one.deadline_s, one.interrupt_s) for one in self._parked.values()), default=math.inf)
+
+    def read_request(self) -> bool:
+        """Answer or park one request. Return False if the file system has been unmounted."""
+        try:
+            received = self._received[: os.readv(self._device, [self._received])]
+        except (BlockingIOError, FileNotFoundError):  # The caller was killed meanwhile.
+            return True
+        except OSError as error:
+            if error.errno != errno.ENODEV:
+                raise
+            return False
+        code, number, inode, uid, gid = IN_HEADER.unpack_from(received)
+        body = received[IN_HEADER.size :]
+        if code == INTERRUPT:
+            if interrupted := self._parked.get(NUMBER.unpack_from(body)[0]):
+                interrupted.interrupt_s = time.monotonic() + INTERRUPTED_S_MAX
+        elif code in (FORGET, BATCH_FORGET):
+            for forgotten, _ in [(inode, 0)] if code == FORGET else struct.iter_unpack("<QQ", body[8:]):
+                self._file_system.forget(forgotten)
+                self._buffer.settle()
+        elif not self._try(request := KernelRequest(code, number, inode or ROOT, uid, gid, body)):
+            request.body = memoryview(bytes(body))
+            self._parked[number] = request
+            self._parked_bytes += PAGE_BYTES + len(body)
+        return True
+
+    def retry_parked(self) -> None:
+        """Answer the parked requests that need not wait any longer, the oldest first."""
+        for request in list(self._parked.values()):
+            if not self._try(request):
+                if time.monotonic() < request.interrupt_s:
+                    continue
+                self._fail(request, errno.EINTR)
+            del self._parked[request.number]
+            self._parked_bytes -= PAGE_BYTES + len(request.body)
+
+    def end_repair(self, inode: int, page: int) -> None:
+        """Let the requests for a page try once more."""
+        self.repairs = {key for key in self.repairs if key[:2] != (inode, page)}
+
+    def _must_wait(self, request: KernelRequest) -> bool:
+        """Return whether a change must wait for the node, or raise ENOSPC if that would be in vain."""
+        weight_bytes = self._buffer.weight_bytes
+        if weight_bytes < WRITE_BYTES_MAX:
+            return False
+        if self._tree.quota.is_refused:
+            if weight_bytes >= (DELETION_BYTES_MAX if request.code in (UNLINK, RMDIR) else BUFFER_BYTES_MAX):
+                raise VolumeQuotaError(VolumeLimit.ALLOWANCE)
+            return False
+        if self.is_freezing or request.interrupt_s < math.inf:
+            return weight_bytes >= BUFFER_BYTES_MAX
+        # Overwritten and deleted data give their room back only once they are stored.
+        share_bytes = self._tree.quota.allowed_bytes // EPOCHS_PER_ALLOWANCE
+        if weight_bytes >= min(FULL_BYTES, max(2 * WRITE_BYTES_MAX, share_bytes)):
+            return True
+        if weight_bytes < min(THROTTLE_BYTES, share_bytes):
+            return False
+        number = self._buffer.get_inode(request.inode).draft or request.inode
+        return self._buffer.weigh(number) > SMALL_WRITER_BYTES
+
+    def _try(self, request: KernelRequest) -> bool:
+        """Answer a request, or return False if it must wait."""
+        if request.corrupt_page is not None and request.corrupt_page in self.repairs:
+            if time.monotonic() < request.deadline_s:
+                return False
+            self.repairs.remove(request.corrupt_page)
+        try:
+            reply = self._handle(request)
+        except WalkInProgressError:
+            return False
+        except (OSError, sqlite3.Error) as error:
+            self._report_damage(error)
+            if self._buffer.is_changing:
+                raise SystemExit(f"a change of the volume failed halfway: {error}") from error
+            if self._may_recover(request, error):
+                return False
+            if isinstance(error, VolumeQuotaError):
+                self._file_system.status.note_refusal(error.limit)
+            self._fail(request, getattr(error, "errno", None) or errno.EIO)
+            return True
+        finally:
+            self._buffer.settle()
+        if reply is None:
+            request.deadline_s = math.inf
+            return False
+        self._reply(request, 0, reply)
+        return True
+
+    def _handle(self, request: KernelRequest) -> bytes | None:
+        """Return the reply, or None if the buffer has no room."""
+        if (handler := self._file_system.reading.get(request.code)) is None:
+            if (handler := self._file_system.changing.get(request.code)) is None:
+                raise OSError(errno.ENOSYS, "the operation is not supported")
+            if self._buffer.version != NEWEST:
+                raise OSError(errno.EROFS, "a version cannot be changed")
+            if self._must_wait(request):
+                return None
+            self._file_system.names.caller = (request.uid, request.gid)
+        return handler(self._buffer.get_inode(request.inode), request.body) or b""
+
+    def _report_damage(self, error: Exception) -> None:
+        is_damage = isinstance(error, sqlite3.Error) or (
+            isinstance(error, CorruptRowError) and not error.page
+        )
+        if is_damage and self._repair is not None and DAMAGED_ROW not in self.repairs:
+            self.repairs.add(DAMAGED_ROW)
+            self._repair(DAMAGED_ROW)
+
+    def _may_recover(self, request: KernelRequest, error: Exception) -> bool:
+        """Return whether a failed request should be tried again, and begin what that needs."""
+        now_s = time.monotonic()
+        if isinstance(error, VolumeQuotaError) and error.limit is VolumeLimit.DISK_USE:
+            request.deadline_s = min(request.deadline_s, now_s + SPACE_WAIT_S)
+            return bool(self._tree.inodes.deleted) and now_s < request.deadline_s
+        page = error.page if isinstance(error, CorruptRowError) else None
+        if self._repair is None or page is None or page == request.corrupt_page:
+            return False
+        request.corrupt_page = page
+        request.deadline_s = now_s + REPAIR_WAIT_S
+        if page not in self.repairs:
+            self.repairs.add(page)
+            self._repair(page)
+        return True
+
+    def _fail(self, request: KernelRequest, failure: int) -> None:
+        if request.is_mapped_write:
+            # No system call is left that could fail, and the program would go on reading the lost page.
+            raise SystemExit(f"a page of a mapped file could not be written: {os.strerror(failure)}")
+        if request.code == WRITE:
+            self._file_system.files.stale.add(request.inode)
+        self._reply(request, failure, b"")
+
+    def _reply(self, request: KernelRequest, failure: int, reply: bytes) -> None:
+        header = OUT_HEADER.pack(OUT_HEADER.size + len(reply), -failure, request.number)
+        try:  # noqa: SIM105 (this runs for every request)
+            os.writev(self._device, [header, reply])
+        except FileNotFoundError:
+            pass  # The request was aborted.

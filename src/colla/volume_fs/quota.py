@@ -1,0 +1,137 @@
+"""Counts what a volume holds, so that the server can refuse a system call that would exceed a limit.
+
+The node enforces its own limits too, because it does not trust the server and a write to a mapping cannot
+fail. The number of entries has no limit of its own: each one counts toward the `WriteAllowance`.
+"""
+
+from __future__ import annotations
+
+import enum
+import errno
+from typing import Final, NamedTuple
+
+from colla.capture.protocol import WriteAllowance
+from colla.volume_fs.epochs import Inode
+from colla.volume_fs.write_buffer import WriteBuffer
+
+DEPTH_MAX: Final = 256
+"""The most components in a path. Recursive tools, including Python's, fail at about 1,000."""
+LENGTH_BYTES_MAX: Final = 512 << 30
+"""The longest file. On a node that cannot mount, its block hashes take half of an inventory."""
+ENTRY_BYTES: Final = 512
+"""What a new or deleted name counts toward the `WriteAllowance`."""
+MARGIN_DIVISOR: Final = 64
+"""This part of the size limit is left for colla's own files, so that a full volume can still be deployed."""
+RESERVE_BYTES: Final = 256 << 20
+"""Equal to `VOLUME_RESERVE_BYTES` in `colla.model.volume`, which this process cannot import."""
+NO_LIMIT: Final = 1 << 62
+
+
+class VolumeLimit(enum.Enum):
+    """A limit for which the server refuses a system call."""
+
+    SIZE = enum.auto()
+    DISK_USE = enum.auto()
+    ALLOWANCE = enum.auto()
+    PATH = enum.auto()
+    LENGTH = enum.auto()
+
+
+_ERRNOS: Final = {VolumeLimit.PATH: errno.ENAMETOOLONG, VolumeLimit.LENGTH: errno.EFBIG}
+
+
+class VolumeQuotaError(OSError):
+    """A request would exceed `limit`."""
+
+    def __init__(self, limit: VolumeLimit) -> None:
+        super().__init__(_ERRNOS.get(limit, errno.ENOSPC), f"the volume's limit {limit.name} is reached")
+        self.limit = limit
+
+
+class FileSystemSpace(NamedTuple):
+    """What statfs(2) reports.
+
+    Attributes:
+        size_bytes: The size that the volume's owner has set. It does not include the reserve.
+        free_bytes: What the replicated files leave of that size.
+        available_bytes: The part of the free space that the nodes and the limit on disk use have room for.
+    """
+
+    size_bytes: int
+    free_bytes: int
+    available_bytes: int
+
+
+class VolumeQuota:
+    """The usage and limits of one mounted volume.
+
+    Attributes:
+        size_bytes: The size of the files that are shared or pending.
+        disk_bytes: The size of all files, including excluded ones and deleted ones that are open.
+        entries: The number of all names.
+        is_seeding: Whether the sidecar is still adding the deployed files. It may use the margins.
+        is_refused: Whether the node has no room for the oldest epoch.
+    """
+
+    def __init__(self, buffer: WriteBuffer, bytes_max: int = NO_LIMIT, spare_bytes: int = 0) -> None:
+        """The limits are as in `VolumeServerConfig`."""
+        usage = buffer.read_store().read_usage()
+        self._buffer = buffer
+        self._spare_bytes = spare_bytes
+        self.bytes_max = bytes_max
+        self.size_bytes = usage.size_bytes + usage.pending_bytes
+        self.disk_bytes = usage.size_bytes + usage.local_bytes
+        self.entries = usage.entries + usage.local_entries
+        self.allowance = WriteAllowance(NO_LIMIT, NO_LIMIT)
+        self.is_seeding = True
+        self.is_refused = False
+
+    @property
+    def allowed_bytes(self) -> int:
+        """How much more the volume's nodes have room for, without their reserve."""
+        if self.is_refused:
+            return 0
+        if self.is_seeding:
+            return NO_LIMIT
+        return max(0, self.allowance.written_bytes_max - self._buffer.written_bytes)
+
+    @property
+    def room_bytes(self) -> int:
+        """How far `size_bytes` may grow."""
+        margin_bytes = 0 if self.is_seeding else self.bytes_max // MARGIN_DIVISOR
+        return max(0, self.bytes_max - margin_bytes - self.size_bytes)
+
+    @property
+    def _disk_room_bytes(self) -> int:
+        return NO_LIMIT if self.is_seeding else max(0, self.bytes_max + self._spare_bytes - self.disk_bytes)
+
+    def check_growth(self, size_bytes: int, disk_bytes: int) -> None:
+        """Raise `VolumeQuotaError` unless the two totals may grow by this much."""
+        if size_bytes > self.room_bytes:
+            raise VolumeQuotaError(VolumeLimit.SIZE)
+        if disk_bytes > self._disk_room_bytes:
+            raise VolumeQuotaError(VolumeLimit.DISK_USE)
+
+    def check_allowance(self, more_bytes: int, *, is_database: bool = False) -> None:
+        """Raise `VolumeQuotaError` unless the nodes have room. SQLite, which writes to delete, gets more."""
+        reserve_bytes = self.allowance.database_bytes_max - self._buffer.written_bytes if is_database else 0
+        if more_bytes > max(self.allowed_bytes, reserve_bytes):
+            raise VolumeQuotaError(VolumeLimit.ALLOWANCE)
+
+    def charge(self, inode: Inode, charged: tuple[int, int]) -> None:
+        """Replace what an inode counts toward `size_bytes` and `disk_bytes`."""
+        self.size_bytes += charged[0] - inode.charged[0]
+        self.disk_bytes += charged[1] - inode.charged[1]
+        inode.charged = charged
+
+    def measure_space(self) -> FileSystemSpace:
+        """Return the volume's size and free space."""
+        size_bytes = remove_reserve(self.bytes_max)
+        free_bytes = max(0, size_bytes - self.size_bytes)
+        available_bytes = min(free_bytes, self._disk_room_bytes, self.allowed_bytes)
+        return FileSystemSpace(size_bytes, free_bytes, available_bytes)
+
+
+def remove_reserve(bytes_max: int) -> int:
+    """Return the size of a volume whose limit is `bytes_max`. This is the inverse of `add_reserve`."""
+    return bytes_max - max(bytes_max // 21, min(bytes_max // 2, RESERVE_BYTES))

@@ -1,0 +1,136 @@
+"""Prepares a stored tree for a new program, in time that does not depend on the number of its files."""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Iterator
+from typing import Final
+
+from colla.capture.protocol import LOCAL_PREFIX
+from colla.volume_fs.changes import annotate
+from colla.volume_fs.config import VolumeServerConfig
+from colla.volume_fs.epochs import Inode, Link
+from colla.volume_fs.inodes import InodeTable
+from colla.volume_fs.quota import VolumeQuota
+from colla.volume_fs.reader import StoreReader
+from colla.volume_fs.rows import ROOT, RULES_INODE, NameState
+from colla.volume_fs.tree import WALK_NAMES, VolumeTree
+from colla.volume_fs.write_buffer import WriteBuffer
+from colla.volume_fs.zones import NO_PATTERNS, Zone, hash_rules, make_root_zone
+
+SHADOW_PREFIX: Final = LOCAL_PREFIX + b"shadow-"
+"""A shadow directory has this name in the root, followed by the hash of the rules and an inode number."""
+DIRECTORY_MODE: Final = stat.S_IFDIR | 0o755
+
+
+def open_fixed_tree(reader: StoreReader, version: int) -> VolumeTree:
+    """Return all shared files of a retained version, for reading only."""
+    buffer = WriteBuffer(reader, version)
+    tree = VolumeTree(InodeTable(buffer, VolumeQuota(buffer)), Zone(is_persistent=True))
+    buffer.settle()
+    return tree
+
+
+def open_tree(reader: StoreReader, config: VolumeServerConfig) -> VolumeTree:
+    """Return the newest rows as a tree that has the configured directories. Its `walks` apply new rules."""
+    buffer = WriteBuffer(reader)
+    quota = VolumeQuota(buffer, config["bytes_max"], config["spare_bytes"])
+    root_zone = make_root_zone(config["folders"], config["ignore"], config["background"])
+    tree = VolumeTree(InodeTable(buffer, quota), root_zone)
+    rules = hash_rules(config["folders"], config["ignore"])
+    # An earlier program may have been killed halfway through an unpublished file.
+    for link, inode in _iterate_local_names(tree, NameState.PENDING):
+        _delete(tree, link, inode)
+        buffer.settle()
+    _add_shadow(tree, ROOT, rules)
+    folders = [_make_directories(tree, folder, rules) for folder in config["folders"]]
+    for folder in config["local_folders"]:
+        _make_directories(tree, folder, rules)
+    if buffer.read_store().read_annotation(RULES_INODE) != rules:
+        buffer.put_row(annotate(RULES_INODE, rules))
+        tree.walks.append(_apply_new_rules(tree, folders))
+    buffer.settle()
+    for epoch in buffer.epochs[:-1]:
+        epoch.weight_bytes = 0  # The sandbox must not wait for these, because the node connects through it.
+    return tree
+
+
+def _iterate_local_names(tree: VolumeTree, state: NameState) -> Iterator[tuple[Link, Inode]]:
+    link = (0, b"")
+    while rows := tree.buffer.read_store().list_local_names(state, link, WALK_NAMES):
+        for row in rows:
+            link = (row.parent, row.name)
+            if inode := tree.index.find(link):
+                yield link, inode
+
+
+def _delete(tree: VolumeTree, link: Link, inode: Inode) -> None:
+    """Delete a name that the kernel has never seen."""
+    tree.put_name(link, None)
+    tree.inodes.forget(inode.number)
+
+
+def _add_shadow(tree: VolumeTree, directory: int, rules: bytes) -> None:
+    link = (ROOT, b"%b%b-%d" % (SHADOW_PREFIX, rules, directory))
+    while (shadow := tree.index.find(link)) and (shadow.links or not shadow.is_directory):
+        link = (ROOT, link[1] + b"-")
+    if shadow is None:
+        shadow = tree.inodes.create(DIRECTORY_MODE)
+        tree.put_name(link, shadow, NameState.EXCLUDED)
+    tree.index.shadows[directory] = shadow.number
+
+
+def _make_directories(tree: VolumeTree, folder: str, rules: bytes) -> int:
+    """Create a directory with its ancestors, in place of any other kind of entry, and return its number."""
+    directory = ROOT
+    for name in os.fsencode(folder).split(b"/"):
+        link = tree.index.locate(directory, name)
+        if (inode := tree.index.find(link)) and not inode.is_directory:
+            _delete(tree, link, inode)
+            inode = None
+        directory = (inode or tree.create(link, DIRECTORY_MODE)).number
+        if tree.index.get_place(directory).zone.is_above_folders:
+            _add_shadow(tree, directory, rules)
+    return directory
+
+
+def _apply_new_rules(tree: VolumeTree, folders: list[int]) -> Iterator[None]:
+    for link, inode in _iterate_local_names(tree, NameState.EXCLUDED):
+        if link[0] == ROOT and link[1].startswith(SHADOW_PREFIX):
+            if inode.number not in tree.index.shadows.values():
+                yield from _delete_subtree(tree, link)
+        else:
+            tree.apply_rules(link, inode)
+            yield
+    for folder in folders:
+        without_patterns = tree.index.get_place(folder).zone._replace(excluded=NO_PATTERNS)
+        yield from tree.apply_rules_below(folder, without_patterns)
+
+
+def _delete_subtree(tree: VolumeTree, top: Link) -> Iterator[None]:
+    stack = [(top, tree.index.iterate_links(tree.index.get(top).number))]
+    while stack:
+        link, below = stack[-1]
+        if child := next(below, None):
+            stack.append((child, tree.index.iterate_links(tree.index.get(child).number)))
+        else:
+            stack.pop()
+            _delete(tree, link, tree.index.get(link))
+        yield
+
+
+def free_leftovers(tree: VolumeTree) -> Iterator[None]:
+    """Free the drafts and deleted files of earlier programs, in small steps that each leave a valid tree."""
+    buffer = tree.buffer
+    number = 0
+    while rows := buffer.read_store().list_local_inodes(number, WALK_NAMES):
+        for number, row in rows:
+            is_in_use = number in buffer.own_inodes or number in tree.inodes.deleted
+            if is_in_use or (row.local and not row.local.draft) or not (inode := buffer.find_inode(number)):
+                continue
+            if inode.name_count:
+                tree.inodes.save(inode)  # It was loaded without its draft.
+            else:
+                tree.inodes.free(inode)
+        yield

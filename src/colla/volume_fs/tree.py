@@ -1,0 +1,393 @@
+"""A volume's names as the program sees them, and which of them are shared with other nodes.
+
+A directory above the persistent ones may hold stored paths that another version of the service persists. The
+program must neither see nor change those, so its own names there are kept in a local *shadow* directory.
+
+Invariants, except while a walk is in progress:
+- The shared names and inodes form a tree, and an inode's counts of links are those of its names.
+- A file with a pending name or a draft has one name, which is a background name. A second name could be
+  outside the background paths, and writes to that one must be protected.
+"""
+
+from __future__ import annotations
+
+import errno
+import itertools
+import stat
+from collections import deque
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from colla.capture.file_tree import KINDS
+from colla.capture.protocol import METADATA_DIR, NAME_BYTES_MAX, PATH_BYTES_MAX
+from colla.volume_fs.changes import LINKS_MAX
+from colla.volume_fs.epochs import Inode, Link, NameTarget
+from colla.volume_fs.inodes import InodeTable
+from colla.volume_fs.quota import DEPTH_MAX, ENTRY_BYTES, VolumeLimit, VolumeQuotaError
+from colla.volume_fs.reader import CorruptRowError
+from colla.volume_fs.rows import ROOT, NameState
+from colla.volume_fs.zones import NameClass, Zone
+
+SQLITE_SUFFIXES: Final = (b"-journal", b"-wal", b"-shm")
+WALK_NAMES: Final = 64
+CHECKED_PATHS_MAX: Final = 256
+"""How many paths below a moved directory are checked against the limits. A move must take constant time."""
+CACHED_PLACES_MAX: Final = 1024
+UNPUBLISHED_MAX: Final = 10_000
+"""Beyond this many waiting background files, closed ones are shared without a pre-copy."""
+NOTED_INODES_MAX: Final = 1000
+
+
+class WalkInProgressError(Exception):
+    """A directory cannot move until `VolumeTree.walks` is empty. Nothing has changed."""
+
+
+class DirectoryPlace(NamedTuple):
+    """What follows from a directory's path. `prefix_bytes` is its length with a final slash."""
+
+    zone: Zone
+    prefix_bytes: int = 0
+    depth: int = 0
+
+    def enter(self, name: bytes) -> DirectoryPlace:
+        """Return the place of a subdirectory."""
+        return DirectoryPlace(self.zone.enter(name), self.prefix_bytes + len(name) + 1, self.depth + 1)
+
+    def check_path(self, name: bytes) -> None:
+        """Raise ENAMETOOLONG if an entry with this name could not be exported."""
+        if len(name) > NAME_BYTES_MAX or self.prefix_bytes + len(name) > PATH_BYTES_MAX:
+            raise VolumeQuotaError(VolumeLimit.PATH)
+        if self.depth >= DEPTH_MAX:
+            raise VolumeQuotaError(VolumeLimit.PATH)
+
+
+class DirectoryIndex:
+    """Finds names and paths, and changes nothing.
+
+    Attributes:
+        shadows: The shadow of each directory above the persistent ones.
+    """
+
+    def __init__(self, inodes: InodeTable, root_zone: Zone) -> None:
+        self._buffer = inodes.buffer
+        self._root = DirectoryPlace(root_zone)
+        self._places = {ROOT: self._root}
+        self.shadows: dict[int, int] = {}
+
+    def forget_places(self) -> None:
+        """Note that a directory has moved."""
+        self._places = {ROOT: self._root}
+
+    def get_place(self, directory: int) -> DirectoryPlace:
+        """Return the place of a directory that has a name."""
+        if len(self._places) > CACHED_PLACES_MAX:
+            self.forget_places()
+        below = []
+        while (place := self._places.get(directory)) is None:
+            parent, name = self._buffer.get_link(self._buffer.get_inode(directory))
+            below.append((directory, name))
+            directory = parent
+        for number, name in reversed(below):
+            place = self._places[number] = place.enter(name)
+        return place
+
+    def classify(self, link: Link) -> NameClass:
+        """Return what the rules say about a name."""
+        return self.get_place(link[0]).zone.classify(link[1])
+
+    def locate(self, parent: int, name: bytes) -> Link:
+        """Return where a name of the program is stored."""
+        if parent in self.shadows and not self.get_place(parent).zone.is_anchor(name):
+            return self.shadows[parent], name
+        return parent, name
+
+    def get_visible(self, directory: int) -> int:
+        """Return the directory in which the program sees the names of this one."""
+        return next((shown for shown, shadow in self.shadows.items() if shadow == directory), directory)
+
+    def find(self, link: Link) -> Inode | None:
+        """Return the inode that has this name, if there is one."""
+        if (target := self._buffer.find_name(*link)) is None:
+            return None
+        if (inode := self._buffer.find_inode(target.inode)) is None:
+            raise CorruptRowError("an inode is missing")
+        inode.link = link
+        return inode
+
+    def get(self, link: Link) -> Inode:
+        """Return the inode that has this name, or raise ENOENT."""
+        if (inode := self.find(link)) is None:
+            raise OSError(errno.ENOENT, "the name does not exist")
+        return inode
+
+    def find_path(self, number: int) -> bytes:
+        """Return one path of an inode that has a name."""
+        names = []
+        while (number := self.get_visible(number)) != ROOT:
+            number, name = self._buffer.get_link(self._buffer.get_inode(number))
+            names.append(name)
+        return b"/".join(reversed(names))
+
+    def list_visible(self, directory: int, after: bytes, count: int) -> list[tuple[bytes, NameTarget]]:
+        """Return the next `count` names that the program sees in a directory, in ascending order."""
+        names = self._buffer.list_names(self.shadows.get(directory, directory), after, count)
+        for name in self.get_place(directory).zone.list_anchors() if directory in self.shadows else ():
+            if name > after and (target := self._buffer.find_name(directory, name)):
+                names.append((name, target))
+        return sorted(names)[:count]
+
+    def iterate_links(self, directory: int) -> Iterator[Link]:
+        """Yield the stored names of a directory. One that is deleted meanwhile may still be yielded."""
+        after = b""
+        while names := self._buffer.list_names(directory, after, WALK_NAMES):
+            yield from ((directory, name) for name, _ in names)
+            after = names[-1][0]
+
+    def walk(
+        self, directory: int, place: DirectoryPlace, old_zone: Zone | None = None
+    ) -> Iterator[tuple[Link, Inode, DirectoryPlace]]:
+        """Yield each name below a directory at `place`, its inode, and the place of its directory.
+
+        This skips the subtrees that `old_zone` treats in the same way. The tree may change between the items.
+        """
+        stack = [(self.iterate_links(directory), place, old_zone)]
+        while stack:
+            links, place, old_zone = stack[-1]
+            if place.zone == old_zone or (link := next(links, None)) is None:
+                stack.pop()
+            elif inode := self.find(link):
+                if inode.is_directory:
+                    old_below = old_zone.enter(link[1]) if old_zone else None
+                    stack.append((self.iterate_links(inode.number), place.enter(link[1]), old_below))
+                yield link, inode, place
+
+
+class VolumeTree:
+    """The operations on names. They raise `OSError`, and check their limits before they change anything.
+
+    Attributes:
+        walks: The work that gives names below moved directories their states, in small steps. There is no
+            consistency point until it is done.
+        noted: Some inodes that a failover does not keep as they are, although they are not excluded.
+    """
+
+    def __init__(self, inodes: InodeTable, root_zone: Zone) -> None:
+        self.inodes = inodes
+        self.buffer = inodes.buffer
+        self.quota = inodes.quota
+        self.index = DirectoryIndex(inodes, root_zone)
+        self.walks: deque[Iterator[None]] = deque()
+        self.noted: set[int] = set()
+
+    # --- states ---
+
+    def _choose_state(self, link: Link, inode: Inode, name_count: int) -> NameState:
+        """Return the state for a name of an inode that will have `name_count` names."""
+        name_class = self.index.classify(link)
+        if name_class is NameClass.EXCLUDED or stat.S_IFMT(inode.mode) not in KINDS:
+            return NameState.EXCLUDED
+        if name_class is NameClass.REPLICATED or not stat.S_ISREG(inode.mode) or name_count > 1:
+            return NameState.SHARED
+        if inode.draft:
+            return NameState.SHARED
+        if inode.pending_links or not inode.name_count or self.inodes.is_open_for_writing(inode.number):
+            return NameState.PENDING
+        if inode.links or len(self.inodes.unpublished) >= UNPUBLISHED_MAX:
+            return NameState.SHARED
+        return NameState.PENDING
+
+    def is_published(self, inode: Inode) -> bool:
+        """Return whether a file is a background file that other nodes have."""
+        if inode.links != 1 or inode.name_count != 1 or not self.index.get_place(ROOT).zone.background:
+            return False
+        return self.index.classify(self.buffer.get_link(inode)) is NameClass.BACKGROUND
+
+    def put_name(self, link: Link, inode: Inode | None, state: int = NameState.SHARED) -> bool:
+        """Set or delete a name, with no check and no change of times. Return whether it is or was shared."""
+        old = self.buffer.find_name(*link)
+        new = NameTarget(inode.number, state) if inode else None
+        is_shared = any(target.state == NameState.SHARED for target in (old, new) if target)
+        if old != new:
+            self.buffer.put_name(link, new, is_shared=is_shared)
+            self.buffer.written_bytes += ENTRY_BYTES
+            if old:
+                self._count_name(link, old, -1)
+            if new:
+                self._count_name(link, new, 1)
+        return is_shared
+
+    def _count_name(self, link: Link, target: NameTarget, step: int) -> None:
+        inode = self.buffer.get_inode(target.inode)
+        if target.state == NameState.SHARED:
+            inode.links += step
+        elif target.state == NameState.PENDING:
+            inode.pending_links += step
+        else:
+            inode.excluded_links += step
+        self.quota.entries += step
+        if step > 0:
+            inode.link = link
+            inode.parent = link[0] if inode.is_directory else 0
+            self.inodes.deleted.discard(inode.number)
+        elif inode.link == link:
+            inode.link = None
+        if not inode.name_count:
+            self.inodes.deleted.add(inode.number)
+        self.inodes.save(inode)
+        self.inodes.note_activity(inode)
+
+    def _review(self, inode: Inode) -> None:
+        """Update what depends on all names of an inode, once those are final."""
+        if inode.draft and not self.is_published(inode):
+            self.inodes.end_draft(inode)
+        self.noted.discard(inode.number)
+        is_lost = bool(inode.links and inode.excluded_links)
+        if inode.name_count and stat.S_IFMT(inode.mode) not in KINDS:
+            is_lost = self.index.classify(self.buffer.get_link(inode)) is not NameClass.EXCLUDED
+        if is_lost and len(self.noted) < NOTED_INODES_MAX:
+            self.noted.add(inode.number)
+
+    def apply_rules(self, link: Link, inode: Inode) -> None:
+        """Give a name the state that the rules demand."""
+        self.put_name(link, inode, self._choose_state(link, inode, inode.name_count))
+        self._review(inode)
+
+    def apply_rules_below(self, directory: int, old_zone: Zone | None) -> Iterator[None]:
+        """Return the steps for `walks` after a directory's zone has changed."""
+        if (top := self.buffer.find_inode(directory)) and top.name_count:
+            for link, inode, _ in self.index.walk(directory, self.index.get_place(directory), old_zone):
+                self.apply_rules(link, inode)
+                yield
+
+    def publish(self, inode: Inode) -> None:
+        """Share a background file as it is now."""
+        self.inodes.end_draft(inode)
+        if inode.pending_links:
+            self.put_name(self.buffer.get_link(inode), inode)
+
+    # --- the program's operations ---
+
+    def _set_name(self, link: Link, inode: Inode | None, state: int = NameState.SHARED) -> None:
+        is_shared = self.put_name(link, inode, state)
+        parent = self.buffer.get_inode(self.index.get_visible(link[0]))
+        self.inodes.touch(parent, is_modified=True, may_defer=not is_shared)
+
+    def _touch_renamed(self, *inodes: Inode | None) -> None:
+        for inode in filter(None, inodes):
+            self.inodes.touch(inode)
+            self._review(inode)
+
+    def create(self, link: Link | None, mode: int, target: bytes = b"", *, is_local: bool = False) -> Inode:
+        """Create an inode at a vacant name, or without one. If it `is_local`, the rules do not apply."""
+        is_database = link is not None and link[1].endswith(SQLITE_SUFFIXES)
+        self.quota.check_allowance(ENTRY_BYTES + len(target), is_database=is_database)
+        if link is not None:
+            self.index.get_place(link[0]).check_path(link[1])
+        inode = self.inodes.create(mode)
+        inode.target = target
+        self.buffer.note_change(len(target))
+        self.buffer.written_bytes += len(target)
+        if link is None:
+            self.inodes.deleted.add(inode.number)
+        else:
+            self._set_name(
+                link, inode, NameState.EXCLUDED if is_local else self._choose_state(link, inode, 1)
+            )
+            self._review(inode)
+        return inode
+
+    def link(self, link: Link, inode: Inode) -> None:
+        """Give a file a further name, which is vacant."""
+        if inode.name_count >= LINKS_MAX:
+            raise OSError(errno.EMLINK, "the file has too many names")
+        self.quota.check_allowance(ENTRY_BYTES)
+        self._admit(self._measure_move(inode, link))
+        first = self.buffer.get_link(inode) if inode.name_count == 1 else None
+        self._set_name(link, inode, self._choose_state(link, inode, inode.name_count + 1))
+        if first is not None:
+            self.apply_rules(first, inode)
+        self._touch_renamed(inode)
+
+    def unlink(self, link: Link) -> None:
+        """Remove a name of a file or of an empty directory."""
+        inode = self.index.get(link)
+        self._check_movable(link, inode)
+        self._check_empty(inode)
+        self._set_name(link, None)
+        self._touch_renamed(inode)
+
+    def _check_movable(self, link: Link, inode: Inode) -> None:
+        is_metadata = link == (ROOT, METADATA_DIR)
+        if inode.is_directory and not is_metadata and self.index.get_place(link[0]).zone.is_anchor(link[1]):
+            raise OSError(errno.EBUSY, "the directory is or holds a persistent one")
+
+    def _check_empty(self, inode: Inode) -> None:
+        if inode.is_directory and self.buffer.list_names(inode.number, b"", 1):
+            raise OSError(errno.ENOTEMPTY, "the directory is not empty")
+
+    def rename(self, source: Link, target: Link, *, is_exchange: bool = False) -> None:
+        """Move an entry over another inode's name, or swap the two. The kernel has ruled out a cycle.
+
+        Raises:
+            WalkInProgressError: The caller must try again later.
+        """
+        inode = self.index.get(source)
+        other = self.index.find(target)
+        moves = [(inode, target)]
+        freed_bytes = 0
+        self._check_movable(source, inode)
+        if other is not None:
+            self._check_movable(target, other)
+            if is_exchange:
+                moves.append((other, source))
+            else:
+                self._check_empty(other)
+                freed_bytes = other.charged[0] if other.name_count == 1 else 0
+        old_zones = {
+            one.number: self.index.get_place(one.number).zone for one, _ in moves if one.is_directory
+        }
+        if old_zones and self.walks:
+            raise WalkInProgressError
+        self._admit(sum(self._measure_move(*move) for move in moves), freed_bytes)
+        states = [self._choose_state(link, moved, moved.name_count) for moved, link in moves]
+        for (moved, link), state in zip(moves, states, strict=True):
+            self._set_name(link, moved, state)
+        if len(moves) == 1:
+            self._set_name(source, None)
+        if old_zones:
+            self.index.forget_places()
+        self._touch_renamed(inode, other)
+        for number, old_zone in old_zones.items():
+            if self.index.get_place(number).zone != old_zone:
+                self.walks.append(self.apply_rules_below(number, old_zone))
+
+    def _admit(self, shared_bytes: int, freed_bytes: int = 0) -> None:
+        """Check and count local content that other nodes will get."""
+        self.quota.check_growth(shared_bytes - freed_bytes, 0)
+        self.quota.check_allowance(shared_bytes)
+        self.buffer.written_bytes += max(0, shared_bytes)
+
+    def _measure_move(self, inode: Inode, link: Link) -> int:
+        """Check the paths that a new name makes, and return the bytes that it adds to the volume's size."""
+        above = self.index.get_place(link[0])
+        above.check_path(link[1])
+        is_excluded = above.zone.classify(link[1]) is NameClass.EXCLUDED
+        if not inode.is_directory:
+            return 0 if is_excluded else self.inodes.measure_unshared_bytes(inode)
+        old = self.index.get_place(inode.number)
+        new = above.enter(link[1])
+        if new.prefix_bytes > old.prefix_bytes or new.depth > old.depth:
+            for (_, name), _, place in itertools.islice(
+                self.index.walk(inode.number, new), CHECKED_PATHS_MAX
+            ):
+                place.check_path(name)
+        local_bytes = self.quota.disk_bytes - self.quota.size_bytes
+        if is_excluded or local_bytes <= min(self.quota.room_bytes, self.quota.allowed_bytes):
+            return 0  # Even all local files would fit, so the walk is not worth its time.
+        shared_bytes = 0
+        for (_, name), below, place in self.index.walk(inode.number, new, old.zone):
+            if place.zone.classify(name) is not NameClass.EXCLUDED:
+                shared_bytes += self.inodes.measure_unshared_bytes(below)
+            if below.name_count == 1:  # The caller may hold a file that has a further name.
+                self.buffer.evict(below.number)
+        return shared_bytes

@@ -1,0 +1,372 @@
+"""The changes that the node has not stored yet, laid over the newest rows of the store.
+
+As with the memtables of an LSM tree, requests change only the *active* epoch. Sealing it takes no I/O.
+
+Invariants:
+- A sealed epoch stays in the buffer until it is stored.
+- The store is read only in a transaction that began by reading its `MountState`, and by dropping the epochs
+  that it has. The remaining epochs thus lie on exactly the rows that they follow.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+from collections.abc import Iterator
+from typing import Final
+
+from colla.capture.protocol import PAGE_BYTES
+from colla.volume_fs.changes import InodeChange
+from colla.volume_fs.epochs import (
+    NO_CONTENT,
+    ROW_WEIGHT_BYTES,
+    BufferedEpoch,
+    ContentChanges,
+    Inode,
+    Link,
+    NameTarget,
+    weigh_record,
+)
+from colla.volume_fs.reader import BATCH_ROWS, CorruptRowError, StoreReader
+from colla.volume_fs.rows import BLOCK_PAGES, END_BLOCK, NEWEST, NameRow, NameState
+
+EPOCH_BYTES: Final = 2 << 20
+"""An epoch of this weight is sealed, even if nobody asks for a consistency point."""
+CACHED_INODES_MAX: Final = 2048
+DEFERRED_INODES_MAX: Final = 256
+ZERO_PAGE: Final = bytes(PAGE_BYTES)
+
+
+class StateReplacedError(Exception):
+    """Someone else has changed the store's tree, so that this server must not serve it any longer."""
+
+
+class WriteBuffer:
+    """The current inodes and names. Methods raise `OSError`, `sqlite3.Error` and `StateReplacedError`.
+
+    Attributes:
+        epochs: The sealed epochs, oldest first, and then the active one.
+        written_bytes: The write count, to which the node's `WriteAllowance` refers.
+        stored_written_bytes: That count at the end of the last stored epoch.
+        has_changes: Whether any row has changed since the last consistency point.
+        has_shared_changes: Whether a shared row has.
+        is_spilled: Whether the last sealed epoch does not end at a consistency point.
+        is_changing: Whether a row has changed since `settle`, so that the tree may be invalid.
+        own_inodes: The numbers of the inodes that this server has created.
+    """
+
+    def __init__(self, reader: StoreReader, version: int = NEWEST) -> None:
+        """Begin with no changes. A fixed `version` has no local rows and no fencing, and is read-only."""
+        self._reader = reader
+        self.version = version
+        with reader.transaction():
+            self.generation, stored_epoch = reader.read_mount_state()
+            first_inode = reader.find_next_inode()
+        self.own_inodes = range(first_inode, first_inode)
+        self.epochs = [BufferedEpoch(stored_epoch + 1)]
+        self.written_bytes = 0
+        self.stored_written_bytes = 0
+        self.has_changes = False
+        self.has_shared_changes = False
+        self.is_spilled = False
+        self.is_changing = False
+        self._transaction: contextlib.ExitStack | None = None
+        self._cache: dict[int, Inode] = {}
+        self._changed: dict[int, Inode] = {}
+        self._deferred: dict[int, Inode] = {}
+
+    def read_store(self) -> StoreReader:
+        """Return the reader, in a transaction that lasts until `settle`. This may drop epochs."""
+        if self._transaction is None:
+            self._transaction = contextlib.ExitStack()
+            self._transaction.enter_context(self._reader.transaction())
+            if self.version == NEWEST:
+                generation, stored_epoch = self._reader.read_mount_state()
+                if generation != self.generation or stored_epoch < self.stored_epoch:
+                    raise StateReplacedError
+                self.drop_stored(stored_epoch)
+        return self._reader
+
+    def settle(self) -> None:
+        """End an operation. Nobody may keep an `Inode` beyond this call."""
+        self.is_changing = False
+        if self._transaction is not None:
+            self._transaction.close()
+            self._transaction = None
+        if self.epochs[-1].weight_bytes >= EPOCH_BYTES:
+            self.seal()
+        if len(self._cache) > CACHED_INODES_MAX:
+            self._cache = dict(list(self._cache.items())[-CACHED_INODES_MAX // 2 :])
+
+    def evict(self, number: int) -> None:
+        """Drop an inode that nobody holds from the cache, in the middle of a long operation."""
+        self._cache.pop(number, None)
+
+    def release_memory(self) -> None:
+        """Empty the caches."""
+        self._cache = {}
+        self._reader.query("PRAGMA shrink_memory")
+
+    # --- epochs ---
+
+    @property
+    def stored_epoch(self) -> int:
+        """The number of the last epoch that has been dropped."""
+        return self.epochs[0].number - 1
+
+    @property
+    def sealed_epoch(self) -> int:
+        """The number of the last epoch that has been sealed."""
+        return self.epochs[-1].number - 1
+
+    @property
+    def weight_bytes(self) -> int:
+        """The weight of all epochs."""
+        return sum([epoch.weight_bytes for epoch in self.epochs])
+
+    def weigh(self, number: int) -> int:
+        """Return the part of the weight that is a file's content or a directory's names."""
+        names = sum(len(epoch.names.get(number, ())) for epoch in self.epochs)
+        files = (epoch.files[number] for epoch in self.epochs if number in epoch.files)
+        return names * ROW_WEIGHT_BYTES + sum(changes.weight_bytes for changes in files)
+
+    def seal(self, *, is_point: bool = False, pause_us: int = 0) -> None:
+        """End the active epoch."""
+        epoch = self.epochs[-1]
+        if self.has_shared_changes:
+            self._changed |= self._deferred
+            self._deferred = {}
+        epoch.inodes.update((number, inode.to_change()) for number, inode in self._changed.items())
+        epoch.is_point = is_point
+        epoch.pause_us = pause_us
+        epoch.written_bytes = self.written_bytes
+        self._changed = {}
+        self.is_spilled = not is_point
+        self.has_changes = not is_point
+        self.has_shared_changes = self.has_shared_changes and not is_point
+        self.epochs.append(BufferedEpoch(epoch.number + 1))
+
+    def drop_stored(self, number: int) -> None:
+        """Forget the sealed epochs up to `number`."""
+        while self.stored_epoch < min(number, self.sealed_epoch):
+            self.stored_written_bytes = self.epochs.pop(0).written_bytes
+
+    def merge_sealed(self) -> None:
+        """Make one epoch of all sealed ones, none of which the node may still store."""
+        while len(self.epochs) > 2:
+            self.epochs[0].merge(self.epochs.pop(1))
+            self.epochs[-1].number -= 1
+
+    def note_change(self, weight_bytes: int, *, is_shared: bool = False) -> None:
+        """Record that the active epoch has changed, and has gained this much weight."""
+        self.epochs[-1].weight_bytes += weight_bytes
+        self.is_changing = True
+        self.has_changes = True
+        self.has_shared_changes = self.has_shared_changes or is_shared
+
+    # --- inodes ---
+
+    def find_inode(self, number: int) -> Inode | None:
+        """Return an inode, if it exists."""
+        if inode := self._cache.get(number) or self._changed.get(number) or self._deferred.get(number):
+            return inode
+        _, record, local = self._find_row(number)
+        if record is None:
+            return None
+        inode = self._cache[number] = Inode(number, *record)
+        if local and self.version == NEWEST:
+            inode.excluded_links = local.excluded_links
+            inode.pending_links = local.pending_links
+            # An earlier program may have been killed halfway through its draft.
+            inode.draft = local.draft if local.draft in self.own_inodes else 0
+        inode.charged = inode.measure(inode.size, inode.blocks)
+        return inode
+
+    def _find_row(self, number: int) -> InodeChange:
+        for epoch in reversed(self.epochs):
+            if number in epoch.inodes:
+                return epoch.inodes[number]
+        row = self.read_store().find_inode(number, self.version)
+        return InodeChange(number, row.record, row.local) if row else InodeChange(number, None)
+
+    def get_inode(self, number: int) -> Inode:
+        """Return an inode, or raise ESTALE."""
+        if (inode := self.find_inode(number)) is None:
+            raise OSError(errno.ESTALE, "the file has been deleted")
+        return inode
+
+    def create_inode(self, mode: int) -> Inode:
+        """Return a new inode without a name."""
+        inode = Inode(self.own_inodes.stop, mode)
+        self.own_inodes = range(self.own_inodes.start, inode.number + 1)
+        self.epochs[-1].created.add(inode.number)
+        self.epochs[-1].files[inode.number] = ContentChanges(NO_CONTENT)
+        self._cache[inode.number] = inode
+        self.put_inode(inode)
+        return inode
+
+    def put_inode(self, inode: Inode, *, may_defer: bool = False) -> None:
+        """Record that an inode has changed. If only times have, it `may_defer` to the next shared change."""
+        if may_defer and inode.links and len(self._deferred) < DEFERRED_INODES_MAX:
+            self._deferred[inode.number] = inode
+            return
+        weight_bytes = 0 if inode.number in self._changed else weigh_record(inode)
+        self.note_change(weight_bytes, is_shared=inode.links > 0)
+        self._changed[inode.number] = inode
+
+    def put_row(self, change: InodeChange) -> None:
+        """Set an annotation, or delete an inode that has no name."""
+        for inodes in self._cache, self._changed, self._deferred:
+            inodes.pop(change.inode, None)
+        self.epochs[-1].inodes[change.inode] = change
+        self.note_change(ROW_WEIGHT_BYTES, is_shared=change.record is not None)
+
+    # --- names ---
+
+    def _to_target(self, row: NameRow | None) -> NameTarget | None:
+        if row is None or (row.state != NameState.SHARED and self.version != NEWEST):
+            return None
+        return NameTarget(row.inode, row.state)
+
+    def find_name(self, parent: int, name: bytes) -> NameTarget | None:
+        """Return what a name refers to, if it exists."""
+        for epoch in reversed(self.epochs):
+            if (names := epoch.names.get(parent)) and name in names:
+                return names[name]
+            if parent in epoch.created:
+                return None
+        return self._to_target(self.read_store().find_name(parent, name, self.version))
+
+    def put_name(self, link: Link, target: NameTarget | None, *, is_shared: bool) -> None:
+        """Set or delete a name. It `is_shared` if other nodes have it before or afterward."""
+        names = self.epochs[-1].names.setdefault(link[0], {})
+        self.note_change(0 if link[1] in names else ROW_WEIGHT_BYTES, is_shared=is_shared)
+        names[link[1]] = target
+
+    def list_names(self, parent: int, after: bytes, count: int) -> list[tuple[bytes, NameTarget]]:
+        """Return a directory's next `count` names in ascending order."""
+        found: list[tuple[bytes, NameTarget]] = []
+        batch = count
+        while len(found) < count:
+            stored = self.read_store().list_names(parent, after, batch, self.version)
+            last = stored[-1].name if len(stored) == batch else None
+            merged = {row.name: self._to_target(row) for row in stored}
+            for epoch in self.epochs:
+                for name, target in epoch.names.get(parent, {}).items():
+                    if name > after and (last is None or name <= last):
+                        merged[name] = target
+            found += sorted((name, target) for name, target in merged.items() if target)
+            if last is None:
+                break
+            after = last
+            batch = BATCH_ROWS
+        return found[:count]
+
+    def get_link(self, inode: Inode) -> Link:
+        """Return one name of an inode other than the root, or raise ENOENT if it has none."""
+        if inode.link is not None:
+            return inode.link
+        if not inode.name_count:
+            raise OSError(errno.ENOENT, "the file has been deleted")
+        for link in self._list_possible_links(inode.number):
+            if (target := self.find_name(*link)) and target.inode == inode.number:
+                inode.link = link
+                return link
+        raise CorruptRowError("a name is missing")
+
+    def _list_possible_links(self, number: int) -> Iterator[Link]:
+        reader = self.read_store()
+        yield from ((row.parent, row.name) for row in reader.list_links(number, 1, self.version))
+        changed_count = 0
+        for epoch in self.epochs:
+            for parent, names in epoch.names.items():
+                changed_count += len(names)
+                yield from ((parent, name) for name, to in names.items() if to and to.inode == number)
+        for row in reader.list_links(number, changed_count + 1, self.version):
+            yield row.parent, row.name
+
+
+class BufferedPages:
+    """The current content of files. Whoever changes it must also put the inode."""
+
+    def __init__(self, buffer: WriteBuffer) -> None:
+        self._buffer = buffer
+
+    def _list_layers(self, number: int) -> tuple[list[ContentChanges], int]:
+        """Return a file's changes, newest first, and the stored inode beneath them or `NO_CONTENT`."""
+        layers = []
+        for epoch in reversed(self._buffer.epochs):
+            if changes := epoch.files.get(number):
+                layers.append(changes)
+                number = changes.base
+        return layers, number
+
+    def read(self, number: int, first: int, end: int) -> list[bytes]:
+        """Return a file's pages from `first` to before `end`."""
+        if len(found := self._read_buffered(number, first, end)) < end - first:
+            reader = self._buffer.read_store()
+            _, base = self._list_layers(number)
+            if not found:
+                return reader.read_pages(base, first, end, self._buffer.version)
+            missing = [page for page in range(first, end) if page not in found]
+            stored = reader.read_pages(base, missing[0], missing[-1] + 1)
+            found.update((page, stored[page - missing[0]]) for page in missing)
+        return [found[page] for page in range(first, end)]
+
+    def _read_buffered(self, number: int, first: int, end: int) -> dict[int, bytes]:
+        layers, _ = self._list_layers(number)
+        found = {}
+        for page in range(first, end) if layers else ():
+            block, index = divmod(page, BLOCK_PAGES)
+            for changes in layers:
+                if (pages := changes.blocks.get(block)) and index in pages:
+                    found[page] = pages[index]
+                    break
+                if changes.hides(block):
+                    found[page] = ZERO_PAGE
+                    break
+        return found
+
+    def iterate_blocks(self, number: int, first: int, end: int) -> Iterator[int]:
+        """Yield the blocks of a file within a range that are not holes, in ascending order."""
+        while first < end:
+            reader = self._buffer.read_store()
+            layers, base = self._list_layers(number)
+            stored = reader.list_blocks(base, first, end, BATCH_ROWS, self._buffer.version)
+            batch = range(first, stored[-1].block + 1 if len(stored) == BATCH_ROWS else end)
+            blocks = {row.block for row in stored}
+            for changes in reversed(layers):
+                blocks = {block for block in blocks if not changes.hides(block)}
+                blocks.update(block for block in changes.blocks if block in batch)
+            yield from sorted(blocks)
+            first = batch.stop
+
+    def _get_active(self, number: int) -> ContentChanges:
+        files = self._buffer.epochs[-1].files
+        if (changes := files.get(number)) is None:
+            changes = files[number] = ContentChanges(number)
+        return changes
+
+    def write(self, number: int, first: int, data: bytes | memoryview) -> None:
+        """Write whole pages. A page adds to the write count once per epoch."""
+        changes = self._get_active(number)
+        old_count = changes.page_count
+        for page, at in enumerate(range(0, len(data), PAGE_BYTES), first):
+            changes.put_page(page, bytes(data[at : at + PAGE_BYTES]))
+        added_bytes = (changes.page_count - old_count) * PAGE_BYTES
+        self._buffer.written_bytes += added_bytes
+        self._buffer.note_change(added_bytes)
+
+    def clear(self, number: int, first: int = 0, end: int = END_BLOCK) -> None:
+        """Turn the blocks from `first` to before `end` into holes."""
+        changes = self._get_active(number)
+        old_bytes = changes.weight_bytes
+        changes.clear(range(first, end))
+        self._buffer.note_change(changes.weight_bytes - old_bytes)
+
+    def copy(self, number: int, source: int) -> None:
+        """Give a file the content of another, without reading it."""
+        self.clear(number)
+        epoch = self._buffer.epochs[-1]
+        changes = epoch.files[number] = epoch.copy_content(source)
+        self._buffer.note_change(changes.weight_bytes)
