@@ -19,6 +19,7 @@ from colla.model.ids import ServiceId
 from colla.node.links import LinkError
 from colla.node.volumes.replication import chunk_transfer, wire
 from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
+from colla.node.volumes.storage.path_writer import write_paths
 
 pytestmark = pytest.mark.extended
 
@@ -190,7 +191,7 @@ async def test_only_standbys_that_the_primary_names_may_fetch_from_a_standby(gro
     async def is_served() -> bool:
         request = wire.VolumeChunkRequest(SERVICE, (hash_block(FILM[:BLOCK_BYTES]),))
         try:
-            async with c.volume_replica.connect(b.node, request) as channel:
+            async with wire.connect(c.volume_replica.context, b.node, request) as channel:
                 return (await channel.receive(wire.ChunkResponse)).sizes == (BLOCK_BYTES,)
         except LinkError:
             return False
@@ -257,7 +258,7 @@ async def test_staged_chunks_give_way_to_writes_to_another_volume(group: Group) 
     a.contributed_bytes = 4_500_000
     other = a.data.get_volume_replica(ServiceId(bytes(len(SERVICE))))
     await other.open(create=True)
-    await other.write(partial(other.store.write, file(b"other", randbytes(1_000_000))))
+    await other.write(partial(write_paths, other.store, file(b"other", randbytes(1_000_000))))
     assert a.volume_replica.disk_bytes + other.disk_bytes < 2_000_000
 
 

@@ -21,7 +21,7 @@ from colla.core.contract.events import (
     VolumeTransferProgressed,
 )
 from colla.node.volumes.replica import progress_meter
-from colla.node.volumes.replication import wire
+from colla.node.volumes.replication import encoding, wire
 
 
 def test_only_steps_beyond_all_earlier_attempts_are_reported() -> None:
@@ -56,7 +56,7 @@ async def test_replicating_fetching_and_materializing_report_progress(
         await eventually(lambda: ReplicaMaterialized(program.replica) in c.events)
 
 
-@pytest.mark.parametrize("size_bytes", [3 * wire.PART_BYTES, wire.INLINE_BYTES_MAX + 8 * wire.PART_BYTES])
+@pytest.mark.parametrize("size_bytes", [3 * wire.PART_BYTES, encoding.INLINE_BYTES_MAX + 8 * wire.PART_BYTES])
 async def test_catch_up_of_a_standby_is_measured_in_bytes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size_bytes: int
 ) -> None:

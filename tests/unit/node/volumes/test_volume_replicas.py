@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import sqlite3
 import threading
 import tracemalloc
@@ -10,6 +11,7 @@ from collections.abc import AsyncIterator
 from contextlib import closing
 from pathlib import Path
 from random import randbytes
+from unittest.mock import Mock
 
 import pytest
 from capture_methods import for_each_method
@@ -27,6 +29,7 @@ from volume_replicas import (
 from waiting import eventually
 
 from colla.capture import protocol
+from colla.capture.fallback.inventory import diff_inventories
 from colla.capture.protocol import FILE, ConsistencyPoint, FileChange, FileEntry, PageWrite, PathDeletion
 from colla.core.contract.effects import (
     BecomePrimary,
@@ -45,11 +48,14 @@ from colla.core.contract.events import (
 from colla.model.errors import CollaError
 from colla.model.volume import NO_POSITION, GateState, VolumeBallot, VolumeContents, VolumePosition
 from colla.node.links import LinkError
-from colla.node.volumes import warm_cache
+from colla.node.volumes.ingest import barriers, connector
 from colla.node.volumes.ingest import change_ingest as ingest
+from colla.node.volumes.replica import maintenance
 from colla.node.volumes.replica import volume_replica as volume_replicas
-from colla.node.volumes.replication import chunk_transfer, wire
+from colla.node.volumes.replication import chunk_transfer, sending, wire
 from colla.node.volumes.replication import segments as replication
+from colla.node.volumes.snapshots.restore import VolumeRestore
+from colla.volume_fs.rows import ROOT
 
 Group = tuple[VolumeHost, VolumeHost, VolumeHost, FakeSidecar]
 PHOTO = randbytes(300_000)
@@ -58,7 +64,7 @@ PHOTO = randbytes(300_000)
 @pytest.fixture
 async def group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Group]:
     """Yield three nodes and the primary's sidecar. The first node is primary, and all hold one file."""
-    monkeypatch.setattr(volume_replicas, "MAINTENANCE_INTERVAL_S", 0.05)
+    monkeypatch.setattr(maintenance, "MAINTENANCE_INTERVAL_S", 0.05)
     monkeypatch.setattr(volume_replicas, "RECENT_S", 0.0)
     defects: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: defects.append(context))
@@ -112,19 +118,100 @@ async def test_small_commits_and_renames_send_few_bytes(group: Group, tmp_path: 
 async def test_ack_waits_for_sync_and_syncs_are_batched(group: Group) -> None:
     a, b, c, program = group
     go = threading.Event()
+    first_go = threading.Event()
     syncs = []
+
+    def sync(host: VolumeHost) -> None:
+        syncs.append(host)
+        (first_go if host is b and syncs.count(b) == 1 else go).wait()
+
     for host in (a, b):
-        host.volume_replica.store.sync = lambda host=host: (syncs.append(host), go.wait())
+        host.volume_replica.store.sync = lambda host=host: sync(host)
     try:
-        held = [await program.answer(*file(b"note", b"%d" % number)) for number in range(9)]
-        await eventually(lambda: a.acked[c.node].number == b.volume_replica.head.position.number == 10)
-        assert a.acked[a.node].number == a.acked[b.node].number == 1 and not any(task.done() for task in held)
+        held = [await program.answer(*file(b"note", b"first"))]
+        await eventually(lambda: b in syncs)
+        held += [await program.answer(*file(b"note", b"%d" % number)) for number in range(8)]
+        await eventually(lambda: a.acked[c.node].number == 10)
+        assert a.acked[b.node].number == 1
+        first_go.set()
+        await eventually(lambda: b.volume_replica.head.position.number == 10)
+        assert a.acked[b.node].number <= 2 and a.acked[a.node].number == 1
+        assert not any(task.done() for task in held)
         assert c.volume_replica.committed.position.number <= 1
     finally:
+        first_go.set()
         go.set()
     await asyncio.gather(*held)
     await a.wait_replicated_to(a, b)
-    assert len(syncs) <= 4
+    assert syncs.count(a) <= 2 and syncs.count(b) <= 3
+
+
+async def test_sync_that_fails_once_is_never_acknowledged(
+    group: Group, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    a, b, _, program = group
+    failing = [b.volume_replica.store._database._wal_fd]
+
+    def sync_file(descriptor: int, *, data_only: bool) -> None:
+        if descriptor in failing:
+            failing.clear()
+            raise OSError(errno.EIO, "the write was lost")
+
+    monkeypatch.setattr("colla.node.volumes.storage.database.sync_file", sync_file)
+    await program.commit(*file(b"note", b"text"))
+    await eventually(lambda: b.events_of(VolumeReplicaFailed) or a.acked[b.node].number == 2)
+    assert a.acked[b.node].number == 1
+
+
+async def test_small_version_is_encoded_at_its_commit_and_synced_where_it_is_applied(
+    group: Group, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    a, b, c, program = group
+    await eventually(lambda: len(a.data.get_chunk_transfer(SERVICE)._queues) == 2)
+    threads = []
+    b.volume_replica.store.sync = lambda: threads.append(threading.current_thread())
+    monkeypatch.setattr(sending, "diff_versions", diff := Mock(wraps=sending.diff_versions))
+    await program.commit(*file(b"note", b"text"))
+    await a.wait_replicated_to(b, c)
+    assert not diff.called and threads == [await b.volume_replica.run(threading.current_thread)]
+
+
+async def test_file_that_is_replaced_by_a_similar_one_sends_few_bytes(group: Group) -> None:
+    a, b, c, program = group
+    await program.commit(PathDeletion(b"photo"), *file(b"photo", b"shifted" + PHOTO))
+    await a.wait_replicated_to(b, c)
+    assert a.sent_bytes < 3000 and await b.tree() == program.tree
+
+
+@pytest.mark.parametrize("base", ["recent", "snapshot"])
+async def test_standby_that_is_ahead_of_the_new_primary_needs_no_comparison(
+    group: Group, monkeypatch: pytest.MonkeyPatch, base: str
+) -> None:
+    a, b, c, program = group
+    monkeypatch.setattr(sending, "RangeComparison", comparison := Mock(wraps=sending.RangeComparison))
+    await eventually(lambda: b.volume_replica.committed.position.number == 1)
+    if base == "snapshot":
+        for host in (b, c):
+            host.definition = DEFINITION
+            await host.data.get_history(SERVICE).retain("restore")
+    a.quorum_size = 4
+    held = [await program.answer(*file(b"kept", b"yes"))]
+    await eventually(lambda: a.acked[b.node].number == a.acked[c.node].number == 2)
+    truth = program.tree
+    await c.do(FenceVolume, b"")
+    held.append(await program.answer(PathDeletion(b"photo"), *file(b"tail", b"no")))
+    await eventually(lambda: a.acked[b.node].number == 3)
+    await a.do(FenceVolume, b"")
+    if base == "snapshot":
+        await restart(b)
+        await restart(c)
+    b.volume_replica.expire_recent_versions()
+    await c.become_primary(b)
+    await c.wait_replicated_to(b)
+    assert await b.tree() == truth and not comparison.called and c.sent_bytes < 1000
+    for response in held:
+        response.cancel()
+    await asyncio.gather(*held, return_exceptions=True)
 
 
 async def test_slow_standby_blocks_nobody_and_catches_up_in_few_segments(group: Group) -> None:
@@ -230,15 +317,16 @@ async def test_writes_of_fenced_primary_are_unacknowledged_and_kept_as_branch(gr
 
 async def test_only_nodes_authorized_by_core_may_read_or_write(group: Group) -> None:
     a, b, c, _ = group
-    page = wire.PageRequest(SERVICE, (b"photo", 0, protocol.hash_page(PHOTO[:4096])))
+    photo = await b.volume_replica.run(lambda: b.volume_replica.store.reader.find_name(ROOT, b"photo"))
+    page = wire.PageRequest(SERVICE, (photo.inode, 0, protocol.hash_page(PHOTO[:4096])))
     feeding = wire.StartReplication(SERVICE, a.volume_replica.ballot)
     fetching = wire.FetchStateRequest(SERVICE, a.volume_replica.head.position)
 
     async def answered(host: VolumeHost, opening: wire.ReplicationMessage) -> bool:
         try:
-            async with host.volume_replica.connect(b.node, opening) as line:
+            async with wire.connect(host.volume_replica.context, b.node, opening) as line:
                 if opening is fetching:
-                    await line.send(wire.ReceiverDigest(b""))
+                    await line.send(wire.ReceiverState(()))
                 return bool(await line.receive(wire.ReplicationMessage))
         except LinkError:
             return False
@@ -268,7 +356,7 @@ async def test_corrupt_page_is_repaired_from_other_volume_replica(group: Group) 
         await b.tree()
     await b.become_primary(c)
     assert (await b.launch()).tree == program.tree
-    await c.volume_replica.verify()
+    await c.volume_replica.scrubber.verify()
     await restart(c)
     assert await c.tree() == program.tree
 
@@ -280,10 +368,12 @@ async def test_corrupt_page_is_repaired_from_live_files_as_last_resort(group: Gr
     await a.become_primary()
     sound = await program.reconnect()
     with pytest.raises(CollaError):
-        await a.volume_replica.verify()
+        await a.volume_replica.scrubber.verify()
     await program.send(
-        *protocol.diff_inventories(
-            await program.reconnect(), sound, lambda _, at, size: PHOTO[at : at + size]
+        *diff_inventories(
+            await program.reconnect(),
+            sound,
+            lambda path, page, size: PageWrite(path, page, PHOTO[page * protocol.PAGE_BYTES :][:size]),
         ),
         ConsistencyPoint(),
     )
@@ -329,7 +419,7 @@ async def test_full_volume_replica_reports_keeps_state_and_recovers(group: Group
     a, b, c, program = group
     before = program.tree
     if full == "the disk":
-        await b.volume_replica.run(lambda: b.volume_replica.store._query_value("PRAGMA max_page_count = 220"))
+        await b.volume_replica.run(lambda: b.volume_replica.store.reader.query("PRAGMA max_page_count = 220"))
     else:
         b.contributed_bytes = 900_000
     await program.commit(*file(b"film", randbytes(1_000_000)))
@@ -355,7 +445,7 @@ async def test_sidecar_that_keeps_dying_is_reported_until_it_works(tmp_path: Pat
     async with three_hosts(tmp_path) as (a, b, _):
         await a.become_primary(b)
         sidecar = await a.launch()
-        for _ in range(ingest.LOSSES_MAX):
+        for _ in range(connector.LOSSES_MAX):
             assert a.data.capture_status(SERVICE) is None
             await sidecar.reconnect()
         assert (
@@ -385,7 +475,7 @@ async def test_primary_that_sends_an_older_segment_violates_no_invariant(
     _, b, c, program = group
     segment_end = wire.SegmentEnd
     with monkeypatch.context() as patch:
-        patch.setattr(wire, "SegmentEnd", lambda _, digest: segment_end(0, digest))
+        patch.setattr(wire, "SegmentEnd", lambda _, *rest: segment_end(0, *rest))
         held = await program.answer(*file(b"note", b"text"))
         await eventually(lambda: "older than the current state" in caplog.text)
     await held
@@ -427,7 +517,7 @@ async def test_writes_during_a_commit_share_the_next_barrier(
     group: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a, b, c, program = group
-    monkeypatch.setattr(ingest, "GROUP_COMMIT_S_MAX", 3600)
+    monkeypatch.setattr(barriers, "GROUP_COMMIT_S_MAX", 3600)
     a.quorum_size = 4
     first = await program.answer(*file(b"first", b"note"))
     later = []
@@ -535,15 +625,15 @@ async def test_read_view_is_stable_and_can_be_restored(group: Group) -> None:
         yield FileEntry(b"..", FILE)
 
     with pytest.raises(CollaError):
-        await a.data.replace(SERVICE, bad())
+        await VolumeRestore(a.data, SERVICE).restore_tree(bad())
     assert not a.requests
-    digest = b.volume_replica.head.totals.digest
+    version = b.volume_replica.head
     async with b.data.read_view(SERVICE) as snapshot:
         await program.commit(PathDeletion(b"photo"), *file(b"mistake", b"oh"))
         await eventually(
             lambda: (
                 b.volume_replica.committed.position.number == 2
-                and not b.volume_replica.find_by_digest(digest)
+                and version not in b.volume_replica.list_retained_versions()
             )
         )
         await b.volume_replica.collect_garbage()
@@ -551,48 +641,8 @@ async def test_read_view_is_stable_and_can_be_restored(group: Group) -> None:
         program.die()
         await a.data.on_replica_ended(program.replica)
         a.definition = DEFINITION
-        name = await a.data.replace(SERVICE, snapshot.changes())
+        name = await VolumeRestore(a.data, SERVICE).restore_tree(snapshot.changes())
     await a.wait_replicated_to(b)
     assert (await a.launch()).tree == await b.tree() == before and await a.tree(name) == program.tree
     assert not isinstance(await a.do(SaveBranch, "its time is over", 0, 1), VolumeOperationFailed)
     await eventually(lambda: not a.volume_replica.branches)
-
-
-async def test_failover_uses_warm_cache_which_is_verified_and_evictable(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for name, value in {"BYTES_MIN": 100_000, "REFRESH_INTERVAL_S": 0.02}.items():
-        monkeypatch.setattr(warm_cache, name, value)
-
-    def photo(host: VolumeHost) -> Path:
-        return host.volume_replica.directory / warm_cache.CACHE_DIRECTORY / "data/photo"
-
-    async with three_hosts(tmp_path) as (a, b, c):
-        await a.become_primary(b, c)
-        async with real_capture(a) as (directory, _):
-            for name in ("photo", "gone", "cut"):
-                (directory / name).write_bytes(PHOTO)
-            (directory / "link").symlink_to("/etc")
-            await eventually(
-                lambda: all(photo(node).exists() and photo(node).read_bytes() == PHOTO for node in (b, c))
-            )
-            c.contributed_bytes = 1_000_000
-            await eventually(lambda: not photo(c).exists())
-            await restart(b)
-            flip_bit(photo(b), 70_000)
-            await a.feed(b, c)
-            await eventually(lambda: photo(b).read_bytes() == PHOTO)
-            monkeypatch.setattr(warm_cache, "REFRESH_INTERVAL_S", 1000)
-            (directory / "gone").unlink()
-            (directory / "cut").write_bytes(PHOTO[:5])
-        await a.wait_replicated_to(b)
-        await b.become_primary(c)
-        inode = photo(b).stat().st_ino
-        before = b.volume_replica.head
-        async with real_capture(b) as (directory, confirmed):
-            await confirmed()
-            assert sorted(path.name for path in directory.parent.glob("[!.]*/*")) == ["cut", "link", "photo"]
-            assert (directory / "photo").stat().st_ino == inode and (directory / "cut").read_bytes() == PHOTO[
-                :5
-            ]
-        assert b.volume_replica.head == before

@@ -28,7 +28,8 @@ from colla.node.volumes.replication.encoding import decode_part
 from colla.node.volumes.storage.chunks import VolumeChunk
 from colla.node.volumes.storage.comparison import sum_ranges
 from colla.node.volumes.storage.diff import PlanBatches, diff_versions, find_oldest_within, load_changes
-from colla.node.volumes.storage.store import EMPTY_VERSION, VolumeStore, VolumeVersion
+from colla.node.volumes.storage.store import EMPTY_VERSION, CorruptPageError, VolumeStore, VolumeVersion
+from colla.volume_fs.rows import BLOCK_PAGES
 
 log = logging.getLogger(__name__)
 
@@ -79,13 +80,24 @@ async def receive_version(
     return await receiver.receive_first(lambda end: None, may_rewind=False)
 
 
-def _prepare_store(store: VolumeStore) -> int:
-    """Discard what is not worth resuming, and return the number of the oldest version worth going back to."""
+def _has_corrupt_page(store: VolumeStore) -> bool:
+    """Return whether a known corrupt page belongs to the newest rows, and not only to a snapshot."""
+    for inode, page, page_hash in store.corrupt_pages:
+        block, index = divmod(page, BLOCK_PAGES)
+        if store.reader.read_page_hashes(store.reader.find_block(inode, block))[index] == page_hash:
+            return True
+    return False
+
+
+def _prepare_store(store: VolumeStore, *, may_rewind: bool) -> int | None:
+    """Discard what is not worth resuming. Return the oldest version to offer as a base, or None to compare."""
     head = store.metadata.head
     rows_max = (head.totals.entries + head.totals.size_bytes // BLOCK_BYTES) // COMPARED_ROWS_PER_CHANGE
     if store.metadata.changes.author == "mount" or find_oldest_within(store, rows_max) <= head.number:
         store.discard()
-    return find_oldest_within(store, max(rows_max, REWIND_ROWS_MIN))
+    if store.has_shared_changes or _has_corrupt_page(store):
+        return None
+    return find_oldest_within(store, max(rows_max, REWIND_ROWS_MIN)) if may_rewind else head.number
 
 
 class SegmentReceiver:
@@ -119,8 +131,10 @@ class SegmentReceiver:
         """Tell the sender what this store has, and apply the stream's first segment."""
         volume_replica = self._volume_replica
         await volume_replica.refresh_and_sync()
-        oldest = await volume_replica.run(partial(_prepare_store, volume_replica.store))
-        base = await self._agree_on_base(oldest if may_rewind else volume_replica.head.number)
+        oldest = await volume_replica.run(
+            partial(_prepare_store, volume_replica.store, may_rewind=may_rewind)
+        )
+        base = await self._agree_on_base(oldest)
         with volume_replica.pinned(base or EMPTY_VERSION) as reference:
             if base is None:
                 log.info("volume of %s: comparing it with a peer's", short_id(volume_replica.service))
@@ -139,11 +153,10 @@ class SegmentReceiver:
                     return message.end
                 self.on_progress()
 
-    def _list_bases(self, oldest: int) -> dict[bytes, VolumeVersion]:
+    def _list_bases(self, oldest: int | None) -> dict[bytes, VolumeVersion]:
         """Return the versions that a segment may start from by their digests, beginning with the head."""
         volume_replica = self._volume_replica
-        store = volume_replica.store
-        if store.has_shared_changes or store.corrupt_pages or volume_replica.needs_comparison:
+        if oldest is None or volume_replica.needs_comparison:
             return {}
         bases = {volume_replica.head.totals.digest: volume_replica.head}
         for version in sorted(volume_replica.list_retained_versions(), key=lambda v: -v.number):
@@ -151,7 +164,7 @@ class SegmentReceiver:
                 bases.setdefault(version.totals.digest, version)
         return bases
 
-    async def _agree_on_base(self, oldest: int) -> VolumeVersion | None:
+    async def _agree_on_base(self, oldest: int | None) -> VolumeVersion | None:
         volume_replica = self._volume_replica
         bases = self._list_bases(oldest)
         state = wire.ReceiverState(
@@ -228,7 +241,7 @@ class SegmentReceiver:
                         raise MalformedMessageError("the segment names a chunk that cannot be fetched")
                     claimed = await self._transfer.claim_missing(missing, claims)
                     fetched |= await self._transfer.fetch(self._sender, claimed, self.on_progress)
-        except MalformedMessageError:
+        except (MalformedMessageError, CorruptPageError):
             volume_replica.needs_comparison = True
             raise
         self.committed = part.committed
