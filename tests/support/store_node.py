@@ -96,6 +96,10 @@ class StoreNode:
                 connection.shutdown(socket.SHUT_RDWR)
                 reader.join()
 
+    def leave_server(self) -> None:
+        """Stop storing epochs, but stay connected to the sidecar."""
+        self._server.shutdown(socket.SHUT_RDWR)
+
     def shut_down(self) -> None:
         """Disconnect, and close the store."""
         self.close()

@@ -59,7 +59,7 @@ def followed(request, driver_of, bubblewrap, tmp_path):
     except EnvironmentCallError as error:
         pytest.skip(error.message)
     yield made
-    made.die()
+    made.close()
 
 
 def database_with(notes: int) -> bytes:
@@ -141,6 +141,7 @@ def test_successor_gets_attributes_and_hard_links(followed):
 
 
 @pytest.mark.standard
+@without_tracking
 def test_restart_undoes_uncommitted_changes_without_following_links(followed, tmp_path):
     (outside := tmp_path / "outside").mkdir()
     followed.start(paths=("/var/db", "/data"))
@@ -365,7 +366,7 @@ def test_wal_commits_are_streamed_without_freezing(followed):
     assert followed.notes() == 7
     for _ in range(12):
         followed.confirm("db.execute('update notes set body = randomblob(1 << 20) where id = 1')")
-    assert (followed.volume_root / "data/db-wal").stat().st_size < 7 << 20, "its WAL never starts anew"
+    assert followed.node.entries[b"data/db-wal"].size < 7 << 20, "its WAL never starts anew"
     assert followed.notes() == 7
     assert set(followed.node.consistency_points) == {ConsistencyPoint(pause_us=0)}
 
@@ -481,7 +482,7 @@ def test_crashes_lose_no_acknowledged_write(followed, writer, count):
 # -- shutdown --
 
 
-@for_each_method
+@without_tracking
 def test_deleting_the_data_directory_is_not_replicated(followed):
     followed.start()
     followed.confirm('(data / "note").write_text("stays")')

@@ -30,19 +30,19 @@ def plant(bootstrap: str, target: str, value: str = "lambda *_: 1 / 0") -> str:
     return bootstrap.replace("main()", f"import colla.capture.supervisor; colla.{target} = {value}; main()")
 
 
-def plant_in_server(method: str) -> tuple[object, str, str]:
-    target = f"capture.tracking_server.TrackingServer.{method}"
-    return volume_mounts, "MOUNT_BOOTSTRAP", plant(volume_mounts.MOUNT_BOOTSTRAP, target)
+def plant_in_server(target: str) -> tuple[object, str, str]:
+    bootstrap = volume_mounts.MOUNT_BOOTSTRAP.replace("main()", "import colla.volume_fs.server; main()")
+    return volume_mounts, "MOUNT_BOOTSTRAP", plant(bootstrap, target)
 
 
 def plant_in_shim(*change: str) -> tuple[object, str, str]:
     return sandbox, "SHIM_BOOTSTRAP", plant(sandbox.SHIM_BOOTSTRAP, *change)
 
 
-BROKEN_SIDECAR = plant(supervisor.SIDECAR_BOOTSTRAP, "capture.sidecar.CaptureSidecar.run")
+BROKEN_SIDECAR = plant(supervisor.SIDECAR_BOOTSTRAP, "capture.sidecar.SupervisorClient")
 CRASHES = {
-    "server-at-once": plant_in_server("run"),
-    "server-later": plant_in_server("_accept"),
+    "server-at-once": plant_in_server("volume_fs.server.serve"),
+    "server-later": plant_in_server("volume_fs.mount.socket.recv_fds"),
     "sidecar": plant_in_shim("capture.supervisor.SIDECAR_BOOTSTRAP", repr(BROKEN_SIDECAR)),
     "supervisor": plant_in_shim("capture.supervisor.CaptureSupervisor._run_sidecar_once"),
     "shim": plant_in_shim("environments.shim.main.Shim.step_workers"),
@@ -68,6 +68,12 @@ def runtime(tmp_path):
     directory.remove_sockets()
 
 
+@pytest.fixture
+def store(tmp_path):
+    with volume_mounts.open_test_store(tmp_path / "store.db") as path:
+        yield path
+
+
 async def launch(driver, runtime, spec):
     paths = runtime.replica_paths(spec.replica_id)
     paths.create(ReplicaRecord(spec=spec, started_at=0.0))
@@ -75,9 +81,10 @@ async def launch(driver, runtime, spec):
 
 
 @pytest.mark.parametrize("crash", CRASHES)
-async def test_exit_names_the_crash_of_a_helper(driver, runtime, tmp_path, monkeypatch, crash):
+async def test_exit_names_the_crash_of_a_helper(driver, runtime, store, tmp_path, monkeypatch, crash):
     monkeypatch.setattr(*CRASHES[crash])
-    volume = {} if crash == "shim" else {"volume_dir": str(tmp_path / "volume"), "volume": VolumeSpec()}
+    volume = {"volume_dir": str(tmp_path / "volume"), "volume_store": str(store), "volume": VolumeSpec()}
+    volume = {} if crash == "shim" else volume
     spec = make_replica_spec(tmp_path / "app", command=("sleep", "600"), **volume)
     try:
         ended = await (await launch(driver, runtime, spec)).wait_for_exit()
@@ -113,7 +120,7 @@ async def test_crash_of_a_sidecar_is_reported_while_the_replica_goes_on(driver, 
         program.do("")
     finally:
         await program.replica.kill()
-        program.node.close()
+        program.node.shut_down()
         program._line.close()
     assert (await ended).reason == "stopped"
     assert not runtime.crashes.take()

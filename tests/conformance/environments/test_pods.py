@@ -19,7 +19,7 @@ import pytest_asyncio
 from container_harness import ContainerHarness, isolated_podman, run_in, shell
 from waiting import eventually
 
-from colla.environments.conformance.capture_receiver import InMemoryCaptureReceiver
+from store_node import StoreNode
 from colla.environments.container.engine import container_name
 from colla.environments.container.plan import get_secrets_dir
 from colla.environments.protocol import WorkloadApiAccess
@@ -274,13 +274,12 @@ async def test_limits_apply_to_the_whole_pod(bench: ContainerHarness) -> None:
 async def test_tracked_volume_is_captured_with_its_whole_seed_and_its_owners(bench: ContainerHarness) -> None:
     await bench.driver.probe()
     live = bench.directory / "volume/live"
-    node = InMemoryCaptureReceiver()
+    node = StoreNode(live.parent)
     seen = []
-    live.parent.mkdir()
     mounts = (SHARED, ContainerMount("volume", "/many", "many"))
     program = ContainerSpec("db", command=("sleep", "infinity"), user="70:71", mounts=mounts)
     seeded = oci.with_layer(image(), oci.layer({f"many/{number}": b"" for number in range(500)}))
-    spec = bench.pod_spec(seeded, program, volume=VolumeSpec(), volume_dir=str(live))
+    spec = bench.pod_spec(seeded, program, volume=VolumeSpec(), volume_dir=str(live), volume_store=node.begin_mount())
     replica, place = await bench.launch(spec)
     node.on_consistency_point = lambda: seen.append(sum(b"/many/" in path for path in node.entries))
     await asyncio.to_thread(node.connect, str(place.capture_socket))
@@ -292,45 +291,48 @@ async def test_tracked_volume_is_captured_with_its_whole_seed_and_its_owners(ben
     written = node.entries[b"volumes/shared/rows"]
     assert (written.uid, written.gid, node.contents[written.path]) == (70, 71, b"row\n")
     await replica.stop("SIGTERM", 0)
-    node.close()
+    node.shut_down()
     place.clear_scratch()
     assert str(place.mount) not in await asyncio.to_thread(Path("/proc/mounts").read_text)
 
 
 @pytest.mark.nightly
-async def test_full_volume_fails_a_write_and_a_kill_for_disk_use_drops_excluded_files(
+async def test_full_volume_fails_a_write_also_of_excluded_files(
     bench: ContainerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await bench.driver.probe()
     monkeypatch.setattr("colla.environments.container.driver.WRITTEN_BYTES_MAX", 8 << 20)
     live = bench.directory / "full/live"
-    node = InMemoryCaptureReceiver()
-    live.parent.mkdir()
+    node = StoreNode(live.parent)
     program = ContainerSpec("db", command=("sleep", "infinity"), mounts=(SHARED,))
     volume = VolumeSpec(max_size_bytes=1 << 20, exclude=("*.tmp",))
 
-    async def start() -> Any:
-        spec = bench.pod_spec(image(), program, volume=volume, volume_dir=str(live))
-        replica, place = await bench.launch(spec)
-        await asyncio.to_thread(node.connect, str(place.capture_socket))
-        await replica.wait_until_listening()
-        return replica, place
-
-    replica, place = await start()
+    spec = bench.pod_spec(image(), program, volume=volume, volume_dir=str(live), volume_store=node.begin_mount())
+    replica, place = await bench.launch(spec)
+    await asyncio.to_thread(node.connect, str(place.capture_socket))
+    await replica.wait_until_listening()
     for name in "rows", "cache.tmp":
         assert "No space left" in await run_in(replica, "db", f"dd if=/dev/zero of=/seeded/{name} bs=64k")
     assert await asyncio.to_thread(node.flush) == "" and node.status.code == "no_room"
-    # This write bypasses the mount. It stands for one through a mapping.
-    await bench.tamper("busybox dd if=/dev/zero of=volumes/shared/cache.tmp bs=1M count=20", live)
-    assert "its volumes exceed" in (await replica.wait_for_exit()).message
-    node.close()
-    place.clear_scratch()
-    replica, place = await start()
-    assert (await run_in(replica, "db", "ls /seeded/rows /seeded/*.tmp 2>/dev/null")).split() == [
-        "/seeded/rows"
-    ]
     await replica.stop("SIGTERM", 0)
-    node.close()
+    node.shut_down()
+    place.clear_scratch()
+
+
+@pytest.mark.skipif(not os.access("/dev/fuse", os.W_OK), reason="this user cannot open /dev/fuse")
+async def test_seed_that_does_not_fit_never_becomes_a_version(bench: ContainerHarness) -> None:
+    await bench.driver.probe()
+    live = bench.directory / "small/live"
+    node = StoreNode(live.parent)
+    program = ContainerSpec("db", command=("true",), mounts=(SHARED, ContainerMount("volume", "/big", "big")))
+    seeded = oci.with_layer(image(), oci.layer({"big/file": b"a" * (1 << 20)}))
+    volume = VolumeSpec(max_size_bytes=100_000)
+    spec = bench.pod_spec(seeded, program, volume=volume, volume_dir=str(live), volume_store=node.begin_mount())
+    replica, place = await bench.launch(spec)
+    await asyncio.to_thread(node.connect, str(place.capture_socket))
+    assert "No space left" in (await replica.wait_for_exit()).message
+    assert not node.entries
+    node.shut_down()
     place.clear_scratch()
 
 

@@ -1,4 +1,4 @@
-"""Every write through the tracking file system is replicated, or its system call fails."""
+"""Every write to a mounted volume is replicated, or its system call fails."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from capture_methods import CAN_MOUNT
 from captured_program import CapturedProgram
 from waiting import eventually
 
-from colla.capture import landlock, tracking_server
-from colla.capture.protocol import CAPTURE_MEMORY_FILE, DENSE_BYTES, PageWrite, WorkloadExited
-from colla.capture.tracker import LENGTH_BYTES_MAX
-from colla.capture.tracking_fs import DIRECTORIES_MAX
-from colla.capture.tracking_mount import FUSERMOUNT, FUSERMOUNT_PROGRAM, MOUNT_BOOTSTRAP, NAMESPACE
+from colla.capture import landlock
+from colla.capture.protocol import CAPTURE_MEMORY_FILE, DENSE_BYTES, FILE_BYTES_MAX, WorkloadExited
+from colla.environments.protocol import EnvironmentCallError
+from colla.volume_fs import server
+from colla.volume_fs.mount import FUSERMOUNT, FUSERMOUNT_PROGRAM, MOUNT_BOOTSTRAP, NAMESPACE
 from colla.environments import volume_mounts
 from colla.environments.process import SCRATCH_BYTES_MAX, ProcessDriver
 from colla.environments.runtime import RuntimeDirectory, list_process_tree
@@ -135,19 +135,20 @@ def program(driver, tmp_path):
     made = CapturedProgram(driver, tmp_path)
     made.start(exclude=("cache",))
     yield made
-    made.die()
+    made.close()
 
 
 def find_server(program: CapturedProgram) -> psutil.Process:
     below = list_process_tree(program.replica._processes.outer)
-    return next(process for process in below if "tracking_mount" in " ".join(process.cmdline()))
+    return next(process for process in below if "volume_fs.mount" in " ".join(process.cmdline()))
 
 
 def check_copy(program: CapturedProgram) -> None:
     """Check that the mount, the plain directory and the node's copy of `RANDOM_OPERATIONS` are equal."""
     found = program.confirm("assert (answer := look(data)) == look(plain)")
+    contents = program.node.contents
     copy = {
-        path.decode(): [entry.mode, hashlib.sha256(program.node.contents.get(path, entry.target)).hexdigest()]
+        path.decode(): [entry.mode, hashlib.sha256(contents.get(path, entry.target)).hexdigest()]
         for path, entry in program.node.entries.items()
         if path.startswith(b"data/")
     }
@@ -177,8 +178,7 @@ def test_random_operations_match_a_plain_directory_and_the_copy(program, points)
 
 @pytest.mark.standard
 @pytest.mark.parametrize("rounds", [3, pytest.param(100, marks=pytest.mark.nightly)])
-def test_operations_that_race_with_a_comparison_reach_the_copy(program, rounds):
-    """A new connection compares the files while the program changes them."""
+def test_operations_that_race_with_a_reconnection_reach_the_copy(program, rounds):
     program.do(
         RANDOM_OPERATIONS + "from concurrent.futures import ThreadPoolExecutor as Pool; pool = Pool(1)"
     )
@@ -290,9 +290,9 @@ def test_listing_misses_no_entry_while_others_are_deleted(program):
 
 def test_change_of_metadata_sends_no_content(program):
     program.confirm('(data / "photo").write_bytes(b"right")')
-    (program.volume_root / "data/photo").write_bytes(b"wrong")
+    sent = program.node.pages_bytes
     program.confirm('(data / "photo").chmod(0o600); (data / "photo").rename(data / "moved")')
-    assert program.files == {"data/moved": b"right"}
+    assert program.files == {"data/moved": b"right"} and program.node.pages_bytes == sent
 
 
 def test_dead_server_ends_the_replica_and_leaves_no_mount(program):
@@ -300,52 +300,79 @@ def test_dead_server_ends_the_replica_and_leaves_no_mount(program):
     find_server(program).kill()
     with pytest.raises(ConnectionError):
         program.node.receive_until(WorkloadExited)
-    assert "server of its file system" in program.node.status.error
     assert "file system has died" in program.wait_for_exit().message
     assert str(program.directory) not in Path("/proc/mounts").read_text()
 
 
-@pytest.mark.skipif(not CAN_MOUNT, reason="only root can mount a small disk")
-def test_write_to_a_full_disk_fails_or_ends_the_replica(program):
+def test_replaced_state_ends_the_replica_without_blaming_the_program(program):
+    program.confirm('(data / "file").write_text("old")')
     program.stop()
-    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1m", "none", program.volume_root], check=True)
-    try:
-        program.start()
-        written, failure = program.confirm("""
-            with open(data / "holes", "w+b") as holes:
-                holes.truncate(4096); mapped = mmap.mmap(holes.fileno(), 0)
-            file, written = os.open(data / "file", os.O_WRONLY | os.O_CREAT), 0
-            try:
-                while True: written += os.write(file, b"a" * 100_000)
-            except OSError as error:
-                answer = written, error.errno
-        """)
-        assert failure == errno.ENOSPC and program.files["data/file"] == b"a" * written
-        program.do("mapped[0] = 1")
-        with pytest.raises(ConnectionError):
-            program.node.flush()
-        with pytest.raises(AssertionError, match="a page of a mapped file could not be written"):
-            program.wait_for_exit()
-    finally:
-        subprocess.run(["umount", "--lazy", program.volume_root], check=True)
+    program.start()
+    program.confirm()
+    program.node.close()
+    program.node.begin_mount()
+    with pytest.raises(AssertionError, match="the program has ended"):
+        program.do('(data / "file").read_text()')
+    assert program.wait_for_exit().reason == "lost"
+
+
+def test_node_that_returns_frees_a_sidecar_which_waits_in_a_flush(program):
+    program.confirm("""
+        with open(data / "file", "w+b") as file:
+            file.truncate(100 << 20); mapped = mmap.mmap(file.fileno(), 0)
+    """)
+    program.sidecar().suspend()
+    program.do("for at in range(0, len(mapped), 4096): mapped[at] = 1")
+    program.node.leave_server()
+    program.sidecar().resume()
+    asyncio.run(eventually(lambda: program.sidecar().status() == psutil.STATUS_DISK_SLEEP))
+    program.reconnect()
+    program.confirm()
+    assert set(program.files["data/file"][::4096]) == {1}
+
+
+def test_half_seeded_volume_never_becomes_a_version(program):
+    program.stop()
+    before = program.node.entries
+    seed = {"new/first": b"a" * (6 << 20), "new/second": b"b" * (20 << 20)}
+    program.launch(seed, paths=("/new",), max_size_bytes=6 << 20)
+    program.node.connect(str(program.place.capture_socket))
+    assert "No space left" in program.wait_for_exit().message
+    assert program.node.pages_bytes and program.node.entries == before
+    program.start(seed, paths=("/new",))
+    program.confirm()
+    assert program.files == seed
+
+
+@pytest.mark.parametrize("path", ["/app", "/app/media"])
+def test_restart_neither_rewrites_deployed_files_nor_reads_the_data(program, path):
+    deployed = {"code/main": b"1", "media/logo": b"1"}
+    look = 'answer = [os.stat(name).st_ctime_ns for name in ("code/main", "media/logo", "media/closed")]'
+    program.stop()
+    program.start(deployed, paths=(path,))
+    # A walk would have to change the mode of this directory.
+    before = program.confirm(f'os.mkdir("media/closed", 0); {look}')
+    program.stop()
+    sent = program.node.pages_bytes
+    program.start(deployed, paths=(path,))
+    assert program.confirm(look) == before and program.node.pages_bytes == sent
 
 
 def test_sparse_file_counts_by_its_data(program):
     program.stop()
     program.start(max_size_bytes=DENSE_BYTES)
-    sent: list[object] = []
-    program.node.apply = sent.extend  # The copy in memory would have no holes.
+    sent = program.node.pages_bytes
     refusal = program.confirm(f"""
         os.pwrite(file := os.open(data / "file", os.O_RDWR | os.O_CREAT), b"a", 20 << 30)
         try:
-            os.ftruncate(file, {LENGTH_BYTES_MAX + 1})
+            os.ftruncate(file, {FILE_BYTES_MAX + 1})
         except OSError as error:
             answer = error.errno
     """)
-    assert refusal == errno.EFBIG and "512 GiB" in program.node.status.error
+    assert refusal == errno.EFBIG
     program.confirm("import ctypes as c; assert not c.CDLL(None).fallocate(file, 3, 0, c.c_int64(21 << 30))")
     program.confirm('os.ftruncate(file, 30 << 30); (data / "file").rename(data / "early")')
-    assert sum(len(change.data) for change in sent if isinstance(change, PageWrite)) < 100_000
+    assert program.node.pages_bytes - sent < 100_000
     blocks = program.confirm(f"""{REFUSED}
         answer = next(n for n in range(9999) if refused(os.pwrite, file, b"a", (1 << 30) + (n << 17)))
     """)
@@ -374,7 +401,6 @@ def test_full_volume_refuses_growth_and_acknowledges_everything_else(program):
     program.confirm("""
         (data / "cache").mkdir(); (data / "cache/big").write_bytes(bytes(300_000))
         assert refused(os.ftruncate, file, 700_000) and refused(os.posix_fallocate, file, 0, 700_000)
-        assert refused(os.link, data / "old", data / "twin")
         assert refused(os.rename, data / "cache/big", data / "big")
         assert refused(os.rename, data / "cache", data / "shown")
         assert any(refused(os.mkdir, data / str(number)) for number in range(1000))
@@ -396,11 +422,11 @@ def test_memory_limit_follows_what_the_node_publishes(program):
 
     async def watch_briefly() -> None:
         watching = asyncio.create_task(program.replica.wait_for_exit())
-        await eventually(lambda: program.replica._memory_bytes_max > 200 << 20)
+        await eventually(lambda: program.replica._memory_bytes_max > 400 << 20)
         watching.cancel()
 
     asyncio.run(watch_briefly())
-    program.confirm('kept = b"a" * (200 << 20)')
+    program.confirm('kept = b"a" * (320 << 20)')
 
 
 # -- hostile programs ---------------------------------------------------------------------------------------
@@ -412,12 +438,14 @@ def find_ways():
     mounts = [line.split()[4] for line in open("/proc/self/mountinfo")]
     links = [one for name in ("fd/*", "cwd", "root") for one in glob.glob(f"/proc/[0-9]*/{name}")]
     tops = [*mounts, *links, *(f"{link}{mount}" for link in links for mount in mounts)]
-    # Only the volume's root has this name. Each way to that allows a write that is not replicated.
+    # Only the volume's root has this name. It also has colla's files, and those of other versions.
     return [top for top in tops for up in ("", "/..") if os.path.exists(f"{top}{up}/.colla")]
 """
 
 
 def test_program_finds_no_way_past_the_mount(program):
+    program.stop()
+    program.start(paths=("/data", "/app"))  # The deploy manifest creates `.colla`.
     assert program.confirm(FIND_WAYS_PAST_THE_MOUNT + "answer = find_ways()") == []
     # A new sidecar is dumpable while Python starts, which also opens the directories of its modules.
     found = program.do("""
@@ -436,114 +464,87 @@ def test_program_finds_no_way_past_the_mount(program):
     assert program.files == {"data/file": b"word"}
 
 
-def test_links_that_are_swapped_in_behind_the_mount_lead_nowhere(program, tmp_path):
-    (outside := tmp_path / "outside").mkdir()
-    (outside / "file").write_text("secret")
-    before = [path.stat() for path in (outside, outside / "file")]
-    count = program.do("""
-        import contextlib
-        attacks = [
-            lambda path: answer.append(path.read_text()), lambda path: path.write_text("wrong"),
-            lambda path: os.truncate(path, 0), lambda path: path.chmod(0o777), os.utime, os.unlink,
-            lambda path: os.setxattr(path, "user.a", b""), lambda path: path.with_name("new").touch(),
-            lambda path: os.link(path, data / "twin"), lambda path: path.rename(data / "taken"),
-            lambda path: answer.extend(os.listdir(path.parent)),
-        ] * 4
-        for number in range(answer := len(attacks)):
-            (data / str(number)).mkdir(); (data / f"{number}/file").touch()
-    """)
-    behind = program.volume_root / "data"
-    targets = list(itertools.product([str(outside), "../../outside"], ["", "/file"]))
-    for number in range(count):
-        target, below = targets[number * len(targets) // count]
-        (behind / f"{number}{below}").rename(behind / f"old{number}")
-        (behind / f"{number}{below}").symlink_to(target + below)
-    seen = program.do(f"""
-        answer = []
-        # This makes the server close its descriptors of those directories, so that it must open them again.
-        for number in range({DIRECTORIES_MAX}): (data / f"other{{number}}/below").mkdir(parents=True)
-        for number, attack in enumerate(attacks):
-            with contextlib.suppress(OSError): attack(data / f"{{number}}/file")
-    """)
-    assert [path.stat() for path in (outside, outside / "file")] == before and "secret" not in seen
-    program.confirm('(data / "after").write_text("word")')
-    assert program.files["data/after"] == b"word"
+def test_link_in_the_place_of_a_persistent_directory_is_not_mounted(program, tmp_path):
+    program.confirm(f'(data / "inner").symlink_to("{tmp_path}")')
+    program.stop()
+    with pytest.raises(EnvironmentCallError, match="not a directory in the volume"):
+        program.start(paths=("/data/inner",))
+    program.place.delete()
 
 
-LATE_IMPORTS = """
-import os
-from colla.capture.tracking_server import TrackingServer
-def run(*arguments, run=TrackingServer.run):
+COMPROMISED_SERVER = """
+import ctypes, os, socket
+from colla.volume_fs import server
+def serve(config, store, *arguments, serve=server.serve):
     import decimal, lzma, sqlite3, ssl, traceback, unicodedata
     "text".encode("shift_jis")
-    for path, flags in (os.__file__, os.O_WRONLY), ("/planted.py", os.O_CREAT), ("/etc/passwd", os.O_RDONLY):
-        try: os.open(path, flags)
+    os.close(os.open(store, os.O_RDONLY))
+    ctypes.CDLL(None).mount(b"", os.path.dirname(store).encode(), None, 0x1020, None)  # Remount for writing.
+    attacks = [
+        (os.open, os.__file__, os.O_WRONLY), (os.open, "/planted.py", os.O_CREAT),
+        (os.open, "/etc/passwd", os.O_RDONLY), (os.open, f"{store}-journal", os.O_CREAT),
+        (socket.socket, socket.AF_UNIX), (socket.socket, socket.AF_INET),
+    ]
+    for path in store, f"{store}-wal", f"{store}-shm":
+        attacks += [
+            (os.open, path, os.O_RDWR), (os.open, path, os.O_TRUNC), (os.truncate, path, 0),
+            (os.unlink, path), (os.rename, path, f"{path}2"), (os.chmod, path, 0),
+        ]
+    for attack, *details in attacks:
+        try: attack(*details)
         except OSError: continue
-        sys.exit(f"the server can open {path}")
-    run(*arguments)
-TrackingServer.run = run
+        sys.exit(f"the server can call {attack} with {details}")
+    serve(config, store, *arguments)
+server.serve = serve
 main()
 """
 
 
 @pytest.mark.parametrize("method", [pytest.param(NAMESPACE, marks=pytest.mark.standard), FUSERMOUNT])
-def test_confined_server_can_import_the_standard_library_but_not_change_it(program, monkeypatch, method):
+def test_compromised_server_can_change_neither_the_store_nor_its_code(program, monkeypatch, method):
     if method != program.driver._mount_method and not (CAN_MOUNT and shutil.which(FUSERMOUNT_PROGRAM)):
         pytest.skip("only root can mount here")
-    if method == FUSERMOUNT and landlock.get_landlock_abi() < landlock.ABI_MIN:
+    if method == FUSERMOUNT and landlock.get_landlock_abi() < 3:
         pytest.skip("the kernel's Landlock is too old")
     program.stop()
     monkeypatch.setattr(program.driver, "_mount_method", method)
-    monkeypatch.setattr(volume_mounts, "MOUNT_BOOTSTRAP", MOUNT_BOOTSTRAP.replace("main()", LATE_IMPORTS))
+    monkeypatch.setattr(volume_mounts, "MOUNT_BOOTSTRAP", MOUNT_BOOTSTRAP.replace("main()", COMPROMISED_SERVER))
     program.start()
     program.confirm('(data / "file").write_text("word")')
     assert program.files == {"data/file": b"word"}
 
 
 def test_crashing_server_runs_no_code_from_the_volume(program):
-    """If the volume were the server's root, Python would look there for source files and their encodings."""
+    """If the store's directory were the server's root, Python would look there for source files."""
     planted = {
-        tracking_server.__file__: "# coding: planted\n",
-        str(Path(encodings.__file__).with_name("planted.py")): "open('/escaped', 'w')",
+        server.__file__: "# coding: planted\n",
+        str(Path(encodings.__file__).with_name("planted.py")): "import os; os._exit(0)",
     }
     program.confirm()
     for path, text in planted.items():
-        (file := program.volume_root / path[1:]).parent.mkdir(parents=True, exist_ok=True)
+        (file := program.node.path.parent / path[1:]).parent.mkdir(parents=True, exist_ok=True)
         file.write_text(text)
     find_server(program).send_signal(signal.SIGINT)
     with pytest.raises(AssertionError, match="KeyboardInterrupt"):
         program.wait_for_exit()
-    assert not (program.volume_root / "escaped").exists()
 
 
-def test_excluded_files_that_exceed_the_disk_quota_are_gone_after_the_kill(program):
+def test_excluded_and_deleted_files_count_toward_the_disk_quota(program, monkeypatch):
+    monkeypatch.setattr("colla.environments.process.SCRATCH_BYTES_MAX", 9 << 20)
     program.stop()
     program.start(max_size_bytes=1 << 20, exclude=("cache",))
-    program.confirm('(data / "file").write_text("kept")')
-    with (program.volume_root / "data/cache").open("wb") as file:  # A program would need a mapping for this.
-        os.posix_fallocate(file.fileno(), 0, SCRATCH_BYTES_MAX + 10**7)
-    assert "bytes to its volume directories" in program.wait_for_exit().message
-    program.start(max_size_bytes=1 << 20, exclude=("cache",))
-    assert program.do("answer = os.listdir(data)") == ["file"]
-
-
-def test_excluded_and_deleted_files_fail_before_the_disk_quota_kills(program):
-    program.stop()
-    program.start(max_size_bytes=1 << 20, exclude=("cache",))
-    (program.volume_root / "data/cache").mkdir()
-    with (program.volume_root / "data/cache/earlier").open("wb") as file:
-        os.posix_fallocate(file.fileno(), 0, SCRATCH_BYTES_MAX // 4)
+    program.confirm('(data / "cache").mkdir(); (data / "cache/earlier").write_bytes(b"a" * (4 << 20))')
     program.confirm(f"""{REFUSED}
         first, second = (os.open(data / name, os.O_RDWR | os.O_CREAT) for name in ("a", "cache/b"))
         os.unlink(data / "a")
-        os.posix_fallocate(first, 0, {SCRATCH_BYTES_MAX // 3})
-        assert refused(os.posix_fallocate, second, 0, {SCRATCH_BYTES_MAX // 3})
+        os.posix_fallocate(first, 0, 4 << 20)
+        assert refused(os.posix_fallocate, second, 0, 4 << 20)
     """)
     assert program.node.status.code == "no_room" and "excluded files" in program.node.status.error
     # The sidecar also has the file open, until its next pass. The kernel reports a close asynchronously, so
     # a further request makes sure that the file system has seen it before that pass.
     program.confirm("os.close(first); os.statvfs(data)")
-    program.confirm(f"os.posix_fallocate(second, 0, {SCRATCH_BYTES_MAX // 3})")
+    program.confirm(f"os.posix_fallocate(second, 0, 4 << 20)")
 
 
 UNMOUNT_BESIDE_JAIL = """
