@@ -71,22 +71,28 @@ def step():
 
 
 @contextmanager
-def running() -> Iterator[CapturedProgram]:
+def running(*, may_mount: bool = True) -> Iterator[CapturedProgram]:
     with tempfile.TemporaryDirectory() as name:
-        followed = CapturedProgram(
-            ProcessDriver("bench", RuntimeDirectory(Path(name) / "environment")), Path(name)
-        )
+        driver = ProcessDriver("bench", RuntimeDirectory(Path(name) / "environment"))
+        if not may_mount:
+            driver._mount_method = ""
+        followed = CapturedProgram(driver, Path(name))
         try:
             followed.start(memory_bytes=4 << 30)
             yield followed
         finally:
-            followed.die()
+            followed.close()
 
 
 def measure_commits(method: str, rate: int, seconds: float) -> tuple[str, ...]:
-    with ThreadPoolExecutor() as threads, running() as followed, ExitStack() as stack:
+    # A mount needs its node, so the other methods run on plain files.
+    with (
+        ThreadPoolExecutor() as threads,
+        running(may_mount=method == "followed") as followed,
+        ExitStack() as stack,
+    ):
         followed.confirm("db = connect(timeout=60); db.execute('pragma synchronous=normal')")
-        capture_process = followed.sidecar()
+        capture_process = followed.server() if followed.spec.volume_store else followed.sidecar()
         if method == "followed":
             # No such message arrives, so this reads until the connection closes.
             threads.submit(followed.node.receive_until, FlushBarrierAck)
@@ -115,10 +121,7 @@ def measure_commits(method: str, rate: int, seconds: float) -> tuple[str, ...]:
 def measure_freezes(beginning: str, seconds: float) -> tuple[str, ...]:
     with running() as followed:
         node = followed.node
-        node.close()
-        followed.do(beginning)
-        followed.reconnect()
-        followed.confirm()
+        followed.confirm(beginning, keep_receiving=True)
         followed.do("for_ever(lambda: (step(), time.sleep(0.05))); time.sleep(0.2)")
         if problem := node.flush():
             return (problem,)

@@ -134,6 +134,10 @@ class CapturedProgram:
         below = list_process_tree(self.replica._processes.shim)
         return next(process for process in below if "capture.sidecar" in " ".join(process.cmdline()))
 
+    def server(self) -> psutil.Process:
+        below = list_process_tree(self.replica._processes.outer)
+        return next(process for process in below if "volume_fs.mount" in " ".join(process.cmdline()))
+
     def stop(self, grace_s: float = 60.0) -> None:
         """Stop the program gracefully and receive its last batch of changes."""
 

@@ -6,7 +6,6 @@ import asyncio
 import encodings
 import errno
 import hashlib
-import itertools
 import os
 import shutil
 import signal
@@ -23,12 +22,12 @@ from waiting import eventually
 
 from colla.capture import landlock
 from colla.capture.protocol import CAPTURE_MEMORY_FILE, DENSE_BYTES, FILE_BYTES_MAX, WorkloadExited
+from colla.environments import volume_mounts
+from colla.environments.process import ProcessDriver
 from colla.environments.protocol import EnvironmentCallError
+from colla.environments.runtime import RuntimeDirectory
 from colla.volume_fs import server
 from colla.volume_fs.mount import FUSERMOUNT, FUSERMOUNT_PROGRAM, MOUNT_BOOTSTRAP, NAMESPACE
-from colla.environments import volume_mounts
-from colla.environments.process import SCRATCH_BYTES_MAX, ProcessDriver
-from colla.environments.runtime import RuntimeDirectory, list_process_tree
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="FUSE is used only on Linux")
 
@@ -136,11 +135,6 @@ def program(driver, tmp_path):
     made.start(exclude=("cache",))
     yield made
     made.close()
-
-
-def find_server(program: CapturedProgram) -> psutil.Process:
-    below = list_process_tree(program.replica._processes.outer)
-    return next(process for process in below if "volume_fs.mount" in " ".join(process.cmdline()))
 
 
 def check_copy(program: CapturedProgram) -> None:
@@ -297,7 +291,7 @@ def test_change_of_metadata_sends_no_content(program):
 
 def test_dead_server_ends_the_replica_and_leaves_no_mount(program):
     program.confirm()
-    find_server(program).kill()
+    program.server().kill()
     with pytest.raises(ConnectionError):
         program.node.receive_until(WorkloadExited)
     assert "file system has died" in program.wait_for_exit().message
@@ -508,7 +502,9 @@ def test_compromised_server_can_change_neither_the_store_nor_its_code(program, m
         pytest.skip("the kernel's Landlock is too old")
     program.stop()
     monkeypatch.setattr(program.driver, "_mount_method", method)
-    monkeypatch.setattr(volume_mounts, "MOUNT_BOOTSTRAP", MOUNT_BOOTSTRAP.replace("main()", COMPROMISED_SERVER))
+    monkeypatch.setattr(
+        volume_mounts, "MOUNT_BOOTSTRAP", MOUNT_BOOTSTRAP.replace("main()", COMPROMISED_SERVER)
+    )
     program.start()
     program.confirm('(data / "file").write_text("word")')
     assert program.files == {"data/file": b"word"}
@@ -524,7 +520,7 @@ def test_crashing_server_runs_no_code_from_the_volume(program):
     for path, text in planted.items():
         (file := program.node.path.parent / path[1:]).parent.mkdir(parents=True, exist_ok=True)
         file.write_text(text)
-    find_server(program).send_signal(signal.SIGINT)
+    program.server().send_signal(signal.SIGINT)
     with pytest.raises(AssertionError, match="KeyboardInterrupt"):
         program.wait_for_exit()
 
@@ -544,7 +540,7 @@ def test_excluded_and_deleted_files_count_toward_the_disk_quota(program, monkeyp
     # The sidecar also has the file open, until its next pass. The kernel reports a close asynchronously, so
     # a further request makes sure that the file system has seen it before that pass.
     program.confirm("os.close(first); os.statvfs(data)")
-    program.confirm(f"os.posix_fallocate(second, 0, 4 << 20)")
+    program.confirm("os.posix_fallocate(second, 0, 4 << 20)")
 
 
 UNMOUNT_BESIDE_JAIL = """
