@@ -16,7 +16,7 @@ LINUX_ONLY = (
     "environments/kubernetes/", "environments/memory_", "environments/packages.py", "environments/process.py",
     "environments/sandbox.py", "environments/shim/", "environments/volume_mounts.py",
     "environments/host_programs.py", "recipes/wiki/",
-    "environments/terminal.py", "node/volumes/ingest/change_ingest.py", "node/volumes/warm_tree.py",
+    "environments/terminal.py", "node/volumes/ingest/sidecar_socket.py", "node/volumes/mount/",
     # Features that other systems refuse with `require_linux`.
     "node/backups/backup_tree.py", "node/backups/restic.py", "node/volumes/transfer/directory_import.py",
     "node/domains/caddy.py", "node/domains/front.py", "gateway/public_forward.py",

@@ -7,7 +7,8 @@ import os
 import sys
 
 import pytest
-from colla.capture.inotify import find_writable_inodes
+
+from colla.capture.fallback.inotify import find_writable_inodes
 
 CAN_MOUNT = sys.platform == "linux" and os.geteuid() == 0 and os.access("/dev/fuse", os.W_OK)
 TRACKING = pytest.param(

@@ -225,7 +225,7 @@ class VolumeHost:
 class FakeSidecar:
     """A capture sidecar that the test controls."""
 
-    def __init__(self, host: VolumeHost) -> None:
+    def __init__(self, host: VolumeHost, trial: VolumeTrial | None = None) -> None:
         self.host = host
         self.replica = ReplicaId(next(_numbers).to_bytes(16))
         self.fresh = False
@@ -236,10 +236,12 @@ class FakeSidecar:
         self._listener.listen()
         self._listener.setblocking(False)
         host.background_tasks.spawn(asyncio.sleep(math.inf)).add_done_callback(lambda _: self.die())
-        self.attach()
+        self.attach(trial)
 
-    def attach(self) -> None:
-        self.host.data.attach(SERVICE, self.replica, lambda: asyncio.sleep(0, self._listener.getsockname()))
+    def attach(self, trial: VolumeTrial | None = None) -> None:
+        self.host.data.attach(
+            SERVICE, self.replica, lambda: asyncio.sleep(0, self._listener.getsockname()), trial
+        )
 
     def die(self) -> None:
         self._listener.close()

@@ -20,7 +20,7 @@ from waiting import eventually
 from colla.capture import protocol
 from colla.core.contract.events import VolumeDiskStallChanged
 from colla.node import watchdog
-from colla.node.volumes.ingest import change_ingest as ingest
+from colla.node.volumes.ingest import sidecar_socket
 from colla.node.volumes.replica import volume_replica
 from colla.node.watchdog import HUNG_ROUNDS, UNEXAMINED_ROUNDS, wait_for_hang
 from colla.platforms.process_identity import ProcessIdentity
@@ -32,7 +32,7 @@ EXAMINED_ROUNDS = HUNG_ROUNDS - UNEXAMINED_ROUNDS
 
 @pytest.fixture(autouse=True)
 def short_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (watchdog, ingest, volume_replica):
+    for module in (watchdog, sidecar_socket, volume_replica):
         monkeypatch.setattr(module, "ROUND_S", ROUND_S)
 
 
@@ -139,7 +139,7 @@ async def test_silent_sidecar_has_hung_unless_the_store_holds_it_up(tmp_path: Pa
     sidecar = await host.launch()
     changes = host.data.get_ingest(SERVICE, sidecar.replica)
     assert changes is not None
-    watching = asyncio.create_task(wait_for_hang(changes.wait_for_heartbeat, list, FakeDisk().probe))
+    watching = asyncio.create_task(wait_for_hang(changes.liveness.wait_for_heartbeat, list, FakeDisk().probe))
     await pass_rounds(3 * HUNG_ROUNDS)
     assert not watching.done(), "the program has not started yet"
 

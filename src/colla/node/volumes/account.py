@@ -19,7 +19,12 @@ from pathlib import Path
 from colla.environments.runtime import ABANDONED_PREFIX, measure_disk_usage
 from colla.model.ids import MemberId
 from colla.node.volumes.replica.budget import NO_SPACE, PlainCopy, VolumeSpace, estimate_plain_bytes
-from colla.node.volumes.replica.volume_replica import CORRUPT_STORE_FILE, LIVE_DIRECTORY, StorageRole
+from colla.node.volumes.replica.volume_replica import (
+    CORRUPT_STORE_FILE,
+    LAST_COPY_FILES,
+    LIVE_DIRECTORY,
+    StorageRole,
+)
 from colla.node.volumes.snapshots.history import VolumeHistory
 from colla.node.volumes.snapshots.retention import is_removed
 from colla.node.volumes.storage.store import VolumeTotals
@@ -262,14 +267,20 @@ def _measure_live_directory(live: Path, size_bytes: int) -> int | None:
 
 
 def _measure_leftovers(directory: Path) -> tuple[int, int]:
-    """Return the sizes of a volume's corrupt store, and of the live directories that were set aside."""
-    corrupt_bytes = 0
-    for path in directory.glob(f"{CORRUPT_STORE_FILE}*"):
-        with contextlib.suppress(FileNotFoundError):
-            corrupt_bytes += path.stat().st_size
+    """Return the sizes of a volume's corrupt store, and of the last copies that were set aside."""
     set_aside = [directory / SALVAGED_DIRECTORY, *directory.glob(f"{ABANDONED_PREFIX}*")]
     listed_bytes = measure_disk_usage(set_aside, sys.maxsize)
-    return corrupt_bytes, listed_bytes if listed_bytes <= sys.maxsize else 0
+    salvaged_bytes = listed_bytes if listed_bytes <= sys.maxsize else 0
+    salvaged_bytes += _measure_stores(directory, LAST_COPY_FILES)
+    return _measure_stores(directory, CORRUPT_STORE_FILE), salvaged_bytes
+
+
+def _measure_stores(directory: Path, pattern: str) -> int:
+    size_bytes = 0
+    for path in directory.glob(f"{pattern}*"):
+        with contextlib.suppress(FileNotFoundError):
+            size_bytes += path.stat().st_size
+    return size_bytes
 
 
 def _delete_corrupt_store(directory: Path) -> None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import secrets
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -44,10 +45,12 @@ from colla.node.volumes.replica.trash import DirectoryTrash
 from colla.node.volumes.replica.volume_replica import (
     CORRUPT_STORE_FILE,
     HALTED,
+    LAST_COPY_FILES,
     LIVE_DIRECTORY,
     SESSION_ERRORS,
     StorageRole,
     VolumeReplica,
+    rename_store,
 )
 from colla.node.volumes.replication import segments as replication
 from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
@@ -204,7 +207,7 @@ class LocalVolume:
                 "may be corrupt.",
                 "Check this node's disk.",
             )
-        _salvage_live_directory(volume_replica)
+        _preserve_last_copy(volume_replica)
         position = VolumePosition(effect.ballot, volume_replica.head.position.number)
         await volume_replica.run(partial(volume_replica.store.relabel, position))
         await volume_replica.refresh_and_sync()
@@ -281,22 +284,22 @@ def _may_have_files(directory: Path) -> bool:
         return True  # A pod's user owns it.
 
 
-def _salvage_live_directory(volume_replica: VolumeReplica) -> None:
-    """Preserve the live directories of a corrupt volume replica. Raises `OSError`.
-
-    They may hold the last intact copy of the data, and the next materialization would empty them.
-    """
-    live = volume_replica.directory / LIVE_DIRECTORY
-    salvaged = volume_replica.directory / SALVAGED_DIRECTORY
-    if (
-        volume_replica.head.position == NO_POSITION
-        and path_exists(volume_replica.directory / CORRUPT_STORE_FILE)
-        and path_exists(live)
-        and not path_exists(salvaged)
-    ):
-        live.rename(salvaged)
-        text = (
-            f"The volume replica on this node was corrupt. The service's last files are in {salvaged}. To "
-            "recover them, pack the directories there with tar and run `colla restore --from`."
+def _preserve_last_copy(volume_replica: VolumeReplica) -> None:
+    """Keep a corrupt store and any plain files for good, if no node had a better state. Raises `OSError`."""
+    directory = volume_replica.directory
+    if volume_replica.head.position != NO_POSITION or not path_exists(directory / CORRUPT_STORE_FILE):
+        return
+    kept = directory / LAST_COPY_FILES.replace("*", secrets.token_hex(4))
+    rename_store(directory / CORRUPT_STORE_FILE, kept)
+    text = (
+        "The volume replica on this node was corrupt, and no other node had the data. To save what can be "
+        f"read, run `colla volume export SERVICE --from {kept}`."
+    )
+    salvaged = directory / SALVAGED_DIRECTORY
+    if _may_have_files(directory / LIVE_DIRECTORY) and not path_exists(salvaged):
+        (directory / LIVE_DIRECTORY).rename(salvaged)
+        text += (
+            f" The service's last files are in {salvaged}. To recover them, pack the directories there with "
+            "tar and run `colla restore --from`."
         )
-        volume_replica.context.notify(LocalEvent("volume_corrupt", text, volume_replica.service))
+    volume_replica.context.notify(LocalEvent("volume_corrupt", text, volume_replica.service))

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from colla.node.volumes.storage.store import _HEAD_RECORD, VolumeStore
+from colla.node.volumes.storage.store import VolumeStore
 
 # msgspec calls into Python for each nested struct that it analyzes. The second thread runs at that moment.
 PROGRAM = """
@@ -34,8 +33,6 @@ VolumeStore(Path(sys.argv[1]))
 def test_new_process_opens_two_stores_at_once(tmp_path: Path) -> None:
     paths = [tmp_path / f"{number}.db" for number in range(2)]
     for path in paths:
-        with closing(VolumeStore(path)) as store:
-            store._save_record(_HEAD_RECORD, store.metadata)
-            store._db.commit()
+        VolumeStore(path).close()
     done = subprocess.run([sys.executable, "-c", PROGRAM, *paths], capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (0, "")

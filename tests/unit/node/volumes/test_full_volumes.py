@@ -14,7 +14,7 @@ from waiting import eventually
 
 from colla.capture.protocol import CAPTURE_MEMORY_FILE, SIZE_LIMIT_FILE
 from colla.model.volume import DiskOffer, add_reserve, choose_default_size, compute_space_needed
-from colla.node.volumes.ingest import size_limit
+from colla.node.volumes.fallback import size_limit
 
 pytestmark = pytest.mark.extended
 

@@ -11,36 +11,46 @@ from random import Random
 
 import power
 import pytest
-from volume_replicas import apply_changes, file, three_hosts
+from fake_server import FakeServer, file_rows
+from volume_replicas import FakeSidecar, file, three_hosts
 
-from colla.capture.protocol import FileChange, PathDeletion
+from colla.capture.protocol import PathDeletion
 from colla.core.contract.effects import FenceVolume
-from colla.node.volumes.replica import volume_replica
+from colla.node.volumes.replica import maintenance, volume_replica
 from colla.node.volumes.storage import store
+from colla.volume_fs.changes import NameChange
+from colla.volume_fs.rows import ROOT
 
 pytestmark = pytest.mark.skipif(bool(power.UNAVAILABLE_REASON), reason=power.UNAVAILABLE_REASON)
 
 
-def state(number: int) -> list[FileChange]:
+def state(number: int) -> dict[bytes, bytes]:
     rng = Random(number)
-    return [
-        PathDeletion(b"%d" % (number - 1)),
-        *file(b"%d" % number, b"x"),
-        *file(b"f", rng.randbytes(rng.choice([9, 9000, 400_000]))),
-    ]
+    return {b"%d" % number: b"x", b"f": rng.randbytes(rng.choice([9, 9000, 400_000]))}
 
 
-FIRST_BULK_WRITE = next(number for number in itertools.count(1) if len(state(number)) > 6)
+FIRST_BULK_WRITE = next(number for number in itertools.count(1) if len(state(number)[b"f"]) > 9000)
+
+
+async def write_state(program: FakeServer | FakeSidecar, number: int) -> None:
+    old_name = b"%d" % (number - 1)
+    small, large = state(number).items()
+    if isinstance(program, FakeServer):
+        program.send(*file_rows(10, *large))  # The power may fail between the epochs of one version.
+        await program.commit(NameChange(ROOT, old_name, 0), *file_rows(11, *small))
+    else:
+        await program.commit(PathDeletion(old_name), *file(*small), *file(*large))
 
 
 async def write_forever(base: Path) -> None:
-    volume_replica.MAINTENANCE_INTERVAL_S = volume_replica.RECENT_S = 0.02
+    maintenance.MAINTENANCE_INTERVAL_S = 0.02
+    volume_replica.RECENT_S = 0.02
     async with three_hosts(base) as hosts:
         await hosts[0].become_primary(*hosts[1:])
-        program = await hosts[0].launch()
+        program = await (hosts[0].launch() if "fallback" in sys.argv else FakeServer.launch(hosts[0]))
         await hosts[0].wait_replicated_to(*hosts)
         for number in itertools.count(hosts[0].volume_replica.head.position.number + 1):
-            await program.commit(*state(number))
+            await write_state(program, number)
             print(*(hosts[0].acked[host.node].number for host in hosts), flush=True)
             if number == FIRST_BULK_WRITE and "bulk" in sys.argv:
                 await asyncio.Event().wait()
@@ -62,18 +72,20 @@ async def survives_power_loss(base: Path, seed: int, commits: int, *more: str) -
     async with three_hosts(base) as hosts:
         has = [(await host.do(FenceVolume, b"")).contents.position.number for host in hosts]
         for host, number in zip(hosts, has, strict=True):
-            assert await host.tree() == apply_changes({}, state(number) if number else [])
+            contents = {path: data for path, (_, data) in (await host.tree()).items()}
+            assert contents == (state(number) if number else {})
     return all(number >= int(said) for number, said in zip(has, told, strict=True))
 
 
 @pytest.mark.extended
 @pytest.mark.parametrize("failures", [2, pytest.param(30, marks=pytest.mark.nightly)])
-async def test_acknowledged_writes_survive_power_loss(tmp_path: Path, failures: int) -> None:
+@pytest.mark.parametrize("session", ["mount", "fallback"])
+async def test_acknowledged_writes_survive_power_loss(tmp_path: Path, session: str, failures: int) -> None:
     for seed in range(failures):
-        assert await survives_power_loss(tmp_path, seed, 5 + seed)
+        assert await survives_power_loss(tmp_path, seed, 5 + seed, session)
 
 
-async def test_acknowledged_writes_are_lost_without_sync(tmp_path: Path) -> None:
+async def test_acknowledged_writes_are_lost_without_sync_on_the_primary(tmp_path: Path) -> None:
     assert not await survives_power_loss(tmp_path, 0, 2, "careless")
 
 
@@ -83,23 +95,28 @@ async def test_chunks_must_be_synced_before_the_acknowledgment(tmp_path: Path, m
     assert await survives_power_loss(tmp_path, 0, FIRST_BULK_WRITE, "bulk", mutation) == (not mutation)
 
 
-def skip_syncing_chunks_on_standbys() -> None:
-    put_chunk = store.VolumeStore._put_chunk
+def is_primary(volume_store: store.VolumeStore) -> bool:
+    return volume_store.path.parents[1].name == "a"
+
+
+def skip_syncing_on_the_primary() -> None:
     sync = store.VolumeStore.sync
-    unsynced = set()
+    store.VolumeStore.sync = lambda self: None if is_primary(self) else sync(self)
 
-    def put_and_remember(self, *arguments) -> None:
-        if self.path.parents[1].name != "a":
-            unsynced.add(self)
-        put_chunk(self, *arguments)
 
-    store.VolumeStore._put_chunk = put_and_remember
-    store.VolumeStore.sync = lambda self: None if self in unsynced else sync(self)
+def skip_syncing_chunks_on_standbys() -> None:
+    sync = store.VolumeStore.sync
+
+    def sync_unless_bulk(self: store.VolumeStore) -> None:
+        if is_primary(self) or self.used_bytes < 400_000:
+            sync(self)
+
+    store.VolumeStore.sync = sync_unless_bulk
 
 
 if __name__ == "__main__":
     if "unsynced-chunks" in sys.argv:
         skip_syncing_chunks_on_standbys()
     if "careless" in sys.argv:
-        store.VolumeStore.sync = lambda self: None
+        skip_syncing_on_the_primary()
     asyncio.run(write_forever(Path(sys.argv[1])))

@@ -10,9 +10,10 @@ import pytest
 from volume_replicas import SERVICE, file, three_hosts
 from waiting import eventually
 
-from colla.capture import materialize
+from colla.capture.fallback import materialize
+from colla.capture.fallback.inventory import VolumeInventory
 from colla.capture.file_tree import BLOCK_BYTES, FileTree, VolumeScope
-from colla.capture.protocol import FileEntry, VolumeInventory
+from colla.capture.protocol import FileEntry
 from colla.core.contract.effects import FenceVolume, FetchVolumeState
 from colla.core.contract.events import (
     CatchUpProgressed,

@@ -15,7 +15,7 @@ from waiting import eventually
 from colla.capture.protocol import ConsistencyPoint, FlushBarrierAck
 from colla.gateway.identity_proxy import IdentityProxyStream
 from colla.gateway.output_gate import OutputGateStream, ReplicationWaiter
-from colla.node.volumes.ingest import change_ingest as ingest
+from colla.node.volumes.ingest import lag
 from colla.node.volumes.uploads import relaxed_reads
 from colla.node.volumes.uploads.request_bodies import VolumeRequestPolicy
 
@@ -86,7 +86,7 @@ class LaggingService:
 
 @pytest.fixture
 async def service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LaggingService]:
-    monkeypatch.setattr(ingest, "BULK_LAG_S", 0.0)
+    monkeypatch.setattr(lag, "BULK_LAG_S", 0.0)
     monkeypatch.setattr(relaxed_reads, "LONG_POLL_S", 3600.0)
     async with three_hosts(tmp_path) as (a, b, _):
         await a.become_primary(b)

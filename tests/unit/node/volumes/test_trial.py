@@ -10,6 +10,7 @@ from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from capture_methods import for_each_method
 from volume_replicas import SERVICE, VolumeHost, real_capture, three_hosts
 
 from colla.core.contract.effects import LaunchReplica
@@ -18,7 +19,6 @@ from colla.model.release_phase import ReleasePhase
 from colla.model.service import Service
 from colla.node.replicas.release_output import ReleaseOutputStore
 from colla.node.replicas.release_phase import ReleasePhaseRunner
-from colla.node.volumes import warm_cache
 from colla.node.volumes.ingest.trial import ReleaseMarker, VolumeTrial, read_marker
 from colla.node.volumes.snapshots.service import SnapshotService
 
@@ -38,28 +38,25 @@ async def host(tmp_path: Path) -> AsyncIterator[VolumeHost]:
 
 
 async def commit(host: VolumeHost) -> None:
-    await host.data._latest_ingest[SERVICE].commit_trial(MARKER)
+    await host.data._get_latest_ingest(SERVICE).commit_trial(MARKER)
 
 
 async def read_notes(host: VolumeHost) -> bytes:
     return (await host.tree())[b"data/notes"][1]
 
 
-@pytest.mark.parametrize("hazard", ["warm cache", "hard link"])
+@for_each_method
 async def test_new_version_gets_the_files_of_the_release_command(
-    host: VolumeHost, hazard: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    host: VolumeHost, method: str, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(warm_cache, "BYTES_MIN", 0)
     trial = VolumeTrial(host.volume_replica)
-    async with real_capture(host, trial=trial) as (data, _):
+    async with real_capture(host, trial=trial, method=method) as (data, _):
         (data / "notes").write_text("migrated")
         (data / "notes").chmod(0o640)
-        if hazard == "hard link":
+        if method == "freeze":
             os.link(data / "notes", tmp_path / "backup")
-    if hazard == "warm cache":  # An update that began while this node was a standby ends only now.
-        await host.data._warm_caches[SERVICE]._catch_up()
     trial.has_files = True
-    async with real_capture(host, trial=trial) as (data, _):
+    async with real_capture(host, trial=trial, method=method) as (data, _):
         assert await read_notes(host) == b"old"
         await commit(host)
     assert await read_notes(host) == b"migrated"
@@ -67,16 +64,17 @@ async def test_new_version_gets_the_files_of_the_release_command(
     assert await read_marker(host.volume_replica) == MARKER
 
 
+@for_each_method
 @pytest.mark.parametrize("passes", [True, False])
 async def test_worker_acknowledges_nothing_that_a_failed_trial_discards(
-    host: VolumeHost, passes: bool
+    host: VolumeHost, passes: bool, method: str
 ) -> None:
     trial = VolumeTrial(host.volume_replica)
     trial.holds_output = True
-    async with real_capture(host, trial=trial) as (data, wait_replicated):
+    async with real_capture(host, trial=trial, method=method) as (data, wait_replicated):
         (data / "notes").write_text("a message from the queue")
         acknowledgment = asyncio.ensure_future(wait_replicated())
-        await host.data._latest_ingest[SERVICE].wait_captured()
+        await host.data._get_latest_ingest(SERVICE).wait_captured()
         if passes:
             await commit(host)
             await acknowledgment

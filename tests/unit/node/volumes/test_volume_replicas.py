@@ -55,6 +55,7 @@ from colla.node.volumes.replica import volume_replica as volume_replicas
 from colla.node.volumes.replication import chunk_transfer, sending, wire
 from colla.node.volumes.replication import segments as replication
 from colla.node.volumes.snapshots.restore import VolumeRestore
+from colla.node.volumes.transfer.offline_export import find_volumes
 from colla.volume_fs.rows import ROOT
 
 Group = tuple[VolumeHost, VolumeHost, VolumeHost, FakeSidecar]
@@ -411,6 +412,8 @@ async def test_live_files_are_preserved_when_only_store_is_corrupt(group: Group)
     assert (a.volume_replica.directory / "damaged/photo").read_bytes() == PHOTO and a.notices == [
         "volume_corrupt"
     ]
+    await a.data.close()
+    assert any("/damaged-" in found.path for found in find_volumes(a.directory))
 
 
 @pytest.mark.extended

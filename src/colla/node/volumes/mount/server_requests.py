@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import islice
@@ -52,14 +53,18 @@ class ServerRequests:
 
     async def run_precopies(self) -> None:
         """Send the chunks of background files ahead, so that publishing them is quick. Never returns."""
-        volume_replica = self._volume_replica
         while True:
             request = await self._precopies.get()
-            batches = _list_chunks(volume_replica.store.reader, request.inodes)
-            while (names := await volume_replica.run(partial(next, batches, None))) is not None:
-                await self._transfer.precopy_stored(names, BACKGROUND_BACKLOG_S)
+            # The content then travels with its segment, which reports the same problem if it lasts.
+            with contextlib.suppress(NoRoomError, CorruptPageError):
+                await self._precopy(request.inodes)
             await self._transfer.wait_precopied()
             self._server.send(PrecopyDone())
+
+    async def _precopy(self, inodes: Sequence[int]) -> None:
+        blocks = _read_blocks(self._volume_replica.store.reader, inodes)
+        while batch := await self._volume_replica.run(lambda: list(islice(blocks, PRECOPY_BLOCKS))):
+            await self._transfer.precopy(batch, BACKGROUND_BACKLOG_S)
 
     async def run_repairs(self) -> None:
         """Read each reported page here, which repairs it if it really is corrupt. Never returns."""
@@ -79,8 +84,9 @@ class ServerRequests:
             self._server.send(RepairResult(request.inode, request.page, is_repaired))
 
 
-def _list_chunks(reader: StoreReader, inodes: Sequence[int]) -> Iterator[list[bytes]]:
-    """Yield the hashes of files' chunks in batches. Single pages travel with the segment."""
-    blocks = (row for inode in inodes for row in reader.iterate_blocks(inode))
-    while batch := list(islice(blocks, PRECOPY_BLOCKS)):
-        yield [row.hash for row in batch if row.chunk and not row.overlays]
+def _read_blocks(reader: StoreReader, inodes: Sequence[int]) -> Iterator[bytes]:
+    """Yield the blocks of files, which may change between two of them."""
+    for inode in inodes:
+        for listed in reader.iterate_blocks(inode):
+            if row := reader.find_block(inode, listed.block):
+                yield b"".join(reader.read_block(inode, row)).rstrip(b"\0")

@@ -1,1 +1,13 @@
-"""One volume replica on the event loop: its role, its versions and its room on the disk."""
+"""One volume replica as the event loop sees it.
+
+| file | owns |
+| --- | --- |
+| `volume_replica.py`, `context.py` | its role, versions and threads; what it needs of the node |
+| `waiters.py`, `fencing.py` | waiting for its state; work that a fence interrupts |
+| `maintenance.py`, `scrubber.py` | syncing and garbage collection; finding corruption early |
+| `room.py`, `standby_room.py` | whether a write fits here, and on the standbys |
+| `budget.py`, `spools.py`, `trash.py` | the space of all volumes, of uploads, and of deleted directories |
+| `read_view.py`, `snapshot_entries.py` | reading one version by path; the list of retained versions |
+| `invariants.py` | the checks before a write is stored, acknowledged or released |
+| `progress_meter.py`, `upload_limiter.py` | progress reports that extend deadlines; the upload rate |
+"""

@@ -70,11 +70,13 @@ from colla.node.volumes.storage.store import (
 )
 from colla.node.watchdog import ROUND_S, WatchedThread, probe_disk
 from colla.tasks import BackgroundTasks, spawn_awaited
+from colla.volume_fs.rows import STORE_FILE as STORE_FILE
 
 log = logging.getLogger(__name__)
 
-STORE_FILE = "store.db"
 CORRUPT_STORE_FILE = "corrupt.db"
+LAST_COPY_FILES = "damaged-*.db"
+"""Corrupt stores that no other node could replace. Unlike `CORRUPT_STORE_FILE`, they never give way."""
 LIVE_DIRECTORY = "live"
 """Holds the plain files of the fallback. With a mount, it is empty, and the running replica locks it."""
 RECENT_MAX = 64
@@ -91,6 +93,13 @@ HALTED = VolumeBlocker("halted")
 T = TypeVar("T")
 SESSION_ERRORS = (OSError, MalformedMessageError, CollaError)
 """The errors that end a session: network failures, timeouts, protocol violations and disk failures."""
+
+
+def rename_store(path: Path, target: Path) -> None:
+    """Rename a closed store with its log and the log's index, which a server may still have mapped."""
+    for suffix in ("-shm", "-wal", ""):
+        with contextlib.suppress(FileNotFoundError):
+            path.with_name(path.name + suffix).replace(target.with_name(target.name + suffix))
 
 
 class VolumeReplica(AwaitableState):
@@ -273,11 +282,7 @@ class VolumeReplica(AwaitableState):
 
         def open_store() -> None:
             if self._corrupt:
-                for suffix in ("-shm", "-wal", ""):
-                    with contextlib.suppress(FileNotFoundError):
-                        (self.directory / f"{STORE_FILE}{suffix}").replace(
-                            self.directory / f"{CORRUPT_STORE_FILE}{suffix}"
-                        )
+                rename_store(self.directory / STORE_FILE, self.directory / CORRUPT_STORE_FILE)
                 self._corrupt = False
             if create or path_exists(self.directory / STORE_FILE):
                 self._store = self._open_store()

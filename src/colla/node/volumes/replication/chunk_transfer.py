@@ -180,11 +180,6 @@ class ChunkTransfer:
         await self._stage(chunks)
         self._announce([chunk.hash for chunk in chunks])
 
-    async def precopy_stored(self, names: list[bytes], backlog_s: float) -> None:
-        """Like `precopy`, for the hashes of chunks that the store has already."""
-        await self._wait_for_backlog(backlog_s)
-        self._announce(names)
-
     async def _wait_for_backlog(self, backlog_s: float) -> None:
         await self._wait_for_standbys(
             lambda queue: queue.fits_within(backlog_s),

@@ -14,7 +14,7 @@ from colla.model.errors import CollaError
 from colla.model.formats import check_format_version
 from colla.node.storage.durable_files import translate_disk_errors
 from colla.node.volumes.replica.snapshot_entries import HistoryRecord
-from colla.node.volumes.replica.volume_replica import CORRUPT_STORE_FILE
+from colla.node.volumes.replica.volume_replica import CORRUPT_STORE_FILE, LAST_COPY_FILES
 from colla.node.volumes.storage.store import StoreMetadata
 from colla.node.volumes.transfer.salvage import LossReporter, SalvagedTree, StoreFile
 from colla.node.volumes.transfer.tar import write_archive
@@ -46,7 +46,9 @@ class StoredVolume(msgspec.Struct, frozen=True):
 
 def find_volumes(source: Path) -> list[StoredVolume]:
     """List the stores in a directory, or the file `source`. Raises `not_found` or a disk error."""
-    patterns = [place + name for place in _PLACES for name in (STORE_FILE, CORRUPT_STORE_FILE)]
+    patterns = [
+        place + name for place in _PLACES for name in (STORE_FILE, CORRUPT_STORE_FILE, LAST_COPY_FILES)
+    ]
     with translate_disk_errors(source):
         paths = (
             [source] if source.is_file() else [path for pattern in patterns for path in source.glob(pattern)]

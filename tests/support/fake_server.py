@@ -1,0 +1,111 @@
+"""A scripted server and sidecar of a mounted volume, for a `VolumeHost`. It needs no mount."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import socket
+import stat
+from typing import Any
+
+from volume_replicas import SERVICE, FakeSidecar, VolumeHost
+
+from colla.capture.protocol import (
+    BLOCK_BYTES,
+    PAGE_BYTES,
+    CaptureStatus,
+    SidecarHello,
+    WorkloadExited,
+    count_blocks,
+)
+from colla.node.volumes.ingest.trial import VolumeTrial
+from colla.node.volumes.mount.server_socket import ServerSocket
+from colla.volume_fs.changes import InodeChange, NameChange, PageChange, RowChange, encode_changes
+from colla.volume_fs.protocol import Epoch, EpochRefused, EpochStored, MountAccepted, ServerHello
+from colla.volume_fs.rows import ROOT, InodeRecord, LocalState, NameState
+
+
+def file_rows(inode: int, name: bytes, data: bytes, *, is_pending: bool = False) -> list[RowChange]:
+    """Return the changes that write a file in the root, which is shared unless it `is_pending`."""
+    links = 0 if is_pending else 1
+    record = InodeRecord(stat.S_IFREG | 0o644, size=len(data), blocks=count_blocks(len(data)), links=links)
+    return [
+        InodeChange(inode, record, LocalState(pending_links=1) if is_pending else None),
+        NameChange(ROOT, name, inode, NameState.PENDING if is_pending else NameState.SHARED),
+        *(
+            PageChange(inode, at // PAGE_BYTES, data[at : at + BLOCK_BYTES])
+            for at in range(0, len(data), BLOCK_BYTES)
+        ),
+    ]
+
+
+class FakeServer:
+    """The program's side of a mount session. `epoch` is the number of the last epoch that it has sent."""
+
+    def __init__(self, host: VolumeHost, trial: VolumeTrial | None) -> None:
+        self.host = host
+        self.generation, self.epoch = host.volume_replica.store.mount_state
+        self.sidecar = FakeSidecar(host, trial)
+        self.line = ServerSocket()
+        host.background_tasks.spawn(asyncio.sleep(math.inf)).add_done_callback(lambda _: self.line.close())
+
+    @classmethod
+    async def launch(cls, host: VolumeHost, trial: VolumeTrial | None = None) -> FakeServer:
+        host.can_mount = True
+        await host.data.prepare_live_directory(SERVICE, trial=trial, is_mounted=True)
+        server = cls(host, trial)
+        await server.connect()
+        return server
+
+    @property
+    def ingest(self) -> Any:
+        return self.host.data.get_ingest(SERVICE, self.sidecar.replica)
+
+    async def connect(self) -> int:
+        """Accept the node's next connection, and return the last epoch that the node has stored."""
+        self.line.close()
+        await self.sidecar.accept(SidecarHello(materialized=True, mounted=True), CaptureStatus("tracking"))
+        connection = self.sidecar.line.socket
+        is_readable = asyncio.Event()
+        asyncio.get_running_loop().add_reader(connection, is_readable.set)
+        await is_readable.wait()
+        asyncio.get_running_loop().remove_reader(connection)
+        (descriptor,) = socket.recv_fds(connection, 64, 1)[1]
+        self.line = ServerSocket()
+        await self.line.open(socket.socket(fileno=descriptor))
+        self.line.send(ServerHello(self.generation, self.epoch, 0, self.host.bytes_max))
+        return (await self.expect(MountAccepted)).stored_epoch
+
+    async def expect(self, kind: Any) -> Any:
+        """Return the node's next message of this kind."""
+        while not isinstance(message := await self.line.receive(), kind):
+            pass
+        return message
+
+    def send(self, *changes: RowChange, is_point: bool = False, barrier: int = 0) -> None:
+        self.epoch += 1
+        self.line.send(Epoch(self.epoch, encode_changes(changes), is_point, barrier))
+
+    async def store(self, *changes: RowChange, is_point: bool = False) -> bool:
+        """Send an epoch, and return whether the node has stored it."""
+        self.send(*changes, is_point=is_point)
+        while (reply := await self.expect(EpochStored | EpochRefused)).number != self.epoch:
+            pass
+        return isinstance(reply, EpochStored)
+
+    async def hold_response(self) -> tuple[asyncio.Future[None], int]:
+        """Return a future that completes when a response may be released, and the number of its barrier."""
+        held = asyncio.ensure_future(self.host.data.wait_replicated(SERVICE, self.sidecar.replica))
+        return held, (await self.sidecar.line.receive()).number
+
+    async def commit(self, *changes: RowChange) -> None:
+        held, barrier = await self.hold_response()
+        self.send(*changes, is_point=True, barrier=barrier)
+        await held
+
+    async def end(self, *, is_clean: bool) -> None:
+        if is_clean:
+            self.line.send(WorkloadExited())
+            await self.sidecar.send(WorkloadExited())
+        self.sidecar.die()
+        await self.host.data.on_replica_ended(self.sidecar.replica)

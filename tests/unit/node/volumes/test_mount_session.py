@@ -1,0 +1,250 @@
+"""The node's side of a mount, against a scripted server that may be stale, unlucky or hostile."""
+
+from __future__ import annotations
+
+import asyncio
+import stat
+from collections.abc import AsyncIterator
+from pathlib import Path
+from random import randbytes
+
+import pytest
+from fake_server import FakeServer, file_rows
+from hardware_faults import flip_bit
+from volume_replicas import SERVICE, VolumeHost, three_hosts
+from waiting import eventually
+
+from colla.capture.protocol import BLOCK_BYTES, PAGE_BYTES, FlushBarrierAck, PrecopyDone, hash_page
+from colla.core.contract.events import VolumeReplicaFailed
+from colla.model.errors import CollaError
+from colla.node.replicas.hangs import wait_for_hung_replica
+from colla.node.volumes.ingest.change_ingest import VolumeOverLimitError
+from colla.node.volumes.ingest.trial import ReleaseMarker, VolumeTrial, read_marker
+from colla.node.volumes.replica import scrubber
+from colla.node.volumes.storage import scrub
+from colla.volume_fs.changes import InodeChange, NameChange, PageChange
+from colla.volume_fs.protocol import BarrierReached, PrecopyRequest, RepairRequest, RepairResult
+from colla.volume_fs.rows import ROOT, InodeRecord, LocalState
+
+Pair = tuple[VolumeHost, VolumeHost, FakeServer]
+PHOTO = randbytes(300_000)
+NOTE = file_rows(11, b"note", b"text")
+
+
+@pytest.fixture
+async def pair(tmp_path: Path) -> AsyncIterator[Pair]:
+    """Yield a primary, its standby and its server. The volume has one file, with the inode 10."""
+    async with three_hosts(tmp_path) as (a, b, _):
+        await a.become_primary(b)
+        server = await FakeServer.launch(a)
+        await server.commit(*file_rows(10, b"photo", PHOTO))
+        yield a, b, server
+        assert not a.volume_replica.violation
+
+
+async def restart(primary: VolumeHost, *standbys: VolumeHost) -> None:
+    await primary.data.close()
+    primary.start()
+    await primary.become_primary(*standbys)
+
+
+async def damage_photo(host: VolumeHost) -> None:
+    """Flip a bit in the third page of the photo, while the store is open."""
+    store = host.volume_replica.store
+    await host.volume_replica.run(store.shrink)
+    content = store.path.read_bytes()
+    # One of the two may cross the end of a page of the database.
+    flip_bit(store.path, max(content.find(PHOTO[at : at + 16]) for at in (9000, 9100)))
+
+
+async def test_write_visits_the_thread_once_and_read_never(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    a, b, server = pair
+    await a.data._background.cancel_and_wait()
+    await a.volume_replica._maintenance.tasks.cancel_and_wait()
+    a.background_tasks.spawn(a.volume_replica._maintenance._sync_loop())
+    visits = []
+    run = a.volume_replica.run
+    monkeypatch.setattr(a.volume_replica, "run", lambda work: visits.append(work) or run(work))
+    await server.commit(*NOTE)
+    held, barrier = await server.hold_response()
+    server.line.send(BarrierReached(barrier, server.epoch))
+    await held
+    assert len(visits) == 1 and (await b.tree())[b"note"][1] == b"text"
+
+
+@pytest.mark.parametrize("event", ["restart", "election"])
+async def test_open_version_outlasts_the_session(pair: Pair, event: str) -> None:
+    a, b, server = pair
+    assert await server.store(*NOTE)
+    await (restart(a, b) if event == "restart" else a.become_primary(b))
+    server.sidecar.attach()
+    assert await server.connect() == server.epoch and b"note" not in await a.tree()
+    await server.commit()
+    assert b"note" in await b.tree()
+
+
+async def test_next_program_starts_from_the_last_point_without_plain_files(pair: Pair) -> None:
+    a, b, server = pair
+    assert await server.store(*NOTE)
+    await server.end(is_clean=False)
+    (a.volume_replica.directory / "live/data").mkdir(parents=True)
+    await (await FakeServer.launch(a)).commit()
+    assert list(await b.tree()) == [b"photo"] and not (a.volume_replica.directory / "live").exists()
+
+
+@pytest.mark.parametrize("cause", ["another primary wrote", "an epoch was lost"])
+async def test_server_of_another_state_is_rejected_after_a_restart(pair: Pair, cause: str) -> None:
+    a, b, server = pair
+    if cause == "an epoch was lost":
+        server.epoch += 1
+    else:
+        await b.become_primary(a)
+        await (await FakeServer.launch(b)).commit(*NOTE)
+    await restart(a, b)
+    server.sidecar.attach()
+    with pytest.raises(ConnectionError):
+        await server.connect()
+    assert "has changed" in await wait_for_hung_replica(server.sidecar.replica, server.ingest)
+    with pytest.raises(CollaError, match="has changed"):
+        await server.ingest.wait_for_release()
+
+
+@pytest.mark.parametrize("lie", ["gap", "repeat", "dangling name", "early answer", "sidecar answers"])
+async def test_lie_is_neither_stored_nor_acknowledged(pair: Pair, lie: str) -> None:
+    a, _, server = pair
+    before = a.volume_replica.store.metadata
+    held, barrier = await server.hold_response()
+    if lie == "early answer":
+        server.line.send(BarrierReached(barrier, server.epoch + 1))
+    elif lie == "sidecar answers":
+        await server.sidecar.send(FlushBarrierAck(barrier))
+    elif lie == "dangling name":
+        server.send(NameChange(ROOT, b"nothing", 99), is_point=True, barrier=barrier)
+    else:
+        server.epoch += 1 if lie == "gap" else -1
+        server.send(*NOTE, is_point=True, barrier=barrier)
+    with pytest.raises(CollaError):
+        await held
+    assert server.ingest.rejection and a.volume_replica.store.metadata == before
+
+
+@pytest.mark.parametrize("limit", ["contributed_bytes", "bytes_max"])
+async def test_refused_epoch_fails_all_barriers_until_a_smaller_one_fits(pair: Pair, limit: str) -> None:
+    a, b, server = pair
+    setattr(a, limit, 1_000_000)
+    stored_epoch = server.epoch
+    assert not await server.store(*file_rows(12, b"film", randbytes(8_000_000)), is_point=True)
+    with pytest.raises(VolumeOverLimitError):
+        await server.commit(*NOTE)
+    held, barrier = await server.hold_response()
+    server.line.send(BarrierReached(barrier, server.epoch))
+    with pytest.raises(VolumeOverLimitError):
+        await held
+    assert a.data.capture_status(SERVICE).error and not a.events_of(VolumeReplicaFailed)
+    server.epoch = stored_epoch
+    await server.commit(*NOTE)
+    assert sorted(await b.tree()) == [b"note", b"photo"] and not a.data.capture_status(SERVICE).error
+
+
+async def test_local_files_are_bounded(pair: Pair) -> None:
+    a, _, server = pair
+    a.bytes_max = 1_000_000
+    record = InodeRecord(stat.S_IFREG, size=64 << 20)
+    assert await server.store(InodeChange(20, record, LocalState(1)))
+    assert not await server.store(*(InodeChange(inode, record, LocalState(1)) for inode in range(21, 99)))
+
+
+@pytest.mark.parametrize("step", [BLOCK_BYTES, PAGE_BYTES])
+async def test_background_file_is_copied_before_it_is_published(pair: Pair, step: int) -> None:
+    a, b, server = pair
+    await eventually(lambda: server.ingest.transfer._queues)
+    film = randbytes(1 << 19)
+    position = a.volume_replica.head.position
+    pages = [PageChange(12, at // PAGE_BYTES, film[at : at + step]) for at in range(0, len(film), step)]
+    await server.commit(*file_rows(12, b"film", film, is_pending=True)[:2], *pages)
+    server.line.send(PrecopyRequest((12, 99, -1)))
+    await server.expect(PrecopyDone)
+    assert a.volume_replica.head.position == position and b"film" not in await a.tree()
+    a.sent_bytes = 0
+    await server.commit(*file_rows(12, b"film", film)[:2])
+    assert a.sent_bytes < 3000 and (await b.tree())[b"film"][1] == film
+
+
+@pytest.mark.parametrize("has_copy", [True, False])
+async def test_page_that_the_program_reads_is_repaired(pair: Pair, has_copy: bool) -> None:
+    a, _, server = pair
+    await damage_photo(a)
+    if not has_copy:
+        await a.feed()
+    server.line.send(RepairRequest(10, 2, hash_page(PHOTO[2 * PAGE_BYTES : 3 * PAGE_BYTES])))
+    assert await server.expect(RepairResult) == RepairResult(10, 2, has_copy)
+    assert a.notices == ([] if has_copy else ["volume_corrupt"])
+    if has_copy:
+        await restart(a)
+        assert (await a.tree())[b"photo"][1] == PHOTO
+
+
+async def test_standby_takes_over_from_a_store_that_the_server_finds_damaged(pair: Pair) -> None:
+    a, b, server = pair
+    await a.volume_replica.run(lambda: a.volume_replica.store.reader.query("UPDATE names SET checksum = 0"))
+    server.line.send(RepairRequest(0, 0, b""))
+    assert (await eventually(lambda: a.events_of(VolumeReplicaFailed)))[0].corrupted
+    assert server.ingest.find_gate_blocker()
+    await b.become_primary(a)
+    await b.wait_replicated_to(a)
+    assert (await a.tree())[b"photo"][1] == PHOTO
+
+
+async def test_scrub_resumes_after_a_restart_and_then_rests(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    a, b, _ = pair
+    monkeypatch.setattr(scrub, "STEP_BLOCKS", 1)
+    monkeypatch.setattr(scrubber, "SAVE_INTERVAL_S", 0)
+    cursors = []
+
+    def fail_at_third_step(store, cursor):
+        cursors.append(cursor)
+        if len(cursors) == 3:
+            raise RuntimeError("killed")
+        return scrub.scrub_content(store, cursor)
+
+    monkeypatch.setattr(scrubber, "scrub_content", fail_at_third_step)
+    with pytest.raises(RuntimeError):
+        await a.volume_replica.scrubber.verify()
+    monkeypatch.setattr(scrubber, "VERIFY_AFTER_S", 0)
+    await restart(a, b)
+    marker = a.volume_replica.directory / scrubber.SCRUB_MARKER
+    await eventually(marker.exists)
+    assert cursors[3] == cursors[2] != cursors[0]
+    assert scrubber.compute_scrub_delay_s(marker) > scrubber.SCRUB_INTERVAL_S / 2
+
+
+@pytest.mark.parametrize("event", ["passes", "node restarts", "command is cut off"])
+async def test_trial_commits_the_writes_of_both_programs_or_none(pair: Pair, event: str) -> None:
+    a, b, server = pair
+    await server.end(is_clean=True)
+    trial = VolumeTrial(a.volume_replica)
+    command = await FakeServer.launch(a, trial)
+    await command.commit(*NOTE)
+    await command.end(is_clean=event != "command is cut off")
+    trial.has_files = True
+    if event == "passes":
+        program = await FakeServer.launch(a, trial)
+        committing = asyncio.ensure_future(program.ingest.commit_trial(ReleaseMarker(7, 2)))
+        await program.commit(*file_rows(12, b"new", b"version"))
+        assert list(await a.tree()) == [b"photo"]
+        await program.connect()
+        program.send(is_point=True, barrier=(await program.sidecar.line.receive()).number)
+        await committing
+        assert len(await b.tree()) == 3 and await read_marker(b.volume_replica) == (7, 2)
+        return
+    if event == "node restarts":
+        await restart(a, b)
+    else:
+        with pytest.raises(CollaError, match="not all stored"):
+            await FakeServer.launch(a, trial)
+    await (await FakeServer.launch(a)).commit()
+    assert list(await b.tree()) == [b"photo"] and await read_marker(b.volume_replica) == (0, 0)
