@@ -9,10 +9,10 @@ from pathlib import Path
 from random import randbytes
 
 import pytest
-from colla.capture.materialize import VolumeMaterializer
 from volume_replicas import SERVICE, VolumeHost, three_hosts
 
 from colla.api.volumes import DirectoryImportProgress, InitialImportSource
+from colla.capture.fallback.materialize import VolumeMaterializer
 from colla.capture.file_tree import FileTree, VolumeScope
 from colla.capture.protocol import IMPORT_MARKER_PREFIX, METADATA_DIR
 from colla.model.errors import CollaError
