@@ -50,10 +50,10 @@ from colla.node.volumes.snapshots.rpc import (
     SnapshotRef,
     SnapshotSummary,
     TakeSnapshotRequest,
-    authorize_request,
     may_manage,
 )
 from colla.node.volumes.snapshots.timeline import NodeReport, Timeline, TimelineRow, shorten_id
+from colla.node.volumes.transfer.access import authorize_request
 from colla.tasks import run_all
 
 RESERVED_NAME_PATTERN: Final = re.compile(r"[0-9].*|yesterday.*|[0-9a-f]{10}")

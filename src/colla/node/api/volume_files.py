@@ -21,7 +21,7 @@ from colla.model.volume import VolumeStatus
 from colla.node.api.objects import parse_absolute_path
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
 from colla.node.api.volumes import wait_for_primary
-from colla.node.volumes.snapshots.rpc import authorize_request
+from colla.node.volumes.transfer.access import authorize_request
 from colla.node.volumes.transfer.directory_import import DirectoryImport
 from colla.node.volumes.transfer.import_service import ImportCall, ImportCaller
 from colla.platforms import require_linux

@@ -65,9 +65,9 @@ from colla.node.volumes.snapshots.rpc import (
     SnapshotRef,
     SnapshotRequest,
     TakeSnapshotRequest,
-    authorize_request,
 )
 from colla.node.volumes.snapshots.timeline import shorten_id
+from colla.node.volumes.transfer.access import authorize_request
 from colla.node.volumes.transfer.tree_stream import TreeStream
 from colla.tasks import run_all
 

@@ -24,7 +24,6 @@ from colla.node.volumes.snapshots.rpc import (
     CONFIRM_SNAPSHOT,
     DELETE_SNAPSHOT,
     DESCRIBE_SNAPSHOT,
-    IDLE_TIMEOUT_S,
     LIST_PATH,
     LIST_SNAPSHOTS,
     READ_PATH,
@@ -39,6 +38,7 @@ from colla.node.volumes.snapshots.rpc import (
     decode_tree,
 )
 from colla.node.volumes.snapshots.timeline import NodeReport, Timeline
+from colla.node.volumes.transfer.access import IDLE_TIMEOUT_S
 from colla.tasks import run_all
 
 log = logging.getLogger(__name__)

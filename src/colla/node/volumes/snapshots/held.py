@@ -65,13 +65,13 @@ from colla.node.volumes.snapshots.rpc import (
     SnapshotRef,
     SnapshotResponse,
     SnapshotSummary,
-    authorize_request,
     encode_tree,
     may_manage,
 )
 from colla.node.volumes.snapshots.stateless import StatelessHistorySet
 from colla.node.volumes.snapshots.timeline import shorten_id
 from colla.node.volumes.snapshots.tunnel import serve_tunnel
+from colla.node.volumes.transfer.access import authorize_request
 
 log = logging.getLogger(__name__)
 

@@ -43,11 +43,12 @@ from colla.node.volumes.replication.receiving import receive_version, write_diff
 from colla.node.volumes.replication.sending import send_version
 from colla.node.volumes.replication.wire import ReplicationChannel
 from colla.node.volumes.snapshots.local_volumes import LocalVolumes
-from colla.node.volumes.snapshots.rpc import IDLE_TIMEOUT_S, SnapshotProof
+from colla.node.volumes.snapshots.rpc import SnapshotProof
 from colla.node.volumes.snapshots.tree_spool import PART_DIVISOR, TreeSpool
 from colla.node.volumes.storage.diff import PageSpan, PlannedChange, diff_versions
 from colla.node.volumes.storage.path_writer import TreeReplacement
 from colla.node.volumes.storage.store import VolumeTotals, VolumeVersion
+from colla.node.volumes.transfer.access import IDLE_TIMEOUT_S
 from colla.node.volumes.transfer.tree_stream import TreeStream, bad_data_error, validated_batches
 from colla.volume_fs.rows import MARKER_INODE
 

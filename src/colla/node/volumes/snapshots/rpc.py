@@ -1,4 +1,4 @@
-"""The RPC methods for snapshots and for the current state of a volume, and their authorization rule.
+"""The RPC methods for snapshots and for the current state of a volume.
 
 A volume's contents are streamed as chunks of encoded file changes, followed by an empty chunk. Contents
 without that chunk are an error, so that a request without inputs cannot empty a volume.
@@ -16,23 +16,19 @@ from colla.api.snapshots import SnapshotReason
 from colla.capture import protocol
 from colla.capture.protocol import FileChange, FileEntry, MalformedMessageError, PageWrite
 from colla.core.node import Core
-from colla.core.services.catalog import may_change
 from colla.core.services.manual_snapshots import SnapshotId, SnapshotName
 from colla.model.errors import CollaError
 from colla.model.ids import KEY, NAME_PATTERN, MemberId, NodeId, ServiceId
-from colla.model.service import SECRETS_MAX, Service
+from colla.model.service import SECRETS_MAX
 from colla.model.volume import Count, VolumePosition
 from colla.node.links.peer_rpc import RpcMethod
 from colla.node.volumes.replica.snapshot_entries import ServiceDefinition
+from colla.node.volumes.transfer.access import IDLE_TIMEOUT_S, RPCS_MAX, VolumeRequest, authorize_request
 from colla.node.volumes.transfer.tree_stream import TreeStream, bad_data_error, validated_batches
 
 CHUNK_BYTES_MAX: Final = 4 << 20
 TUNNEL_BYTES_MAX: Final = 128 << 10
-RPCS_MAX: Final = 8
-"""The limit on one node's concurrent calls of each method. A shared limit could cancel a restore halfway."""
 RESPONSE_TIMEOUT_S: Final = 15.0
-IDLE_TIMEOUT_S: Final = 300.0
-"""How long a transfer of volume contents may make no progress."""
 VOLUME_HINT: Final = "Check the current state with `colla volume inspect`, then try again."
 LISTED_MAX: Final = 2048
 """How many entries one node lists in one response."""
@@ -168,12 +164,6 @@ CONFIRM_SNAPSHOT: Final = RpcMethod(
 )
 
 
-class VolumeRequest(msgspec.Struct, frozen=True):
-    """A request about a service's volume."""
-
-    service: ServiceId
-
-
 class TakeSnapshotRequest(VolumeRequest, frozen=True):
     """Asks for a snapshot of the current state, once the receiver knows this `version` of the service."""
 
@@ -300,32 +290,6 @@ READ_VOLUME: Final = RpcMethod(
     idle_timeout_s=IDLE_TIMEOUT_S,
     hint=VOLUME_HINT,
 )
-
-
-def authorize_request(core: Core, service: Service, requester: NodeId, *, accesses_data: bool = True) -> None:
-    """Check that the node `requester` may manage the volume and the snapshots of `service`.
-
-    The node must belong to the service's owner, to a member to whom the owner has delegated it, or to an
-    administrator.
-
-    Args:
-        accesses_data: Whether the operation reads or changes the volume's data. The node must then also be
-            one that is allowed to run the service.
-
-    Raises:
-        CollaError: `not_allowed` if a check fails.
-    """
-    member = core.membership.owner_of(requester)
-    owner = core.member_name(service.owner)
-    if member is None or not may_change(core.membership, member, service.owner, *service.delegates):
-        raise CollaError(
-            "not_allowed",
-            f"You may not manage the volume of {service.name}, which belongs to {owner}.",
-            f"Ask {owner} to do it.",
-        )
-    if accesses_data and not service.allows_node(requester, member):
-        text = f"Only nodes that are allowed to run {service.name} can access its volume."
-        raise CollaError("not_allowed", text, f"Run the command on one of {owner}'s nodes.")
 
 
 def may_manage(core: Core, service_id: ServiceId, requester: NodeId, *, accesses_data: bool = True) -> bool:

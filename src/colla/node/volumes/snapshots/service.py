@@ -27,7 +27,6 @@ from colla.node.volumes.snapshots.local_volumes import LocalVolumes
 from colla.node.volumes.snapshots.restore import VolumeRestore
 from colla.node.volumes.snapshots.retention import DAY_S
 from colla.node.volumes.snapshots.rpc import (
-    IDLE_TIMEOUT_S,
     MANAGE_VOLUME,
     READ_VOLUME,
     RESPONSE_TIMEOUT_S,
@@ -41,13 +40,12 @@ from colla.node.volumes.snapshots.rpc import (
     SnapshotResponse,
     SnapshotTaken,
     TakeSnapshotRequest,
-    VolumeRequest,
-    authorize_request,
     decode_tree,
     encode_tree,
 )
 from colla.node.volumes.snapshots.timeline import shorten_id
 from colla.node.volumes.snapshots.tunnel import relay_restore, serve_tunnel
+from colla.node.volumes.transfer.access import IDLE_TIMEOUT_S, VolumeRequest, authorize_request
 from colla.node.volumes.transfer.tree_stream import TreeStream
 from colla.tasks import BackgroundTasks, run_all
 

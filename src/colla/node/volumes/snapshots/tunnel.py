@@ -19,7 +19,6 @@ from colla.node.links.framing import FrameError
 from colla.node.links.peer_rpc import PeerRpc
 from colla.node.volumes.snapshots.retention import DAY_S
 from colla.node.volumes.snapshots.rpc import (
-    IDLE_TIMEOUT_S,
     OFFER_SNAPSHOT,
     RESTORE_DIFFERENCE,
     TUNNEL_BYTES_MAX,
@@ -27,6 +26,7 @@ from colla.node.volumes.snapshots.rpc import (
     SnapshotRequest,
     SnapshotResponse,
 )
+from colla.node.volumes.transfer.access import IDLE_TIMEOUT_S
 from colla.node.volumes.transfer.tree_stream import bad_data_error
 from colla.tasks import TaskScope
 

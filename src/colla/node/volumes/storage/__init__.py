@@ -7,5 +7,5 @@
 - `collection`: measures and frees what only old versions have.
 - `scrub`, `scrub_schedule`, `page_repair`: find and repair corruption.
 - `diff`, `comparison`: the changes between two versions of one store, and of two stores.
-- `path_reader`, `path_writer`: read and write versions by path.
+- `path_reader`, `path_writer`: read and write versions by path. `scratch` keeps long lists on disk.
 """

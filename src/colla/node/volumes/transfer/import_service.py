@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
-from typing import Annotated, Final
+from typing import Annotated, Final, Protocol
 
 import msgspec
 
@@ -25,10 +25,11 @@ from colla.model.ids import NodeId, ServiceId
 from colla.model.service import IMPORTS_MAX, VolumeSpec
 from colla.model.volume import Count
 from colla.node.links.peer_rpc import PeerRpc, RpcMethod
+from colla.node.volumes.ingest.change_ingest import ChangeIngest
 from colla.node.volumes.ingest.import_channel import import_error
-from colla.node.volumes.manager import VolumeManager
 from colla.node.volumes.replica.volume_replica import VolumeReplica
-from colla.node.volumes.snapshots.rpc import IDLE_TIMEOUT_S, RPCS_MAX, VolumeRequest, authorize_request
+from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
+from colla.node.volumes.transfer.access import IDLE_TIMEOUT_S, RPCS_MAX, VolumeRequest, authorize_request
 from colla.node.volumes.transfer.store_import import StoreImporter
 
 FRAME_BYTES_MAX: Final = protocol.DATA_BYTES_MAX + 1024
@@ -37,6 +38,15 @@ BACKLOG_S: Final = 0.5
 READY_WAIT_S: Final = 10.0
 """How long an import waits for the sidecar to connect, and for an interrupted import to end."""
 SETTLE_POLL_S: Final = 0.2
+
+
+class ImportVolumes(Protocol):
+    """What an import needs of the `VolumeManager`, which describes these methods."""
+
+    def get_volume_replica(self, service: ServiceId) -> VolumeReplica: ...
+    def get_chunk_transfer(self, service: ServiceId) -> ChunkTransfer: ...
+    def get_running_ingest(self, service: ServiceId) -> ChangeIngest | None: ...
+    def suspend_program(self, service: ServiceId) -> contextlib.AbstractAsyncContextManager[None]: ...
 
 
 class ImportCall(msgspec.Struct, frozen=True):
@@ -75,7 +85,7 @@ ImportCaller = Callable[[ImportCall], Awaitable[bytes]]
 
 
 @contextlib.asynccontextmanager
-async def open_local_import(volumes: VolumeManager, service: ServiceId) -> AsyncIterator[ImportCaller]:
+async def open_local_import(volumes: ImportVolumes, service: ServiceId) -> AsyncIterator[ImportCaller]:
     """Start an import into a service that runs on this node.
 
     Raises:
@@ -127,7 +137,7 @@ async def open_local_import(volumes: VolumeManager, service: ServiceId) -> Async
 
 @contextlib.asynccontextmanager
 async def open_initial_import(
-    volumes: VolumeManager, service: ServiceId, volume: VolumeSpec, targets: Sequence[str]
+    volumes: ImportVolumes, service: ServiceId, volume: VolumeSpec, targets: Sequence[str]
 ) -> AsyncIterator[ImportCaller]:
     """Start the initial import of the paths `targets` on the primary. Raises `CollaError`."""
     volume_replica = volumes.get_volume_replica(service)
@@ -173,7 +183,7 @@ async def _make_room(volume_replica: VolumeReplica, call: ImportCall) -> None:
 class ImportService:
     """Connects imports to the node that runs their service."""
 
-    def __init__(self, core: Callable[[], Core], volumes: VolumeManager, rpc: PeerRpc) -> None:
+    def __init__(self, core: Callable[[], Core], volumes: ImportVolumes, rpc: PeerRpc) -> None:
         self._core = core
         self._volumes = volumes
         self._rpc = rpc

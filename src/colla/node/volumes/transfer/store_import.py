@@ -41,7 +41,7 @@ from colla.model.service import VolumeSpec
 from colla.model.volume import VolumePosition
 from colla.node.volumes.ingest.change_ingest import wait_at_gate
 from colla.node.volumes.ingest.import_channel import import_error
-from colla.node.volumes.manager import run_fenceable
+from colla.node.volumes.replica.fencing import run_fenceable
 from colla.node.volumes.replica.volume_replica import StorageRole, VolumeReplica
 from colla.node.volumes.storage.path_reader import PathReader
 from colla.node.volumes.storage.path_writer import write_paths
