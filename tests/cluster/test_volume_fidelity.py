@@ -1,26 +1,17 @@
-"""Extended attributes survive a failover, a flipped bit does not, and the commands report what is lost."""
+"""Extended attributes survive a failover, and the commands report what is lost."""
 
 from __future__ import annotations
 
 import asyncio
-import hashlib
-import os
-import stat
-from contextlib import aclosing
-from functools import partial
 from pathlib import Path
 
 import pytest
 from finding_texts import join_findings
-from hardware_faults import flip_bit_silently
 from real_nodes import RealNode, everything
 from waiting import eventually
 from wiki_cluster import wiki_cluster
 
-from colla import Client
 from colla.model.service import VolumeSpec
-from colla.node.daemon import VOLUMES_DIRECTORY
-from colla.node.volumes.warm_cache import CACHE_DIRECTORY, LIVE_DIRECTORY
 
 pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, pytest.mark.timeout(600)]
 
@@ -72,59 +63,3 @@ async def test_attributes_outlast_a_failover(tmp_path: Path) -> None:
 
         await asyncio.to_thread(first.cut_power)
         await wait_for_id(cluster.running_nodes[0], "42")
-
-
-PHOTO_PROGRAM = """
-import hashlib, os
-from http.server import BaseHTTPRequestHandler, HTTPServer
-photo = os.environ["COLLA_DATA"] + "/photo"
-class Handler(BaseHTTPRequestHandler):
-    def do_POST(self):
-        os.chmod(photo, 0o640)
-        self.do_GET()
-    def do_GET(self):
-        self.send_response(200); self.end_headers()
-        self.wfile.write(hashlib.sha256(open(photo, "rb").read()).hexdigest().encode())
-HTTPServer(("127.0.0.1", int(os.environ["PORT"])), Handler).serve_forever()
-"""
-
-
-async def wait_for_corruption_event(client: Client) -> str:
-    async with aclosing(client.follow_node_events()) as events:
-        return await anext(event.text async for event in events if event.kind == "volume_file_corrupt")
-
-
-async def test_bit_that_flips_in_a_warm_cache_is_repaired_and_never_replicated(tmp_path: Path) -> None:
-    (program := tmp_path / "program.py").write_text(PHOTO_PROGRAM)
-    (tmp_path / "wiki" / "data").mkdir(parents=True)
-    (tmp_path / "wiki" / "data" / "photo").write_bytes(photo := os.urandom(4096) * 9000)
-    async with wiki_cluster(tmp_path, 3, track_unsynced=False) as cluster:
-        await cluster.deploy_wiki(VolumeSpec(), program=str(program))
-        first = await cluster.wait_for_primary(3)
-
-        def find_cached(node: RealNode) -> Path | None:
-            found = node.directory.glob(f"{VOLUMES_DIRECTORY}/*/{CACHE_DIRECTORY}/data/photo")
-            return next((path for path in found if path.read_bytes() == photo), None)
-
-        for standby in cluster.running_except(first):
-            flip_bit_silently(await eventually(partial(find_cached, standby)), 5_000_000)
-        await asyncio.to_thread(first.cut_power)
-        at = cluster.running_nodes[0]
-        intact = hashlib.sha256(photo).hexdigest()
-
-        async def ask(method: str) -> str:
-            answer = await cluster.ask(at, method, "/")
-            return answer.text if answer.status == 200 else ""
-
-        # Reads are not verified, so the program sees the flipped bit until the scrub has found it.
-        assert await eventually(partial(ask, "POST"), "the photo's mode is changed") != intact
-        primary = cluster.named((await cluster.wait_for_volume(at, lambda status: status.primary)).primary)
-
-        async def is_intact() -> bool:
-            return await ask("GET") == intact
-
-        # Only the store can supply the right bytes, so this also shows that the wrong ones never entered it.
-        await eventually(is_intact, "the photo is repaired")
-        (repaired,) = primary.directory.glob(f"{VOLUMES_DIRECTORY}/*/{LIVE_DIRECTORY}/data/photo")
-        assert stat.S_IMODE(repaired.stat().st_mode) == 0o640
-        assert "/data/photo" in await primary.ask(wait_for_corruption_event)

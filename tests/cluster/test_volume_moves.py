@@ -13,8 +13,6 @@ from waiting import eventually
 from wiki_cluster import DEFAULT_CONTRIBUTION, WikiCluster, wiki_cluster
 
 from colla.model.service import VolumeSpec
-from colla.node.daemon import VOLUMES_DIRECTORY
-from colla.node.volumes.warm_cache import CACHE_DIRECTORY, LIVE_DIRECTORY
 
 pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly]
 
@@ -68,7 +66,7 @@ async def test_no_write_is_lost_across_update_crash_failover_and_drain(tmp_path:
         assert not [node.name for node in cluster.nodes if "Traceback" in node.log_tail(10_000)]
 
 
-async def test_capture_resumes_after_crash_and_successor_uses_warm_cache(
+async def test_capture_resumes_after_crash_and_a_drain_moves_the_service(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "wiki" / "data").mkdir(parents=True)
@@ -84,16 +82,8 @@ async def test_capture_resumes_after_crash_and_successor_uses_warm_cache(
 
         second = await cluster.add()
         await second.up()
-        (inode,) = await eventually(
-            lambda: [
-                path.stat().st_ino
-                for path in second.directory.glob(f"{VOLUMES_DIRECTORY}/*/{CACHE_DIRECTORY}/*/*")
-                if path.stat().st_size == len(film)
-            ]
-        )
         await first.ask(
             lambda client: client.contribute(msgspec.structs.replace(DEFAULT_CONTRIBUTION, draining=True))
         )
         assert (await wait_until_serving(cluster, but=replica))[0] is second
-        (materialized,) = second.directory.glob(f"{VOLUMES_DIRECTORY}/*/{LIVE_DIRECTORY}/data/film")
-        assert materialized.stat().st_ino == inode and materialized.read_bytes() == film
+        assert (await cluster.wait_for_volume(second, lambda status: status.primary)).size_bytes >= len(film)

@@ -20,7 +20,6 @@ ALLOWED = {
     "src/colla/capture/supervisor.py": {"Thread"},
     "src/colla/environments/shim/main.py": {"start_new_thread"},
     # This runs in the sandbox too. Its thread catches every exception, and the volume's status reports it.
-    "src/colla/capture/stat_cache.py": {"Thread"},
     # The thread waits for each result, and the coroutine that awaits the thread gets its exception.
     # The timers force the process to exit, and nothing is left to report to.
     "src/colla/node/shutdown.py": {"Timer"},

@@ -13,61 +13,48 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from capture_methods import answer_as_supervisor, for_each_method, only_fallback, serve_volume
+from capture_methods import for_each_method, only_fallback
 
 if sys.platform != "linux":
     pytest.skip("data are followed on Linux", allow_module_level=True)
 
+from captured_volume import open_volume
+
 from colla.capture import protocol, supervisor
-from colla.capture.file_tree import CaptureLedger, FileTree, VolumeScope, is_racy
+from colla.capture.fallback.inventory import VolumeInventory
+from colla.capture.fallback.ledger import is_racy
 from colla.environments.conformance.capture_receiver import InMemoryCaptureReceiver
 
 
 @pytest.fixture
-def captured(tmp_path, method):
-    """Yield a capture engine after its first consistency point, its output, a freeze hook and a file."""
-    sent = []
-    freezing = [lambda: "1"]
-    live = tmp_path / "live"
-    (live / "data").mkdir(parents=True)
-    (live / "data/note").write_bytes(b"old")
-
-    def ask(word: str) -> str:
-        return freezing[0]() if word == "freeze" else answer_as_supervisor(word)
-
-    with (
-        serve_volume(live, method) as view,
-        closing(FileTree(str(live))) as tree,
-        closing(
-            view.create_engine(tree, VolumeScope(["data"], []), CaptureLedger(), 1 << 20, sent.append, ask)
-        ) as capture,
-    ):
-        while not capture.capture_batch():
-            pass
-        yield capture, sent, freezing, view.root / "data/note"
+def volume(tmp_path, method):
+    with open_volume(tmp_path, method) as made:
+        (made.data / "note").write_bytes(b"old")
+        made.commit()
+        yield made
 
 
 @for_each_method
-def test_mmap_write_is_captured_after_any_delay(captured):
-    capture, sent, _, note = captured
+def test_mmap_write_is_captured_after_any_delay(volume):
+    note = volume.data / "note"
     with note.open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
         for content in (b"one", b"two", b"six"):
             mapped[:] = content
             while is_racy(note.stat()):
                 time.sleep(0.01)
-            assert capture.capture_batch() and protocol.PageWrite(b"data/note", 0, content) in sent
+            assert volume.commit() == {"note": content}
 
 
 @pytest.mark.extended
 @only_fallback
-def test_repeatedly_failing_freezes_are_reported(captured):
-    capture, _, freezing, note = captured
-    freezing[0] = lambda: ""
-    note.write_bytes(b"new")
+def test_repeatedly_failing_freezes_are_reported(volume):
+    capture = volume.engine
+    volume.on_freeze = lambda: ""
+    (volume.data / "note").write_bytes(b"new")
     assert (
         not any(capture.capture_batch() for _ in range(300)) and "new writes are not saved" in capture.error
     )
-    freezing[0] = lambda: "1"
+    volume.on_freeze = lambda: "1"
     while not capture.capture_batch():
         pass
     assert not capture.error
@@ -103,10 +90,10 @@ def test_supervisor_crash_is_not_reported_as_program_exit(tmp_path):
 
 
 def test_incremental_hashes_are_appended_without_copying():
-    inventory = protocol.VolumeInventory()
+    inventory = VolumeInventory()
     drop = protocol.BlockHashes(b"a", bytes(16))
     for message in (
-        protocol.FileEntry(b"a", protocol.FILE),
+        protocol.FileEntry(b"a", protocol.FILE, size=1 << 33),
         protocol.BlockHashes(b"a", bytes(1 << 20)),
         drop,
     ):

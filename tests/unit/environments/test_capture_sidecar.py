@@ -11,10 +11,11 @@ from contextlib import closing, suppress
 
 import pytest
 
-from colla.capture import inotify, protocol, supervisor
-from colla.capture.engine import FAILED_BATCHES_MAX
-from colla.capture.file_tree import CaptureLedger, FileTree, VolumeScope
-from colla.capture.freezing_engine import FreezingEngine
+from colla.capture import protocol, supervisor
+from colla.capture.fallback import inotify
+from colla.capture.fallback.engine import FAILED_BATCHES_MAX, FreezingEngine
+from colla.capture.fallback.ledger import CaptureLedger
+from colla.capture.file_tree import FileTree, VolumeScope
 from colla.capture.protocol import (
     FILE,
     SYMLINK,

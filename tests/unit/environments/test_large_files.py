@@ -5,120 +5,70 @@ from __future__ import annotations
 import mmap
 import os
 import sys
-import time
 from collections.abc import Iterator
-from contextlib import closing
 from pathlib import Path
 from random import randbytes
 
 import pytest
-from capture_methods import ProgramView, answer_as_supervisor, for_each_method, only_fallback, serve_volume
+from capture_methods import for_each_method, only_fallback
 
 if sys.platform != "linux":
     pytest.skip("changes are captured on Linux", allow_module_level=True)
 
-from colla.capture import block_comparison, engine, protocol, stat_cache
-from colla.capture.file_tree import CaptureLedger, FileTree, VolumeScope
-from colla.environments.conformance.capture_receiver import InMemoryCaptureReceiver
+from captured_volume import CapturedVolume, open_volume
+
+from colla.capture import protocol
+from colla.capture.fallback import comparison
 
 MIB = 1 << 20
 
 
-class WatchedVolume:
-    """A capture engine for files that the test itself writes, with a count of the blocks that it hashes."""
+@pytest.fixture
+def volume(tmp_path: Path, method: str) -> Iterator[CapturedVolume]:
+    with open_volume(tmp_path, method, exclude=["outside"]) as made:
+        yield made
 
-    def __init__(self, root: Path, view: ProgramView) -> None:
-        self.data = view.root / "data"
-        self.node = InMemoryCaptureReceiver()
-        self.batch = []
-        (root / "data").mkdir()
-        self.tree = FileTree(str(root))
-        self.ledger = CaptureLedger()
-        self.hashed_blocks = 0
-        self.on_freeze = lambda: None
-        scope = VolumeScope(["data"], [])
-        self.capture = view.create_engine(self.tree, scope, self.ledger, 1 << 40, self._send, self._ask)
 
-    def _ask(self, word: str) -> str:
-        if word == "freeze":
-            self.on_freeze()
-        return answer_as_supervisor(word)
-
-    def _send(self, message: protocol.CaptureMessage) -> None:
-        if isinstance(message, protocol.ConsistencyPoint):
-            self.node.apply(self.batch)
-            self.batch = []
-        else:
-            self.batch.append(message)
-
-    def commit(self) -> None:
-        """Reach a consistency point, and check that the node then has exactly the files on disk."""
-        while not self.capture.capture_batch():
-            pass
-        files = [path for path in self.data.rglob("*") if path.is_file()]
-        on_disk = {bytes(path.relative_to(self.data.parent)): path.read_bytes() for path in files}
-        stored = {path: data for path, data in self.node.contents.items() if path.startswith(b"data/")}
-        is_equal = stored == on_disk
-        assert is_equal, "an acknowledged write is missing"
-
-    def verify_stamps(self) -> None:
-        self.commit()
-        stamps = [known.stamp for known in self.ledger.unverified.values()]
-        while not all(
-            stat_cache.is_past(stamp, stat_cache.read_file_system_clock(self.tree)) for stamp in stamps
-        ):
-            time.sleep(0.01)
-        self.commit()
-        self.hashed_blocks = 0
+def commit_and_compare(volume: CapturedVolume) -> None:
+    stored = volume.commit()
+    files = [path for path in volume.data.rglob("*") if path.is_file() and path.name != "outside"]
+    is_equal = stored == {str(path.relative_to(volume.data)): path.read_bytes() for path in files}
+    assert is_equal, "an acknowledged write is missing"
 
 
 @pytest.fixture
-def volume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str) -> Iterator[WatchedVolume]:
-    (live := tmp_path / "live").mkdir()
-
-    def count_block(block: bytes) -> bytes:
-        made.hashed_blocks += 1
-        return protocol.hash_block(block)
-
-    monkeypatch.setattr(block_comparison, "hash_block", count_block)
-    monkeypatch.setattr(stat_cache, "VOLUME_BYTES_MIN", 0)
-    monkeypatch.setattr(stat_cache, "VERIFY_INTERVAL_S", 0)
-    with serve_volume(live, method) as view:
-        made = WatchedVolume(live, view)
-        with closing(made.tree), closing(made.capture):
-            yield made
-
-
-@pytest.fixture
-def album(volume: WatchedVolume) -> Path:
-    if not volume.capture._mmap_updates_ctime:
+def album(volume: CapturedVolume, method: str) -> Path:
+    if method == "freeze" and not volume.engine._mmap_updates_ctime:
         pytest.skip("this file system's stamps cannot be verified")
     (volume.data / "m/deep").mkdir(parents=True)
     for name in ("m/photo", "m/deep/photo"):
         (volume.data / name).write_bytes(randbytes(100_000))
-    volume.verify_stamps()
+    volume.settle()
     return volume.data / "m"
 
 
 @for_each_method
-def test_renamed_directory_is_neither_read_nor_sent(volume: WatchedVolume, album: Path) -> None:
+def test_renamed_directory_is_neither_read_nor_sent(volume: CapturedVolume, album: Path, monkeypatch) -> None:
     sent = volume.node.pages_bytes
+    monkeypatch.delattr(comparison, "compare_blocks")
     for name in ("z", "a", "m"):  # The new name is scanned after the old one, and before it.
         album = album.rename(volume.data / name)
-        volume.commit()
-    assert (volume.hashed_blocks, volume.node.pages_bytes) == (0, sent)
+        commit_and_compare(volume)
+    assert volume.node.pages_bytes == sent
 
 
 @for_each_method
-def test_swapped_directories_keep_their_contents(volume: WatchedVolume, album: Path) -> None:
+def test_swapped_directories_keep_their_contents(volume: CapturedVolume, album: Path, monkeypatch) -> None:
     (other := volume.data / "n").mkdir()
     (other / "photo").write_bytes(randbytes(100_000))
-    volume.verify_stamps()
+    volume.settle()
+    sent = volume.node.pages_bytes
+    monkeypatch.delattr(comparison, "compare_blocks")
     moved = album.rename(volume.data / "x")
     other.rename(album)
     moved.rename(other)
-    volume.commit()
-    assert not volume.hashed_blocks
+    commit_and_compare(volume)
+    assert volume.node.pages_bytes == sent
 
 
 @for_each_method
@@ -129,20 +79,20 @@ def test_file_that_changed_around_a_rename_is_read(volume, album, way) -> None:
     with photo.open("r+b", buffering=0) as file, mmap.mmap(file.fileno(), 0) as mapped:
         if way == "mapping":
             mapped[:4] = b"once"
-            volume.verify_stamps()
+            volume.settle()
             mapped[:4] = b"more"  # The page is already dirty, so the stamp stays the same.
         elif way == "second name":
-            (volume.data.parent / "outside").hardlink_to(photo)
-            with (volume.data.parent / "outside").open("r+b") as other:
+            (volume.data / "outside").hardlink_to(photo)
+            with (volume.data / "outside").open("r+b") as other:
                 other.write(b"more")
         else:
             file.write(b"more")
             os.utime(photo, ns=(before.st_atime_ns, before.st_mtime_ns))
         album.rename(volume.data / "z")
-    volume.commit()
+    commit_and_compare(volume)
 
 
-def overwrite_a_growing_file(volume: WatchedVolume, way: str) -> None:
+def overwrite_a_growing_file(volume: CapturedVolume, way: str) -> None:
     video = volume.data / "video"
     with video.open("w+b", buffering=0) as file:
         file.write(randbytes(2 * MIB))
@@ -158,12 +108,12 @@ def overwrite_a_growing_file(volume: WatchedVolume, way: str) -> None:
                 os.pwrite(file.fileno(), change, at - 20)
                 file.truncate(at)
             else:
-                (second := volume.data.parent / "second").hardlink_to(video)
+                (second := volume.data / "outside").hardlink_to(video)
                 with second.open("r+b", buffering=0) as other:
                     os.pwrite(other.fileno(), change, at)
                 second.unlink()
             file.write(randbytes(300_000))
-            volume.commit()
+            commit_and_compare(volume)
 
 
 WAYS = ["pwrite", "mapping", "truncation", "second name"]
@@ -171,31 +121,29 @@ WAYS = ["pwrite", "mapping", "truncation", "second name"]
 
 @for_each_method
 @pytest.mark.parametrize("way", WAYS)
-def test_write_to_the_middle_of_a_growing_file_is_captured(volume: WatchedVolume, way: str) -> None:
+def test_write_to_the_middle_of_a_growing_file_is_captured(volume: CapturedVolume, way: str) -> None:
     overwrite_a_growing_file(volume, way)
 
 
 @only_fallback
 @pytest.mark.parametrize("way", WAYS)
 def test_mutation_that_trusts_the_prefix_is_caught(volume, monkeypatch, way) -> None:
-    def trust_prefix(old, new, *more):
-        end = old.entry.size // protocol.BLOCK_BYTES if old and new.entry.size > old.entry.size else 0
-        return (
-            difference
-            for difference in block_comparison.compare_blocks(old, new, *more)
-            if difference[0] >= end
-        )
+    compare_blocks = comparison.compare_blocks
 
-    monkeypatch.setattr(engine, "compare_blocks", trust_prefix)
+    def trust_prefix(*arguments):
+        end = len(volume.files.get("video", b"")) // protocol.BLOCK_BYTES
+        return (difference for difference in compare_blocks(*arguments) if difference[0] >= end)
+
+    monkeypatch.setattr(comparison, "compare_blocks", trust_prefix)
     with pytest.raises(AssertionError, match="acknowledged write is missing"):
         overwrite_a_growing_file(volume, way)
 
 
 @only_fallback
 @pytest.mark.parametrize("size_bytes", [100, MIB, 2 * MIB + 5, 7 * MIB])
-def test_file_that_changes_until_the_freeze_is_captured(volume: WatchedVolume, size_bytes: int) -> None:
+def test_file_that_changes_until_the_freeze_is_captured(volume: CapturedVolume, size_bytes: int) -> None:
     (table := volume.data / "table").write_bytes(randbytes(2 * MIB + 100))
-    volume.commit()
+    commit_and_compare(volume)
 
     def write() -> None:
         with table.open("r+b", buffering=0) as file:
@@ -203,4 +151,4 @@ def test_file_that_changes_until_the_freeze_is_captured(volume: WatchedVolume, s
 
     write()
     volume.on_freeze = lambda: (write(), os.truncate(table, size_bytes))
-    volume.commit()
+    commit_and_compare(volume)

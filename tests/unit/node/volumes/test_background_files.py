@@ -4,34 +4,35 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Iterator
-from contextlib import closing
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from random import randbytes
 
 import pytest
-from capture_methods import ProgramView, for_each_method, serve_volume
-from volume_replicas import SERVICE, VolumeHost, apply_changes, real_capture, three_hosts
+from capture_methods import for_each_method, only_fallback
+from captured_volume import CapturedVolume, PlainVolume, open_volume
+from volume_replicas import SERVICE, VolumeHost, real_capture, three_hosts
 from waiting import eventually
 
-from colla.capture import background_files
-from colla.capture.file_tree import CaptureLedger, FileTree, VolumeScope
-from colla.capture.protocol import CapturedChange, CaptureMessage, PageWrite, PrecopyData
+from colla.capture.fallback import background_files
+from colla.capture.fallback.background_files import QUIET_S
+from colla.capture.protocol import CaptureMessage, PageWrite, PrecopyDone
 from colla.node.volumes.replication import chunk_transfer
 
-pytestmark = for_each_method
 VIDEO = randbytes(3_000_000)
 
 
 async def read_files(host: VolumeHost) -> dict[str, bytes]:
+    tree = await host.tree()
     return {
-        path.decode().removeprefix("data/"): data
-        for path, (_, data) in (await host.tree()).items()
-        if data and path.startswith(b"data/")
+        path.decode().removeprefix("data/"): tree[entry.link or path][1]
+        for path, (entry, _) in tree.items()
+        if entry.size and path.startswith(b"data/")
     }
 
 
 @pytest.mark.extended
+@for_each_method
 async def test_no_write_waits_for_a_background_file_which_is_whole_or_absent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
@@ -80,80 +81,82 @@ async def has_file(host: VolumeHost, name: str) -> bool:
     return name in await read_files(host)
 
 
-class ScriptedCapture:
-    """A capture engine in the test's own process. `on_send` sees each message."""
-
-    def __init__(self, root: Path, view: ProgramView, bytes_max: int) -> None:
-        self.root = view.root
-        self.changes: list[CapturedChange] = []
-        self.on_send = lambda message: None
-        self.tree = FileTree(str(root))
-        scope = VolumeScope(["data"], [], ["*.jpg"])
-        self.engine = view.create_engine(self.tree, scope, CaptureLedger(), bytes_max, self._send)
-
-    def close(self) -> None:
-        self.engine.close()
-        self.tree.close()
-
-    def _send(self, message: CaptureMessage) -> None:
-        if isinstance(message, CapturedChange):
-            self.changes.append(message)
-        self.on_send(message)
-
-    def step(self) -> bytes | None:
-        """Do background work and take a consistency point. Return the node's copy of the background file."""
-        self.engine.background.awaits_ack = False
-        self.engine.background.step()
-        assert self.engine.capture_batch()
-        return apply_changes({}, self.changes).get(b"data/a.jpg", (None, None))[1]
-
-
 @pytest.fixture
-def capture(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str) -> Iterator[ScriptedCapture]:
+def volume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str) -> Iterator[CapturedVolume]:
     for name in ("QUIET_S", "POLL_S", "NO_ROOM_RETRY_S"):
         monkeypatch.setattr(background_files, name, 0.0)
-    (live := tmp_path / "live").joinpath("data").mkdir(parents=True)
-    (live / "data/a.jpg").write_bytes(VIDEO[:200_000])
-    with serve_volume(live, method) as view, closing(ScriptedCapture(live, view, 500_000)) as made:
+    with open_volume(tmp_path, method, bytes_max=500_000, background=["*.jpg"]) as made:
         yield made
 
 
-@pytest.mark.parametrize("during", [PrecopyData, PageWrite])
-def test_file_that_is_rewritten_while_it_is_read_never_appears_mixed(
-    capture: ScriptedCapture, during: type
-) -> None:
+async def write_until_precopy(volume: CapturedVolume, monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
+    """Write a background file, and stall its pre-copy. Return a function that lets it go on."""
+    if isinstance(volume, PlainVolume):
+        (volume.data / "a.jpg").write_bytes(VIDEO[:200_000])
+        while not volume.engine.background.awaits_ack:
+            volume.step()
+        return lambda: None
+    held = []
+    send = volume.node.send
+    monkeypatch.setattr(
+        volume.node, "send", lambda sent: held.append(sent) if sent == PrecopyDone() else send(sent)
+    )
+    (volume.data / "a.jpg").write_bytes(VIDEO[:200_000])
+    await eventually(lambda: held)
+    return lambda: (monkeypatch.setattr(volume.node, "send", send), send(*held))
+
+
+@pytest.mark.extended
+@for_each_method
+async def test_file_that_is_rewritten_during_its_precopy_never_appears_mixed(volume, monkeypatch) -> None:
+    resume = await write_until_precopy(volume, monkeypatch)
+    (volume.data / "a.jpg").write_bytes(VIDEO[-200_000:])
+    resume()
+    assert await eventually(volume.step) == {"a.jpg": VIDEO[-200_000:]}
+
+
+@only_fallback
+def test_file_that_is_rewritten_while_it_is_read_never_appears_mixed(volume) -> None:
     def rewrite(message: CaptureMessage) -> None:
-        if isinstance(message, during):
-            capture.on_send = lambda message: None
-            (capture.root / "data/a.jpg").write_bytes(VIDEO[-200_000:])
+        if isinstance(message, PageWrite):
+            volume.on_send = lambda message: None
+            (volume.data / "a.jpg").write_bytes(VIDEO[-200_000:])
 
-    capture.on_send = rewrite
-    assert {capture.step() for _ in range(30)} == {None, VIDEO[-200_000:]}
-
-
-def test_background_file_that_does_not_fit_is_reported_and_blocks_no_write(capture: ScriptedCapture) -> None:
-    (capture.root / "data/big").write_bytes(VIDEO[:400_000])
-    assert {capture.step() for _ in range(20)} == {None}
-    assert "a.jpg is not saved" in capture.engine.status.error
-    (capture.root / "data/big").unlink()
-    assert [capture.step() for _ in range(20)][-1] == VIDEO[:200_000] and not capture.engine.status.error
+    (volume.data / "a.jpg").write_bytes(VIDEO[:200_000])
+    volume.on_send = rewrite
+    assert {volume.step().get("a.jpg") for _ in range(30)} == {None, VIDEO[-200_000:]}
 
 
-def test_closed_file_is_saved_when_the_program_stops(capture: ScriptedCapture) -> None:
-    assert [capture.step(), capture.step()] == [None, None]
-    capture.engine.background.finish()
-    assert apply_changes({}, capture.changes)[b"data/a.jpg"][1] == VIDEO[:200_000]
+@only_fallback
+def test_background_file_that_does_not_fit_is_reported_and_blocks_no_write(volume) -> None:
+    (volume.data / "a.jpg").write_bytes(VIDEO[:200_000])
+    (volume.data / "big").write_bytes(VIDEO[:400_000])
+    assert {volume.step().get("a.jpg") for _ in range(20)} == {None}
+    assert "a.jpg is not saved" in volume.report()
+    (volume.data / "big").unlink()
+    assert [volume.step() for _ in range(20)][-1] == {"a.jpg": VIDEO[:200_000]} and not volume.report()
 
 
-def test_planned_stop_saves_files_in_a_new_directory_behind_a_slow_precopy(capture: ScriptedCapture) -> None:
-    background = capture.engine.background
-    while not background.awaits_ack:
-        capture.step()
-    (capture.root / "data/album.jpg").mkdir()
-    (capture.root / "data/album.jpg/small").write_bytes(b"closed long ago")
-    for _ in range(3):
-        assert capture.engine.capture_batch()
-        background.step()
-    background.finish()
-    assert capture.engine.capture_batch(workload_exited=True)
-    assert apply_changes({}, capture.changes)[b"data/album.jpg/small"][1] == b"closed long ago"
+@pytest.mark.extended
+@for_each_method
+async def test_closed_file_is_saved_when_the_program_stops(volume, monkeypatch) -> None:
+    await write_until_precopy(volume, monkeypatch)
+    assert not volume.commit()
+    volume.stop()
+    assert volume.files == {"a.jpg": VIDEO[:200_000]}
+
+
+@pytest.mark.extended
+@for_each_method
+async def test_planned_stop_saves_files_in_a_new_directory_behind_a_slow_precopy(volume, monkeypatch) -> None:
+    await write_until_precopy(volume, monkeypatch)
+    (volume.data / "album.jpg").mkdir()
+    (volume.data / "album.jpg/small").write_bytes(b"closed long ago")
+    volume.commit()
+    if isinstance(volume, PlainVolume):
+        volume.engine.background.step()
+    else:
+        await asyncio.sleep(2 * QUIET_S)  # The program must outlive the close by this much.
+    volume.commit()
+    volume.stop()
+    assert volume.files["album.jpg/small"] == b"closed long ago"

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from capture_methods import TRACKING, for_each_method, only_tracking, serve_volume
+from capture_methods import TRACKING, for_each_method, only_fallback, only_tracking
 from hypothesis import HealthCheck, Phase, example, given, settings
 from hypothesis import strategies as st
 from volume_replicas import SERVICE, real_capture, three_hosts
@@ -26,12 +26,11 @@ from volume_replicas import SERVICE, real_capture, three_hosts
 if sys.platform != "linux":
     pytest.skip("changes are captured on Linux", allow_module_level=True)
 
+from captured_volume import CapturedVolume, open_volume
+
 from colla.capture import protocol
-from colla.capture.attribute_files import CURRENT_MARKER, PREFIX, decode_records, is_attribute_file
-from colla.capture.attribute_tracker import AttributeTracker
-from colla.capture.file_tree import CaptureLedger, FileTree, LedgerEntry, VolumeScope
-from colla.capture.materialize import VolumeMaterializer
-from colla.environments.conformance.capture_receiver import InMemoryCaptureReceiver
+from colla.capture.fallback import engine, metadata
+from colla.capture.fallback.comparison import PathComparison
 from colla.node.volumes.transfer.tar import VolumeArchive, write_archive
 
 ACL = struct.pack("<I", 2) + b"".join(
@@ -40,71 +39,9 @@ ACL = struct.pack("<I", 2) + b"".join(
 _numbers = itertools.count()
 
 
-class RestartableVolume:
-    """A volume whose sidecar runs in the test's process. The test is the program."""
-
-    def __init__(self, base: Path, method: str) -> None:
-        self.base = base
-        self.method = method
-        self.node = InMemoryCaptureReceiver()
-        self.batch = []
-        self.scope = VolumeScope(["data"], ["*.tmp"])
-        self.batches = 0
-        self._closing = contextlib.ExitStack()
-        self.fail_over()
-
-    def fail_over(self) -> None:
-        self.live = self.base / f"node{next(_numbers)}"
-        self.live.mkdir()
-        self.restart()
-
-    def restart(self) -> None:
-        self.close()
-        self.tree = self._closing.enter_context(contextlib.closing(FileTree(str(self.live))))
-        materializer = VolumeMaterializer(self.tree, self.scope)
-        found = protocol.VolumeInventory()
-        for message in materializer.scan():
-            found.receive(message)
-        for change in protocol.diff_inventories(found, self.node._inventory(), self.node._read):
-            materializer.apply(change)
-        materializer.finish({}, None)
-        self._view = self._closing.enter_context(serve_volume(self.live, self.method))
-        self.root = self._view.root
-        self.data = self._view.root / "data"
-        self._capture(materializer.ledger)
-
-    def reconnect(self) -> None:
-        ledger = CaptureLedger()
-        inventory = self.node._inventory()
-        for path, entry in inventory.entries.items():
-            ledger.put(LedgerEntry(entry, bytearray(inventory.hashes.get(path, b""))))
-        self._capture(ledger)
-
-    def _capture(self, ledger: CaptureLedger) -> None:
-        self.engine = self._view.create_engine(self.tree, self.scope, ledger, 1 << 30, self._send)
-        self._closing.callback(self.engine.close)
-        self.commit()
-
-    def _send(self, message: protocol.CaptureMessage) -> None:
-        if isinstance(message, protocol.CapturedChange):
-            self.batch.append(message)
-        else:
-            self.node.apply(self.batch)
-            self.batch = []
-            self.batches = self.batches + 1
-
-    def commit(self) -> str:
-        """Reach a consistency point, and return the report."""
-        assert any(self.engine.capture_batch() for _ in range(20))
-        return self.engine.status.error
-
-    def close(self) -> None:
-        self._closing.close()
-
-
 @pytest.fixture
-def service(tmp_path: Path, method: str) -> Iterator[RestartableVolume]:
-    with contextlib.closing(RestartableVolume(tmp_path, method)) as made:
+def service(tmp_path: Path, method: str) -> Iterator[CapturedVolume]:
+    with open_volume(tmp_path, method, exclude=["*.tmp"]) as made:
         yield made
 
 
@@ -142,7 +79,7 @@ ACTIONS: dict[str, Callable[..., object]] = {
     "set": os.setxattr,
     "unset": os.removexattr,
     "rename": lambda path, other: path.rename(other),
-    "link": lambda path, other: path.is_symlink() or os.link(path, other),
+    "link": lambda path, other: os.link(path, other, follow_symlinks=False),
 }
 PATHS = st.sampled_from(["f", "g", "d", "e", "d/f", "d/e", "d/e/f", "d/\udcff é"]).map(Path)
 NAMES = st.sampled_from(["user.id", "user.\udcfe=é"])
@@ -175,12 +112,13 @@ def perform(top: Path, operations: list[Any]) -> None:
 
 
 def check_rounds(base: Path, rounds: list[list[Any]], events: list[str], method: str = "freeze") -> None:
-    with contextlib.closing(RestartableVolume(base, method)) as service:
+    with open_volume(base, method) as service:
         for operations, event in zip([START, *rounds], itertools.cycle(events)):
             perform(service.data, operations)
-            assert not service.commit()
+            assert not service.report()
             before = describe(service.data)
             if event == "restart":  # These changes are never acknowledged.
+                service.disconnect()
                 perform(service.data, [("set", Path("d"), "user.x", b""), ("link", Path("f"), Path("x"))])
                 perform(service.data, [("remove", Path("d/f")), ("link", Path("g"), Path("d/f"))])
                 perform(service.data, [("overwrite", Path("g"), b"lost")])
@@ -210,11 +148,18 @@ def test_generated_trees_survive_restarts_with_tracking(tmp_path, method, rounds
     check_rounds(tmp_path, rounds, ["commit", "reconnect", "restart"], method)
 
 
-@pytest.mark.parametrize("method", ["touch_directory", "_update_groups", "_read_directory_times"])
-def test_the_comparison_catches_a_mutation(tmp_path, monkeypatch, method):
+@pytest.mark.parametrize(
+    "mutation",
+    [
+        (engine, "parent_path", lambda _: b""),
+        (PathComparison, "_is_name_of", lambda *_: False),
+        (metadata, "_read_xattrs", lambda *_: ()),
+    ],
+)
+def test_the_comparison_catches_a_mutation(tmp_path, monkeypatch, mutation):
     rounds = [*EVERYTHING, [("write", Path("g"), b"")]]
     check_rounds(tmp_path, rounds, ["commit"])
-    monkeypatch.setattr(AttributeTracker, method, lambda *_, **__: None)
+    monkeypatch.setattr(*mutation)
     with pytest.raises(AssertionError):
         check_rounds(tmp_path, rounds, ["commit"])
 
@@ -251,6 +196,7 @@ def test_a_restart_keeps_hard_links_and_undoes_an_unacknowledged_one(service):
     inode = (service.data / "f").stat().st_ino
     service.restart()
     assert describe(service.data) == before and (service.data / "f").stat().st_ino == inode
+    service.disconnect()
     perform(service.data, [("remove", Path("copy")), ("link", Path("f"), Path("copy"))])
     service.restart()
     assert describe(service.data) == before
@@ -269,21 +215,17 @@ async def test_an_archive_restores_everything(service, tmp_path, program):
     service.commit()
 
     async def read_volume() -> AsyncIterator[protocol.FileChange]:
-        empty = protocol.VolumeInventory()
-        for change in protocol.diff_inventories(empty, service.node._inventory(), service.node._read):
+        for change in service.export():
             yield change
 
     if program == "colla":
         await write_archive(target, read_volume(), {}, ["/data"])
     else:
         command = ["tar", "cf", target, "--xattrs", "--acls", "data"]
-        await asyncio.to_thread(subprocess.run, command, cwd=service.root, check=True)
-    service.node = InMemoryCaptureReceiver()
+        await asyncio.to_thread(subprocess.run, command, cwd=service.data.parent, check=True)
     with contextlib.closing(VolumeArchive(target, ["/data"], keep_owners=False)) as archive:
-        service.node.apply([change async for change in archive.read_tree()])
-    service.fail_over()
+        service.restore([change async for change in archive.read_tree()])
     assert describe(service.data) == before
-    assert service.commit().startswith("/data/d/pipe is a socket, pipe or device")
 
 
 def make_long_path(path: Path) -> None:
@@ -320,13 +262,13 @@ UNREPLICATED = [
 def test_what_is_not_replicated_is_reported_until_it_is_deleted(service, make, text):
     (service.data / "d").mkdir()
     make(service.data / "d/odd")
-    for step in (service.commit, service.reconnect, service.fail_over, service.reconnect, service.fail_over):
+    for step in (service.commit, service.settle, service.reconnect, service.reconnect):
         step()
-        assert "/data/d/odd" in service.commit() and text in service.commit(), step
+        assert "/data/d/odd" in service.report() and text in service.report(), step
     shutil.rmtree(service.data / "d")
-    assert not service.commit()
+    assert not service.report()
     service.fail_over()
-    assert not service.commit()
+    assert not service.report()
 
 
 @for_each_method
@@ -334,20 +276,21 @@ def test_sqlite_journals_cause_no_batch(service):
     with contextlib.closing(sqlite3.connect(service.data / "db", isolation_level=None)) as db:
         db.executescript("pragma journal_mode=wal; create table a(x)")
         service.commit()
-        batches = service.batches
+        batches = service.point_count
         for name in ("other-journal", "a.tmp"):
             (service.data / name).touch()
             (service.data / name).unlink()
         service.commit()
-        assert service.batches == batches
+        assert service.point_count == batches
         db.execute("insert into a values (1)")
         (service.data / "db").chmod(0o640)
         service.commit()
-        assert service.batches == batches + 1
+        assert service.point_count == batches + 1
         os.setxattr(service.data / "db", "user.id", b"7")
         (service.data / "db").chmod(0o660)
         service.commit()
         mtime_ns = service.data.stat().st_mtime_ns
+        service.disconnect()
     service.fail_over()
     assert service.data.stat().st_mtime_ns == mtime_ns
     assert os.getxattr(service.data / "db", "user.id") == b"7"
@@ -355,7 +298,7 @@ def test_sqlite_journals_cause_no_batch(service):
 
 
 @pytest.mark.extended
-@for_each_method
+@only_fallback
 def test_attributes_outlast_a_node_that_cannot_store_them(service, monkeypatch):
     def refuse(*_: object) -> None:
         raise OSError(errno.ENOTSUP, "not supported")
@@ -367,51 +310,6 @@ def test_attributes_outlast_a_node_that_cannot_store_them(service, monkeypatch):
         service.fail_over()
         (service.data / "f").write_bytes(b"changed")
         service.reconnect()
-        assert "file system cannot store" in service.commit()
+        assert "file system cannot store" in service.report()
     service.fail_over()
-    assert os.getxattr(service.data / "f", "user.id") == b"\0\xff" and not service.commit()
-
-
-@for_each_method
-def test_an_upgrade_keeps_and_replicates_the_attributes_on_disk(service):
-    perform(service.data, [*START, *EVERYTHING[0]])
-    service.commit()
-    service.node.apply(
-        [protocol.PathDeletion(path) for path in filter(is_attribute_file, service.node.entries)]
-    )
-    service.restart()
-    service.fail_over()
-    assert os.getxattr(service.data / "f", "user.id") == b"\0\xff" and not service.commit()
-
-
-@pytest.mark.extended
-@for_each_method
-def test_records_without_their_marker_lose_no_data(service):
-    perform(service.data, [*START, *itertools.chain(*EVERYTHING)])
-    service.commit()
-    written = [service.node.entries[b"data/f"], protocol.PageWrite(b"data/f", 0, b"old")]
-    service.node.apply([protocol.PathDeletion(CURRENT_MARKER), *written])
-    service.fail_over()
-    assert [(service.data / name).read_bytes() for name in ("f", "d/e")] == [b"old", b"new"]
-    assert "has a hard link" in service.commit()
-    service.restart()
-    assert "has a hard link" in service.commit()
-
-
-@pytest.mark.extended
-@for_each_method
-def test_a_program_that_deletes_the_attribute_files_loses_nothing(service):
-    perform(service.data, [*START, *itertools.chain(*EVERYTHING)])
-    service.commit()
-    before = describe(service.data)
-    shutil.rmtree(service.root / ".colla")
-    service.commit()
-    service.fail_over()
-    assert describe(service.data) == before and any(path.startswith(PREFIX) for path in service.node.entries)
-
-
-@pytest.mark.parametrize(
-    "record", [b'{"xattrs":{"security.capability":""}}', b'{"mtime_ns":1e99}', b'{"link":1}', b"[]", b"{"]
-)
-def test_forged_records_are_ignored(record):
-    assert decode_records(b'{"format_version":2,"paths":{"data/f":%b}}' % record) == {}
+    assert os.getxattr(service.data / "f", "user.id") == b"\0\xff" and not service.report()

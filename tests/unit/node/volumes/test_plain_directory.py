@@ -11,97 +11,38 @@ import sqlite3
 import subprocess
 import sys
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import psutil
 import pytest
-from capture_methods import for_each_method, only_tracking, serve_volume
+from capture_methods import for_each_method, only_fallback, only_tracking
 from waiting import eventually
 
 if sys.platform != "linux":
     pytest.skip("changes are captured on Linux", allow_module_level=True)
 
-from colla.capture import file_tree
-from colla.capture.attribute_files import NO_ATTRIBUTES, PathAttributes, decode_records, is_attribute_file
-from colla.capture.file_tree import CaptureLedger, FileTree, VolumeScope
-from colla.capture.protocol import CapturedChange, CaptureMessage
-from colla.capture.tracking_fs import RECORDED_NAMES_MAX
-from colla.environments.conformance.capture_receiver import InMemoryCaptureReceiver
+from captured_volume import CapturedVolume, open_volume
+
+from colla.capture.fallback import comparison
+from colla.capture.fallback.inotify import SUSPECT
+from colla.capture.file_tree import FileTree
+from colla.capture.protocol import SizeLimit
 from colla.model.volume import add_reserve
 
 MIB = 1 << 20
 SIZE_BYTES = 10 * MIB
 
 
-class CapturedVolume:
-    """A volume of `SIZE_BYTES` whose capture engine runs in the test's process.
-
-    Its disk use may not exceed its size and reserve.
-    """
-
-    def __init__(self, live: Path, method: str, closing: contextlib.ExitStack) -> None:
-        (live / "data").mkdir(parents=True)
-        self.live = live
-        self.node = InMemoryCaptureReceiver()
-        self.point_count = 0
-        self._batch: list[CapturedChange] = []
-        self._closing = closing
-        self._tree = closing.enter_context(contextlib.closing(FileTree(str(live))))
-        self._view = closing.enter_context(serve_volume(live, method, spare_bytes=0))
-        self.data = self._view.root / "data"
-        self.connect()
-
-    def connect(self, ledger: CaptureLedger | None = None) -> None:
-        scope = VolumeScope(["data"], [])
-        bytes_max = add_reserve(SIZE_BYTES)
-        self.ledger = ledger or CaptureLedger()
-        self.engine = self._view.create_engine(self._tree, scope, self.ledger, bytes_max, self._send)
-        self._closing.callback(self.engine.close)
-        self.commit()
-
-    def _send(self, message: CaptureMessage) -> None:
-        if isinstance(message, CapturedChange):
-            self._batch.append(message)
-        else:
-            self.node.apply(self._batch)
-            self._batch = []
-            self.point_count += 1
-
-    def commit(self) -> dict[str, bytes]:
-        """Reach a consistency point, and return the files that the node then has."""
-        assert any(self.engine.capture_batch() for _ in range(20))
-        return {
-            path.removeprefix(b"data/").decode(): bytes(content)
-            for path, content in self.node.contents.items()
-            if path.startswith(b"data/")
-        }
-
-    def read_records(self) -> dict[bytes, PathAttributes]:
-        """Return the records in the node's attribute files."""
-        records = {}
-        for path in filter(is_attribute_file, self.node.contents):
-            records |= decode_records(bytes(self.node.contents[path]))
-        return records
-
-    def find_server(self) -> psutil.Process:
-        processes = psutil.process_iter(["cmdline"])
-        return next(found for found in processes if f'"{self.live}"' in " ".join(found.info["cmdline"] or ()))
-
-    def list_kept_files(self) -> list[str]:
-        """Reach a consistency point, and return the files that take disk space outside the volume."""
-        self.commit()
-        kept = [str(path) for path in self.live.glob(".colla-*")]
-        for link in Path(f"/proc/{self.find_server().pid}/fd").iterdir():
-            with contextlib.suppress(FileNotFoundError):
-                kept += [target for target in [str(link.readlink())] if "/data/" in target]
-        return kept
-
-
 @pytest.fixture
 def volume(tmp_path: Path, method: str) -> Iterator[CapturedVolume]:
-    with contextlib.ExitStack() as closing:
-        yield CapturedVolume(tmp_path / "live", method, closing)
+    with open_volume(tmp_path, method, bytes_max=add_reserve(SIZE_BYTES)) as made:
+        yield made
+
+
+def measure_kept_bytes(volume: CapturedVolume) -> int:
+    """Reach a consistency point, and return how much the store keeps beside the replicated files."""
+    visible_bytes = sum(map(len, volume.commit().values()))
+    store = volume.node.store
+    return volume.node.call(lambda: store.local_bytes + store.metadata.head.totals.size_bytes) - visible_bytes
 
 
 # -- deleted files ------------------------------------------------------------------------------------------
@@ -118,15 +59,15 @@ async def test_deleted_file_returns_its_space(volume, ending):
             path.unlink()
             volume.commit()
         if ending == "reconnect":
-            volume.engine.close()
+            volume.disconnect()
     if ending == "replace":
         (volume.data / "new").touch()
         (volume.data / "new").rename(path)
     else:
         path.unlink(missing_ok=True)
     if ending == "reconnect":
-        volume.connect()
-    await eventually(lambda: not volume.list_kept_files())
+        volume.reconnect()
+    await eventually(lambda: not measure_kept_bytes(volume))
 
 
 @only_tracking
@@ -150,48 +91,34 @@ def test_deleted_file_counts_for_as_long_as_it_can_be_opened(volume):
 # -- hard links ---------------------------------------------------------------------------------------------
 
 
-@pytest.fixture
-def lookups(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
-    """The paths whose status the engine reads, as a measure of its work."""
-    paths = []
-    stat = FileTree.stat
-    monkeypatch.setattr(FileTree, "stat", lambda tree, path: paths.append(path) or stat(tree, path))
-    return paths
-
-
 @for_each_method
 def test_many_hard_links_cost_linear_work(volume, monkeypatch):
     (volume.data / "file").write_bytes(b"old")
     for number in range(200):
         os.link(volume.data / "file", volume.data / str(number))
-    queued = []
-    sync_path = volume.engine._sync_path
-
-    def count_queued(path: bytes, suspicion: int) -> list[tuple[bytes, int]]:
-        queued.extend(further := sync_path(path, suspicion))
-        return further
-
-    monkeypatch.setattr(volume.engine, "_sync_path", count_queued)
+    lookups = []
+    open_parent = FileTree.open_parent
+    monkeypatch.setattr(FileTree, "open_parent", lambda *call: lookups.append(call) or open_parent(*call))
     assert list(volume.commit().values()) == [b"old"] * 201
     (volume.data / "7").write_bytes(b"new")
     assert list(volume.commit().values()) == [b"new"] * 201
-    assert len(queued) < 10 * 201
+    assert len(lookups) < 15 * 201 and volume.node.pages_bytes <= 2 * 4096
 
 
 @only_tracking
-def test_adding_or_removing_a_hard_link_leaves_the_others_alone(volume, lookups):
+def test_adding_or_removing_a_hard_link_leaves_the_others_alone(volume):
     (volume.data / "file").write_bytes(b"old")
     for number in range(200):
         os.link(volume.data / "file", volume.data / str(number))
     volume.commit()
-    lookups.clear()
+    database = volume.node.store._db
+    rows_before = volume.node.call(lambda: database.total_changes)
     os.link(volume.data / "file", volume.data / "new")
     volume.commit()
     (volume.data / "0").unlink()
     volume.commit()
-    assert len(lookups) < 20 and not volume.engine.status.error
-    links = [record.link for record in volume.read_records().values() if record.link]
-    assert len(links) == 201 and len(set(links)) == 1 and links[0] in volume.node.entries
+    assert volume.node.call(lambda: database.total_changes) - rows_before < 50 and not volume.report()
+    assert [entry.link for entry in volume.node.entries.values() if entry.link] == [b"data/1"] * 200
 
 
 @for_each_method
@@ -208,10 +135,9 @@ def test_write_through_a_hard_link_outlives_the_directory_of_that_link(volume):
 # -- renames ------------------------------------------------------------------------------------------------
 
 
-@only_tracking
+@only_fallback
 @pytest.mark.parametrize("moment", ["reconnection", "scan"])
 def test_directories_that_are_swapped_while_they_are_read_keep_their_attributes(volume, monkeypatch, moment):
-    monkeypatch.setattr(file_tree, "RACY_WINDOW_NS", 0)  # A scan skips only the files that are old enough.
     for name in "ab":
         (volume.data / name).mkdir()
         (volume.data / name / "file").touch()
@@ -219,26 +145,25 @@ def test_directories_that_are_swapped_while_they_are_read_keep_their_attributes(
         os.link(volume.data / name / "file", volume.data / f"link-{name}")
     volume.commit()
     renames = [("a", "aside"), ("b", "a"), ("aside", "b")]
-    read_xattrs = FileTree.read_xattrs
+    inspect_path = comparison.inspect_path
 
-    def swap_and_read(tree: FileTree, path: bytes, parent: int | None = None) -> dict[bytes, bytes]:
-        while renames and path.endswith(b"/file"):
+    def swap_and_inspect(tree: FileTree, path: bytes) -> object:
+        while renames and path == b"data/b":
             source, target = renames.pop(0)
             (volume.data / source).rename(volume.data / target)
-        return read_xattrs(tree, path, parent)
+        return inspect_path(tree, path)
 
-    monkeypatch.setattr(FileTree, "read_xattrs", swap_and_read)
+    volume.settle()
+    monkeypatch.setattr(comparison, "inspect_path", swap_and_inspect)
     if moment == "reconnection":
-        volume.engine.close()
-        volume.connect(volume.ledger)
+        volume.reconnect()
     else:
-        volume.engine.dirty = dict.fromkeys([b"", b"data/b/file"], file_tree.SUSPECT)
+        volume.engine.dirty = {b"": SUSPECT}
         volume.commit()
-    records = volume.read_records()
+    entries = volume.node.make_inventory().entries
     for old, new in (b"a", b"b"), (b"b", b"a"):
-        record = records.get(b"data/%b/file" % new, NO_ATTRIBUTES)
-        assert record.xattrs == ((b"user.tag", old),)
-        assert record.link and record.link == records[b"data/link-" + old].link
+        assert entries[b"data/%b/file" % new].xattrs == ((b"user.tag", old),)
+        assert entries[b"data/link-" + old].link == b"data/%b/file" % new
 
 
 # -- size and free space ------------------------------------------------------------------------------------
@@ -256,10 +181,12 @@ def test_statfs_reports_the_size_and_free_space_of_the_volume(volume):
     assert shutil.disk_usage(volume.data) == (SIZE_BYTES, SIZE_BYTES, 0)
     (volume.data / "file").unlink()
     for size_bytes in (500 * MIB, 200 << 30):
-        volume.engine.bytes_max = add_reserve(size_bytes)
+        volume.node.send(limit := SizeLimit(add_reserve(size_bytes)))
+        while volume.node.receive_until(SizeLimit) != limit:
+            pass
         volume.commit()
         total, used, free = shutil.disk_usage(volume.data)
-        assert total == size_bytes and used < MIB and free <= min(total, shutil.disk_usage(volume.live).total)
+        assert total == size_bytes and used < MIB and free <= min(total, shutil.disk_usage(volume.base).total)
 
 
 @only_tracking
@@ -272,11 +199,7 @@ def test_file_can_be_replaced_by_one_that_does_not_fit_beside_it(volume, way):
     if way == "delete":
         (volume.data / "old").unlink()
     name = "new" if way == "delete" else "old"
-    with ThreadPoolExecutor() as pool:
-        writing = pool.submit((volume.data / name).write_bytes, b"a" * 11 * MIB)
-        while not writing.done():
-            volume.engine.capture_batch()
-        writing.result()
+    (volume.data / name).write_bytes(b"a" * 11 * MIB)
     assert volume.commit() == {name: b"a" * 11 * MIB}
 
 
@@ -294,12 +217,12 @@ async def test_unnamed_file_is_replicated_once_it_is_linked(volume, method):
             os.link(f"/proc/self/fd/{file.fileno()}", "file", dst_dir_fd=directory)
             assert volume.commit() == {"file": b"first"} and os.fstat(file.fileno()).st_nlink == 1
             file.write(b" second")
-            assert volume.commit() == {"file": b"first second"} and not volume.engine.status.error
+            assert volume.commit() == {"file": b"first second"} and not volume.report()
             assert volume.node.entries[b"data/file"].mode == 0o640
     finally:
         os.close(directory)
     if method == "tracking":
-        await eventually(lambda: not volume.list_kept_files())
+        await eventually(lambda: not measure_kept_bytes(volume))
 
 
 @only_tracking
@@ -314,7 +237,7 @@ async def test_unnamed_file_counts_until_it_is_closed(volume):
     ):
         os.posix_fallocate(file.fileno(), 0, 21 * MIB)
     assert refusal.value.errno == errno.ENOSPC
-    await eventually(lambda: not volume.list_kept_files())
+    await eventually(lambda: not measure_kept_bytes(volume))
 
 
 # -- SQLite's files -----------------------------------------------------------------------------------------
@@ -408,7 +331,7 @@ def test_commit_to_an_empty_wal_with_many_hard_links_is_replicated(volume):
     (original := volume.data / "original").mkdir()
     create_database(original / "a.db")
     with read_database(original / "a.db"):
-        for number in range(RECORDED_NAMES_MAX):
+        for number in range(20):
             shutil.copytree(original, volume.data / str(number), copy_function=os.link)
         volume.commit()
         with contextlib.closing(sqlite3.connect(original / "a.db")) as db:

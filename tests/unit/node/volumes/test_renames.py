@@ -1,30 +1,34 @@
-"""Renames reach the standbys, their warm caches and the snapshots, and move no content."""
+"""Renames reach the standbys and the snapshots, and move no content."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import shutil
 import stat
 import sys
 from collections.abc import AsyncIterator, Callable
+from functools import partial
 from pathlib import Path
 from random import Random, randbytes
 
 import pytest
 from capture_methods import only_tracking
-from volume_replicas import SERVICE, Tree, VolumeHost, apply_changes, file, real_capture, three_hosts
+from volume_replicas import Tree, VolumeHost, apply_changes, real_capture, three_hosts
 from waiting import eventually
 
 if sys.platform != "linux":
     pytest.skip("changes are captured on Linux", allow_module_level=True)
 
-from colla.capture import protocol, stat_cache
-from colla.capture.attribute_files import NO_ATTRIBUTES, NOTES, decode_records, is_attribute_file
-from colla.node.volumes import warm_cache
+from captured_volume import open_volume
+
+from colla.capture import protocol
+from colla.capture.fallback.metadata import NOTES
 from colla.node.volumes.ingest.change_ingest import ChangeIngest
 from colla.node.volumes.replication import segments as replication
-from colla.node.volumes.storage.store import VolumeStore
+from colla.node.volumes.storage.path_reader import PathReader
+from colla.volume_fs.reader import StoreReader
 
 pytestmark = pytest.mark.extended
 
@@ -36,19 +40,10 @@ Listing = dict[str, tuple[bytes | str | None, tuple[tuple[bytes, bytes], ...], o
 
 
 @pytest.fixture
-async def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[VolumeHost]]:
-    for name, value in {"BYTES_MIN": 1, "REFRESH_INTERVAL_S": 0.02}.items():
-        monkeypatch.setattr(warm_cache, name, value)
-    monkeypatch.setattr(stat_cache, "sync_file_system", lambda tree: None)
+async def hosts(tmp_path: Path) -> AsyncIterator[list[VolumeHost]]:
     async with three_hosts(tmp_path) as made:
         await made[0].become_primary(*made[1:])
         yield made
-
-
-async def wait_for_warm_cache(host: VolumeHost) -> Path:
-    cache = host.data._warm_caches[SERVICE]
-    await eventually(lambda: cache._cached and cache._cached[1] == host.volume_replica.head)
-    return cache._root
 
 
 def list_directory(top: Path) -> Listing:
@@ -65,16 +60,12 @@ def list_directory(top: Path) -> Listing:
 
 
 def list_stored(tree: Tree) -> Listing:
-    records = {}
-    for path in filter(is_attribute_file, tree):
-        records |= decode_records(tree[path][1])
-    assert records.keys() <= tree.keys()
     listing: Listing = {}
-    for path, (entry, data) in tree.items():
+    for path, (entry, _) in tree.items():
         if path.startswith(b"data/"):
-            record = records.get(path, NO_ATTRIBUTES)
-            content = data if entry.kind == protocol.FILE else entry.target.decode() or None
-            listing[path.decode().removeprefix("data/")] = (content, record.xattrs, record.link or path)
+            first = entry.link or path
+            content = tree[first][1] if entry.kind == protocol.FILE else entry.target.decode() or None
+            listing[path.decode().removeprefix("data/")] = (content, entry.xattrs, first)
     return listing
 
 
@@ -170,16 +161,11 @@ async def test_random_renames_match_a_plain_directory(hosts, tmp_path, monkeypat
         await eventually(has_background_files)
     await primary.wait_replicated_to(standby, lagging)
     assert all(NOTES["link"] in text for text in notices), notices
-    stored = list_stored(await primary.tree())
-    contents = {path: content for path, (content, _, _) in stored.items() if not isinstance(content, str)}
-    for host in standby, lagging:
-        cached = list_directory(await wait_for_warm_cache(host) / "data")
-        assert {path: content for path, (content, _, _) in cached.items()} == contents
     standby.volume_replica._recent.clear()
     await standby.volume_replica.collect_garbage()
     for version, expected in snapshots.items():
-        batches = standby.volume_replica.read(version, store.plan_changes(0, version.number))
-        tree = apply_changes({}, [change async for batch in batches for change in batch])
+        reader = PathReader(store, version)
+        tree = apply_changes({}, await standby.volume_replica.run(partial(reader.load, reader.plan())))
         assert omit(list_stored(tree), BACKGROUND) == expected
 
 
@@ -198,37 +184,49 @@ async def test_rename_moves_no_content(hosts, monkeypatch, method, source, targe
         await eventually(lambda: standby.volume_replica.head.totals.size_bytes > sum(sizes.values()))
         await replicate()
         await primary.wait_replicated_to(*hosts)
-        for host in hosts[1:]:
-            await wait_for_warm_cache(host)
         databases = [host.volume_replica.store._db for host in hosts]
         rows_before = [database.total_changes for database in databases]
         sent_before = primary.sent_bytes
-        read_paths = []
-        read = VolumeStore.read
-        monkeypatch.setattr(VolumeStore, "read", lambda *call: read_paths.append(call[2]) or read(*call))
+        reads = []
+        read = StoreReader.read
+        monkeypatch.setattr(StoreReader, "read", lambda *call: reads.append(call) or read(*call))
 
         await asyncio.to_thread(os.renames, data / source, data / target)
         await replicate()
         await primary.wait_replicated_to(*hosts)
-        cache = await wait_for_warm_cache(standby)
 
         for database, before in zip(databases, rows_before, strict=True):
-            assert database.total_changes - before < 2 * len(sizes) + 150
+            assert database.total_changes - before < 60
         assert primary.sent_bytes - sent_before < 4000
-        assert all(map(is_attribute_file, read_paths))
-        is_equal = omit(list_directory(cache / "data"), ()) == omit(list_directory(data), ())
+        assert not reads
+        is_equal = omit(list_stored(await standby.tree()), ()) == omit(list_directory(data), ())
         assert is_equal
 
 
-async def test_renamed_file_that_the_warm_cache_has_lost_is_never_patched(hosts) -> None:
-    primary, standby, _ = hosts
-    program = await primary.launch()
-    await program.commit(*file(b"old", randbytes(9000)))
-    await primary.wait_replicated_to(standby)
-    root = await wait_for_warm_cache(standby)
-    cache = standby.data._warm_caches[SERVICE]
-    async with cache._lock:
-        (root / "old").unlink()
-        await program.commit(protocol.PathRename(b"new", b"old"), protocol.PageWrite(b"new", 0, bytes(4096)))
-        await primary.wait_replicated_to(standby)
-    assert await cache.promote() is None
+@pytest.mark.parametrize("seed", range(4))
+def test_random_renames_on_plain_files_are_captured(tmp_path, seed) -> None:
+    """Operations also happen while the engine sends, and while no node is connected."""
+    rng = Random(seed)
+
+    def change() -> None:
+        with contextlib.suppress(OSError):
+            choose_operation(rng, volume.data)(volume.data)
+
+    def change_sometimes(message: object) -> None:
+        if rng.random() < 0.1 and not isinstance(message, protocol.ConsistencyPoint):
+            change()
+
+    def freeze() -> str:
+        volume.on_send = lambda message: None
+        return "1"
+
+    with open_volume(tmp_path, "freeze") as volume:
+        volume.on_freeze = freeze
+        for _ in range(40):
+            for _ in range(rng.randint(1, 12)):
+                change()
+            volume.on_send = change_sometimes
+            rng.choices([volume.commit, volume.settle, volume.reconnect, volume.restart], [6, 2, 1, 1])[0]()
+            assert omit(list_stored(apply_changes({}, volume.export())), ()) == omit(
+                list_directory(volume.data), ()
+            )

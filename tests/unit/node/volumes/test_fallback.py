@@ -1,0 +1,217 @@
+"""Volumes on plain files: moves to and from a mount, the limits, and files that rot on disk."""
+
+from __future__ import annotations
+
+import errno
+import mmap
+import os
+import sys
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import replace
+from pathlib import Path
+from random import randbytes
+
+import pytest
+
+if sys.platform != "linux":
+    pytest.skip("changes are captured on Linux", allow_module_level=True)
+
+from capture_methods import only_tracking
+from captured_volume import PlainVolume, open_volume
+from hardware_faults import flip_bit_silently
+from volume_replicas import VolumeHost, file, real_capture, three_hosts
+
+from colla.capture import protocol
+from colla.capture.fallback import comparison, inventory
+from colla.capture.protocol import DIRECTORY, FileEntry
+from colla.node.volumes.storage.path_reader import PathReader, StoredPath
+
+PHOTO = randbytes(300_000)
+OTHER = randbytes(300_000)
+DATA = FileEntry(b"data", DIRECTORY, 0o700)
+
+
+@pytest.fixture
+def volume(tmp_path: Path) -> Iterator[PlainVolume]:
+    with open_volume(tmp_path, "freeze", background=["slow"]) as made:
+        (made.data / "album").mkdir()
+        (made.data / "album/photo").write_bytes(PHOTO)
+        made.settle()
+        yield made
+
+
+@pytest.mark.parametrize("event", ["chmod", "xattr", "open", "rename", "reconnect"])
+def test_rot_is_not_replicated_without_a_write(volume, monkeypatch, event):
+    if not volume.engine._mmap_updates_ctime:
+        pytest.skip("this file system's stamps cannot be verified")
+    photo = volume.data / "album/photo"
+    monkeypatch.setattr(os, "pread", lambda file, count, offset: b"!" * count)
+    {
+        "chmod": lambda: photo.chmod(0o640),
+        "xattr": lambda: os.setxattr(photo, "user.id", b"1"),
+        "open": lambda: photo.open("r+b").close(),
+        "rename": lambda: photo.parent.rename(volume.data / "trip"),
+        "reconnect": lambda: (volume.reconnect(), volume.reconnect()),
+    }[event]()
+    assert [content == PHOTO for content in volume.commit().values()] == [True]
+
+
+def test_start_repairs_a_change_that_kept_its_mtime(volume):
+    flip_bit_silently(volume.data / "album/photo", 200_000)
+    volume.restart()
+    assert (volume.data / "album/photo").read_bytes() == volume.files["album/photo"] == PHOTO
+
+
+@pytest.mark.parametrize("event", ["commit", "reconnect"])
+def test_write_with_a_restored_mtime_and_a_new_mode_is_captured(volume, event):
+    before = (photo := volume.data / "album/photo").stat()
+    with photo.open("r+b") as opened, mmap.mmap(opened.fileno(), 0) as mapped:
+        mapped[:] = OTHER
+    os.utime(photo, ns=(before.st_atime_ns, before.st_mtime_ns))
+    photo.chmod(0o640)
+    getattr(volume, event)()
+    assert volume.files["album/photo"] == OTHER
+
+
+def test_write_through_a_background_name_outlives_that_name(volume):
+    os.link(volume.data / "album/photo", link := volume.data / "slow")
+    volume.settle()
+    link.write_bytes(b"new")
+    link.unlink()
+    assert volume.commit() == {"album/photo": b"new"}
+
+
+def test_holes_are_not_read_and_a_new_hole_is_captured(volume, monkeypatch):
+    with (photo := volume.data / "album/photo").open("wb") as opened:
+        opened.truncate(8 << 20)
+        os.pwrite(opened.fileno(), b"island", 5_000_000)
+    assert volume.commit()["album/photo"] == photo.read_bytes()
+    blocks = []
+    monkeypatch.setattr(
+        comparison, "hash_block", lambda data: blocks.append(data) or protocol.hash_block(data)
+    )
+    volume.restart()
+    assert len(blocks) == 1
+
+
+def test_hard_link_that_the_file_system_refuses_becomes_a_copy(volume, monkeypatch):
+    def refuse(*_: object, **__: object) -> None:
+        raise OSError(errno.EMLINK, "too many links")
+
+    os.link(volume.data / "album/photo", volume.data / "twin")
+    volume.commit()
+    monkeypatch.setattr(os, "link", refuse)
+    volume.fail_over()
+    assert (volume.data / "twin").read_bytes() == PHOTO
+    (volume.data / "twin").write_bytes(OTHER)
+    assert volume.commit() == {"album/photo": PHOTO, "twin": OTHER}
+
+
+# --- real sidecars and stores ---
+
+
+@pytest.fixture
+async def hosts(tmp_path: Path) -> AsyncIterator[list[VolumeHost]]:
+    async with three_hosts(tmp_path) as made:
+        await made[0].become_primary(made[1])
+        yield made
+
+
+async def list_inodes(host: VolumeHost) -> dict[bytes, StoredPath]:
+    reader = PathReader(host.volume_replica.store, host.volume_replica.head)
+    return await host.volume_replica.run(lambda: {stored.entry.path: stored for stored in reader.walk()})
+
+
+async def hand_over(hosts: list[VolumeHost], *changes: protocol.CapturedChange) -> VolumeHost:
+    """Store changes, and return a new primary that has them."""
+    await (await hosts[0].launch()).commit(*changes)
+    await hosts[1].become_primary(hosts[0])
+    return hosts[1]
+
+
+@pytest.mark.extended
+@only_tracking
+async def test_move_to_plain_files_and_back_keeps_all_inodes_and_sends_no_content(hosts, method):
+    a, b, _ = hosts
+    async with real_capture(a, method=method) as (data, replicated):
+        (data / "album").mkdir()
+        for name, content in {"album/photo": PHOTO, "note": b"old", "zeros": bytes(200_000)}.items():
+            (data / name).write_bytes(content)
+        os.link(data / "album/photo", data / "twin")
+        os.setxattr(data / "twin", "user.id", b"7")
+        os.setxattr(data / "album", "user.large", bytes(20_000))  # More than ext4 can store.
+        (data / "link").symlink_to("note")
+        (data / "zeros").chmod(0o4500)
+        numbers = {path.name: path.lstat().st_ino for path in data.rglob("*")}
+        await replicated()
+    await a.wait_replicated_to(b)
+    before = await list_inodes(a)
+    sent_bytes = a.sent_bytes + b.sent_bytes
+    await b.become_primary(a)
+    for _ in range(2):
+        async with real_capture(b) as (data, replicated):
+            await replicated()
+            assert (data / "twin").samefile(data / "album/photo") and (data / "twin").read_bytes() == PHOTO
+    assert [stored.record for stored in (await list_inodes(b)).values()] == [
+        stored.record for stored in before.values()
+    ]
+    async with real_capture(b) as (data, replicated):
+        (data / "note").write_bytes(b"new")
+        await replicated()
+    await b.wait_replicated_to(a)
+    await a.become_primary(b)
+    async with real_capture(a, method=method) as (data, replicated):
+        await replicated()
+        assert {path.name: path.lstat().st_ino for path in data.rglob("*")} == numbers
+        assert (data / "note").read_bytes() == b"new"
+    assert a.sent_bytes + b.sent_bytes - sent_bytes < 15_000
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("limit", ["entries", "size", "path"])
+async def test_volume_beyond_a_limit_does_not_start_and_loses_nothing(hosts, monkeypatch, limit):
+    changes = [DATA, *file(b"data/photo", PHOTO)]
+    if limit == "entries":
+        monkeypatch.setattr(inventory, "ENTRIES_MAX", 1)
+    elif limit == "size":
+        changes.append(FileEntry(b"data/sparse", protocol.FILE, size=2 << 40))
+    else:
+        changes += [FileEntry(b"data/d" + (b"/" + b"x" * 250) * depth, DIRECTORY) for depth in range(9)]
+        changes.append(protocol.PathRename(b"data/" + b"d" * 250, b"data/d"))
+    program = await hosts[0].launch()
+    await program.send(*changes)
+    await program.commit()
+    await (host := hosts[1]).become_primary(hosts[0])
+    totals = host.volume_replica.head.totals
+    with pytest.raises(AssertionError, match=r"cannot mount volumes.*Its data is intact"):
+        async with real_capture(host):
+            pass
+    assert host.volume_replica.head.totals == totals
+
+
+@pytest.mark.extended
+async def test_file_whose_first_name_is_no_longer_persisted_keeps_its_content(hosts):
+    first, *pages = file(b"attic", PHOTO)
+    host = await hand_over(hosts, first, *pages, DATA, replace(first, path=b"data/photo", link=b"attic"))
+    async with real_capture(host) as (data, replicated):
+        await replicated()
+        assert (data / "photo").read_bytes() == PHOTO and not (data.parent / "attic").exists()
+        (data / "photo").unlink()
+    assert (await host.tree())[b"attic"][1] == PHOTO
+
+
+async def test_copied_file_replicates_and_a_false_copy_is_rejected(hosts: list[VolumeHost]) -> None:
+    a, b, _ = hosts
+    program = await a.launch()
+    await program.commit(*file(b"photo", PHOTO), *file(b"other", OTHER))
+    await program.commit(protocol.PageWrite(b"photo", 17, OTHER[:4096]))  # This block now has page rows.
+    before = await a.tree()
+    swap = [protocol.FileCopy(b"photo", b"other"), protocol.FileCopy(b"other", b"photo")]
+    await program.send(*swap, protocol.ConsistencyPoint())
+    await program.commit()
+    await a.wait_replicated_to(b)
+    after = await b.tree()
+    assert (after[b"photo"][1], after[b"other"][1]) == (before[b"other"][1], before[b"photo"][1])
+    assert await a.tree() == after
+    await program.send(FileEntry(b"short", protocol.FILE, size=1), protocol.FileCopy(b"short", b"photo"))
+    assert (await program.reconnect()).entries.keys() == after.keys()
