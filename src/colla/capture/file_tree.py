@@ -212,11 +212,6 @@ class FileTree:
                     raise
         return found
 
-    def make_metadata_directory(self) -> None:
-        """Create `METADATA_DIR`, unless it exists or the program has made that impossible."""
-        with ignore_missing(), contextlib.suppress(FileExistsError, PermissionError):
-            os.mkdir(METADATA_DIR, 0o700, dir_fd=self._root)
-
     def list_directory(self, path: bytes) -> list[bytes]:
         """Return the paths of a directory's direct children, relative to the root."""
         with self.open(path, os.O_DIRECTORY) as directory:

@@ -10,7 +10,6 @@ import sys
 import time
 import tracemalloc
 from contextlib import closing
-from pathlib import Path
 
 import pytest
 from capture_methods import for_each_method, only_fallback
@@ -73,7 +72,7 @@ def test_supervisor_crash_is_not_reported_as_program_exit(tmp_path):
             "-S",
             "-c",
             supervisor.SIDECAR_BOOTSTRAP,
-            Path(supervisor.__file__).parents[2],
+            supervisor.build_import_path(),
             json.dumps([config, True, *passed]),
         ]
         with subprocess.Popen(words, stdin=subprocess.PIPE, pass_fds=passed) as sidecar:

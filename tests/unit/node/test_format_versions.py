@@ -13,8 +13,8 @@ import msgspec
 import pytest
 
 from colla.capture import protocol
+from colla.capture.deployed_files import add_initial_files
 from colla.capture.file_tree import FileTree, VolumeScope
-from colla.capture.materialize import VolumeMaterializer
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.errors import CollaError
 from colla.node.backups import backup_tree
@@ -142,9 +142,7 @@ def test_list_of_deployed_files_of_another_version_is_refused(tmp_path: Path, ve
     def deploy(content: str) -> None:
         (deployed / "code").write_text(content)
         with contextlib.closing(FileTree(str(volume))) as tree:
-            materializer = VolumeMaterializer(tree, VolumeScope(["app"], []))
-            materializer.scan()
-            materializer.finish({}, str(deployed))
+            add_initial_files(tree, VolumeScope(["app"], []), [], {}, str(deployed))
 
     deploy("first")
     path = volume / ".colla/deployed"

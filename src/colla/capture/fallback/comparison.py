@@ -54,7 +54,7 @@ from .metadata import can_store_xattrs, inspect_path
 from .wal_index import resembles_wal_index
 
 PATHS_MAX: Final = 100_000
-"""How many paths are remembered as dirty, as noted or as too large."""
+"""How many paths are remembered as dirty or as too large."""
 RECHECKED_LINKS_MAX: Final = 4
 """How many files with hard links outside the volume a batch checks again. Removing one causes no event."""
 SQLITE_MODE_OFFSET: Final = 19
@@ -118,8 +118,7 @@ class PathComparison:
                 notes = {"unreadable"}
             if path in self._scope.mount_paths:
                 notes.discard("owner")
-            if notes and len(self._ledger.notes) < PATHS_MAX:
-                self._ledger.notes[path] = notes
+            self._ledger.add_notes(path, notes)
 
     def drop(self, path: bytes) -> None:
         """Remove a path from the node's copy, if it is there."""
@@ -220,9 +219,8 @@ class PathComparison:
         known = ledger.entries.get(path)
         owner = ledger.by_inode.get(found.st_ino)
         if owner and owner is not known:
-            if _is_same_type(owner.entry, entry) and any(
-                self._is_name_of(name, found) for name in owner.names
-            ):
+            names = (name for name in owner.names if not name.startswith(path + b"/"))
+            if _is_same_type(owner.entry, entry) and any(self._is_name_of(name, found) for name in names):
                 self.drop(path)
                 if not self._check_quota(link := replace(owner.entry, path=path, link=owner.names[0])):
                     return False
@@ -269,7 +267,9 @@ class PathComparison:
         if suspicion == METADATA and known and known.stamp and known.stamp[:3] == stamp[:3]:
             # Reading the file would replicate whatever the disk has corrupted in it.
             if self._check_quota(entry):
-                ledger.set_stamp(self._put(entry), stamp, racy=known.racy or is_racy(found))
+                # Another name may have an event that calls for a closer look.
+                racy = known.racy or is_racy(found) or found.st_nlink > 1
+                ledger.set_stamp(self._put(entry), stamp, racy=racy)
             return
         is_unchanged = known and known.stamp == stamp and suspicion <= (OPEN if known.racy else SUSPECT)
         if is_unchanged and known and known.matches(entry):

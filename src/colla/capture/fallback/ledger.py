@@ -26,6 +26,8 @@ COARSE_WINDOW_NS: Final = 2_000_000_000
 """The time between two ticks of a file system with a coarse clock."""
 COARSE_STEP_NS: Final = 10_000_000
 """A ctime that is a multiple of this may come from such a file system."""
+NOTED_PATHS_MAX: Final = 1000
+UNREADABLE_PATHS_MAX: Final = 100_000
 
 
 def is_past(stamp: FileStamp, now_ns: int) -> bool:
@@ -130,7 +132,7 @@ class CaptureLedger:
                 path: notes for path, notes in self.notes.items() if not path.startswith(top + b"/")
             }
         self.notes.pop(top, None)
-        linked = {}
+        linked: dict[LedgerEntry, None] = {}
         pending = [top] if top in self.entries else []
         while pending:
             known = self.entries.pop(path := pending.pop())
@@ -138,8 +140,9 @@ class CaptureLedger:
             self.listed_bytes -= len(path)
             known.names.remove(path)
             if known.names:
-                # That name may be its `verified_path`.
-                self.set_stamp(known, known.stamp, racy=known.racy)
+                # That name may be its `verified_path`, or have had the only event for a write.
+                is_verified = known.verified_path or known.stamp in self.replaced
+                self.set_stamp(known, known.stamp, racy=not is_verified)
                 linked[known] = None
             else:
                 self.set_stamp(known, None)
@@ -162,6 +165,11 @@ class CaptureLedger:
         known.stamp = stamp
         known.racy = racy
         known.verified_path = b""
+
+    def add_notes(self, path: bytes, notes: set[str]) -> None:
+        """Record what is not replicated of a path, unless too many paths have notes."""
+        if notes and len(self.notes) < (UNREADABLE_PATHS_MAX if "unreadable" in notes else NOTED_PATHS_MAX):
+            self.notes[path] = notes
 
     def mark_verified(self, known: LedgerEntry) -> None:
         """Record that the stamp of an `unverified` entry can be trusted. Call at a consistency point."""

@@ -180,8 +180,7 @@ class VolumeMaterializer:
             found = self._tree.stat(entry.path) or found
         if found.st_mtime_ns != entry.mtime_ns:
             notes.add("time")
-        if notes:
-            self.ledger.notes[entry.path] = notes
+        self.ledger.add_notes(entry.path, notes)
         return found
 
     def _inspect(self, path: bytes) -> tuple[FileEntry, os.stat_result, set[str]]:

@@ -26,7 +26,7 @@ from captured_volume import open_volume
 from colla.capture import protocol
 from colla.capture.fallback.metadata import NOTES
 from colla.node.volumes.ingest.change_ingest import ChangeIngest
-from colla.node.volumes.replication import segments as replication
+from colla.node.volumes.replication import sending
 from colla.node.volumes.storage.path_reader import PathReader
 from colla.volume_fs.reader import StoreReader
 
@@ -135,7 +135,7 @@ async def test_random_renames_match_a_plain_directory(hosts, tmp_path, monkeypat
     is_connected = asyncio.Event()
     primary.on_write = lambda to, _: is_connected.wait() if to is lagging else asyncio.sleep(0)
     # A comparison would repair the result of a wrong segment or batch.
-    monkeypatch.setattr(replication, "send_inventory", None)
+    monkeypatch.setattr(sending, "RangeComparison", None)
     notices = []
     monkeypatch.setattr(ChangeIngest, "_notice", lambda _, text: notices.append(text))
     unchecked = EXCLUDED + BACKGROUND

@@ -6,8 +6,6 @@ import time
 from pathlib import Path
 
 SCRUB_INTERVAL_S = 7 * 86400.0
-LIVE_SCRUB_MARKER = "live-scrubbed"
-"""The marker for the live directories. A new primary deletes it, so that it scrubs soon after its start."""
 
 
 def compute_scrub_delay_s(marker: Path) -> float:
