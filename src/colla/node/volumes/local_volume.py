@@ -29,17 +29,15 @@ from colla.core.contract.effects import (
     SetOutputGate,
     VolumeEffect,
 )
-from colla.core.contract.events import (
-    VolumeContentsChanged,
-    VolumeOperationFailed,
-    VolumeOperationSucceeded,
-)
+from colla.core.contract.events import VolumeContentsChanged, VolumeOperationFailed, VolumeOperationSucceeded
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId
 from colla.model.volume import NO_POSITION, GateState, VolumePosition
 from colla.node.storage.durable_files import path_exists
 from colla.node.volumes.account import SALVAGED_DIRECTORY, VolumeAccount
 from colla.node.volumes.ingest.connector import SidecarConnector
+from colla.node.volumes.ingest.trial import VolumeTrial
+from colla.node.volumes.mount.preparation import prepare_mount
 from colla.node.volumes.replica.fencing import make_fenced_error, run_fenceable
 from colla.node.volumes.replica.trash import DirectoryTrash
 from colla.node.volumes.replica.volume_replica import (
@@ -57,6 +55,7 @@ from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
 from colla.node.volumes.snapshots.history import VolumeHistory
 from colla.platforms.files import sync_directory
 from colla.tasks import BackgroundTasks
+from colla.volume_fs.rows import MountState
 
 log = logging.getLogger(__name__)
 
@@ -84,6 +83,9 @@ class LocalVolume:
         self._background = background
         self._trash = trash
         self._fence_count = 0
+        self._begun_mount: MountState | None = None
+        self._silent_mounts = 0
+        """How many servers in a row have not sent a single epoch."""
         self._replication_targets: ReplicateToStandbys | None = None
         self._senders: dict[NodeId, asyncio.Task[None]] = {}
 
@@ -235,7 +237,18 @@ class LocalVolume:
                     replication.ReplicationSender(self.transfer, node).run
                 )
 
-    async def remove_plain_files(self) -> None:
+    async def prepare_mount(self, trial: VolumeTrial | None) -> None:
+        """Hand the store to a new server. Raises `CollaError` like `preparation.prepare_mount`."""
+        store = self.volume_replica.store
+        self._silent_mounts = self._silent_mounts + 1 if store.mount_state == self._begun_mount else 0
+        if self._silent_mounts == 1:
+            # A server that finds damage while it starts has no connection over which to report that.
+            self.volume_replica.scrubber.suspect_damage()
+        await prepare_mount(self.volume_replica, trial)
+        self._begun_mount = store.mount_state
+        await self._remove_plain_files()
+
+    async def _remove_plain_files(self) -> None:
         """Delete what the fallback has left here, in the background. An empty directory stays as a lock."""
         live = self.volume_replica.directory / LIVE_DIRECTORY
 

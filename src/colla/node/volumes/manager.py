@@ -16,12 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from colla.capture.protocol import CaptureStatus, SidecarHello
-from colla.core.contract.effects import (
-    VolumeEffect,
-)
-from colla.core.contract.events import (
-    CoreRequest,
-)
+from colla.core.contract.effects import VolumeEffect
+from colla.core.contract.events import CoreRequest
 from colla.core.volumes.requests import SuspendProgram
 from colla.environments.runtime import ABANDONED_PREFIX
 from colla.model.errors import CollaError
@@ -34,7 +30,6 @@ from colla.node.volumes.ingest.change_ingest import NO_ROOM, ChangeIngest
 from colla.node.volumes.ingest.connector import SessionFactory, SidecarConnector
 from colla.node.volumes.ingest.trial import VolumeTrial, make_lost_trial_error
 from colla.node.volumes.local_volume import LocalVolume
-from colla.node.volumes.mount.preparation import prepare_mount
 from colla.node.volumes.mount.session import MountSession
 from colla.node.volumes.replica.budget import NodeBudget
 from colla.node.volumes.replica.read_view import ReadView
@@ -212,8 +207,7 @@ class VolumeManager:
         for abandoned in volume_replica.directory.glob(f"{ABANDONED_PREFIX}*"):
             await volume_replica.run(partial(self._trash.delete_in_background, abandoned))
         if is_mounted:
-            await prepare_mount(volume_replica, trial)
-            await self._volumes[service].remove_plain_files()
+            await self._volumes[service].prepare_mount(trial)
             return volume_replica.directory / LIVE_DIRECTORY
         if trial is not None and trial.mount_state is not None:
             raise make_lost_trial_error()

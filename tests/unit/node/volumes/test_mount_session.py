@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import stat
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -32,8 +33,9 @@ NOTE = file_rows(11, b"note", b"text")
 
 
 @pytest.fixture
-async def pair(tmp_path: Path) -> AsyncIterator[Pair]:
+async def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Pair]:
     """Yield a primary, its standby and its server. The volume has one file, with the inode 10."""
+    monkeypatch.setattr(scrubber, "VERIFY_AFTER_S", 3600)
     async with three_hosts(tmp_path) as (a, b, _):
         await a.become_primary(b)
         server = await FakeServer.launch(a)
@@ -186,10 +188,19 @@ async def test_page_that_the_program_reads_is_repaired(pair: Pair, has_copy: boo
         assert (await a.tree())[b"photo"][1] == PHOTO
 
 
-async def test_standby_takes_over_from_a_store_that_the_server_finds_damaged(pair: Pair) -> None:
+@pytest.mark.parametrize("is_starting", [False, True])
+async def test_standby_takes_over_from_a_store_that_the_server_finds_damaged(
+    pair: Pair, is_starting: bool
+) -> None:
     a, b, server = pair
     await a.volume_replica.run(lambda: a.volume_replica.store.reader.query("UPDATE names SET checksum = 0"))
-    server.line.send(RepairRequest(0, 0, b""))
+    if is_starting:
+        await server.end(is_clean=True)
+        await a.data.prepare_live_directory(SERVICE, is_mounted=True)
+        with contextlib.suppress(CollaError):  # The scrub may find the damage before this launch ends.
+            await a.data.prepare_live_directory(SERVICE, is_mounted=True)
+    else:
+        server.line.send(RepairRequest(0, 0, b""))
     assert (await eventually(lambda: a.events_of(VolumeReplicaFailed)))[0].corrupted
     assert server.ingest.find_gate_blocker()
     await b.become_primary(a)

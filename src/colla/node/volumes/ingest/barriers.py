@@ -11,10 +11,7 @@ import math
 import time
 
 from colla.capture import protocol
-from colla.capture.protocol import (
-    MalformedMessageError,
-    encode,
-)
+from colla.capture.protocol import MalformedMessageError, encode
 from colla.node.volumes.ingest.sidecar_socket import SidecarSocket
 from colla.node.volumes.replica import invariants
 from colla.node.volumes.replica.volume_replica import VolumeReplica

@@ -18,14 +18,9 @@ import math
 from collections.abc import Callable
 from functools import partial
 
-from colla.capture.protocol import (
-    CaptureStatus,
-)
+from colla.capture.protocol import CaptureStatus
 from colla.core.contract.effects import LocalEvent
-from colla.core.contract.events import (
-    ReplicaProgressed,
-    WriteAcknowledged,
-)
+from colla.core.contract.events import ReplicaProgressed, WriteAcknowledged
 from colla.model.errors import CollaError
 from colla.model.ids import ReplicaId
 from colla.model.volume import VolumeBlocker

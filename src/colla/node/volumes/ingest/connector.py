@@ -9,10 +9,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from colla.capture import protocol
-from colla.capture.protocol import (
-    CaptureStatus,
-    MalformedMessageError,
-)
+from colla.capture.protocol import CaptureStatus, MalformedMessageError
 from colla.model.errors import CollaError
 from colla.model.ids import short_id
 from colla.model.volume import VolumeBallot

@@ -11,9 +11,7 @@ import math
 import time
 from functools import partial
 
-from colla.core.contract.events import (
-    VolumeTransferProgressed,
-)
+from colla.core.contract.events import VolumeTransferProgressed
 from colla.node.volumes.ingest.barriers import FlushBarriers
 from colla.node.volumes.replica.progress_meter import ProgressMeter
 from colla.node.volumes.replica.volume_replica import VolumeReplica

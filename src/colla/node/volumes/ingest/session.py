@@ -11,13 +11,8 @@ import abc
 from collections.abc import Awaitable
 
 from colla.capture import protocol
-from colla.capture.protocol import (
-    CaptureStatus,
-    MalformedMessageError,
-)
-from colla.core.contract.events import (
-    ReplicaMaterialized,
-)
+from colla.capture.protocol import CaptureStatus, MalformedMessageError
+from colla.core.contract.events import ReplicaMaterialized
 from colla.model.errors import CollaError
 from colla.model.volume import VolumeBallot
 from colla.node.volumes.ingest.change_ingest import ChangeIngest

@@ -5,7 +5,6 @@ from __future__ import annotations
 from colla.node.volumes.ingest.trial import VolumeTrial, make_lost_trial_error
 from colla.node.volumes.replica.fencing import make_fenced_error, run_fenceable
 from colla.node.volumes.replica.volume_replica import StorageRole, VolumeReplica
-from colla.volume_fs.rows import ROOT
 
 PRIMARY_WAIT_S = 10.0
 """How long a launch waits if this node is just being elected again."""
@@ -25,8 +24,6 @@ async def prepare_mount(volume_replica: VolumeReplica, trial: VolumeTrial | None
     store = volume_replica.store
 
     def begin_mount() -> None:
-        store.drop_cache()  # Damage that would stop the server must show here, so that a standby takes over.
-        store.reader.read_inode(ROOT)
         store.discard()
         store.begin_mount()
 

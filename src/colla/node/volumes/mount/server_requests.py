@@ -8,21 +8,12 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import islice
 
-from colla.capture.protocol import (
-    MalformedMessageError,
-    PrecopyDone,
-)
+from colla.capture.protocol import MalformedMessageError, PrecopyDone
 from colla.node.volumes.ingest.change_ingest import ChangeIngest
 from colla.node.volumes.ingest.session import BACKGROUND_BACKLOG_S
 from colla.node.volumes.mount.server_socket import ServerSocket
-from colla.node.volumes.storage.store import (
-    CorruptPageError,
-)
-from colla.volume_fs.protocol import (
-    PrecopyRequest,
-    RepairRequest,
-    RepairResult,
-)
+from colla.node.volumes.storage.store import CorruptPageError, NoRoomError
+from colla.volume_fs.protocol import PrecopyRequest, RepairRequest, RepairResult
 from colla.volume_fs.reader import StoreReader
 
 REPAIRS_MAX = 1024
@@ -46,6 +37,8 @@ class ServerRequests:
             if self._precopies.full():
                 raise MalformedMessageError("more than one pre-copy was requested")
             self._precopies.put_nowait(request)
+        elif not request.page_hash:  # A row is damaged, and the server may exit right now.
+            self._volume_replica.scrubber.suspect_damage()
         elif self._repairs.full():
             self._server.send(RepairResult(request.inode, request.page, is_repaired=False))
         else:
@@ -71,9 +64,6 @@ class ServerRequests:
         volume_replica = self._volume_replica
         while True:
             request = await self._repairs.get()
-            if not request.page_hash:
-                volume_replica.scrubber.suspect_damage()
-                continue
             await volume_replica.run(volume_replica.store.drop_cache)
             read_pages = volume_replica.store.reader.read_pages
             is_repaired = True

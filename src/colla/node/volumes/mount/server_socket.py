@@ -7,14 +7,8 @@ import socket
 from collections import deque
 from typing import cast
 
-from colla.capture.protocol import (
-    MalformedMessageError,
-)
-from colla.volume_fs.protocol import (
-    MountFrameDecoder,
-    MountMessage,
-    encode_mount_message,
-)
+from colla.capture.protocol import MalformedMessageError
+from colla.volume_fs.protocol import MountFrameDecoder, MountMessage, encode_mount_message
 
 UNSENT_BYTES_MAX = 1 << 20
 """The node's messages are tiny, so only a server that asks without ever reading gets this far."""

@@ -15,13 +15,7 @@ from collections.abc import Awaitable
 from dataclasses import replace
 
 from colla.capture import protocol
-from colla.capture.protocol import (
-    CaptureStatus,
-    MalformedMessageError,
-    SizeLimit,
-    WorkloadExited,
-    encode,
-)
+from colla.capture.protocol import CaptureStatus, MalformedMessageError, SizeLimit, WorkloadExited, encode
 from colla.model.volume import VolumeBallot, add_reserve
 from colla.node.volumes.ingest.change_ingest import ChangeIngest
 from colla.node.volumes.ingest.session import CaptureSession

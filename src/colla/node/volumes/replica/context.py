@@ -8,9 +8,7 @@ from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
 
 from colla.core.contract.effects import LocalEvent
-from colla.core.contract.events import (
-    CoreEvent,
-)
+from colla.core.contract.events import CoreEvent
 from colla.model.ids import MemberId, NodeId, ServiceId
 from colla.node.links import LinkStream
 from colla.node.volumes.replica.snapshot_entries import ServiceDefinition

@@ -8,15 +8,10 @@ import time
 from typing import TYPE_CHECKING
 
 from colla.core.contract.effects import LocalEvent
-from colla.core.contract.events import (
-    VolumeContentsChanged,
-)
+from colla.core.contract.events import VolumeContentsChanged
 from colla.model.errors import CollaError
 from colla.model.ids import short_id
-from colla.model.volume import (
-    NEARLY_FULL,
-    describe_fullness,
-)
+from colla.model.volume import NEARLY_FULL, describe_fullness
 from colla.node.volumes.replica.context import StorageRole
 from colla.tasks import BackgroundTasks
 

@@ -11,18 +11,11 @@ from typing import TYPE_CHECKING, TypeVar
 
 from colla.model.errors import CollaError
 from colla.model.ids import short_id
-from colla.model.volume import (
-    SpaceState,
-)
-from colla.node.volumes.replica.budget import (
-    count_available_bytes,
-    count_storable_bytes,
-)
+from colla.model.volume import SpaceState
+from colla.node.volumes.replica.budget import count_available_bytes, count_storable_bytes
 from colla.node.volumes.replica.context import StorageRole
 from colla.node.volumes.replica.standby_room import QuorumRoom
-from colla.node.volumes.storage.store import (
-    NoRoomError,
-)
+from colla.node.volumes.storage.store import NoRoomError
 
 if TYPE_CHECKING:
     from colla.node.volumes.replica.volume_replica import VolumeReplica

@@ -60,7 +60,6 @@ class StoreScrubber:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):
                     await self._is_suspected.wait()
-            self._is_suspected.clear()
             try:
                 await self.verify()
                 await volume_replica.run(marker.touch)
@@ -79,16 +78,22 @@ class StoreScrubber:
         """
         volume_replica = self._volume_replica
         store = volume_replica.store
-        await volume_replica.run(store.drop_cache)
-        with volume_replica.pinned(volume_replica.head) as head:
-            steps = verify_version(store, head)
-            while await self._run_paced(partial(next, steps, False)):
-                pass
+        await self._verify_rows()
         if unrepaired := await self._scrub_content():
             page = min(unrepaired)
             error = CorruptPageError(page, await volume_replica.run(partial(store.reader.find_path, page[0])))
             volume_replica.report_unrepaired(error)
             raise error
+
+    async def _verify_rows(self) -> None:
+        self._is_suspected.clear()
+        volume_replica = self._volume_replica
+        store = volume_replica.store
+        await volume_replica.run(store.drop_cache)
+        with volume_replica.pinned(volume_replica.head) as head:
+            steps = verify_version(store, head)
+            while await self._run_paced(partial(next, steps, False)):
+                pass
 
     async def _scrub_content(self) -> set[PageKey]:
         """Read all content after the saved cursor, and return the pages that are still corrupt."""
@@ -98,6 +103,8 @@ class StoreScrubber:
         cursor: ScrubCursor | None = await volume_replica.run(self._load_cursor)
         saved_s = time.monotonic()
         while cursor is not None:
+            if self._is_suspected.is_set():
+                await self._verify_rows()
             # The cursor stays before an unrepaired page, so that a restart does not forget it.
             if not unrepaired and time.monotonic() - saved_s >= SAVE_INTERVAL_S:
                 await volume_replica.run(partial(self._cursor_file.write_bytes, CURSOR_FORMAT.pack(*cursor)))

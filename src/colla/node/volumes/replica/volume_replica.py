@@ -46,10 +46,7 @@ from colla.model.volume import (
 )
 from colla.node.storage.durable_files import path_exists
 from colla.node.volumes.replica import invariants
-from colla.node.volumes.replica.budget import (
-    NO_SPACE,
-    NodeBudget,
-)
+from colla.node.volumes.replica.budget import NO_SPACE, NodeBudget
 from colla.node.volumes.replica.context import StorageRole as StorageRole
 from colla.node.volumes.replica.context import VolumeContext as VolumeContext
 from colla.node.volumes.replica.maintenance import ReplicaMaintenance

@@ -132,7 +132,7 @@ def diff_versions(
         CorruptStoreError: A row is damaged.
     """
     if base != version:
-        diff = _VersionDiff(store.reader, base, version, names_chunk)
+        diff = _VersionDiff(store, base, version, names_chunk)
         yield from diff.plan_inodes()
         yield from diff.plan_patches()
         yield from diff.plan_names()
@@ -197,8 +197,9 @@ _BLOCK_KEYS = _ChangedKeys("blocks", "inode", "block")
 class _VersionDiff:
     """The three passes of one diff. A *patched* file is shared in both versions, with different content."""
 
-    def __init__(self, reader: StoreReader, base: int, version: int, names_chunk: ChunkPolicy) -> None:
-        self._reader = reader
+    def __init__(self, store: VolumeStore, base: int, version: int, names_chunk: ChunkPolicy) -> None:
+        self._reader = store.reader
+        self._chunks = store.chunks
         self._base = base
         self._version = version
         self._names_chunk = names_chunk
@@ -235,7 +236,14 @@ class _VersionDiff:
         for link in self._reader.list_links(inode, 1, self._version) if self._base else ():
             replaced = self._resolve_name(link.parent, link.name, self._base)
         for block in self._reader.iterate_content(inode, row, self._version):
-            yield plan_block(inode, row.record.size, block, self._names_chunk, replaced)
+            yield plan_block(inode, row.record.size, self._prefer_chunk(block), self._names_chunk, replaced)
+
+    def _prefer_chunk(self, row: BlockRow) -> BlockRow:
+        """Treat a block that was written page by page as the equal chunk that was pre-copied, if any."""
+        # Such a chunk may give way at any time, from which only a stream of segments recovers.
+        if row.overlays and self._names_chunk is not name_every_chunk and self._chunks.is_shared(row.hash):
+            return row._replace(overlays=b"")
+        return row
 
     def _find_patched_size(self, inode: int) -> int:
         """Return the new size of a patched file, or 0 if the blocks of this inode need no changes."""
@@ -265,7 +273,7 @@ class _VersionDiff:
         elif old is not None and old.hash == new.hash:
             return
         elif old is None or not new.overlays:
-            yield plan_block(inode, file_bytes, new, self._names_chunk, inode)
+            yield plan_block(inode, file_bytes, self._prefer_chunk(new), self._names_chunk, inode)
         else:
             pairs = zip(self._reader.read_page_hashes(old), self._reader.read_page_hashes(new), strict=True)
             page = block * BLOCK_PAGES
