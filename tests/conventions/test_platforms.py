@@ -17,6 +17,7 @@ LINUX_ONLY = (
     "environments/sandbox.py", "environments/shim/", "environments/volume_mounts.py",
     "environments/host_programs.py", "recipes/wiki/",
     "environments/terminal.py", "node/volumes/ingest/sidecar_socket.py", "node/volumes/mount/",
+    "volume_fs/connections.py", "volume_fs/mount.py", "volume_fs/server.py",
     # Features that other systems refuse with `require_linux`.
     "node/backups/backup_tree.py", "node/backups/restic.py", "node/volumes/transfer/directory_import.py",
     "node/domains/caddy.py", "node/domains/front.py", "gateway/public_forward.py",

@@ -29,10 +29,10 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from colla.capture.fallback.inventory import ENTRIES_MAX, VolumeInventory
 from colla.capture.file_tree import FileStamp, FileTree, format_path, make_stamp, parent_path
 from colla.capture.protocol import (
     DIRECTORY,
-    ENTRIES_MAX,
     FILE,
     PAGE_BYTES,
     SYMLINK,
@@ -40,7 +40,6 @@ from colla.capture.protocol import (
     FileEntry,
     PageWrite,
     PathDeletion,
-    VolumeInventory,
     is_valid_path,
 )
 from colla.model.errors import DECODE_ERRORS, CollaError, disk_full_error

@@ -13,7 +13,8 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from typing import Final
 
 from colla.capture import protocol
-from colla.capture.protocol import FileChange, MalformedMessageError, VolumeInventory
+from colla.capture.fallback.inventory import VolumeInventory, diff_inventories
+from colla.capture.protocol import FileChange, MalformedMessageError
 from colla.core.node import Core
 from colla.core.volumes.requests import DescribeVolume
 from colla.model.errors import CollaError
@@ -32,7 +33,6 @@ from colla.node.volumes.snapshots.rpc import (
     VolumeRequest,
     authorize_request,
 )
-from colla.node.volumes.storage.store import diff_inventories
 from colla.node.volumes.transfer.tree_stream import BATCH_BYTES
 
 PRIMARY_WAIT_S = 60.0
