@@ -55,6 +55,7 @@ from colla.node.volumes.snapshots.held import _summarize
 from colla.node.volumes.snapshots.key_values import record_key_values
 from colla.node.volumes.snapshots.retention import DAY_S, HOUR_S, WEEK_S
 from colla.node.volumes.snapshots.rpc import SnapshotQuery
+from colla.node.volumes.storage.path_writer import write_paths
 from colla.node.volumes.storage.store import NoRoomError, VolumeStore
 
 FILE_BYTES = 150_000
@@ -96,7 +97,7 @@ class Siege:
         victim = self.victim
         await attacker.become_primary()
         forger = attacker.volume_replica
-        await forger.write(partial(forger.store.write, batch))
+        await forger.write(partial(write_paths, forger.store, batch))
         position = VolumePosition(forger.ballot, forger.head.position.number + 1)
         forger.advance(await forger.run(partial(forger.store.commit, position)))
         refusals = self.refusals

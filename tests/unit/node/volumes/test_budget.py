@@ -12,6 +12,7 @@ from random import randbytes
 from unittest.mock import Mock
 
 import pytest
+from capture_methods import for_each_method
 from msgspec.structs import replace
 from volume_replicas import DEFINITION, SERVICE, FakeSidecar, VolumeHost, file, real_capture, three_hosts
 from waiting import eventually
@@ -21,8 +22,9 @@ from colla.core.contract.effects import ReplicateFromPrimary
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId
 from colla.model.volume import VolumeBallot, VolumePosition, compute_fitting_size
-from colla.node.volumes import warm_cache
 from colla.node.volumes.replica.budget import NodeSpace, VolumeSpace, compute_room, count_storable_bytes
+from colla.node.volumes.snapshots.restore import VolumeRestore
+from colla.node.volumes.storage.path_writer import write_paths
 from colla.node.volumes.storage.store import RESERVE_BYTES
 
 pytestmark = pytest.mark.extended
@@ -57,7 +59,7 @@ async def store(host: VolumeHost, service: ServiceId, changes: list[FileChange])
     volume_replica = host.data.get_volume_replica(service)
     await volume_replica.open(create=True)
     try:
-        await volume_replica.write(partial(volume_replica.store.write, changes))
+        await volume_replica.write(partial(write_paths, volume_replica.store, changes))
     except CollaError as error:
         assert error.code == "disk_full"
         return False
@@ -87,11 +89,12 @@ async def stream(changes: list[FileChange]) -> AsyncIterator[FileChange]:
         yield change
 
 
-async def test_history_gives_way_to_writes_and_plain_files(pair: Pair) -> None:
+@for_each_method
+async def test_history_gives_way_to_writes_and_plain_files(pair: Pair, method: str) -> None:
     primary, _ = pair
     history = primary.data.get_history(SERVICE)
     ids = []
-    async with real_capture(primary) as (data, wait_replicated):
+    async with real_capture(primary, method=method) as (data, wait_replicated):
         for number in range(24):
             (data / f"photo{number % 3}").write_bytes(randbytes(MIB * 3 // 4))
             await wait_replicated()
@@ -130,15 +133,16 @@ async def test_two_volumes_that_use_up_their_reserves_leave_room_for_a_third(pai
     assert measure_disk(standby) <= CONTRIBUTED_BYTES
 
 
+@pytest.mark.parametrize("can_mount", [True, False])
 @pytest.mark.parametrize("share_bytes", [100 * MIB, 400 * MIB])
-def test_default_size_fits_into_a_small_share_of_a_large_node(share_bytes: int) -> None:
-    size_bytes = compute_fitting_size(share_bytes)
+def test_default_size_fits_into_a_small_share_of_a_large_node(share_bytes: int, can_mount: bool) -> None:
+    size_bytes = compute_fitting_size(share_bytes, can_mount=can_mount)
     volume = VolumeSpace(
         share_bytes=share_bytes,
-        has_plain_files=True,
+        has_plain_files=not can_mount,
         current_bytes=size_bytes,
         protected_bytes=2 * size_bytes,
-        plain_bytes=size_bytes,
+        plain_bytes=0 if can_mount else size_bytes,
     )
     space = NodeSpace(10 << 30, 10 << 30, {SERVICE: volume})
     assert compute_room(space, SERVICE).write_bytes >= size_bytes
@@ -173,22 +177,16 @@ async def test_history_gives_way_on_a_disk_that_others_fill(
     assert measure_disk(primary) <= 7 * MIB
     with pytest.raises(CollaError, match="disk is full"):
         await primary.volume_replica.write(
-            partial(primary.volume_replica.store.write, file(b"film", randbytes(8 * MIB)))
+            partial(write_paths, primary.volume_replica.store, file(b"film", randbytes(8 * MIB)))
         )
 
 
-@pytest.mark.parametrize("is_cached", [False, True])
-async def test_plain_files_on_a_former_primary_give_way(
-    pair: Pair, monkeypatch: pytest.MonkeyPatch, is_cached: bool
-) -> None:
+async def test_plain_files_on_a_former_primary_give_way(pair: Pair) -> None:
     former, successor = pair
     async with real_capture(former) as (data, wait_replicated):
         (data / "film").write_bytes(randbytes(2 * MIB))
         await wait_replicated()
     await successor.become_primary(former)
-    if is_cached:
-        monkeypatch.setattr(warm_cache, "BYTES_MIN", MIB)
-        await eventually(lambda: not data.exists())
     await fill(former, NEIGHBOR)
     await eventually(lambda: not list(former.directory.rglob("film")))
     # Nor does a program start where its files do not fit.
@@ -230,12 +228,13 @@ async def test_plain_files_that_cannot_fit_cost_no_snapshot_and_no_neighbor(pair
     assert await store(host, NEIGHBOR, file(b"page", randbytes(MIB)))
 
 
-async def test_excluded_files_count(pair: Pair) -> None:
+@for_each_method
+async def test_excluded_files_count(pair: Pair, method: str) -> None:
     primary, _ = pair
     specification = DEFINITION.specification
     volume = replace(specification.volume, exclude=("*.tmp",))
     primary.definition = replace(DEFINITION, specification=replace(specification, volume=volume))
-    async with real_capture(primary, exclude=volume.exclude) as (data, wait_replicated):
+    async with real_capture(primary, exclude=volume.exclude, method=method) as (data, wait_replicated):
         (data / "thumbnails.tmp").write_bytes(randbytes(8 * MIB))
         (data / "note").write_bytes(b"text")
         await wait_replicated()
@@ -255,12 +254,12 @@ async def test_restore_without_room_is_refused_before_it_begins(pair: Pair, smal
     changes = file(b"film", randbytes(size_bytes))
     tree = stream(changes)
     with pytest.raises(CollaError, match=f"no room for the restore: the volume's {small}"):
-        await primary.data.replace(SERVICE, tree, size_bytes)
+        await VolumeRestore(primary.data, SERVICE).restore_tree(tree, size_bytes)
     assert await anext(tree) == changes[0]
     assert all(map(primary.data.get_history(SERVICE).find, ids))
     # A size that was understated does not get as far as stopping the program either.
     with pytest.raises(CollaError, match=r"no room for the restore|used up"):
-        await primary.data.replace(SERVICE, stream(changes))
+        await VolumeRestore(primary.data, SERVICE).restore_tree(stream(changes))
     assert not primary.requests
     await program.commit(*file(b"note", b"still writable"))
     assert await standby.tree() == program.tree
@@ -272,7 +271,7 @@ async def test_staged_restore_makes_its_own_room(pair: Pair) -> None:
     program.die()
     await primary.data.on_replica_ended(program.replica)
     film = randbytes(4 * MIB)
-    await primary.data.replace(SERVICE, stream(file(b"film", film)), len(film))
+    await VolumeRestore(primary.data, SERVICE).restore_tree(stream(file(b"film", film)), len(film))
     assert (await standby.tree())[b"film"][1] == film
     assert measure_disk(primary) + len(film) <= CONTRIBUTED_BYTES
 
@@ -286,6 +285,18 @@ async def test_own_snapshot_is_restored_without_room_for_a_copy(pair: Pair) -> N
     await program.commit(*file(b"table", randbytes(4 * MIB)))
     program.die()
     await primary.data.on_replica_ended(program.replica)
-    undo = await primary.data.restore_version(SERVICE, entry.version)
+    undo = await VolumeRestore(primary.data, SERVICE).restore_version(entry.version)
     assert await standby.tree() == intact
     assert await primary.tree(undo) == program.tree
+
+
+async def test_node_that_mounts_restores_and_runs_a_volume_of_most_of_its_space(pair: Pair) -> None:
+    primary, standby = pair
+    for host in pair:
+        host.can_mount = True
+    film = randbytes(11 * MIB)
+    await VolumeRestore(primary.data, SERVICE).restore_tree(stream(file(b"film", film)), len(film))
+    await standby.become_primary(primary)
+    await standby.data.prepare_live_directory(SERVICE, is_mounted=True)
+    assert standby.data.budget.can_run(SERVICE)
+    assert standby.volume_replica.contents.charged_bytes < 1.1 * len(film)

@@ -50,7 +50,7 @@ from colla.node.volumes.storage.path_writer import TreeReplacement
 from colla.node.volumes.storage.store import VolumeTotals, VolumeVersion
 from colla.node.volumes.transfer.access import IDLE_TIMEOUT_S
 from colla.node.volumes.transfer.tree_stream import TreeStream, bad_data_error, validated_batches
-from colla.volume_fs.rows import MARKER_INODE
+from colla.volume_fs.rows import DENSE_BYTES, MARKER_INODE
 
 ROW_BYTES: Final = 192
 """What a change adds to the store apart from its content."""
@@ -172,10 +172,16 @@ class VolumeRestore:
         """
         await self.check_room_for_tree(size_bytes)
         async with contextlib.aclosing(TreeSpool(self._volume_replica)) as spool:
-            listed_bytes = 0
+            # Large holes do not count toward a volume's size, so these two are only lower bounds.
+            dense_bytes = 0
+            written_bytes = 0
             async for batch in validated_batches(tree):
-                listed_bytes += sum(change.content_bytes for change in batch if isinstance(change, FileEntry))
-                self._check_size_limit(listed_bytes)
+                for change in batch:
+                    if isinstance(change, FileEntry):
+                        dense_bytes += min(change.content_bytes, DENSE_BYTES)
+                    else:
+                        written_bytes += len(change.data)
+                self._check_size_limit(max(dense_bytes, written_bytes))
                 await spool.append(batch)
             # Other writes may have taken the room meanwhile, and the announced size was only a claim.
             await self.check_room_for_tree(spool.size_bytes, spool.size_bytes)

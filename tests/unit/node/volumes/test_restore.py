@@ -1,0 +1,263 @@
+"""A restore costs what differs, believes no other node, and changes nothing if it fails."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from random import randbytes
+
+import pytest
+from link_streams import MemoryStream
+from snapshot_nodes import SnapshotNode, Wiki, start_wiki
+from volume_replicas import file
+from waiting import eventually
+
+from colla.api.snapshots import SnapshotRestoreRequest
+from colla.capture.protocol import FileChange, PathDeletion
+from colla.model.errors import CollaError
+from colla.node.api.restore import _restore
+from colla.node.volumes import manager
+from colla.node.volumes.snapshots import held, restore
+from colla.node.volumes.snapshots.rpc import OFFER_SNAPSHOT, RESTORE_DIFFERENCE, SnapshotRef, SnapshotRequest
+from colla.node.volumes.snapshots.tunnel import TunnelStream
+from colla.node.volumes.storage.path_reader import PathReader
+from colla.volume_fs.changes import InodeChange, NameChange
+from colla.volume_fs.rows import MARKER_INODE, ROOT, LocalState, MountState, NameState
+
+pytestmark = pytest.mark.extended
+
+MIB = 1 << 20
+
+
+@pytest.fixture
+async def wiki(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Wiki]:
+    async with start_wiki(tmp_path, monkeypatch) as started:
+        yield started
+
+
+async def stop_program(wiki: Wiki) -> None:
+    wiki.sidecar.die()
+    await wiki.ben.volumes.on_replica_ended(wiki.sidecar.replica)
+
+
+async def restore_from(wiki: Wiki, holder: SnapshotNode, snapshot: str) -> None:
+    request = SnapshotRestoreRequest(wiki.service.hex(), node=holder.host.name)
+    await _restore(wiki.make_call(request, snapshot))
+
+
+async def restore_tree(wiki: Wiki, changes: list[FileChange]) -> None:
+    async def stream() -> AsyncIterator[FileChange]:
+        for change in changes:
+            yield change
+
+    await restore.VolumeRestore(wiki.ben.volumes, wiki.service).restore_tree(stream())
+
+
+async def find_path(wiki: Wiki, path: bytes):
+    primary = wiki.ben.storage.volume_replica
+    return await primary.run(lambda: PathReader(primary.store, primary.head).find(path))
+
+
+async def write_excluded_file(wiki: Wiki) -> None:
+    """Commit a version that differs only in local rows, as a mount's session does."""
+    primary = wiki.ben.storage.volume_replica
+    store = primary.store
+    record = (await find_path(wiki, b"notes")).record._replace(links=0, blocks=0)
+
+    def write():
+        inode = store.reader.find_next_inode()
+        changes = [
+            InodeChange(inode, record, LocalState(1, 0, 0)),
+            NameChange(ROOT, b"index", inode, NameState.EXCLUDED),
+        ]
+        store.write_epoch(MountState(store.begin_mount().generation, 1), changes, sys.maxsize)
+        return store.commit(primary.head.position)
+
+    primary.advance(await primary.run(write))
+    assert store.local_bytes
+
+
+@dataclass
+class Costs:
+    """What all three nodes have spent together."""
+
+    sent_bytes: int = 0
+    changed_rows: int = 0
+    grown_bytes: int = 0
+    hundreds_of_steps: int = 0
+    """Instructions of SQLite's virtual machine."""
+
+
+@contextlib.asynccontextmanager
+async def count_costs(wiki: Wiki) -> AsyncIterator[Costs]:
+    costs = Costs()
+    replicas = [node.storage.volume_replica for node in wiki.nodes]
+    write = MemoryStream.write
+
+    async def count_bytes(stream: MemoryStream, data: bytes) -> None:
+        costs.sent_bytes += len(data)
+        await write(stream, data)
+
+    def count_steps() -> None:
+        costs.hundreds_of_steps += 1
+
+    for replica in replicas:
+        await replica.drop_recent_versions()
+        await replica.run(lambda db=replica.store._db: db.set_progress_handler(count_steps, 100))
+        costs.changed_rows -= replica.store._db.total_changes
+        costs.grown_bytes -= replica.disk_bytes
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(MemoryStream, "write", count_bytes)
+        yield costs
+    for replica in replicas:
+        await replica.run(lambda db=replica.store._db: db.set_progress_handler(None, 0))
+        costs.changed_rows += replica.store._db.total_changes
+        costs.grown_bytes += replica.disk_bytes
+
+
+@pytest.mark.parametrize("source", ["primary", "own standby", "other standby", "former standby"])
+async def test_restoring_one_note_costs_nothing_for_the_other_files(wiki: Wiki, source: str) -> None:
+    photos = [change for number in range(1500) for change in file(b"%d" % number, randbytes(500))]
+    await wiki.sidecar.commit(*photos, *file(b"film", randbytes(4 * MIB)))
+    await wiki.write(b"right")
+    intact = wiki.ben.history.head.totals
+    snapshot = (await wiki.create("first")).snapshot
+    holder = {"primary": wiki.ben, "own standby": wiki.anna}.get(source, wiki.eve)
+    await wiki.lose(*(node for node in wiki.nodes if node is not holder))
+    standbys = [wiki.anna.storage] if source == "former standby" else [wiki.anna.storage, wiki.eve.storage]
+    await wiki.ben.storage.feed(*standbys)
+    await wiki.sidecar.commit(*file(b"notes", b"wrong"), PathDeletion(b"700"))
+    await wiki.ben.storage.wait_replicated_to(*standbys)
+    await stop_program(wiki)
+
+    async with count_costs(wiki) as costs:
+        await restore_from(wiki, holder, snapshot)
+        await wiki.ben.storage.wait_replicated_to(*standbys)
+
+    print(costs)
+    assert wiki.anna.history.head.totals == intact
+    assert costs.sent_bytes < 40_000
+    assert costs.changed_rows < 200
+    assert costs.grown_bytes < 200_000
+    if source != "former standby":  # Without a state in common, both nodes read their metadata.
+        assert costs.hundreds_of_steps < 200
+
+
+@pytest.mark.parametrize(
+    ("fault", "reason"),
+    [
+        ("other proof", "offered another state"),
+        ("other data", "sent another state"),
+        ("holder fails", "The disk has failed"),
+        ("full primary", "used up"),
+        ("full standbys", "standbys lack"),
+    ],
+)
+async def test_failed_restore_from_another_node_changes_nothing(
+    wiki: Wiki, monkeypatch: pytest.MonkeyPatch, fault: str, reason: str
+) -> None:
+    await wiki.write(randbytes(3 * MIB))
+    snapshot = (await wiki.create("first")).snapshot
+    await wiki.lose(wiki.anna, wiki.ben)
+    await wiki.write(randbytes(3 * MIB))
+    await stop_program(wiki)
+    await write_excluded_file(wiki)
+    primary = wiki.ben.storage.volume_replica
+    await primary.drop_recent_versions()
+    before = (primary.head, primary.store.local_bytes, wiki.ben.history.entries)
+    other = wiki.eve.history.entries[0]
+    send_version = restore.send_version
+    write = TunnelStream.write
+    written = []
+
+    async def fail_midway(stream: TunnelStream, data: bytes) -> None:
+        written.append(len(data))
+        if sum(written) > 2 * MIB:
+            raise CollaError("disk_failed", "The disk has failed.")
+        await write(stream, data)
+
+    wiki.ben.storage.can_mount = True
+    wiki.ben.storage.contributed_bytes = 32 * MIB
+    with monkeypatch.context() as patch:
+        if fault == "other proof":
+            patch.setattr(held, "offer_snapshot", lambda own, _, to: restore.offer_snapshot(own, other, to))
+        elif fault == "other data":
+            patch.setattr(restore, "send_version", lambda own, to, _: send_version(own, to, other.version))
+        elif fault == "holder fails":
+            patch.setattr(TunnelStream, "write", fail_midway)
+        elif fault == "full primary":
+            patch.setattr(wiki.ben.storage, "contributed_bytes", 5 * MIB)
+        else:
+            patch.setattr(primary.room, "get_quorum_room", lambda: MIB)
+        with pytest.raises(CollaError, match=reason):
+            await restore_from(wiki, wiki.eve, snapshot)
+
+    assert (primary.head, primary.store.local_bytes, wiki.ben.history.entries) == before
+    assert primary.store.metadata.uncommitted is None
+    await restore_from(wiki, wiki.eve, snapshot)
+    assert not primary.store.local_bytes
+    await wiki.network.wait_until_idle()
+
+
+async def test_a_standby_can_use_neither_end_of_the_tunnel(wiki: Wiki) -> None:
+    entry = wiki.eve.history.entries[0]
+    for method, request in (
+        (OFFER_SNAPSHOT, SnapshotRef(wiki.service, entry.id)),
+        (RESTORE_DIFFERENCE, SnapshotRequest(wiki.service, "capture", entry.id)),
+    ):
+        with pytest.raises(CollaError, match="may not manage"):
+            await wiki.eve.rpc.call(wiki.ben.host.node, method, request, None)
+
+
+async def test_local_rows_make_no_new_snapshot_and_outlast_a_restore_without_changes(wiki: Wiki) -> None:
+    first = await wiki.create("first")
+    await stop_program(wiki)
+    await write_excluded_file(wiki)
+    second = await wiki.create("second")
+    assert (second.snapshot, len(second.nodes)) == (first.snapshot, 3)
+    await restore_from(wiki, wiki.ben, first.snapshot)
+    assert wiki.ben.storage.volume_replica.store.local_bytes
+
+
+async def test_restore_drops_the_marker_and_reuses_no_inode_number(wiki: Wiki) -> None:
+    primary = wiki.ben.storage.volume_replica
+    await primary.run(lambda: primary.store.set_annotation(MARKER_INODE, b"2 7 1"))
+    await wiki.write(b"released")
+    snapshot = (await wiki.create("first")).snapshot
+    await wiki.sidecar.commit(*file(b"later", b"text"))
+    used = (await find_path(wiki, b"later")).inode
+    await stop_program(wiki)
+    assert await primary.run(lambda: primary.store.reader.read_annotation(MARKER_INODE))
+    await restore_from(wiki, wiki.ben, snapshot)
+    await wiki.ben.storage.wait_replicated_to(wiki.anna.storage)
+    for replica in (primary, wiki.anna.storage.volume_replica):
+        assert not await replica.run(partial(replica.store.reader.read_annotation, MARKER_INODE))
+        assert await replica.run(replica.store.reader.find_next_inode) > used
+
+
+async def test_archive_leaves_unchanged_files_alone(wiki: Wiki) -> None:
+    film = file(b"film", randbytes(2 * MIB))
+    await wiki.sidecar.commit(*film)
+    await wiki.write(b"not in the archive")
+    await stop_program(wiki)
+    before = await find_path(wiki, b"film")
+    async with count_costs(wiki) as costs:
+        await restore_tree(wiki, [*file(b"added", b"text"), *film])
+    assert await find_path(wiki, b"film") == before
+    assert (await wiki.ben.storage.tree()).keys() == {b"added", b"film"}
+    assert costs.sent_bytes < 10_000
+    assert not wiki.ben.volumes.budget.get_space(wiki.service).transient_bytes
+
+
+async def test_program_stays_stopped_during_a_long_restore(
+    wiki: Wiki, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(manager, "SUSPEND_S", 0.03)
+    requests = wiki.ben.storage.requests
+    async with wiki.ben.volumes.suspend_program(wiki.service):
+        await eventually(lambda: len(requests) > 2)
+    assert [request.seconds for request in requests[-2:]] == [0.03, 0]
