@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from colla.core.contract.events import EnvironmentsChanged
 from colla.core.contract.views import ElectionKind
+from colla.core.node import SetContribution
 from colla.core.services.requests import CreateService, ModifyService, ResizeVolume
 from colla.model.service import Service, SettingOrigins, VolumeSpec
 from colla.model.service_settings import FILES, VOLUME_SIZE
@@ -82,11 +83,11 @@ def test_size_does_not_grow_because_the_smallest_node_is_offline() -> None:
 def test_default_size_leaves_room_for_plain_files_until_a_node_can_mount(is_starting: bool) -> None:
     wiki = SizedGroup()
     kinds = (wiki.service.specification.environment,)
-    wiki.group[0].post(
-        EnvironmentsChanged(()) if is_starting else EnvironmentsChanged(kinds, untracked=kinds)
-    )
-    wiki.contribute(0, 5 * GIB)
+    host = wiki.group[0]
+    host.post(EnvironmentsChanged(()) if is_starting else EnvironmentsChanged(kinds, untracked=kinds))
+    host.submit(SetContribution(replace(host.contribution, disk_bytes=5 * GIB)))
+    wiki.group.run(SETTLE_S)
     assert wiki.size_bytes == compute_fitting_size(5 * GIB, can_mount=False)
-    wiki.group[0].post(EnvironmentsChanged(kinds))
+    host.post(EnvironmentsChanged(kinds))
     wiki.group.run(SETTLE_S)
     assert wiki.size_bytes == compute_fitting_size(5 * GIB)

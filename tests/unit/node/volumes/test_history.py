@@ -243,9 +243,7 @@ async def test_collecting_what_a_snapshot_uses_is_detected(
     collect = VolumeStore.collect_garbage
 
     def delete_chunks_outside_the_head(self: ChunkTable, *_: object) -> bool:
-        self._db.execute(
-            "DELETE FROM chunks WHERE hash NOT IN (SELECT substr(value, 1, 16) FROM items WHERE died IS NULL)"
-        )
+        self._db.execute("DELETE FROM chunks WHERE hash NOT IN (SELECT hash FROM blocks WHERE died IS NULL)")
         return False
 
     def ignore_snapshots(self: VolumeStore, wanted: object, **options: bool) -> bool:

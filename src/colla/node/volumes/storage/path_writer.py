@@ -57,9 +57,15 @@ def write_paths(store: VolumeStore, changes: Iterable[CapturedChange], capacity_
         MalformedMessageError: A change does not fit the tree, for example because its parent is missing.
         NoRoomError: The store would outgrow `capacity_bytes`, or the disk is nearly full.
     """
-    with _edit_tree(store, capacity_bytes) as editor:
-        for change in changes:
-            editor.apply(change)
+    batch = list(changes)
+    data_bytes = sum(len(change.data) for change in batch if isinstance(change, PageWrite))
+    with store.transaction():
+        with _edit_tree(store, capacity_bytes + data_bytes) as editor:
+            for change in batch:
+                editor.apply(change)
+        # A refusal states the need of the whole batch, so that no snapshot gives way to a part of it.
+        if data_bytes:
+            store.write((), capacity_bytes)
 
 
 @contextlib.contextmanager
