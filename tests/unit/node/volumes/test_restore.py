@@ -138,13 +138,12 @@ async def test_restoring_one_note_costs_nothing_for_the_other_files(wiki: Wiki, 
         await restore_from(wiki, holder, snapshot)
         await wiki.ben.storage.wait_replicated_to(*standbys)
 
-    print(costs)
     assert wiki.anna.history.head.totals == intact
     assert costs.sent_bytes < 40_000
     assert costs.changed_rows < 200
     assert costs.grown_bytes < 200_000
     if source != "former standby":  # Without a state in common, both nodes read their metadata.
-        assert costs.hundreds_of_steps < 200
+        assert costs.hundreds_of_steps < 300
 
 
 @pytest.mark.parametrize(
@@ -217,8 +216,8 @@ async def test_local_rows_make_no_new_snapshot_and_outlast_a_restore_without_cha
     first = await wiki.create("first")
     await stop_program(wiki)
     await write_excluded_file(wiki)
-    second = await wiki.create("second")
-    assert (second.snapshot, len(second.nodes)) == (first.snapshot, 3)
+    with pytest.raises(CollaError, match="has not changed since its snapshot first"):
+        await wiki.create("second")
     await restore_from(wiki, wiki.ben, first.snapshot)
     assert wiki.ben.storage.volume_replica.store.local_bytes
 

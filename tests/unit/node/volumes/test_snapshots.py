@@ -34,6 +34,7 @@ from colla.model.volume import VolumeReplicaStatus
 from colla.node.backups.committed_state import READ_CHANGES, CommittedStateReader
 from colla.node.links.peer_rpc import PeerRpc
 from colla.node.volumes.snapshots.maintenance import SnapshotMaintenance
+from colla.node.volumes.snapshots.restore import VolumeRestore
 from colla.node.volumes.snapshots.retention import DAY_S, HOUR_S
 from colla.node.volumes.snapshots.rpc import MANAGE_VOLUME, READ_VOLUME, SnapshotRequest, VolumeRequest
 from colla.node.volumes.snapshots.service import SnapshotService
@@ -254,14 +255,14 @@ async def test_serving_node_enforces_authorization(asker, role, method, sent):
         ([encode(PathDeletion(b"data")), b""], "neither a file entry nor|unexpected PathDeletion"),
     ],
 )
-async def test_truncated_or_malformed_contents_and_inventories_are_errors(chunks, reason):
+async def test_truncated_or_malformed_contents_and_inventories_are_errors(chunks, reason, monkeypatch):
+    monkeypatch.setattr(VolumeRestore, "restore_tree", lambda _, tree, size_bytes: collect_tree(tree))
+
     async def upload():
         for chunk in chunks:
             yield chunk
 
-    rpc, _ = connect_to_primary(
-        b"anna", Role.MEMBER, Mock(replace=lambda _, tree, size_bytes: collect_tree(tree))
-    )
+    rpc, _ = connect_to_primary(b"anna", Role.MEMBER, Mock(open_existing=AsyncMock()))
     for method, sent in (
         (MANAGE_VOLUME, SnapshotRequest(b"wiki", "replace")),
         (READ_CHANGES, VolumeRequest(b"wiki")),
