@@ -38,11 +38,11 @@ if "colla.node" in sys.orig_argv:
 """
 """Asynchronous replication: the primary acknowledges a write at once, and sends it two seconds later."""
 PLANTED_CRASH = """
-def crash(*arguments, original=TrackingServer.{method}, calls=iter(range({calls}))):
+def crash(*arguments, original=VolumeServer.{method}, calls=iter(range({calls}))):
     if next(calls, None) is None:
         raise RuntimeError(f"planted at {{time.time()}}")
     return original(*arguments)
-TrackingServer.{method} = crash
+VolumeServer.{method} = crash
 """
 
 
@@ -97,13 +97,13 @@ def test_short_form_fails_if_nodes_lose_acknowledged_writes(tmp_path: Path) -> N
 @pytest.mark.skipif(not CAN_MOUNT, reason="only root can mount here")
 @pytest.mark.parametrize(
     ("method", "calls"),
-    [("run", 0), ("_accept", 1), ("_serve_sidecar", 30)],
+    [("run", 0), ("_accept_sidecar", 1), ("_serve_sidecar", 30)],
     ids=["probe", "start", "running"],
 )
 def test_demo_stops_at_a_crash_of_the_volume_server(tmp_path: Path, method: str, calls: int) -> None:
     # The server ignores `sitecustomize.py`, so the demo runs a changed copy of the package.
     shutil.copytree(Path(colla.__file__).parent, tmp_path / "colla")
-    with (tmp_path / "colla/capture/tracking_server.py").open("a") as source:
+    with (tmp_path / "colla/volume_fs/server.py").open("a") as source:
         source.write(PLANTED_CRASH.format(method=method, calls=calls))
     with start_demo(tmp_path, "--json") as demo:
         output, errors = demo.communicate()

@@ -265,6 +265,7 @@ class MountedSidecar:
     def _probe_write_path(self, connection: SidecarConnection) -> None:
         """Send a heartbeat if all parts answer. This blocks for as long as one of them hangs."""
         os.statvfs(self._tree.fileno())  # The kernel never caches this call, so it reaches the server.
+        self._server.probe()
         if self._call_supervisor("probe"):
             connection.send(SidecarHeartbeat())
             connection.flush()

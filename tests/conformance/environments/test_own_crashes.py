@@ -42,7 +42,7 @@ def plant_in_shim(*change: str) -> tuple[object, str, str]:
 BROKEN_SIDECAR = plant(supervisor.SIDECAR_BOOTSTRAP, "capture.sidecar.SupervisorClient")
 CRASHES = {
     "server-at-once": plant_in_server("volume_fs.server.serve"),
-    "server-later": plant_in_server("volume_fs.mount.socket.recv_fds"),
+    "server-later": plant_in_server("volume_fs.server.VolumeServer._accept_sidecar"),
     "sidecar": plant_in_shim("capture.supervisor.SIDECAR_BOOTSTRAP", repr(BROKEN_SIDECAR)),
     "supervisor": plant_in_shim("capture.supervisor.CaptureSupervisor._run_sidecar_once"),
     "shim": plant_in_shim("environments.shim.main.Shim.step_workers"),
