@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import sqlite3
+import stat
 import threading
 import tracemalloc
 from collections.abc import AsyncIterator
@@ -49,14 +50,14 @@ from colla.model.errors import CollaError
 from colla.model.volume import NO_POSITION, GateState, VolumeBallot, VolumeContents, VolumePosition
 from colla.node.links import LinkError
 from colla.node.volumes.ingest import barriers, connector
-from colla.node.volumes.ingest import change_ingest as ingest
 from colla.node.volumes.replica import maintenance
 from colla.node.volumes.replica import volume_replica as volume_replicas
 from colla.node.volumes.replication import chunk_transfer, sending, wire
 from colla.node.volumes.replication import segments as replication
 from colla.node.volumes.snapshots.restore import VolumeRestore
 from colla.node.volumes.transfer.offline_export import find_volumes
-from colla.volume_fs.rows import ROOT
+from colla.volume_fs.changes import InodeChange
+from colla.volume_fs.rows import ROOT, InodeRecord
 
 Group = tuple[VolumeHost, VolumeHost, VolumeHost, FakeSidecar]
 PHOTO = randbytes(300_000)
@@ -175,6 +176,22 @@ async def test_small_version_is_encoded_at_its_commit_and_synced_where_it_is_app
     await program.commit(*file(b"note", b"text"))
     await a.wait_replicated_to(b, c)
     assert not diff.called and threads == [await b.volume_replica.run(threading.current_thread)]
+
+
+async def test_version_with_only_local_changes_is_not_sent(
+    group: Group, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    a, b, c, program = group
+    local = a.volume_replica
+    monkeypatch.setattr(wire, "SegmentEnd", segment_end := Mock(wraps=wire.SegmentEnd))
+    changes = [InodeChange(99, InodeRecord(stat.S_IFREG))]
+    await local.run(
+        lambda: local.store.write_epoch(local.store.begin_mount()._replace(epoch=1), changes, 1 << 30)
+    )
+    local.advance(await local.run(lambda: local.store.commit(local.head.position)))
+    await program.commit(*file(b"note", b"text"))
+    await a.wait_replicated_to(b, c)
+    assert [call.args[0] for call in segment_end.call_args_list] == [2, 2]
 
 
 async def test_file_that_is_replaced_by_a_similar_one_sends_few_bytes(group: Group) -> None:
@@ -577,7 +594,7 @@ async def test_waiting_for_replication_fails_when_commit_is_impossible(
             a.data.perform(SetOutputGate(SERVICE, state))
     elif how == "its disk fails":
         await program.send(protocol.CaptureStatus("freeze", error="no space"))
-        monkeypatch.setattr(ingest, "GATE_CLOSED_S_MAX", 0.05)
+        monkeypatch.setattr(connector, "GATE_CLOSED_S_MAX", 0.05)
         program.die()
     else:
         await program.send(protocol.FlushBarrierAck(mark.number, "too much"))

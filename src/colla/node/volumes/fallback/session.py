@@ -261,4 +261,6 @@ class FallbackSession(CaptureSession):
             if tally == head.totals:
                 store.discard()
                 return head
-            return store.commit(VolumePosition(ballot, head.position.number + 1))
+            committed = store.commit(VolumePosition(ballot, head.position.number + 1))
+        self.volume_replica.on_commit(head, committed)
+        return committed

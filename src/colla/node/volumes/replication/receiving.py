@@ -90,7 +90,7 @@ def _has_corrupt_page(store: VolumeStore) -> bool:
 
 
 def _prepare_store(store: VolumeStore, *, may_rewind: bool) -> int | None:
-    """Discard what is not worth resuming. Return the oldest version to offer as a base, or None to compare."""
+    """Discard what is not worth resuming. Return the oldest version to offer, or None to compare."""
     head = store.metadata.head
     rows_max = (head.totals.entries + head.totals.size_bytes // BLOCK_BYTES) // COMPARED_ROWS_PER_CHANGE
     if store.metadata.changes.author == "mount" or find_oldest_within(store, rows_max) <= head.number:

@@ -91,7 +91,7 @@ class SegmentSender:
     async def send_first(self, receiver: wire.ReceiverState, base: VolumeVersion | None) -> None:
         """Send the first segment of a stream, given the result of `find_base`."""
         store = self.volume_replica.store
-        await self.channel.send(wire.TransferStart(base and base.totals.digest))
+        await self.channel.send(wire.TransferStart(base.totals.digest if base else None))
         if self.counter is not None:
             self.counter.begin(await self._estimate_data_bytes(receiver, base))
         policy: ChunkPolicy
