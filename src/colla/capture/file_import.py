@@ -18,7 +18,7 @@ from __future__ import annotations
 import contextlib
 import os
 import stat
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from .file_tree import (
@@ -82,11 +82,13 @@ class FileImporter:
         try:
             if request.step == SETTLE:
                 return self._settle(request.number)
-            for change in CaptureFrameDecoder().feed(request.frames):
-                if request.step == WRITE:
+            changes = CaptureFrameDecoder().feed(request.frames)
+            if request.step == WRITE:
+                for change in changes:
                     verdicts += self._write(change, request.overwrite)
-                elif isinstance(change, FileEntry):
-                    verdicts.append(self._compare(change, request.overwrite))
+            else:
+                entries = [change for change in changes if isinstance(change, FileEntry)]
+                verdicts.extend(self._compare_all(entries, request.overwrite))
         except OSError as error:
             self.close()
             return ImportResult(request.number, error=f"a file cannot be written: {error.strerror}")
@@ -106,8 +108,23 @@ class FileImporter:
         with self._tree.open_parent(TEMPORARY_NAME) as (root, name), contextlib.suppress(FileNotFoundError):
             os.unlink(name, dir_fd=root)
 
+    def _is_excluded(self, path: bytes) -> bool:
+        return not self._scope.includes(path) or path.partition(b"/")[0] == METADATA_DIR
+
+    def _compare_all(self, entries: list[FileEntry], overwrite: bool) -> Iterator[int]:
+        """Yield the verdicts, without a lookup for what lies in a directory that was just found missing."""
+        missing = set()
+        for entry in entries:
+            if entry.path.rpartition(b"/")[0] in missing and not self._is_excluded(entry.path):
+                verdict = ADDED
+            else:
+                verdict = self._compare(entry, overwrite)
+            if verdict == ADDED:
+                missing.add(entry.path)
+            yield verdict
+
     def _compare(self, entry: FileEntry, overwrite: bool) -> int:
-        if not self._scope.includes(entry.path) or entry.path.partition(b"/")[0] == METADATA_DIR:
+        if self._is_excluded(entry.path):
             return EXCLUDED
         try:
             if (found := self._tree.stat(entry.path)) is None:
@@ -152,7 +169,9 @@ class FileImporter:
         if (entry := self._entry) is None or self._written_bytes < entry.size:
             return verdicts
         try:
-            verdict = self._compare(entry, overwrite)
+            # Each lookup is a request to the volume's server, and `_place` notices a name that is taken.
+            needs_lookup = overwrite or self._is_excluded(entry.path)
+            verdict = self._compare(entry, overwrite) if needs_lookup else ADDED
             verdict = self._place(entry, overwrite, verdict) if verdict in (ADDED, REPLACED) else verdict
         finally:
             self.close()
@@ -171,7 +190,13 @@ class FileImporter:
         self._written_bytes = 0
         if entry.kind == DIRECTORY:
             return
-        self._remove_temporary()  # A crash may have left a second name of an imported file.
+        try:
+            self._create_temporary(entry)
+        except FileExistsError:  # A crash may have left a second name of an imported file.
+            self._remove_temporary()
+            self._create_temporary(entry)
+
+    def _create_temporary(self, entry: FileEntry) -> None:
         with self._tree.open_parent(TEMPORARY_NAME) as (root, name):
             if entry.kind == SYMLINK:
                 os.symlink(entry.target, name, dir_fd=root)
@@ -196,7 +221,8 @@ class FileImporter:
                     else:  # Unlike a rename, a link fails if the name exists.
                         os.link(temporary, name, src_dir_fd=root, dst_dir_fd=directory, follow_symlinks=False)
         except FileExistsError:
-            return SAME if self._compare(entry, False) == SAME else DIFFERENT
+            verdict = self._compare(entry, False)
+            return verdict if verdict in (SAME, BLOCKED) else DIFFERENT
         except OSError as error:
             if error.errno not in MISSING_ERRNOS and not isinstance(
                 error, PermissionError | IsADirectoryError

@@ -8,6 +8,7 @@ from pathlib import Path
 from random import randbytes
 
 import pytest
+from capture_methods import for_each_method
 from volume_replicas import SERVICE, VolumeHost, real_capture, three_hosts
 from waiting import eventually
 
@@ -17,7 +18,7 @@ from colla.model.errors import CollaError
 from colla.node.volumes.transfer.directory_import import DirectoryImport
 from colla.node.volumes.transfer.import_service import open_local_import
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, for_each_method]
 
 FILM = randbytes(2_000_000)
 
@@ -49,11 +50,11 @@ class ImportFixture:
 
 
 @pytest.fixture
-async def imports(tmp_path: Path) -> AsyncIterator[ImportFixture]:
+async def imports(tmp_path: Path, method: str) -> AsyncIterator[ImportFixture]:
     (source := tmp_path / "source").mkdir()
     async with three_hosts(tmp_path) as (a, b, _):
         await a.become_primary(b)
-        async with real_capture(a, ["thumbs"]) as (data, _):
+        async with real_capture(a, ["thumbs"], method=method) as (data, _):
             yield ImportFixture(a, b, source, data)
 
 
