@@ -1,6 +1,6 @@
 """Reads the kernel's requests from /dev/fuse, and answers or parks them.
 
-Back-pressure: as the write buffer fills, first the files that fill it wait, and then all changes. Reads go
+Back-pressure: as the write buffer fills, first those who fill it wait, and then all changes. Reads go
 on. The kernel can neither freeze nor kill a process whose request the server has read, so a request uses the
 buffer's reserve once its process has a signal, and fails with EINTR if even that stays full.
 
@@ -37,8 +37,12 @@ from colla.volume_fs.rows import NEWEST, ROOT, PageKey
 from colla.volume_fs.tree import WalkInProgressError
 
 THROTTLE_BYTES: Final = 6 << 20
-"""Above this weight of the buffer, files and directories with more than `SMALL_WRITER_BYTES` of it wait."""
-SMALL_WRITER_BYTES: Final = 512 << 10
+"""Above this weight of the buffer, bulk writers wait."""
+BULK_FILE_BYTES: Final = 512 << 10
+"""Writes to a file that has more than this in the buffer are bulk."""
+BULK_REQUESTS: Final = 64
+"""So are the other changes of a thread that has more than this many of them in the buffer."""
+COUNTED_THREADS_MAX: Final = 1024
 FULL_BYTES: Final = 12 << 20
 """Above this weight, all changes wait."""
 BUFFER_BYTES_MAX: Final = 24 << 20
@@ -48,15 +52,18 @@ DELETION_BYTES_MAX: Final = 64 << 20
 EPOCHS_PER_ALLOWANCE: Final = 8
 PARKED_BYTES_MAX: Final = 64 << 20
 """If the parked requests take more than this, further ones stay in the kernel."""
+RESERVE_DELAY_S: Final = 0.5
+"""How long an interrupted request still waits, so that frequent signals do not defeat the back-pressure."""
 INTERRUPTED_S_MAX: Final = 2.0
+"""How long it then waits for room in the reserve."""
 SPACE_WAIT_S: Final = 1.0
 """How long a request waits for the space of deleted files, which the kernel frees a moment late."""
 REPAIR_WAIT_S: Final = 60.0
 DAMAGED_ROW: Final[PageKey] = (0, 0, b"")
 """Stands for damage that no page of a peer can repair."""
 
-IN_HEADER: Final = struct.Struct("<4xIQQII8x")
-"""The operation, the request's number, the inode, and the caller's user and group ID."""
+IN_HEADER: Final = struct.Struct("<4xIQQIII4x")
+"""The operation, the request's number, the inode, and the caller's user, group and thread ID."""
 OUT_HEADER: Final = struct.Struct("<IiQ")
 FORGET: Final = 2
 INTERRUPT: Final = 36
@@ -69,7 +76,7 @@ class KernelRequest:
 
     Attributes:
         deadline_s: When it stops waiting for space or a repair.
-        interrupt_s: When it fails because its process has a signal.
+        interrupt_s: When it `may_use_reserve` because its process has a signal, and after that when it fails.
         corrupt_page: The last page whose repair it has asked for.
     """
 
@@ -78,9 +85,11 @@ class KernelRequest:
     inode: int
     uid: int
     gid: int
+    thread: int
     body: memoryview
     deadline_s: float = math.inf
     interrupt_s: float = math.inf
+    may_use_reserve: bool = False
     corrupt_page: PageKey | None = None
 
     @property
@@ -137,16 +146,16 @@ class FuseDevice:
             if error.errno != errno.ENODEV:
                 raise
             return False
-        code, number, inode, uid, gid = IN_HEADER.unpack_from(received)
+        code, number, inode, uid, gid, thread = IN_HEADER.unpack_from(received)
         body = received[IN_HEADER.size :]
         if code == INTERRUPT:
             if interrupted := self._parked.get(NUMBER.unpack_from(body)[0]):
-                interrupted.interrupt_s = time.monotonic() + INTERRUPTED_S_MAX
+                interrupted.interrupt_s = time.monotonic() + RESERVE_DELAY_S
         elif code in (FORGET, BATCH_FORGET):
             for forgotten, _ in [(inode, 0)] if code == FORGET else struct.iter_unpack("<QQ", body[8:]):
                 self._file_system.forget(forgotten)
                 self._buffer.settle()
-        elif not self._try(request := KernelRequest(code, number, inode or ROOT, uid, gid, body)):
+        elif not self._try(request := KernelRequest(code, number, inode or ROOT, uid, gid, thread, body)):
             request.body = memoryview(bytes(body))
             self._parked[number] = request
             self._parked_bytes += PAGE_BYTES + len(body)
@@ -154,9 +163,13 @@ class FuseDevice:
 
     def retry_parked(self) -> None:
         """Answer the parked requests that need not wait any longer, the oldest first."""
+        now_s = time.monotonic()
         for request in list(self._parked.values()):
+            if now_s >= request.interrupt_s and not request.may_use_reserve:
+                request.may_use_reserve = True
+                request.interrupt_s = now_s + INTERRUPTED_S_MAX
             if not self._try(request):
-                if time.monotonic() < request.interrupt_s:
+                if now_s < request.interrupt_s:
                     continue
                 self._fail(request, errno.EINTR)
             del self._parked[request.number]
@@ -175,7 +188,7 @@ class FuseDevice:
             if weight_bytes >= (DELETION_BYTES_MAX if request.code in (UNLINK, RMDIR) else BUFFER_BYTES_MAX):
                 raise VolumeQuotaError(VolumeLimit.ALLOWANCE)
             return False
-        if self.is_freezing or request.interrupt_s < math.inf:
+        if self.is_freezing or request.may_use_reserve:
             return weight_bytes >= BUFFER_BYTES_MAX
         # Overwritten and deleted data give their room back only once they are stored.
         share_bytes = self._tree.quota.allowed_bytes // EPOCHS_PER_ALLOWANCE
@@ -183,8 +196,12 @@ class FuseDevice:
             return True
         if weight_bytes < min(THROTTLE_BYTES, share_bytes):
             return False
+        epochs = self._buffer.epochs
+        if request.code != WRITE:
+            return sum(epoch.request_counts[request.thread] for epoch in epochs) > BULK_REQUESTS
         number = self._buffer.get_inode(request.inode).draft or request.inode
-        return self._buffer.weigh(number) > SMALL_WRITER_BYTES
+        files = (epoch.files[number] for epoch in epochs if number in epoch.files)
+        return sum(changes.weight_bytes for changes in files) > BULK_FILE_BYTES
 
     def _try(self, request: KernelRequest) -> bool:
         """Answer a request, or return False if it must wait."""
@@ -224,6 +241,9 @@ class FuseDevice:
             if self._must_wait(request):
                 return None
             self._file_system.names.caller = (request.uid, request.gid)
+            counts = self._buffer.epochs[-1].request_counts
+            if request.code != WRITE and len(counts) < COUNTED_THREADS_MAX:
+                counts[request.thread] += 1
         return handler(self._buffer.get_inode(request.inode), request.body) or b""
 
     def _report_damage(self, error: Exception) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import stat
+from collections import Counter
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
@@ -150,6 +151,7 @@ class BufferedEpoch:
 
     Attributes:
         created: The inodes that no earlier epoch has.
+        request_counts: How many changes other than writes each thread of the program has asked for.
     """
 
     number: int
@@ -157,6 +159,7 @@ class BufferedEpoch:
     created: set[int] = dataclasses.field(default_factory=set)
     names: dict[int, dict[bytes, NameTarget | None]] = dataclasses.field(default_factory=dict)
     files: dict[int, ContentChanges] = dataclasses.field(default_factory=dict)
+    request_counts: Counter[int] = dataclasses.field(default_factory=Counter)
     weight_bytes: int = 0
     is_point: bool = False
     written_bytes: int = 0

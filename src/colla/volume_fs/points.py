@@ -230,8 +230,11 @@ class PointScheduler:
         return set(filter(self._is_followed, self._tree.inodes.opens[os.O_RDWR].keys() - self._names.listed))
 
     def _list_stale(self) -> list[int]:
-        opens = self._tree.inodes.opens.values()
-        return [number for number in self._files.stale if any(number in counts for counts in opens)]
+        if not (stale := self._files.stale):
+            return []
+        return sorted(
+            {number for counts in self._tree.inodes.opens.values() for number in counts.keys() & stale}
+        )
 
     @property
     def _holds_deleted(self) -> bool:

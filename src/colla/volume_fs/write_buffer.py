@@ -124,12 +124,6 @@ class WriteBuffer:
         """The weight of all epochs."""
         return sum([epoch.weight_bytes for epoch in self.epochs])
 
-    def weigh(self, number: int) -> int:
-        """Return the part of the weight that is a file's content or a directory's names."""
-        names = sum(len(epoch.names.get(number, ())) for epoch in self.epochs)
-        files = (epoch.files[number] for epoch in self.epochs if number in epoch.files)
-        return names * ROW_WEIGHT_BYTES + sum(changes.weight_bytes for changes in files)
-
     def seal(self, *, is_point: bool = False, pause_us: int = 0) -> None:
         """End the active epoch."""
         epoch = self.epochs[-1]

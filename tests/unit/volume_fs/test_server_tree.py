@@ -39,6 +39,7 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the server runs
 
 IGNORE = ["cache", "*.log", "a/cache"]
 OWNERS = FileOwners([[0, 0, 1]], [[0, 0, 1]], owners=False)
+MKDIR = 9
 READ = 15
 
 
@@ -290,13 +291,15 @@ def test_server_reads_nothing_once_its_generation_has_ended(served):
         served.read("data/file")
 
 
-def ask(tree, code: int, inode: int, body: bytes) -> tuple[int, bytes]:
-    """Send one FUSE request, and return its errno and its reply."""
+def ask(tree, code: int, inode: int, body: bytes, thread: int = 1) -> tuple[int, bytes] | None:
+    """Send one FUSE request, and return its errno and its reply, or None if it is parked."""
     kernel, device = socket.socketpair(type=socket.SOCK_SEQPACKET)
     with kernel, device:
-        kernel.send(IN_HEADER.pack(code, 1, inode, 0, 0) + body)
+        kernel.send(IN_HEADER.pack(code, 1, inode, 0, 0, thread) + body)
         FuseDevice(StoreFileSystem(tree, OWNERS), device.fileno()).read_request()
-        reply = kernel.recv(4096, socket.MSG_DONTWAIT)
+        if not select.select([kernel], [], [], 0)[0]:
+            return None
+        reply = kernel.recv(4096)
     return -OUT_HEADER.unpack_from(reply)[1], reply[OUT_HEADER.size :]
 
 
@@ -324,6 +327,18 @@ def test_error_halfway_through_a_change_ends_the_server(served, monkeypatch):
     assert ask(served.tree, UNLINK, served.get("data").number, b"missing\0")[0] == errno.ENOENT
     with pytest.raises(SystemExit, match="halfway"):
         ask(served.tree, UNLINK, served.get("data").number, b"file\0")
+
+
+@pytest.mark.extended
+def test_thread_that_fills_the_buffer_with_small_entries_waits_before_another(served):
+    def make_directory(number: int, thread: int) -> object:
+        parent = served.get(f"data/{number % 50}").number
+        return ask(served.tree, MKDIR, parent, bytes(8) + b"%d\0" % number, thread)
+
+    for number in range(50):
+        served.make_directory(f"data/{number}")
+    parked = next(number for number in range(10_000) if make_directory(number, thread=1) is None)
+    assert make_directory(parked, thread=2)[0] == 0
 
 
 def test_container_ids_are_stored_as_the_container_sees_them():
