@@ -31,7 +31,7 @@ CLOSED_FILES_MAX: Final = 16
 """How many closed files stay on the sidecar's list, for programs that open a database for each request."""
 
 
-class ProgramPhase(enum.Enum):
+class MountPhase(enum.Enum):
     """What the sidecar has said about the program."""
 
     UNKNOWN = enum.auto()
@@ -72,7 +72,7 @@ class PointScheduler:
         self._sender = sender
         self._publisher = publisher
         self._sidecar = sidecar
-        self._phase = ProgramPhase.UNKNOWN
+        self._phase = MountPhase.UNKNOWN
         self._list_number = 0
         self._awaited: AwaitedFlush | None = None
         self._barrier = 0
@@ -91,11 +91,11 @@ class PointScheduler:
     @property
     def is_running(self) -> bool:
         """Whether the sidecar would report the program's exit, and has not."""
-        return self._phase is ProgramPhase.RUNNING and self._sidecar.is_open
+        return self._phase is MountPhase.RUNNING and self._sidecar.is_open
 
     def on_new_sidecar(self) -> None:
         """Begin again with the empty list."""
-        self._phase = ProgramPhase.UNKNOWN
+        self._phase = MountPhase.UNKNOWN
         self._list_number = 0
         self._awaited = None
         self._names.listed = set()
@@ -108,20 +108,20 @@ class PointScheduler:
         self._sent_status = None
         if self._awaited is not None:
             self._awaited = self._awaited._replace(barrier=0)
-        if self._phase is ProgramPhase.REPORTED:
-            self._phase = ProgramPhase.EXITED
+        if self._phase is MountPhase.REPORTED:
+            self._phase = MountPhase.EXITED
 
     def on_take(self, take: TakePoint) -> None:
         """Take a point, or ask for what it still needs."""
         self._tree.quota.is_seeding = False
         self._barrier = max(self._barrier, take.barrier)
         if take.is_last:
-            if self._phase is ProgramPhase.RUNNING:
+            if self._phase is MountPhase.RUNNING:
                 self._tree.walks.append(self._publisher.finish())
-            self._phase = ProgramPhase.EXITED
+            self._phase = MountPhase.EXITED
             self._awaited = None
             return
-        self._phase = ProgramPhase.RUNNING
+        self._phase = MountPhase.RUNNING
         if take.list_number == self._list_number:
             awaited = self._awaited
             self._awaited = None
@@ -156,7 +156,7 @@ class PointScheduler:
             self._point_s = min(self._point_s, now_s + LOCAL_DELAY_S)
         if self._awaited is not None or not self._can_take:
             return
-        if self._phase is ProgramPhase.EXITED:
+        if self._phase is MountPhase.EXITED:
             self._finish()
         elif self.is_running:
             if is_urgent and self._buffer.has_changes and not self._sender.unstored_count:
@@ -181,7 +181,7 @@ class PointScheduler:
         self._point_s = 0.0
         self._take(self._barrier)
         if not self._sender.unstored_count:
-            self._phase = ProgramPhase.REPORTED
+            self._phase = MountPhase.REPORTED
             self._sender.send(WorkloadExited())
             self._sidecar.send(encode_server_message(PointTaken()))
 

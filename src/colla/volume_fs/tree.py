@@ -344,7 +344,7 @@ class VolumeTree:
                 self._check_empty(other)
                 freed_bytes = other.charged[0] if other.name_count == 1 else 0
         old_zones = {
-            one.number: self.index.get_place(one.number).zone for one, _ in moves if one.is_directory
+            moved.number: self.index.get_place(moved.number).zone for moved, _ in moves if moved.is_directory
         }
         if old_zones and self.walks:
             raise WalkInProgressError

@@ -102,7 +102,7 @@ def _expand(patterns: Sequence[str], folders: Sequence[str]) -> Patterns:
         for pattern in patterns
         for folder in folders
     }
-    return frozenset(os.fsencode(one + below).decode("latin-1") for one in whole for below in ("", "/*"))
+    return frozenset(os.fsencode(path + below).decode("latin-1") for path in whole for below in ("", "/*"))
 
 
 def _matches(patterns: Patterns, name: bytes) -> bool:

@@ -163,7 +163,7 @@ def change_content(served: ServedStore, model: TreeModel, rng: random.Random) ->
     path = rng.choice(list(model))
     if (content := model[path]) is None:
         assert served.list_names(path) == sorted(
-            one.rpartition("/")[2] for one in model if one.rpartition("/")[0] == path
+            other.rpartition("/")[2] for other in model if other.rpartition("/")[0] == path
         )
         return
     assert served.read(path) == content
@@ -368,7 +368,9 @@ def take(served):
         for frames in sent:
             frames.clear()
         points.on_take(message)
-        barriers = [one.barrier for one in MountFrameDecoder().feed(sent[0]) if getattr(one, "barrier", 0)]
+        barriers = [
+            reply.barrier for reply in MountFrameDecoder().feed(sent[0]) if getattr(reply, "barrier", 0)
+        ]
         return barriers, ServerLineDecoder().feed(bytes(sent[1]))
 
     yield deliver
