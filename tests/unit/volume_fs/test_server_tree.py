@@ -285,7 +285,7 @@ def test_restart_drops_what_a_killed_program_left_half_written_or_deleted(served
 def test_server_reads_nothing_once_its_generation_has_ended(served):
     served.write("data/file", b"text")
     served.commit()
-    served.buffer.drop_stored(served.store.mount_state.epoch)
+    served.restart()
     served.store.begin_mount()
     with pytest.raises(StateReplacedError):
         served.read("data/file")
