@@ -100,7 +100,8 @@ async def measure_takeover(base: Path, mebibytes: int, method: str) -> None:
         async with real_capture(a, method=method) as (directory, confirmed):
             began_s = time.monotonic()
             for number in range(mebibytes // 4):
-                (directory / str(number)).write_bytes(os.urandom(4 << 20))
+                # A full write buffer waits for the node, which runs on this event loop.
+                await asyncio.to_thread((directory / str(number)).write_bytes, os.urandom(4 << 20))
             await confirmed()
             print(f"{method}: {mebibytes} MiB written to both nodes: {time.monotonic() - began_s:.2f} s")
         for how in ("on a standby", "again on the same node"):
