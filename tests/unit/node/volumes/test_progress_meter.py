@@ -13,7 +13,6 @@ from waiting import eventually
 from colla.capture.fallback import materialize
 from colla.capture.fallback.inventory import VolumeInventory
 from colla.capture.file_tree import BLOCK_BYTES, FileTree, VolumeScope
-from colla.capture.protocol import FileEntry
 from colla.core.contract.effects import FenceVolume, FetchVolumeState
 from colla.core.contract.events import (
     CatchUpProgressed,
@@ -44,6 +43,7 @@ async def test_replicating_fetching_and_materializing_report_progress(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(progress_meter, "REPORT_INTERVAL_S", 0.0)
+    monkeypatch.setattr("colla.node.volumes.fallback.listing.MESSAGES_PER_STEP", 4)
     async with three_hosts(tmp_path) as (a, b, c):
         await a.become_primary(b)
         await (await a.launch()).commit(*file(b"photo", randbytes(5 * wire.PART_BYTES)))
@@ -74,16 +74,13 @@ async def test_catch_up_of_a_standby_is_measured_in_bytes(
         assert done == sorted(done) and done[0] == 0 and size_bytes / 2 < done[-1] <= size_bytes
 
 
-def test_scan_of_one_large_file_reports_progress_that_the_node_accepts(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(materialize, "SCAN_PROGRESS_BLOCKS", 2)
+def test_scan_of_one_large_file_reports_progress(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / "video").write_bytes(randbytes(6 * BLOCK_BYTES))
-    early: list[FileEntry] = []
+    steps: list[None] = []
     materializer = materialize.VolumeMaterializer(FileTree(str(tmp_path)), VolumeScope(["data"], []))
-    listed = list(materializer.scan(early.append))
+    listed = list(materializer.scan(lambda: steps.append(None)))
     received = VolumeInventory()
-    assert len(early) == 4
-    assert [received.receive(message) for message in (*early, *listed)][-1]
+    assert len(steps) >= 6
+    assert [received.receive(message) for message in listed][-1]
     assert list(received.to_messages()) == listed
