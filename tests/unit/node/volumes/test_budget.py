@@ -22,7 +22,13 @@ from colla.core.contract.effects import ReplicateFromPrimary
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId
 from colla.model.volume import VolumeBallot, VolumePosition, compute_fitting_size
-from colla.node.volumes.replica.budget import NodeSpace, VolumeSpace, compute_room, count_storable_bytes
+from colla.node.volumes.replica.budget import (
+    NodeSpace,
+    PlainCopy,
+    VolumeSpace,
+    compute_room,
+    count_storable_bytes,
+)
 from colla.node.volumes.snapshots.restore import VolumeRestore
 from colla.node.volumes.storage.path_writer import write_paths
 from colla.node.volumes.storage.store import RESERVE_BYTES
@@ -300,3 +306,18 @@ async def test_node_that_mounts_restores_and_runs_a_volume_of_most_of_its_space(
     await standby.data.prepare_live_directory(SERVICE, is_mounted=True)
     assert standby.data.budget.can_run(SERVICE)
     assert standby.volume_replica.contents.charged_bytes < 1.1 * len(film)
+
+
+async def test_plain_copy_of_a_backup_gives_way_only_between_its_runs(pair: Pair) -> None:
+    _, standby = pair
+    copies = standby.data.budget.backup_copies
+
+    async def delete() -> None:
+        del copies[SERVICE]
+
+    copies[SERVICE] = PlainCopy(12 * MIB, delete, is_in_use=True)
+    film = file(b"film", randbytes(6 * MIB))
+    assert not await store(standby, NEIGHBOR, film)
+    copies[SERVICE].is_in_use = False
+    assert await store(standby, NEIGHBOR, film)
+    assert not copies

@@ -5,7 +5,7 @@
 | `key_values.py` | the key-value store in a snapshot, whose types are in `replica/snapshot_entries.py` |
 | `retention.py` | the one function that decides what is due, what expires and what gives way |
 | `history.py` | one service's snapshots on this node |
-| `volume_histories.py`, `local_volumes.py` | those of all volumes, and what they need of the manager |
+| `volume_histories.py`, `managed_volumes.py` | those of all volumes, and what they need of the manager |
 | `stateless.py`, `archived.py` | snapshots without a volume, and from an earlier membership |
 | `held.py` | all of those together, and who may read and delete them |
 | `rpc.py`, `client.py` | the calls between nodes |

@@ -46,7 +46,7 @@ from colla.node.volumes.snapshots.archived import ArchivedHistory, load_archived
 from colla.node.volumes.snapshots.files import ProgramFiles, SnapshotFiles, list_page, read_subtree
 from colla.node.volumes.snapshots.history import SnapshotHistory, VolumeHistory
 from colla.node.volumes.snapshots.key_values import KeyValueRecorder
-from colla.node.volumes.snapshots.local_volumes import LocalVolumes
+from colla.node.volumes.snapshots.managed_volumes import ManagedVolumes
 from colla.node.volumes.snapshots.restore import offer_snapshot
 from colla.node.volumes.snapshots.rpc import (
     CONFIRM_SNAPSHOT,
@@ -129,7 +129,7 @@ class HeldSnapshots:
         self,
         directory: Path,
         core: Callable[[], Core],
-        volumes: LocalVolumes,
+        volumes: ManagedVolumes,
         objects: ObjectStore,
         object_service: ObjectService,
         rpc: PeerRpc,

@@ -21,7 +21,7 @@ from typing import Final
 
 import msgspec
 
-from colla.capture.protocol import FileEntry, MalformedMessageError
+from colla.capture.protocol import DENSE_BYTES, FileEntry, MalformedMessageError
 from colla.core.contract.events import WriteAcknowledged
 from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
@@ -42,7 +42,7 @@ from colla.node.volumes.replica.volume_replica import VolumeReplica
 from colla.node.volumes.replication.receiving import receive_version, write_difference
 from colla.node.volumes.replication.sending import send_version
 from colla.node.volumes.replication.wire import ReplicationChannel
-from colla.node.volumes.snapshots.local_volumes import LocalVolumes
+from colla.node.volumes.snapshots.managed_volumes import ManagedVolumes
 from colla.node.volumes.snapshots.rpc import SnapshotProof
 from colla.node.volumes.snapshots.tree_spool import PART_DIVISOR, TreeSpool
 from colla.node.volumes.storage.diff import PageSpan, PlannedChange, diff_versions
@@ -50,7 +50,7 @@ from colla.node.volumes.storage.path_writer import TreeReplacement
 from colla.node.volumes.storage.store import VolumeTotals, VolumeVersion
 from colla.node.volumes.transfer.access import IDLE_TIMEOUT_S
 from colla.node.volumes.transfer.tree_stream import TreeStream, bad_data_error, validated_batches
-from colla.volume_fs.rows import DENSE_BYTES, MARKER_INODE
+from colla.volume_fs.rows import MARKER_INODE
 
 ROW_BYTES: Final = 192
 """What a change adds to the store apart from its content."""
@@ -74,7 +74,7 @@ class VolumeRestore:
             node is no longer primary.
     """
 
-    def __init__(self, volumes: LocalVolumes, service: ServiceId) -> None:
+    def __init__(self, volumes: ManagedVolumes, service: ServiceId) -> None:
         self._volumes = volumes
         self._service = service
         self._history = volumes.get_history(service)

@@ -23,7 +23,7 @@ from colla.node.links.peer_rpc import PeerRpc
 from colla.node.volumes.replica.snapshot_entries import SnapshotEntry
 from colla.node.volumes.replica.volume_replica import StorageRole
 from colla.node.volumes.snapshots.client import SnapshotClient
-from colla.node.volumes.snapshots.local_volumes import LocalVolumes
+from colla.node.volumes.snapshots.managed_volumes import ManagedVolumes
 from colla.node.volumes.snapshots.restore import VolumeRestore
 from colla.node.volumes.snapshots.retention import DAY_S
 from colla.node.volumes.snapshots.rpc import (
@@ -60,7 +60,7 @@ class SnapshotService:
     """Acts on the current state of a volume, on this node or on another. Methods raise `CollaError`."""
 
     def __init__(
-        self, core: Callable[[], Core], volumes: LocalVolumes, snapshots: SnapshotClient, rpc: PeerRpc
+        self, core: Callable[[], Core], volumes: ManagedVolumes, snapshots: SnapshotClient, rpc: PeerRpc
     ) -> None:
         self._core = core
         self._volumes = volumes

@@ -15,7 +15,7 @@ from colla.node.volumes.snapshots.history import VolumeHistory
 from colla.node.volumes.snapshots.volume_histories import VolumeHistories
 
 
-class LocalVolumes(Protocol):
+class ManagedVolumes(Protocol):
     """This node's volume replicas. `VolumeManager` implements and describes this."""
 
     histories: VolumeHistories
