@@ -266,13 +266,11 @@ async def test_parallel_uploads_get_the_room_for_which_they_were_admitted(servic
 
 
 @MOUNTED
-async def test_hard_links_cannot_outgrow_the_room(service: Service) -> None:
+async def test_hard_links_take_no_room_for_content(service: Service) -> None:
     server, hosts = service
     await contribute(server, hosts, 24 * MIB)
-    os.link(server.data / "old", server.data / "fits")
-    with pytest.raises(OSError, match="No space"):
-        for number in range(12):
-            os.link(server.data / "old", server.data / f"link{number}")
+    for number in range(24):
+        os.link(server.data / "old", server.data / f"link{number}")
     assert (await server.request("POST")).startswith("200")
 
 

@@ -2,7 +2,8 @@
 
 | file | owns |
 | --- | --- |
-| `volume_replica.py`, `context.py` | its role, versions and threads; what it needs of the node |
+| `volume_replica.py`, `context.py` | its role, store and threads; what it needs of the node |
+| `retained_versions.py` | the versions that it keeps readable |
 | `waiters.py`, `fencing.py` | waiting for its state; work that a fence interrupts |
 | `maintenance.py`, `scrubber.py` | syncing and garbage collection; finding corruption early |
 | `room.py`, `standby_room.py` | whether a write fits here, and on the standbys |

@@ -17,7 +17,6 @@ import contextlib
 import logging
 import math
 import time
-from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -42,7 +41,6 @@ from colla.model.volume import (
     VolumeBlocker,
     VolumeBranch,
     VolumeContents,
-    VolumePosition,
 )
 from colla.node.storage.durable_files import path_exists
 from colla.node.volumes.replica import invariants
@@ -50,11 +48,11 @@ from colla.node.volumes.replica.budget import NO_SPACE, NodeBudget
 from colla.node.volumes.replica.context import StorageRole as StorageRole
 from colla.node.volumes.replica.context import VolumeContext as VolumeContext
 from colla.node.volumes.replica.maintenance import ReplicaMaintenance
+from colla.node.volumes.replica.retained_versions import RetainedVersions
 from colla.node.volumes.replica.room import ReplicaRoom
 from colla.node.volumes.replica.scrubber import StoreScrubber
 from colla.node.volumes.replica.snapshot_entries import HistoryRecord
 from colla.node.volumes.replica.spools import Spool
-from colla.node.volumes.replica.waiters import AwaitableState
 from colla.node.volumes.storage.store import (
     EMPTY_VERSION,
     CorruptPageError,
@@ -76,11 +74,6 @@ LAST_COPY_FILES = "damaged-*.db"
 """Corrupt stores that no other node could replace. Unlike `CORRUPT_STORE_FILE`, they never give way."""
 LIVE_DIRECTORY = "live"
 """Holds the plain files of the fallback. With a mount, it is empty, and the running replica locks it."""
-RECENT_MAX = 64
-"""How many recent versions are retained.
-
-A peer at one of them needs no full comparison, even after a failover.
-"""
 RECENT_S = 20.0
 """How long a recent version is retained."""
 GIVE_WAY_S = 1.0
@@ -99,7 +92,7 @@ def rename_store(path: Path, target: Path) -> None:
             path.with_name(path.name + suffix).replace(target.with_name(target.name + suffix))
 
 
-class VolumeReplica(AwaitableState):
+class VolumeReplica(RetainedVersions):
     """This node's stored copy of one service's volume.
 
     Methods that access the disk raise `CollaError`.
@@ -121,11 +114,6 @@ class VolumeReplica(AwaitableState):
         self.gate = GateState()
         self.violation: VolumeInvariantViolated | None = None
         """The report of a violated invariant, after which it stays fenced and its gate stays closed."""
-        self.head = self.synced = self.committed = EMPTY_VERSION
-        self.history = HistoryRecord()
-        """The snapshots. `VolumeHistory` sets this, which protects their versions from collection at once."""
-        self.synced_history = self.history
-        self._written_history = self.history
         self.generation = 0
         """How many times the volume has changed to a state that no local replica wrote."""
         self.unrepaired = 0
@@ -135,7 +123,6 @@ class VolumeReplica(AwaitableState):
         self.fenceable_tasks = BackgroundTasks()
         self.write_lock = asyncio.Lock()
         """Held by the one task that may use the store's open version."""
-        self.pins: Counter[int] = Counter()
         self.before_advance: Callable[[VolumeVersion], None] = lambda successor: None
         """Is called with each committed version, while `head` is still the one before."""
         self.on_commit: Callable[[VolumeVersion, VolumeVersion], None] = lambda before, head: None
@@ -149,7 +136,6 @@ class VolumeReplica(AwaitableState):
         self.staged_s = -math.inf
         """When chunks were last staged, in seconds of `time.monotonic()`."""
         self._store: VolumeStore | None = None
-        self._recent: deque[tuple[float, VolumeVersion]] = deque(maxlen=RECENT_MAX)
         self._thread = WatchedThread("volume")
         self._sync_thread = WatchedThread("volume-sync")
         self._maintenance = ReplicaMaintenance(self)
@@ -308,11 +294,6 @@ class VolumeReplica(AwaitableState):
         self._written_history = self.history
         return store
 
-    def _reset_versions(self, head: VolumeVersion) -> None:
-        self.head = self.synced = head
-        self.committed = EMPTY_VERSION
-        self._recent.clear()
-
     async def close(self) -> None:
         """Stop background maintenance and close the store file."""
 
@@ -434,38 +415,6 @@ class VolumeReplica(AwaitableState):
                 self.context.post(SegmentStored(self.service, self.context.node, head.position))
             self.notify_waiters()
 
-    def list_recent_versions(self) -> Iterator[VolumeVersion]:
-        """Yield the readable versions at the end of the log, newest first."""
-        yield self.head
-        yield from (version for _, version in reversed(self._recent))
-        yield self.committed
-
-    def mark_committed(self, position: VolumePosition) -> None:
-        """Record that a quorum stores the writes up to `position` (a primary's term and sequence number).
-
-        `committed` becomes the newest locally retained version of the same term that is not beyond
-        `position`. It never moves backward, and it stays unchanged if there is no such version.
-        """
-        for version in self.list_recent_versions():
-            if version.position.ballot == position.ballot and version.position.number <= position.number:
-                self.committed = version if version.number >= self.committed.number else self.committed
-                break
-        self.notify_waiters()
-
-    def list_retained_versions(self) -> Iterator[VolumeVersion]:
-        """Yield the recent versions and those of the snapshots. Pin one before the next wait to read it."""
-        yield from self.list_recent_versions()
-        yield from (entry.version for entry in self.history.entries)
-
-    @contextlib.contextmanager
-    def pinned(self, version: VolumeVersion) -> Iterator[VolumeVersion]:
-        """Protect a currently retained version from garbage collection for the duration of the context."""
-        self.pins[version.number] += 1
-        try:
-            yield version
-        finally:
-            self.pins[version.number] -= 1
-
     # -- snapshots -----------------------------------------------------------------------------------------
 
     @property
@@ -493,23 +442,6 @@ class VolumeReplica(AwaitableState):
                 self.context.post(VolumeContentsChanged(self.service, self.contents))
 
     # -- garbage collection ---------------------------------------------------------------------------------
-
-    @property
-    def held_versions(self) -> set[int]:
-        """The numbers of the versions that stay even if a write needs their space, apart from snapshots."""
-        self.pins = +self.pins
-        # Higher ones belong to an earlier file.
-        pinned = (number for number in self.pins if number <= self.head.number)
-        return {self.head.number, self.committed.number, *pinned}
-
-    @property
-    def versions_in_use(self) -> set[int]:
-        """The numbers of all versions that garbage collection keeps."""
-        return {
-            *self.held_versions,
-            *(version.number for version in self.list_recent_versions()),
-            *(entry.version.number for entry in (*self.history.entries, *self._written_history.entries)),
-        }
 
     async def collect_garbage(self, *, including_staged: bool = False) -> None:
         """Free the disk space of versions that are no longer in use, and optionally of all staged chunks."""
