@@ -17,12 +17,12 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import msgspec
-from colla.node.volumes.storage.path_reader import PathReader
 
 from colla.capture import protocol as capture
+from colla.node.volumes.storage.path_reader import PathReader
 from colla.node.volumes.storage.store import NoRoomError, VolumeStore
 from colla.volume_fs import protocol as mount
-from colla.volume_fs.changes import PageChange, decode_changes
+from colla.volume_fs.changes import InodeChange, PageChange, decode_changes
 from colla.volume_fs.rows import MountState
 
 T = TypeVar("T")
@@ -35,7 +35,7 @@ class StoreNode:
     Attributes:
         store: The store, which only functions that are passed to `call` may use.
         capacity_bytes: Epochs that would make the store larger are refused.
-        pages_bytes: How much content the epochs have had.
+        pages_bytes: How much content of replicated files the epochs have had.
         on_consistency_point: Called after each commit that changes the replicated state. `flush` raises its
             errors.
     """
@@ -206,7 +206,10 @@ class StoreNode:
         except NoRoomError:
             self.send(mount.EpochRefused(epoch.number))
             return
-        self.pages_bytes += sum(len(change.data) for change in changes if isinstance(change, PageChange))
+        inodes = (change for change in changes if isinstance(change, InodeChange))
+        local = {change.inode for change in inodes if change.record and not change.record.links}
+        pages = (change for change in changes if isinstance(change, PageChange))
+        self.pages_bytes += sum(len(change.data) for change in pages if change.inode not in local)
         if epoch.is_point:
             is_shared = store.has_shared_changes
             position = store.metadata.head.position

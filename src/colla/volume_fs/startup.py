@@ -35,6 +35,13 @@ def open_fixed_tree(reader: StoreReader, version: int) -> VolumeTree:
 def open_tree(reader: StoreReader, config: VolumeServerConfig) -> VolumeTree:
     """Return the newest rows as a tree that has the configured directories. Its `walks` apply new rules."""
     buffer = WriteBuffer(reader)
+    try:
+        return _prepare_tree(buffer, config)
+    finally:
+        buffer.settle()  # After an error, a read transaction would outlive its connection.
+
+
+def _prepare_tree(buffer: WriteBuffer, config: VolumeServerConfig) -> VolumeTree:
     quota = VolumeQuota(buffer, config["bytes_max"], config["spare_bytes"])
     root_zone = make_root_zone(config["folders"], config["ignore"], config["background"])
     tree = VolumeTree(InodeTable(buffer, quota), root_zone)
@@ -82,11 +89,13 @@ def _add_shadow(tree: VolumeTree, directory: int, rules: bytes) -> None:
 
 
 def _make_directories(tree: VolumeTree, folder: str, rules: bytes) -> int:
-    """Create a directory with its ancestors, in place of any other kind of entry, and return its number."""
+    """Create a directory with its ancestors, in place of any local file, and return its number."""
     directory = ROOT
     for name in os.fsencode(folder).split(b"/"):
         link = tree.index.locate(directory, name)
         if (inode := tree.index.find(link)) and not inode.is_directory:
+            if inode.links:  # It may be the service's database, whose path was declared by mistake.
+                raise SystemExit(f"/{folder} is not a directory in the volume; persist its parent instead")
             _delete(tree, link, inode)
             inode = None
         directory = (inode or tree.create(link, DIRECTORY_MODE)).number

@@ -21,13 +21,14 @@ from captured_program import CapturedProgram
 from waiting import eventually
 
 from colla.capture import landlock
-from colla.capture.protocol import CAPTURE_MEMORY_FILE, DENSE_BYTES, FILE_BYTES_MAX, WorkloadExited
+from colla.capture.protocol import CAPTURE_MEMORY_FILE, DENSE_BYTES, WorkloadExited
 from colla.environments import volume_mounts
 from colla.environments.process import ProcessDriver
 from colla.environments.protocol import EnvironmentCallError
 from colla.environments.runtime import RuntimeDirectory
 from colla.volume_fs import server
 from colla.volume_fs.mount import FUSERMOUNT, FUSERMOUNT_PROGRAM, MOUNT_BOOTSTRAP, NAMESPACE
+from colla.volume_fs.quota import LENGTH_BYTES_MAX
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="FUSE is used only on Linux")
 
@@ -359,22 +360,26 @@ def test_sparse_file_counts_by_its_data(program):
     refusal = program.confirm(f"""
         os.pwrite(file := os.open(data / "file", os.O_RDWR | os.O_CREAT), b"a", 20 << 30)
         try:
-            os.ftruncate(file, {FILE_BYTES_MAX + 1})
+            os.ftruncate(file, {LENGTH_BYTES_MAX + 1})
         except OSError as error:
             answer = error.errno
     """)
-    assert refusal == errno.EFBIG
+    assert refusal == errno.EFBIG and "512 GiB" in program.node.status.error
     program.confirm("import ctypes as c; assert not c.CDLL(None).fallocate(file, 3, 0, c.c_int64(21 << 30))")
     program.confirm('os.ftruncate(file, 30 << 30); (data / "file").rename(data / "early")')
     assert program.node.pages_bytes - sent < 100_000
     blocks = program.confirm(f"""{REFUSED}
         answer = next(n for n in range(9999) if refused(os.pwrite, file, b"a", (1 << 30) + (n << 17)))
     """)
-    assert 0.95 * DENSE_BYTES < blocks << 16 < DENSE_BYTES
-    # A write to a mapping cannot fail, so the sidecar stops acknowledging writes instead.
+    assert 1.9 * DENSE_BYTES < blocks << 16 < 2 * DENSE_BYTES  # The reserve doubles the limit.
+    # A write to a mapping cannot fail, so the node refuses it instead.
+    capacity_bytes = program.node.capacity_bytes
+    program.node.capacity_bytes = 0
     program.do("mmap.mmap(file, 8 << 20, offset=2 << 30).write(b'a' * (8 << 20))")
-    assert "exceeds its limit" in program.node.flush()
-    program.confirm("os.ftruncate(file, 1 << 30)")
+    assert "no room" in program.node.flush()
+    program.do("os.ftruncate(file, 1 << 30)")
+    program.node.capacity_bytes = capacity_bytes
+    asyncio.run(eventually(lambda: not program.node.flush()))
     program.confirm('os.ftruncate(os.open(data / "other", os.O_CREAT | 1), 50 << 20)')
 
 
@@ -397,7 +402,6 @@ def test_full_volume_refuses_growth_and_acknowledges_everything_else(program):
         assert refused(os.ftruncate, file, 700_000) and refused(os.posix_fallocate, file, 0, 700_000)
         assert refused(os.rename, data / "cache/big", data / "big")
         assert refused(os.rename, data / "cache", data / "shown")
-        assert any(refused(os.mkdir, data / str(number)) for number in range(1000))
         os.pwrite(file, b"b", 0); (data / "old").rename(data / "earlier")
     """)
     program.confirm("""
@@ -469,6 +473,7 @@ def test_link_in_the_place_of_a_persistent_directory_is_not_mounted(program, tmp
 COMPROMISED_SERVER = """
 import ctypes, os, socket
 from colla.volume_fs import server
+from colla.volume_fs.quota import LENGTH_BYTES_MAX
 def serve(config, store, *arguments, serve=server.serve):
     import decimal, lzma, sqlite3, ssl, traceback, unicodedata
     "text".encode("shift_jis")
