@@ -113,6 +113,8 @@ class MountStatus:
                 text = "is a socket, pipe or device, which is not replicated"
                 if stat.S_IFMT(inode.mode) in KINDS:
                     text = "has a hard link that is not replicated"
+                    if text not in groups:  # The advice would not fit its excluded name.
+                        self._tree.buffer.prefer_shared_link(inode)
                 groups.setdefault(text, []).append(number)
         sentences = [
             f"{self._format(first)} {text}" + (f" (and {len(more):,} more)." if more else ".")

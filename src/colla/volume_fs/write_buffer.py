@@ -268,6 +268,13 @@ class WriteBuffer:
                 return link
         raise CorruptRowError("a name is missing")
 
+    def prefer_shared_link(self, inode: Inode) -> None:
+        """Make `get_link` return a replicated name of a file, if one is quickly found."""
+        for link in self._list_possible_links(inode.number):
+            if (target := self.find_name(*link)) and target.inode == inode.number and not target.state:
+                inode.link = link
+                return
+
     def _list_possible_links(self, number: int) -> Iterator[Link]:
         reader = self.read_store()
         yield from ((row.parent, row.name) for row in reader.list_links(number, 1, self.version))

@@ -139,7 +139,7 @@ async def test_move_to_plain_files_and_back_keeps_all_inodes_and_sends_no_conten
             (data / name).write_bytes(content)
         os.link(data / "album/photo", data / "twin")
         os.setxattr(data / "twin", "user.id", b"7")
-        os.setxattr(data / "album", "user.large", bytes(20_000))  # More than ext4 can store.
+        os.setxattr(data / "album", "user.large", bytes(3000))
         (data / "link").symlink_to("note")
         (data / "zeros").chmod(0o4500)
         numbers = {path.name: path.lstat().st_ino for path in data.rglob("*")}

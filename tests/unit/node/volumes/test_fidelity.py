@@ -242,7 +242,6 @@ ROOT_ONLY = pytest.mark.skipif(os.geteuid() != 0, reason="only root can set this
 UNREPLICATED = [
     (os.mkfifo, "is a socket, pipe or device"),
     (lambda path: os.mknod(path, stat.S_IFSOCK), "is a socket, pipe or device"),
-    (make_file(lambda path: path.chmod(0o4755)), "setuid or setgid"),
     (make_file(lambda path: os.link(path, path.with_name("a.tmp"))), "has a hard link"),
 ]
 
@@ -253,7 +252,8 @@ UNREPLICATED = [
     [
         *(pytest.param("tracking", *case, marks=TRACKING.marks) for case in UNREPLICATED),
         *(("freeze", *case) for case in UNREPLICATED),
-        # The tracking file system refuses these.
+        # A mount keeps or refuses these.
+        ("freeze", make_file(lambda path: path.chmod(0o4755)), "setuid or setgid"),
         ("freeze", make_file(lambda path: os.setxattr(path, "system.posix_acl_access", ACL)), "has an ACL"),
         ("freeze", make_long_path, "its path is too long"),
         pytest.param("freeze", make_file(lambda path: os.chown(path, 7, 7)), "has an owner", marks=ROOT_ONLY),
@@ -271,13 +271,23 @@ def test_what_is_not_replicated_is_reported_until_it_is_deleted(service, make, t
     assert not service.report()
 
 
+@pytest.mark.extended
+@only_tracking
+def test_a_mount_keeps_a_setuid_bit_without_honoring_it(service):
+    make_file(lambda path: path.chmod(0o4755))(service.data / "tool")
+    service.fail_over()
+    assert stat.S_IMODE((service.data / "tool").stat().st_mode) == 0o4755
+    assert os.statvfs(service.data).f_flag & os.ST_NOSUID
+
+
 @for_each_method
-def test_sqlite_journals_cause_no_batch(service):
+def test_sqlite_journals_cause_no_batch(service, method):
     with contextlib.closing(sqlite3.connect(service.data / "db", isolation_level=None)) as db:
         db.executescript("pragma journal_mode=wal; create table a(x)")
         service.commit()
         batches = service.point_count
-        for name in ("other-journal", "a.tmp"):
+        # A mount stores each rollback journal, which only a writer creates.
+        for name in ("other-journal", "a.tmp") if method == "freeze" else ("a.tmp",):
             (service.data / name).touch()
             (service.data / name).unlink()
         service.commit()

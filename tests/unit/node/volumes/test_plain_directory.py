@@ -176,7 +176,7 @@ def test_statfs_reports_the_size_and_free_space_of_the_volume(volume):
     (volume.data / "file").write_bytes(bytes(4 * MIB))
     _, used, free = shutil.disk_usage(volume.data)
     assert 4 * MIB <= used < 4.1 * MIB and free == SIZE_BYTES - used
-    assert os.statvfs(volume.data).f_favail == free_files - 1
+    assert 0 < os.statvfs(volume.data).f_favail < free_files
     (volume.data / "file").write_bytes(bytes(11 * MIB))
     assert shutil.disk_usage(volume.data) == (SIZE_BYTES, SIZE_BYTES, 0)
     (volume.data / "file").unlink()

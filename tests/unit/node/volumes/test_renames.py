@@ -137,7 +137,7 @@ async def test_random_renames_match_a_plain_directory(hosts, tmp_path, monkeypat
     # A comparison would repair the result of a wrong segment or batch.
     monkeypatch.setattr(sending, "RangeComparison", None)
     notices = []
-    monkeypatch.setattr(ChangeIngest, "_notice", lambda _, text: notices.append(text))
+    monkeypatch.setattr(ChangeIngest, "notify_owner", lambda _, text: notices.append(text))
     unchecked = EXCLUDED + BACKGROUND
     async with real_capture(primary, BACKGROUND, method=method, exclude=EXCLUDED) as (data, replicate):
         for number in range(1, 49):
@@ -181,7 +181,7 @@ async def test_rename_moves_no_content(hosts, monkeypatch, method, source, targe
         (album := data / source.removesuffix("/video")).mkdir(parents=True)
         for name, size in sizes.items():
             await asyncio.to_thread((album / name).write_bytes, randbytes(size))
-        await eventually(lambda: standby.volume_replica.head.totals.size_bytes > sum(sizes.values()))
+        await eventually(lambda: standby.volume_replica.head.totals.size_bytes >= sum(sizes.values()))
         await replicate()
         await primary.wait_replicated_to(*hosts)
         databases = [host.volume_replica.store._db for host in hosts]

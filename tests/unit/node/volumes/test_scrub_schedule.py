@@ -14,14 +14,14 @@ from colla.node.volumes.storage.scrub_schedule import SCRUB_INTERVAL_S
 
 async def test_scrub_keeps_its_schedule_across_restarts(tmp_path, monkeypatch) -> None:
     delays = [0.0]
-    sleep = asyncio.sleep
+    timeout = asyncio.timeout
     monkeypatch.setattr(scrubber, "VERIFY_AFTER_S", 0.0)
     async with three_hosts(tmp_path) as (host, _, _):
         await host.become_primary()
         await eventually((host.volume_replica.directory / scrubber.SCRUB_MARKER).exists)
         await host.data.close()
         monkeypatch.setattr(
-            asyncio, "sleep", lambda delay_s, *more: delays.append(delay_s) or sleep(delay_s, *more)
+            asyncio, "timeout", lambda delay_s: delays.append(delay_s or 0.0) or timeout(delay_s)
         )
         monkeypatch.setattr(
             type(host.volume_replica.scrubber), "verify", lambda *_: pytest.fail("scrubbed again")
