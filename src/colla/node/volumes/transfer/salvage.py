@@ -57,6 +57,8 @@ class StoreFile(SqliteFile):
             match self.read_row(cell):
                 case [b"table", bytes(name), _, int(root), _]:
                     self.roots[name.decode(errors="replace")] = root
+                case _:
+                    continue
 
     def list_rows(self, table: str) -> Iterator[list[Any] | None]:
         """Yield the result of `read_row` for each row that can be found."""
@@ -69,6 +71,8 @@ class StoreFile(SqliteFile):
                 case [_, bytes(value), checksum] if hash_bytes(value) == checksum:
                     with contextlib.suppress(*DECODE_ERRORS):
                         return msgspec.msgpack.decode(value, type=record_type)
+                case _:
+                    continue
         return None
 
 
@@ -113,6 +117,8 @@ class _SurvivingRows:
                         self._inodes[inode] = (born, value)
                         self.numbers[inode] = inode
                         self.total += rows.weigh_inode(inode, row)
+                case _:
+                    continue
 
     def _load_names(self) -> None:
         for columns in self._file.list_rows("names"):
@@ -124,6 +130,8 @@ class _SurvivingRows:
                         self.numbers[parent] = parent
                         self.named[inode] = True
                         self.total += rows.weigh_name(row)
+                case _:
+                    continue
 
     def _load_blocks(self) -> None:
         for columns in self._file.list_rows("blocks"):
@@ -133,6 +141,8 @@ class _SurvivingRows:
                     if self._is_visible(born, died) and rows.compute_block_checksum(inode, row) == checksum:
                         self._blocks[inode.to_bytes(8) + block.to_bytes(8)] = row
                         self.numbers[inode] = inode
+                case _:
+                    continue
 
     def find_inode(self, inode: int) -> InodeRow | None:
         found = self._inodes.get(inode)
