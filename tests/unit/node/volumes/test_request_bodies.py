@@ -33,7 +33,7 @@ from colla.gateway.identity_proxy import IdentityProxyStream, RequestSummary
 from colla.gateway.output_gate import OutputGateStream, ReplicationWaiter
 from colla.model.ids import ServiceId
 from colla.model.volume import GateState
-from colla.node.volumes.ingest import change_ingest as ingest
+from colla.node.volumes.ingest import lag
 from colla.node.volumes.replica import spools
 from colla.node.volumes.replication import chunk_transfer
 from colla.node.volumes.storage.store import RESERVE_BYTES
@@ -156,7 +156,7 @@ async def test_chunked_body_is_precopied_while_it_passes(
     group: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     program, _, b = group
-    monkeypatch.setattr(ingest, "LARGE_BODY_LAG_S", 3600.0)
+    monkeypatch.setattr(lag, "LARGE_BODY_LAG_S", 3600.0)
     client = await program.send(CHUNKED_PUT, b"2\r\n%b\r\n" % FILM[:2])
     assert await program.receive_body(FILM[:2] + b"\r\n")
     rest = b"%x\r\n%b\r\n0\r\n\r\n" % (len(FILM) - 2, FILM[2:])
@@ -359,8 +359,8 @@ async def test_only_relaxed_reads_skip_the_gate_and_only_with_lag_and_a_lease(
     skips: bool,
 ) -> None:
     program, a, _ = group
-    monkeypatch.setattr(ingest, "BULK_LAG_S", 0.0)
-    monkeypatch.setattr(ingest, "CAPTURE_LAG_S", 0.0)
+    monkeypatch.setattr(lag, "BULK_LAG_S", 0.0)
+    monkeypatch.setattr(lag, "CAPTURE_LAG_S", 0.0)
     await a.feed()
     write = await program.sidecar.answer(*file(b"film", FILM[:written_bytes]))
     await eventually(lambda: a.acked[a.node].number == 2)
@@ -388,7 +388,7 @@ async def test_only_a_rename_of_many_entries_makes_the_volume_lag(
     group: Group, monkeypatch: pytest.MonkeyPatch, source: bytes, lags: bool
 ) -> None:
     program, a, _ = group
-    monkeypatch.setattr(ingest, "BULK_LAG_S", 0.0)
+    monkeypatch.setattr(lag, "BULK_LAG_S", 0.0)
     await a.feed()
     photos = [FileEntry(b"album/%d" % number, FILE) for number in range(300)]
     await program.sidecar.send(FileEntry(b"album", DIRECTORY), *photos, ConsistencyPoint())
@@ -401,7 +401,7 @@ async def test_volume_lags_until_a_standby_has_stored_a_renamed_directory(
     group: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     program, a, _ = group
-    monkeypatch.setattr(ingest, "BULK_LAG_S", 0.0)
+    monkeypatch.setattr(lag, "BULK_LAG_S", 0.0)
     await a.feed()
     first = await program.sidecar.answer(*file(b"photo", FILM[:9]))
     await eventually(lambda: a.acked[a.node].number == 2)
