@@ -383,9 +383,9 @@ async def test_only_relaxed_reads_skip_the_gate_and_only_with_lag_and_a_lease(
     await client.abort()
 
 
-@pytest.mark.parametrize(("source", "lags"), [(b"album", True), (b"album/1", False)])
-async def test_only_a_rename_of_many_entries_makes_the_volume_lag(
-    group: Group, monkeypatch: pytest.MonkeyPatch, source: bytes, lags: bool
+@pytest.mark.parametrize("source", [b"album", b"album/1"])
+async def test_a_rename_of_any_size_is_a_small_write(
+    group: Group, monkeypatch: pytest.MonkeyPatch, source: bytes
 ) -> None:
     program, a, _ = group
     monkeypatch.setattr(lag, "BULK_LAG_S", 0.0)
@@ -394,7 +394,7 @@ async def test_only_a_rename_of_many_entries_makes_the_volume_lag(
     await program.sidecar.send(FileEntry(b"album", DIRECTORY), *photos, ConsistencyPoint())
     await program.sidecar.send(PathRename(b"moved", source), ConsistencyPoint())
     await eventually(lambda: a.acked[a.node].number == 3)
-    assert (program.ingest.lag_since_s < math.inf) == lags
+    assert program.ingest.lag_since_s == math.inf
 
 
 async def test_volume_lags_until_a_standby_has_stored_a_renamed_directory(
