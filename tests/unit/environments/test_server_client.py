@@ -31,7 +31,9 @@ def connected(tmp_path):
 def receive_points(client: ServerClient, server: socket.socket) -> list[TakePoint]:
     client.close()
     with server.makefile("rb") as lines:
-        return [one for one in ServerLineDecoder().feed(lines.read()) if isinstance(one, TakePoint)]
+        return [
+            message for message in ServerLineDecoder().feed(lines.read()) if isinstance(message, TakePoint)
+        ]
 
 
 def test_barrier_of_an_earlier_connection_is_not_passed_on(connected):
