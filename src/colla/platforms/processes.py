@@ -45,6 +45,18 @@ WINDOWS_EXITS_OVER_QUOTA: Final = (1816, 0xC0000044)
 SYS_PIDFD_SEND_SIGNAL = 424
 SYS_PIDFD_OPEN = 434
 
+_DIE_WITH_PARENT = """
+import ctypes, os, sys
+ctypes.CDLL(None).prctl(1, 9)  # PR_SET_PDEATHSIG, SIGKILL
+if os.getppid() == int(sys.argv[1]):
+    os.execv(sys.argv[2], sys.argv[2:])
+"""
+
+
+def tie_to_parent(command: Sequence[str]) -> list[str]:
+    """Wrap a command so that Linux kills it when the thread of this process that starts it ends."""
+    return [sys.executable, "-IS", "-c", _DIE_WITH_PARENT, str(os.getpid()), *command]
+
 
 def start_detached(command: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
     """Start a process that outlives this one and its terminal. An event loop can read its pipes.

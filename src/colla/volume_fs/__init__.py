@@ -14,5 +14,6 @@ The server reads the store, and lays the program's changes over it until the nod
 - `requests`, `device`: the kernel's requests, and when they wait.
 - `protocol`, `connections`, `sender`, `status`: what the server and the node tell each other.
 - `points`, `publisher`: consistency points, and background files.
+- `fixed_version`: the loop that serves one version to a backup instead.
 - `config`, `server`, `mount`: the process, its loop, and how it is mounted and confined.
 """

@@ -64,6 +64,7 @@ class MountConfig(TypedDict):
         filter: The server's seccomp filter in hexadecimal, or "" if there is none for this processor.
         code: The directories from which Python loads modules and libraries.
         server: The server's own settings.
+        version: The version to mount read-only (see `fixed_version`), or None for a program's mount.
     """
 
     method: str
@@ -73,6 +74,7 @@ class MountConfig(TypedDict):
     filter: str
     code: list[str]
     server: VolumeServerConfig
+    version: int | None
 
 
 def main() -> None:
@@ -84,6 +86,9 @@ def main() -> None:
         device, unmounter = _mount_with_helper(config) if config["method"] == FUSERMOUNT else _mount(config)
     except OSError as error:
         sys.exit(f"the volume could not be mounted: {error}")
+    if config["version"] is not None:
+        _send_parent_directory(config)
+        _serve(config, device, unmounter)
     if not os.fork():
         _serve(config, device, unmounter)
     os.close(device)  # A call on the mount would otherwise wait forever for a server that has died.
@@ -98,6 +103,14 @@ def main() -> None:
         sys.exit(f"the volume could not be mounted: {error}")
     if command := sys.argv[2:]:
         os.execv(command[0], command)
+
+
+def _send_parent_directory(config: MountConfig) -> None:
+    """Send the directory above the mount, and the namespace, without which the two would come apart."""
+    directory = os.open(Path(config["mount"]).parent, os.O_PATH)
+    namespace = os.open("/proc/self/ns/mnt", os.O_RDONLY)
+    with socket.socket(fileno=os.dup(config["control"])) as control:
+        socket.send_fds(control, [b"\0"], [directory, namespace])
 
 
 def _open_root(config: MountConfig) -> int:
@@ -129,7 +142,9 @@ def _mount(config: MountConfig) -> tuple[int, None]:
     device = os.open("/dev/fuse", os.O_RDWR)
     # `fusermount3` lets this user unmount, even if root has mounted.
     owner = f"user_id={os.stat(config['mount']).st_uid},group_id={os.getgid()}"
-    options = f"fd={device},rootmode=40000,{owner},default_permissions,allow_other"
+    options = f"fd={device},rootmode=40000,{owner},default_permissions"
+    # With `allow_other`, the kernel admits nobody from outside the mount's user namespace.
+    options += ",allow_other" if config["version"] is None else ",ro"
     flags = ctypes.c_ulong(MS_NOSUID | MS_NODEV | MS_NOATIME)
     _check(_libc.mount(b"colla", os.fsencode(config["mount"]), b"fuse", flags, options.encode()), "mount")
     return device, None
@@ -144,11 +159,12 @@ def _mount_with_helper(config: MountConfig) -> tuple[int, int]:
     command = ["/bin/sh", "-c", script, FUSERMOUNT_PROGRAM, config["mount"]]
     subprocess.run(command, stdin=waiting, start_new_session=True, check=False)
     os.close(waiting)
+    options = "default_permissions,fsname=colla" + ("" if config["version"] is None else ",ro")
     ours, theirs = socket.socketpair()
     with ours:
         with theirs:
             subprocess.run(
-                [FUSERMOUNT_PROGRAM, "-o", "default_permissions,fsname=colla", "--", config["mount"]],
+                [FUSERMOUNT_PROGRAM, "-o", options, "--", config["mount"]],
                 env={**os.environ, "_FUSE_COMMFD": str(theirs.fileno())},
                 pass_fds=[theirs.fileno()],
                 check=False,
@@ -160,7 +176,7 @@ def _mount_with_helper(config: MountConfig) -> tuple[int, int]:
 
 
 def _serve(config: MountConfig, device: int, unmounter: int | None) -> NoReturn:
-    from . import server  # The environment server imports this module only for its settings.
+    from . import fixed_version, server  # Others import this module only for its settings.
 
     for descriptor in {*map(int, os.listdir("/proc/self/fd"))} - {2, device, config["control"], unmounter}:
         with contextlib.suppress(OSError):  # One of them was that of the listing.
@@ -178,7 +194,10 @@ def _serve(config: MountConfig, device: int, unmounter: int | None) -> NoReturn:
     except OSError as error:  # The host's policy or kernel forbids this method, which is not a crash.
         sys.exit(f"the volume's server could not be confined: {error}")
     with contextlib.suppress(ConnectionResetError):  # The replica has ended before it received the root.
-        server.serve(config["server"], str(store), device, control, unmount_on_host)
+        if config["version"] is None:
+            server.serve(config["server"], str(store), device, control, unmount_on_host)
+        else:
+            fixed_version.serve_version(config["server"], str(store), config["version"], device, control)
     sys.exit(0)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import time
 from collections.abc import AsyncIterator, Iterator
@@ -52,7 +53,7 @@ from colla.node.backups.backup_tree import (
     BackupManifest,
     decode_manifest,
     find_restored_program,
-    read_restored_entries,
+    measure_restored_volume,
     read_restored_volume,
 )
 from colla.node.backups.host_client import HOSTED_ADDRESS, make_hosted_address
@@ -474,13 +475,12 @@ async def _restore_backup(call: ApiCall[BackupRestoreRequest]) -> BackupRestoreR
     async with call.node.backups.make_restore_directory() as files:
         with _explain_unreadable(backup):
             await call.operation.wait_unless_canceled(repository.restore(backups[backup], files))
-        entries = await read_restored_entries(files)
-        size_bytes = sum(entry.size for entry in entries)
+        entries, size_bytes = await asyncio.to_thread(measure_restored_volume, files)
         specification, warnings = adapt_specification(call, manifest, name, size_bytes, succeeds=succeeds)
         program = (await call.node.files.put(PutOptions(find_restored_program(files)))).stored
         specification = replace(specification, object=program.object)
         # A volume that was never written must stay so, because it then starts with the program's own files.
-        tree = read_restored_volume(files, entries) if entries else None
+        tree = read_restored_volume(files) if entries else None
         # Whatever exceeded the volume's limit must be holes in sparse files, which take no space.
         volume = manifest.specification.volume
         stored_bytes = min(size_bytes, volume.max_size_bytes) if volume else 0

@@ -5,8 +5,11 @@
 | `schedule.py` | the backup plan, the status of runs, which node runs when, the warnings and retention |
 | `plan_store.py` | sharing plans and statuses among the owner's nodes, encrypted |
 | `coordination.py` | locks among the owner's nodes, and the first key of a new repository |
-| `committed_state.py` | reading a committed state of a volume as a difference, here or from the primary |
-| `backup_tree.py` | the plain files that restic reads and restores |
+| `committed_state.py` | pinning a committed state of a volume, or reading it as a difference |
+| `backup_tree.py` | the files that restic reads and restores |
+| `version_mount.py` | the read-only mount from which restic reads a volume |
+| `plain_copy.py` | its replacement on a node that does not store the volume or cannot mount |
+| `sources.py` | the choice between these two, their lock, and the copy's place in the budget |
 | `restic.py` | running restic |
 | `verification.py` | checking and repairing a repository, and finding the damaged backups |
 | `service.py` | `BackupService`: enabling, scheduling and running backups |

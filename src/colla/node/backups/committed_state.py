@@ -1,8 +1,8 @@
-"""Reads a committed state of a volume as the difference from files that the reader already has.
+"""Pins a committed state of a volume, or reads it as the difference from a plain copy.
 
-The state contains every write that was acknowledged before the read began. It comes from this node's volume
-replica if that has caught up, and otherwise from the primary. The caller then streams its inventory, and the
-primary responds with the changes. Both are chunks of encoded messages of the capture protocol.
+The state contains every write that was acknowledged before the read began. A node that stores the volume
+waits for its own volume replica. Any other streams its inventory to the primary, which responds with the
+changes. Both are chunks of encoded messages of the capture protocol.
 """
 
 from __future__ import annotations
@@ -13,17 +13,20 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from typing import Final
 
 from colla.capture import protocol
-from colla.capture.fallback.inventory import VolumeInventory, diff_inventories
+from colla.capture.fallback.inventory import ENTRIES_MAX, InventoryTooLargeError, VolumeInventory
 from colla.capture.protocol import FileChange, MalformedMessageError
 from colla.core.node import Core
 from colla.core.volumes.requests import DescribeVolume
 from colla.model.errors import CollaError
-from colla.model.ids import NodeId, ServiceId
+from colla.model.ids import NodeId
 from colla.model.service import Service
-from colla.model.volume import NO_POSITION, VolumePosition, VolumeStatus
+from colla.model.volume import NO_POSITION, VolumeStatus
 from colla.node.links.peer_rpc import PeerRpc, RpcMethod
 from colla.node.runner import CoreClient
 from colla.node.volumes import VolumeManager
+from colla.node.volumes.fallback.listing import VolumeListing
+from colla.node.volumes.replica.budget import NodeBudget
+from colla.node.volumes.replica.read_view import ReadView
 from colla.node.volumes.replica.volume_replica import StorageRole
 from colla.node.volumes.snapshots.rpc import (
     CHUNK_BYTES_MAX,
@@ -69,6 +72,11 @@ class CommittedStateReader:
         self._submit = requests.submit
         rpc.register(READ_CHANGES, self._send_changes, authorize=self._authorize)
 
+    @property
+    def budget(self) -> NodeBudget:
+        """The budget of this node's volumes, in which a plain copy counts."""
+        return self._volumes.budget
+
     async def wait_for_primary(self, service: Service) -> VolumeStatus:
         """Return the volume's status once a primary has a quorum. Raises `no_primary` after a minute."""
         for _ in range(round(PRIMARY_WAIT_S / PRIMARY_POLL_S)):
@@ -79,47 +87,40 @@ class CommittedStateReader:
         text = f"The volume of {service.name} has no primary, so its committed state is unknown."
         raise CollaError("no_primary", text, f"Run `colla volume inspect {service.name}` for details.")
 
-    async def read_changes(
-        self, status: VolumeStatus, existing: VolumeInventory
-    ) -> AsyncIterator[list[FileChange]]:
-        """Yield batches of the changes from `existing` to a committed state, at `status` or later."""
+    @contextlib.asynccontextmanager
+    async def pin_local(self, status: VolumeStatus) -> AsyncIterator[ReadView | None]:
+        """Pin a committed version at `status` or later, or yield None if this node has no volume replica."""
         me = self._core().identity.node
-        changes: AsyncIterator[list[FileChange]]
-        if await self._wait_until_committed(status.service, status.confirmed) or status.primary == me:
-            changes = self._read_local(status.service, status.confirmed, existing)
-        else:
-            changes = self._read_remote(status, existing)
-        async for batch in changes:
-            yield batch
+        is_voter = any(me in voters and me != witness for voters, witness in status.voter_sets)
+        # A store that a move has left behind never catches up.
+        is_stored = status.service in self._volumes.services() and (
+            is_voter or self._volumes.get_volume_replica(status.service).role is not StorageRole.FENCED
+        )
+        is_local = is_stored or status.primary == me
+        async with self._pin(status) if is_local else contextlib.nullcontext() as view:
+            yield view
 
-    async def _wait_until_committed(self, service: ServiceId, position: VolumePosition) -> bool:
-        if service not in self._volumes.services():
-            return False
-        local = self._volumes.get_volume_replica(service)
+    @contextlib.asynccontextmanager
+    async def _pin(self, status: VolumeStatus) -> AsyncIterator[ReadView]:
+        local = self._volumes.get_volume_replica(status.service)
+        wanted = status.confirmed
         if local.role is StorageRole.PRIMARY:
             # A write that no response followed, as by `colla exec`, is not acknowledged but expected too.
-            await self._volumes.capture_pending_writes(service)
-            position = max(position, local.head.position)
-        return local.role is not StorageRole.FENCED and await local.wait_until(
-            lambda: local.committed.position >= position, CATCH_UP_S
-        )
-
-    async def _read_local(
-        self, service: ServiceId, position: VolumePosition, existing: VolumeInventory
-    ) -> AsyncGenerator[list[FileChange], None]:
-        local = self._volumes.get_volume_replica(service)
-        if not local.exists or local.committed.position < position:
-            text = "The volume's primary changed during the backup."
-            raise CollaError("no_primary", text, "Try again.")
-        store = local.store
+            await self._volumes.capture_pending_writes(status.service)
+            wanted = max(wanted, local.head.position)
+        await local.wait_until(lambda: local.committed.position >= wanted, CATCH_UP_S)
+        if not local.exists or local.committed.position < status.confirmed:
+            text = "The volume replica that the backup reads does not have all acknowledged writes yet."
+            hint = "Try again when `colla volume inspect SERVICE` shows that it has caught up."
+            raise CollaError("busy", text, hint)
         with local.pinned(local.committed) as version:
-            wanted = await local.build_inventory(version, invalidate_corrupt=False, store=store)
-            async for batch in local.read(version, diff_inventories(existing, wanted), store):
-                yield batch
+            yield ReadView(local, version)
 
-    async def _read_remote(
-        self, status: VolumeStatus, existing: VolumeInventory
+    async def read_changes(
+        self, status: VolumeStatus, view: ReadView | None, existing: VolumeInventory
     ) -> AsyncIterator[list[FileChange]]:
+        """Yield batches of the changes from `existing` to `view`, or else to the primary's committed state."""
+
         async def encode_inventory() -> AsyncIterator[bytes]:
             frames = bytearray()
             for message in existing.to_messages():
@@ -130,7 +131,12 @@ class CommittedStateReader:
 
         request = VolumeRequest(status.service)
         decoder = protocol.CaptureFrameDecoder()
-        chunks = self._rpc.stream(status.primary, READ_CHANGES, request, IDLE_TIMEOUT_S, encode_inventory())
+        if view is not None:
+            chunks = _encode_changes(view, existing)
+        else:
+            chunks = self._rpc.stream(
+                status.primary, READ_CHANGES, request, IDLE_TIMEOUT_S, encode_inventory()
+            )
         try:
             async with contextlib.aclosing(chunks):
                 async for chunk in chunks:
@@ -155,13 +161,23 @@ class CommittedStateReader:
         self, caller: NodeId, request: VolumeRequest, chunks: AsyncIterator[bytes]
     ) -> AsyncGenerator[bytes, None]:
         existing = await _receive_inventory(chunks)
-        position = (await self.wait_for_primary(self._require_service(request))).confirmed
-        await self._wait_until_committed(request.service, position)
-        async with contextlib.aclosing(self._read_local(request.service, position, existing)) as batches:
-            async for batch in batches:
-                frames = b"".join(map(protocol.encode, batch))
-                for at in range(0, len(frames), BATCH_BYTES):
-                    yield frames[at : at + BATCH_BYTES]
+        status = await self.wait_for_primary(self._require_service(request))
+        async with self._pin(status) as view, contextlib.aclosing(_encode_changes(view, existing)) as changes:
+            async for chunk in changes:
+                yield chunk
+
+
+async def _encode_changes(view: ReadView, existing: VolumeInventory) -> AsyncGenerator[bytes, None]:
+    listing = VolumeListing(view.volume_replica, view.version)
+    try:
+        await listing.fill(lambda _: True, lambda: None, hides_corrupt=False)
+    except InventoryTooLargeError:
+        text = f"The volume is too large for a plain copy, which holds {ENTRIES_MAX:,} files and about 1 TB."
+        hint = "Back it up on a node that stores the volume and can mount it."
+        raise CollaError("backup_failed", text, hint) from None
+    async for frames in listing.encode_changes(existing):
+        for at in range(0, len(frames), BATCH_BYTES):
+            yield frames[at : at + BATCH_BYTES]
 
 
 async def _receive_inventory(chunks: AsyncIterator[bytes]) -> VolumeInventory:

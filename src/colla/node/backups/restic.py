@@ -1,7 +1,8 @@
 """Runs restic, version 0.14 or newer, on one repository.
 
 Invariants: the backup key and the credentials reach restic only through its environment or a pipe, and never
-appear in an error. restic does not outlive the call that started it, unless the node is killed.
+appear in an error. restic does not outlive the call that started it, unless the node is killed. While it
+reads a service's files, it dies with the node, because only the node keeps their version pinned.
 
 Source: https://restic.readthedocs.io/en/stable/075_scripting.html
 """
@@ -11,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import logging
 import os
 import re
 import secrets
@@ -34,14 +36,19 @@ from colla.model.text import SSH_LOGIN, SSH_PORT, escape_controls
 from colla.node.backups.host_client import HOSTED_ADDRESS, HostedRepository
 from colla.node.backups.hosted_store import HEX_NAME, HostedFile
 from colla.node.backups.schedule import BackupTarget
+from colla.node.backups.version_mount import VersionMount
 from colla.node.storage.durable_files import path_exists, translate_disk_errors
 from colla.platforms import require_linux
-from colla.tasks import spawn_awaited
+from colla.platforms.processes import tie_to_parent
+from colla.tasks import race, spawn_awaited
+
+log = logging.getLogger(__name__)
 
 HOST_PREFIX = "colla-"
 NAME_TAG = "service="
 SEQUENCE_TAG = "sequence="
 EPOCH_TAG = "epoch="
+ATTEMPT_TAG = "attempt="
 DAMAGED_TAG = "damaged"
 CORRUPT_PACK_TAG = "corrupt-pack="
 RECOVERY_USER = "recovery-file-"
@@ -225,12 +232,14 @@ class ResticRepository:
         members: Sequence[str],
         lock: int,
         epoch: int = 0,
+        mount: VersionMount | None = None,
     ) -> ResticSummary:
         """Store the `members` of `directory` as a backup of the service. A file that is unreadable fails it.
 
         Args:
             lock: The descriptor of the lock on `directory`, which restic holds for as long as it runs.
             epoch: As in `BackupInfo`.
+            mount: The mount on one of the members, if there is one.
         """
         snapshots = await self.list_snapshots()
         host = f"{HOST_PREFIX}{service.hex()}"
@@ -246,11 +255,32 @@ class ResticRepository:
         # That rules out --ignore-inode and --ignore-ctime.
         options = ("--json", "--quiet", f"--host={host}", f"--parent={parents[0]}" if parents else "--force")
         tags = (f"--tag={NAME_TAG}{name}", f"--tag={SEQUENCE_TAG}{sequence}", f"--tag={EPOCH_TAG}{epoch}")
-        output = await self._run("backup", *options, *tags, *members, directory=directory, inherited=(lock,))
+        attempt = f"{ATTEMPT_TAG}{secrets.token_hex(4)}"  # A node that is cut off may use the same sequence.
+        run = partial(self._run, "backup", *options, *tags, f"--tag={attempt}", *members)
+        try:
+            if mount is None:
+                return self._decode_summary(await run(directory=directory, inherited=(lock,)))
+            running = run(directory=mount.directory, inherited=(lock, *mount.descriptors))
+            summary = self._decode_summary(await race(running, mount.repair_pages()))
+            mount.check_complete(summary.files_new + summary.files_changed + summary.files_unmodified)
+        except CollaError:
+            await self._forget_incomplete(attempt)
+            raise
+        return summary
+
+    def _decode_summary(self, output: bytes) -> ResticSummary:
         try:
             return msgspec.json.decode(output.strip().rpartition(b"\n")[2], type=ResticSummary)
         except DECODE_ERRORS:
             raise self._make_error("restic did not report a snapshot") from None
+
+    async def _forget_incomplete(self, attempt: str) -> None:
+        """Remove the snapshot with this tag, which restic saves even if it could not read some files."""
+        try:
+            async with asyncio.timeout(OPEN_TIMEOUT_S):
+                await self.forget([one for one in await self.list_snapshots() if attempt in (one.tags or ())])
+        except (CollaError, TimeoutError) as error:
+            log.warning("cannot remove what a failed backup may have left: %r", error)
 
     async def forget(self, snapshots: Sequence[ResticSnapshot]) -> None:
         """Remove backups. `prune` frees their space."""
@@ -430,10 +460,16 @@ class ResticRepository:
             "RESTIC_PASSWORD": self.target.backup_key,
             "RESTIC_CACHE_DIR": str(cache),
         }
+        command = [program, *arguments]
+        if directory is not None:
+            # The kernel cannot name a working directory in another mount namespace.
+            environment["PWD"] = await asyncio.to_thread(os.path.realpath, directory)
+        if arguments[0] == "backup":
+            command = tie_to_parent(command)
         try:
             # In a session of its own, ssh has no terminal on which to wait for a password.
             process = await asyncio.create_subprocess_exec(
-                program, *arguments, stdin=DEVNULL, stdout=PIPE, stderr=PIPE,
+                *command, stdin=DEVNULL, stdout=PIPE, stderr=PIPE,
                 cwd=directory, env=environment, pass_fds=inherited, start_new_session=True,
             )  # fmt: skip
         except OSError as error:

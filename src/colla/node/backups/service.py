@@ -34,11 +34,9 @@ from colla.model.ids import MemberId, NodeId, ServiceId
 from colla.model.service import Service
 from colla.node.backups import schedule
 from colla.node.backups.backup_tree import (
-    HEADROOM_BYTES,
     MEMBERS,
     PROGRAM,
     BackupManifest,
-    BackupTree,
     remove_directory,
 )
 from colla.node.backups.committed_state import CommittedStateReader
@@ -53,6 +51,7 @@ from colla.node.backups.restic import (
     generate_backup_key,
 )
 from colla.node.backups.schedule import BackupPlan, BackupRunStatus, BackupTarget, RunStatuses
+from colla.node.backups.sources import BackupSources
 from colla.node.backups.verification import RepositoryHealth, select_subset, verify_repository
 from colla.node.links.peer_rpc import PeerRpc
 from colla.node.objects import ObjectStore
@@ -104,9 +103,10 @@ class BackupService:
         notify: Callable[[LocalEvent], None],
         report: Callable[[BackupOutcomeReported | BackupScheduled], None],
     ) -> None:
-        """`directory` holds restic's cache, and the plan and the plain files of each service."""
+        """`directory` holds restic's cache, and the plan and the files of each service."""
         self.reader = reader
         self._directory = directory.absolute()
+        self._sources = BackupSources(self._directory, reader)
         self._core = core
         self._objects = objects
         self._files = files
@@ -404,8 +404,10 @@ class BackupService:
         if core.catalog.is_removed(service_id):
             await self._stop_outdated_run(service_id)
             await self.store.unpublish(service_id)
-            await self._free_files(service_id)
+            await self._sources.remove(service_id)
             return
+        if not self._ticks[service_id] and service_id not in self._running:
+            await self._sources.recover(service_id)
         self._ticks[service_id] += 1
         if service_id not in self._sharing_errors or not self._ticks[service_id] % SHARING_RETRY_TICKS:
             await self._synchronize(service_id)
@@ -415,7 +417,7 @@ class BackupService:
         if service is None or plan is None or service_id in self._running:
             return
         if not plan.interval_s or not self._is_owned(service):
-            await self._free_files(service_id)
+            await self._sources.remove(service_id)
             return
         me = core.identity.node
         runs = self.store.list_runs(service_id)
@@ -453,12 +455,6 @@ class BackupService:
             if not (service and self._is_owned(service)) or plan.status_key != started_under.status_key:
                 task.cancel()
                 await asyncio.wait([task])
-
-    async def _free_files(self, service: ServiceId) -> None:
-        tree = BackupTree(self._directory / service.hex())
-        if tree.files.exists():
-            with tree.locked():
-                await tree.remove_files()
 
     # -- runs -----------------------------------------------------------------------------------------------
 
@@ -574,9 +570,7 @@ class BackupService:
             if is_damaged and health.corrupt_packs:
                 break  # A new backup would refer to the same packs.
             try:
-                summary, problem = await self._back_up(
-                    service, repository, rehash=is_sample_due or is_damaged
-                )
+                summary, problem = await self._back_up(service, repository)
             except CollaError as error:
                 # Otherwise only a successful run prunes, so a full repository would stay full.
                 if error.code == "no_capacity" and not health.has_errors:
@@ -599,32 +593,11 @@ class BackupService:
         hint = health.describe() or "The repository did not keep the new backup. Check its storage."
         raise CollaError("backup_failed", "No backup that can be restored was made.", hint)
 
-    async def _back_up(
-        self, service: Service, repository: ResticRepository, *, rehash: bool
-    ) -> tuple[ResticSummary, str]:
-        """Update the plain files and store them. Return restic's summary, and what the backup lacks."""
-        tree = BackupTree(self._directory / service.id.hex())
+    async def _back_up(self, service: Service, repository: ResticRepository) -> tuple[ResticSummary, str]:
+        """Store the service's files. Return restic's summary, and what the backup lacks."""
         status = await self.reader.wait_for_primary(service)
-        stored = [
-            replica.contents
-            for replica in status.replicas
-            if replica.node == status.primary and replica.contents
-        ]
-        size_bytes = max((contents.size_bytes for contents in stored), default=0)
         volume = service.specification.volume
-        with tree.locked() as lock:
-            if rehash:
-                await tree.drop_stat_cache()
-            try:
-                await tree.update_volume(
-                    partial(self.reader.read_changes, status),
-                    min((size_bytes, *(contents.disk_bytes for contents in stored))),
-                    2 * max(size_bytes, volume.max_size_bytes if volume else 0) + HEADROOM_BYTES,
-                )
-            except CollaError as error:
-                if error.code == "disk_full":
-                    await tree.remove_files()  # The volume replicas need the space more.
-                raise
+        async with self._sources.open(status, volume.max_size_bytes if volume else 0) as (tree, lock, mount):
             # The program is read after the data, because an older program may not understand newer data.
             core = self._core()
             service = core.catalog.service(service.id) or service
@@ -638,7 +611,7 @@ class BackupService:
                 await self._files.ensure_local(program, status.primary)
                 await self._objects.export(program, tree.files / PROGRAM, replace=True)
             summary = await repository.back_up(
-                service.id, service.name, tree.files, MEMBERS, lock, service.origin.epoch
+                service.id, service.name, tree.files, MEMBERS, lock, service.origin.epoch, mount
             )
         problem = (
             f"It lacks the secrets {', '.join(missing)}, which were set before this node joined. Set them "

@@ -18,7 +18,6 @@ import re
 import secrets
 import shutil
 import socket
-import sys
 from collections import deque
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -34,6 +33,7 @@ from colla.node.domains.caddy_download import describe_manual_install
 from colla.node.domains.front import CaddySockets
 from colla.node.domains.probes import CHALLENGE_PATH, PROBE_HOST
 from colla.node.storage.durable_files import remove_tree
+from colla.platforms.processes import tie_to_parent
 from colla.tasks import spawn
 
 VERSION_MIN = (2, 9)
@@ -54,12 +54,6 @@ PROXY_SOCKET = "proxy.sock"
 ADMIN_DIRECTORY = "admin"
 CHALLENGES_DIRECTORY = "challenges"
 ADMIN_SOCKET = f"{ADMIN_DIRECTORY}/admin.sock"
-_DIE_WITH_PARENT = """
-import ctypes, os, sys
-ctypes.CDLL(None).prctl(1, 9)  # PR_SET_PDEATHSIG, SIGKILL
-if os.getppid() == int(sys.argv[1]):
-    os.execv(sys.argv[2], sys.argv[2:])
-"""
 
 
 class ServedCertificate(msgspec.Struct, frozen=True):
@@ -195,7 +189,7 @@ def build_command(program: Path, directory: Path, *, sandboxed: bool) -> list[st
     """Return the command that runs Caddy in `directory` so that it ends with this process."""
     arguments = ["run", "--config", "-"]
     if not sandboxed:
-        return [sys.executable, "-IS", "-c", _DIE_WITH_PARENT, str(os.getpid()), str(program), *arguments]
+        return tie_to_parent([str(program), *arguments])
     libraries = [word for path in ("/usr", "/lib", "/lib64") for word in ("--ro-bind-try", path, path)]
     return [
         *(shutil.which("bwrap") or "bwrap", "--unshare-all", "--unshare-user", "--cap-drop", "ALL"),

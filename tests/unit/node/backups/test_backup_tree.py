@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import os
 import shutil
 import subprocess
+import tracemalloc
 from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
 from random import Random
@@ -13,6 +15,7 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
+from colla.capture.fallback.inventory import VolumeInventory, diff_inventories, locate_hash, resize_hashes
 from colla.capture.protocol import (
     DIRECTORY,
     FILE,
@@ -21,17 +24,20 @@ from colla.capture.protocol import (
     FileEntry,
     PageWrite,
     PathDeletion,
-    VolumeInventory,
 )
 from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
 from colla.model.volume import NO_POSITION
 from colla.node.backups import backup_tree
 from colla.node.backups.backup_tree import ENTRIES, PROGRAM, VOLUME, BackupTree
+from colla.node.backups.plain_copy import PlainCopyWriter
 from colla.node.backups.restic import ResticRepository, ResticSummary, check_target
 from colla.node.backups.schedule import BackupTarget
+from colla.node.backups.sources import lock_directory
 from colla.node.backups.verification import ALL_DATA, verify_repository
-from colla.node.volumes.storage.store import VolumeStore, diff_inventories
+from colla.node.volumes.storage.path_reader import PathReader
+from colla.node.volumes.storage.path_writer import write_paths
+from colla.node.volumes.storage.store import VolumeStore
 
 needs_restic = pytest.mark.skipif(not shutil.which("restic"), reason="restic is not installed")
 SERVICE = ServiceId(bytes(16))
@@ -48,36 +54,44 @@ class BackedUpVolume:
         self.files = self.directory / "files"
 
     def commit(self, *changes: FileChange) -> None:
-        self.store.write(changes, LIMIT_BYTES)
+        write_paths(self.store, changes, LIMIT_BYTES)
         self.store.commit(NO_POSITION)
 
     def list_inventory(self, store: VolumeStore | None = None) -> VolumeInventory:
         store = store or self.store
         inventory = VolumeInventory()
-        list(store.fill_inventory(store.metadata.head, inventory, invalidate_corrupt=False))
+        reader = PathReader(store, store.metadata.head)
+        for stored in reader.walk():
+            inventory.add(entry := stored.entry)
+            hashes = inventory.hashes[entry.path] = resize_hashes(b"", entry.content_bytes)
+            for block, block_hash in reader.list_block_hashes(stored) if hashes else ():
+                hashes[locate_hash(block)] = block_hash
         return inventory
+
+    def _read(self, path: bytes, first_page: int, size_bytes: int) -> PageWrite:
+        reader = PathReader(self.store, self.store.metadata.head)
+        return PageWrite(path, first_page, reader.read(path, first_page, size_bytes))
 
     async def update(self, fail_after: int | None = None) -> list[FileChange]:
         """Update the files as a newly started node would, and return the changes that this took."""
         sent: list[FileChange] = []
 
         async def read_changes(existing: VolumeInventory) -> AsyncIterator[Sequence[FileChange]]:
-            plan = diff_inventories(existing, self.list_inventory())
-            sent.extend(self.store.load_changes(self.store.metadata.head.number, plan))
+            sent.extend(diff_inventories(existing, self.list_inventory(), self._read))
             yield sent[:fail_after]
             if fail_after is not None:
                 raise CollaError("unreachable", "The primary is gone.")
 
-        await BackupTree(self.directory).update_volume(read_changes, 0, LIMIT_BYTES)
+        await PlainCopyWriter(BackupTree(self.files)).update(read_changes, 0, LIMIT_BYTES)
         return sent
 
     async def assert_restores(self, files: Path, scratch: Path) -> None:
-        entries = await backup_tree.read_restored_entries(files)
         with contextlib.closing(VolumeStore(scratch / "restored" / "store.db")) as restored:
-            restored.write(
-                [change async for change in backup_tree.read_restored_volume(files, entries)], LIMIT_BYTES
+            write_paths(
+                restored, [change async for change in backup_tree.read_restored_volume(files)], LIMIT_BYTES
             )
-            assert restored.commit(NO_POSITION).totals == self.store.metadata.head.totals
+            restored.commit(NO_POSITION)
+            assert vars(self.list_inventory(restored)) == vars(self.list_inventory())
         shutil.rmtree(scratch / "restored")
         found = [path.relative_to(files / VOLUME) for path in list_below(files / VOLUME)]
         assert sorted(map(os.fsencode, found)) == sorted(self.list_inventory().entries)
@@ -107,7 +121,7 @@ async def test_random_changes_and_interruptions_end_in_the_exact_state(
     volume: BackedUpVolume, tmp_path: Path
 ) -> None:
     rng = Random(1)
-    for _ in range(25):
+    for _ in range(100):
         for _ in range(4):
             entries = volume.list_inventory().entries
             parent = rng.choice([path for path, entry in entries.items() if entry.kind == DIRECTORY])
@@ -118,10 +132,26 @@ async def test_random_changes_and_interruptions_end_in_the_exact_state(
             changes: list[list[FileChange]] = [
                 make_file(path, data, rng.choice([0, 0o444, 0o4755])),
                 make_file(path, data),
-                [FileEntry(path, DIRECTORY, rng.choice([0, 0o500, 0o2755]), 70, 70)],
+                [
+                    FileEntry(
+                        path,
+                        DIRECTORY,
+                        rng.choice([0, 0o500, 0o2755]),
+                        70,
+                        70,
+                        5,
+                        xattrs=((b"user.a", b"b"),),
+                    )
+                ],
                 [FileEntry(path, SYMLINK, 0o777, target=rng.choice([b"/etc", b"..", b"a"]))],
                 [PathDeletion(path)],
             ]
+            sources = [
+                one for one in entries.values() if one.kind != DIRECTORY and not one.path.startswith(path)
+            ]
+            if sources:
+                source = rng.choice(sources)
+                changes.append([dataclasses.replace(source, path=path, link=source.path)])
             volume.commit(*rng.choice(changes))
         if rng.random() < 0.3:
             with pytest.raises(CollaError, match="gone"):
@@ -162,6 +192,8 @@ async def test_no_file_on_disk_is_setuid(volume: BackedUpVolume) -> None:
         [PageWrite(b"direct", 0, b"evil")],
         make_file(b"../../../outside/victim", b"evil"),
         [PathDeletion(b"../../../outside")],
+        [FileEntry(b"hard", FILE, link=b"link/victim")],
+        [FileEntry(b"hard", FILE, link=b"../../../outside/victim")],
         [FileEntry(b"huge", FILE, size=1 << 40)],
     ],
 )
@@ -181,7 +213,7 @@ async def test_a_malicious_primary_cannot_leave_the_directory(
         async def read_changes(_: VolumeInventory) -> AsyncIterator[Sequence[FileChange]]:
             yield changes
 
-        await BackupTree(tmp_path / "service").update_volume(read_changes, 0, LIMIT_BYTES)
+        await PlainCopyWriter(BackupTree(tmp_path / "service" / "files")).update(read_changes, 0, LIMIT_BYTES)
 
     with pytest.raises(CollaError, match="cannot be backed up"):
         await update(*links, *attack)
@@ -222,15 +254,34 @@ async def test_no_member_of_a_restored_backup_may_be_a_link(
 
 async def test_a_volume_that_does_not_fit_is_refused_before_it_is_read(tmp_path: Path) -> None:
     with pytest.raises(CollaError, match="one more copy"):
-        await BackupTree(tmp_path).update_volume(lambda _: pytest.fail("it was read"), 1 << 60, 1 << 61)
+        await PlainCopyWriter(BackupTree(tmp_path)).update(
+            lambda _: pytest.fail("it was read"), 1 << 60, 1 << 61
+        )
+
+
+async def test_a_restore_does_not_hold_all_entries_in_memory(tmp_path: Path) -> None:
+    async def list_entries() -> AsyncIterator[list[FileEntry]]:
+        for batch in range(50):
+            yield [FileEntry(b"%0200d" % (batch * 1000 + number), FILE) for number in range(1000)]
+
+    count = 0
+    tracemalloc.start()
+    try:
+        await BackupTree(tmp_path).update_entries(list_entries())
+        async for _ in backup_tree.read_restored_volume(tmp_path):
+            count += 1
+        assert backup_tree.measure_restored_volume(tmp_path) == (count, 0) == (50_000, 0)
+        assert tracemalloc.get_traced_memory()[1] < 4 << 20  # The paths alone take 10 MB.
+    finally:
+        tracemalloc.stop()
 
 
 def test_the_files_stay_locked_while_a_restic_outlives_its_node(tmp_path: Path) -> None:
-    with BackupTree(tmp_path).locked() as lock:
+    with lock_directory(tmp_path) as lock:
         orphan = subprocess.Popen(["cat"], stdin=subprocess.PIPE, pass_fds=[lock])
-    with orphan, pytest.raises(CollaError, match="still backing up"), BackupTree(tmp_path).locked():
+    with orphan, pytest.raises(CollaError, match="still backing up"), lock_directory(tmp_path):
         pass
-    with BackupTree(tmp_path).locked():
+    with lock_directory(tmp_path):
         pass
 
 
@@ -284,7 +335,7 @@ async def test_a_missing_restic_is_explained(tmp_path: Path, monkeypatch: pytest
 
 async def back_up(volume: BackedUpVolume, repository: ResticRepository) -> ResticSummary:
     await volume.update()
-    with BackupTree(volume.directory).locked() as lock:
+    with lock_directory(volume.directory) as lock:
         return await repository.back_up(SERVICE, "photos", volume.files, (VOLUME, ENTRIES), lock)
 
 

@@ -20,13 +20,13 @@ from finding_texts import join_findings
 from restic_repositories import KEY, create_fast_repository, install_dated_restic, list_packs, run_restic
 
 from colla.api.backups import BackupInfo, BackupListRequest, BackupRepository
-from colla.capture.file_tree import FileTree, make_stamp
-from colla.capture.protocol import FILE, FileChange, FileEntry, PageWrite, VolumeInventory
+from colla.capture.fallback.inventory import VolumeInventory
+from colla.capture.protocol import BLOCK_BYTES, FILE, FileChange, FileEntry, PageWrite, hash_block
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ObjectId, ServiceId
 from colla.model.service import Service, SignedSpecification, VolumeSpec
 from colla.node.api import backups as api
-from colla.node.backups import backup_tree, restic, schedule
+from colla.node.backups import restic, schedule
 from colla.node.backups.schedule import BackupPlan, BackupTarget
 from colla.node.backups.service import BackupService
 from colla.node.backups.verification import select_subset
@@ -52,17 +52,23 @@ class BackupNode:
         core.catalog.service.return_value = None
         core.catalog.is_removed.return_value = False
         core.membership.owner_of.return_value = b"anna"
-        reader = Mock(wait_for_primary=AsyncMock(return_value=Mock(replicas=())), read_changes=self._read)
+        reader = Mock(
+            wait_for_primary=AsyncMock(side_effect=lambda service: Mock(service=service.id, replicas=())),
+            pin_local=lambda _: contextlib.nullcontext(),
+            read_changes=self._read,
+        )
         objects = MagicMock(export=AsyncMock(side_effect=lambda _, path, replace: path.mkdir(exist_ok=True)))
         self.backups = BackupService(
             base / "backups", lambda: core, reader, Mock(), objects, AsyncMock(), Mock(), Mock(), Mock()
         )
         self.backups._synchronize = AsyncMock()
 
-    async def _read(self, _: object, existing: VolumeInventory) -> AsyncIterator[list[FileChange]]:
+    async def _read(
+        self, _status: object, _view: None, existing: VolumeInventory
+    ) -> AsyncIterator[list[FileChange]]:
         for name, content in self.files.items():
             path = name.encode()
-            if existing.hashes.get(path) != hash_content(self.base, content):
+            if existing.hashes.get(path) != hash_content(content):
                 yield [FileEntry(path, FILE, 0o600, size=len(content)), PageWrite(path, 0, content)]
 
     def enable(self, name: str = "wiki", id_byte: bytes = b"w") -> Service:
@@ -106,10 +112,8 @@ class BackupNode:
         return next((self.repository / "index").iterdir())
 
 
-def hash_content(directory: Path, content: bytes) -> bytes:
-    (directory / "hashed").write_bytes(content)
-    with contextlib.closing(FileTree(str(directory))) as tree:
-        return bytes(tree.hash_blocks(b"hashed", lambda: None))
+def hash_content(content: bytes) -> bytes:
+    return b"".join(hash_block(content[at : at + BLOCK_BYTES]) for at in range(0, len(content), BLOCK_BYTES))
 
 
 def truncate(path: Path) -> None:
@@ -258,11 +262,7 @@ async def test_damage_that_one_service_finds_is_shown_for_the_others_in_the_repo
     assert "newest backup" in join_findings(node.backups.describe_schedule(wiki).findings)
 
 
-async def test_a_plain_copy_that_the_disk_has_corrupted_is_not_stored_in_a_repair(
-    node: BackupNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    stamp = make_stamp(node.base.stat())
-    monkeypatch.setattr(backup_tree, "make_stamp", lambda _: stamp)  # Corruption changes no timestamp.
+async def test_a_plain_copy_that_the_disk_has_corrupted_is_not_stored_in_a_repair(node: BackupNode) -> None:
     await node.backups.back_up_now(wiki := node.enable())
     flip_bit(next(node.base.glob("backups/*/files/volume/photo")))
     node.find_data_pack().unlink()

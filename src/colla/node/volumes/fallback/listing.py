@@ -25,6 +25,7 @@ from colla.capture.protocol import (
 )
 from colla.node.volumes.replica.volume_replica import VolumeReplica
 from colla.node.volumes.storage.path_reader import PathReader
+from colla.node.volumes.storage.store import VolumeVersion
 
 LISTED_PER_STEP: Final = 1024
 """How many entries and hashes are listed in one visit to the store's thread."""
@@ -42,11 +43,11 @@ async def take_in_steps(
 
 
 class VolumeListing:
-    """The inventory of the newest version, which must not change meanwhile. Methods raise `CollaError`."""
+    """The inventory of a version, by default the newest, which must stay. Methods raise `CollaError`."""
 
-    def __init__(self, volume_replica: VolumeReplica) -> None:
+    def __init__(self, volume_replica: VolumeReplica, version: VolumeVersion | None = None) -> None:
         self._volume_replica = volume_replica
-        self._reader = PathReader(volume_replica.store, volume_replica.head)
+        self._reader = PathReader(volume_replica.store, version or volume_replica.head)
         self.inventory = VolumeInventory()
 
     async def fill(

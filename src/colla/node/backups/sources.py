@@ -1,0 +1,174 @@
+"""Gives restic a committed state of a volume: as a mount if possible, and otherwise as a plain copy.
+
+A service's directory has a lock, and the members of its backup in either `mounted/` or `files/`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import sys
+from collections import defaultdict
+from collections.abc import AsyncIterator, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from colla.capture.protocol import FILE, LOCAL_PREFIX, FileEntry
+from colla.environments.runtime import measure_disk_usage
+from colla.model.errors import CollaError
+from colla.model.ids import ServiceId
+from colla.model.volume import VolumeStatus
+from colla.node.backups.backup_tree import VOLUME, BackupTree
+from colla.node.backups.committed_state import CommittedStateReader
+from colla.node.backups.plain_copy import HEADROOM_BYTES, SPACE_HINT, PlainCopyWriter
+from colla.node.backups.version_mount import VersionMount, mount_version, remove_stale_mount
+from colla.node.storage.durable_files import translate_disk_errors
+from colla.node.volumes.fallback.listing import LISTED_PER_STEP, take_in_steps
+from colla.node.volumes.replica.budget import PlainCopy, estimate_plain_bytes
+from colla.node.volumes.replica.read_view import ReadView
+from colla.node.volumes.storage.path_reader import PathReader
+from colla.platforms import require_linux
+from colla.platforms.files import lock_exclusively
+
+MOUNTED: Final = "mounted"
+COPIED: Final = "files"
+
+
+class BackupSource(NamedTuple):
+    """A tree with a current volume. restic inherits `lock`, so that the tree cannot change under it."""
+
+    tree: BackupTree
+    lock: int
+    mount: VersionMount | None = None
+
+
+@contextlib.contextmanager
+def lock_directory(directory: Path) -> Iterator[int]:
+    """Lock a service's directory, and yield the lock's descriptor. Raises `CollaError`."""
+    require_linux("Backups work")
+    with translate_disk_errors(directory):
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        lock = (directory / "lock").open("ab")
+    with lock:
+        try:
+            lock_exclusively(lock.fileno())
+        except BlockingIOError:
+            text = "A restic from before this node's restart is still backing up the service."
+            raise CollaError("busy", text, "Try again when it has finished.") from None
+        yield lock.fileno()
+
+
+class BackupSources:
+    """The files that restic reads on this node. Methods raise `CollaError`."""
+
+    def __init__(self, directory: Path, reader: CommittedStateReader) -> None:
+        self._directory = directory
+        self._reader = reader
+        self._locks: defaultdict[ServiceId, asyncio.Lock] = defaultdict(asyncio.Lock)
+
+    def _get_tree(self, service: ServiceId, name: str) -> BackupTree:
+        return BackupTree(self._directory / service.hex() / name)
+
+    @contextlib.asynccontextmanager
+    async def _locked(self, service: ServiceId) -> AsyncIterator[int]:
+        async with self._locks[service]:
+            with lock_directory(self._directory / service.hex()) as lock:
+                mounted = self._get_tree(service, MOUNTED)
+                await mounted.run(partial(remove_stale_mount, mounted.files / VOLUME))
+                yield lock
+
+    @contextlib.asynccontextmanager
+    async def open(self, status: VolumeStatus, size_bytes_max: int) -> AsyncIterator[BackupSource]:
+        """Provide a state with every write that `status` confirms. `size_bytes_max` is the volume's limit."""
+        service = status.service
+        mounted = self._get_tree(service, MOUNTED)
+        async with self._locked(service) as lock, contextlib.AsyncExitStack() as stack:
+            async with self._reader.pin_local(status) as view:
+                if view is not None:
+                    await mounted.run(partial(os.makedirs, mounted.files / VOLUME, 0o700, exist_ok=True))
+                    async with mount_version(view, mounted.files / VOLUME) as mount:
+                        if mount is not None:
+                            await self._remove_copy(service)
+                            await mounted.update_entries(_list_entries(view, mount))
+                            yield BackupSource(mounted, lock, mount)
+                            return
+                await mounted.remove_files()
+                copy = await stack.enter_async_context(self._using_copy(service))
+                await self._update_copy(copy, status, view, size_bytes_max)
+            yield BackupSource(self._get_tree(service, COPIED), lock)
+
+    @contextlib.asynccontextmanager
+    async def _using_copy(self, service: ServiceId) -> AsyncIterator[PlainCopy]:
+        copy = await self._count_copy(service)
+        copy.is_in_use = True
+        try:
+            yield copy
+        except CollaError as error:
+            if error.code == "disk_full":
+                await self._remove_copy(service)  # The volume replicas need the space more.
+            raise
+        finally:
+            copy.is_in_use = False
+
+    async def _update_copy(
+        self, copy: PlainCopy, status: VolumeStatus, view: ReadView | None, size_bytes_max: int
+    ) -> None:
+        if view is not None and (growth := estimate_plain_bytes(view.version.totals) - copy.size_bytes) > 0:
+            if not await self._reader.budget.free_space(status.service, growth):
+                text = "The disk space that this node contributes has no room for a backup's files."
+                raise CollaError("disk_full", text, SPACE_HINT)
+            copy.size_bytes += growth
+        stored = [one.contents for one in status.replicas if one.node == status.primary and one.contents]
+        size_bytes = max((contents.size_bytes for contents in stored), default=0)
+        await PlainCopyWriter(self._get_tree(status.service, COPIED)).update(
+            partial(self._reader.read_changes, status, view),
+            min((size_bytes, *(contents.disk_bytes for contents in stored))),
+            2 * max(size_bytes, size_bytes_max) + HEADROOM_BYTES,
+        )
+        await self._count_copy(status.service)
+
+    async def _count_copy(self, service: ServiceId) -> PlainCopy:
+        """Measure a service's plain copy, and enter it in the node's budget."""
+
+        async def delete() -> None:
+            if not self._locks[service].locked():  # A write must not wait for a run that has just begun.
+                await self.remove(service)
+
+        tree = self._get_tree(service, COPIED)
+        size_bytes = await tree.run(partial(measure_disk_usage, [tree.files / VOLUME], sys.maxsize))
+        copy = self._reader.budget.backup_copies.setdefault(service, PlainCopy(0, delete))
+        copy.size_bytes = size_bytes
+        return copy
+
+    async def _remove_copy(self, service: ServiceId) -> None:
+        await self._get_tree(service, COPIED).remove_files()
+        self._reader.budget.backup_copies.pop(service, None)
+
+    def _has_files(self, service: ServiceId) -> bool:
+        return any(self._get_tree(service, name).files.exists() for name in (MOUNTED, COPIED))
+
+    async def recover(self, service: ServiceId) -> None:
+        """After the node's start, remove a service's stale mount and count its plain copy."""
+        if self._has_files(service):
+            async with self._locked(service):
+                await self._count_copy(service)
+
+    async def remove(self, service: ServiceId) -> None:
+        """Free the disk space of a service's files."""
+        if self._has_files(service):
+            async with self._locked(service):
+                await self._get_tree(service, MOUNTED).remove_files()
+                await self._remove_copy(service)
+
+
+async def _list_entries(view: ReadView, mount: VersionMount) -> AsyncIterator[list[FileEntry]]:
+    """Yield the entries that a mount shows, and count its files. This also proves that no row is missing."""
+    plan = PathReader(view.volume_replica.store, view.version).plan()
+    async for step in take_in_steps(view.volume_replica, plan, LISTED_PER_STEP):
+        entries = [
+            one for one in step if isinstance(one, FileEntry) and not one.path.startswith(LOCAL_PREFIX)
+        ]
+        mount.file_count += sum(entry.kind == FILE for entry in entries)
+        yield entries

@@ -1,0 +1,88 @@
+"""Serves one retained version read-only, for a backup program that runs as the node's user.
+
+The control socket keeps message boundaries. The server sends `READY`, and then a `PAGE_KEY` for each corrupt
+page, which the node sends back once it has repaired the page. The server ends when that socket does.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import socket
+import sqlite3
+import stat
+import struct
+from typing import Final
+
+from colla.capture.protocol import HASH_BYTES
+from colla.volume_fs.config import VolumeServerConfig
+from colla.volume_fs.device import FuseDevice
+from colla.volume_fs.owners import FileOwners
+from colla.volume_fs.reader import CorruptRowError, StoreReader, connect_read_only
+from colla.volume_fs.requests import StoreFileSystem
+from colla.volume_fs.rows import NEWEST, InodeRow, PageKey
+from colla.volume_fs.startup import open_fixed_tree
+
+READY: Final = b"\1"
+PAGE_KEY: Final = struct.Struct(f"<QQ{HASH_BYTES}s")
+RETRY_MS: Final = 200
+"""How often the deadlines of requests that wait for a repair are checked."""
+CTIME_BITS: Final = 60
+
+
+def make_accessible(mode: int, *, is_directory: bool) -> int:
+    """Return the permissions that a file has in a backup: open to its owner, and without setuid bits."""
+    return mode & 0o777 | (0o700 if is_directory else 0o600)
+
+
+class _BackupReader(StoreReader):
+    """Shows each inode with accessible permissions, and with a ctime that is a hash of its content.
+
+    restic skips a file whose inode number, size, mtime and ctime are as in the last backup, and restores no
+    ctime. The stored one can recur with other content, if a clock is behind after a restore or a failover.
+    """
+
+    def find_inode(self, inode: int, version: int = NEWEST) -> InodeRow | None:
+        if (row := super().find_inode(inode, version)) is None:
+            return None
+        mode = row.record.mode
+        mode = stat.S_IFMT(mode) | make_accessible(mode, is_directory=stat.S_ISDIR(mode))
+        ctime_ns = row.content_sum % (1 << CTIME_BITS)
+        return row._replace(record=row.record._replace(mode=mode, ctime_ns=ctime_ns))
+
+
+def serve_version(
+    config: VolumeServerConfig, store_path: str, version: int, device: int, control: socket.socket
+) -> None:
+    """Serve a version that the node has pinned. Raises `SystemExit` if the store is damaged."""
+
+    def request_repair(page: PageKey) -> None:
+        control.send(PAGE_KEY.pack(*page))
+
+    control.send(READY)
+    owners = FileOwners(config["uid_map"], config["gid_map"], owners=False)
+    try:
+        with contextlib.closing(connect_read_only(store_path)) as connection:
+            tree = open_fixed_tree(_BackupReader(connection), version)
+            _answer_requests(
+                FuseDevice(StoreFileSystem(tree, owners), device, request_repair), device, control
+            )
+    except (CorruptRowError, sqlite3.Error) as error:
+        raise SystemExit(f"the volume's store could not be read: {error}") from error
+
+
+def _answer_requests(requests: FuseDevice, device: int, control: socket.socket) -> None:
+    os.set_blocking(device, False)
+    poller = select.poll()
+    poller.register(device, select.POLLIN)
+    poller.register(control, select.POLLIN)
+    while True:
+        ready = dict(poller.poll(RETRY_MS if requests.has_parked else None))
+        if control.fileno() in ready:
+            if not (repaired := control.recv(PAGE_KEY.size)):
+                return
+            requests.end_repair(*PAGE_KEY.unpack(repaired)[:2])
+        if device in ready and not requests.read_request():
+            return
+        requests.retry_parked()

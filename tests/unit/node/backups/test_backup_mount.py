@@ -1,0 +1,270 @@
+"""Real restic backs up real volume replicas through a mount, and through a plain copy where there is none."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import shutil
+import sys
+import tempfile
+import time
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+from unittest.mock import Mock
+
+import psutil
+import pytest
+from capture_methods import CAN_MOUNT
+from restic_repositories import KEY, create_fast_repository
+from volume_replicas import SERVICE, VolumeHost, apply_changes, file, three_hosts
+from waiting import eventually
+
+from colla.capture.protocol import DIRECTORY, FILE, SYMLINK, FileChange, FileEntry, PageWrite
+from colla.core.contract.effects import FenceVolume
+from colla.model.errors import CollaError
+from colla.model.volume import VolumePosition
+from colla.node.backups import committed_state, version_mount
+from colla.node.backups.backup_tree import ENTRIES, VOLUME, read_restored_volume
+from colla.node.backups.committed_state import CommittedStateReader
+from colla.node.backups.restic import ResticRepository, ResticSummary
+from colla.node.backups.schedule import BackupTarget
+from colla.node.backups.sources import BackupSource, BackupSources
+from colla.node.volumes.snapshots.restore import VolumeRestore
+from colla.node.volumes.storage.path_writer import write_paths
+from colla.platforms.process_identity import ProcessIdentity
+from colla.volume_fs.mount import FUSERMOUNT, NAMESPACE
+
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.skipif(not shutil.which("restic"), reason="restic is not installed"),
+    pytest.mark.skipif(not CAN_MOUNT, reason="only root can mount here"),
+]
+PHOTO = Random(1).randbytes(200_000)
+
+
+class BackupGroup:
+    """Three volume replicas that back up to one repository."""
+
+    def __init__(self, base: Path, hosts: list[VolumeHost]) -> None:
+        self.base = base
+        self.hosts = hosts
+        self.primary = hosts[0]
+        self.repository = ResticRepository(BackupTarget(str(base / "repository"), KEY), base / "cache")
+
+    async def start(self) -> None:
+        await self.primary.become_primary(*self.hosts[1:])
+        await self.commit(*file(b"photo", PHOTO), *file(b"db", b"first"))
+        await self.primary.wait_replicated_to(*self.hosts)
+
+    async def commit(self, *changes: FileChange) -> None:
+        local = self.primary.volume_replica
+        position = VolumePosition(local.ballot, local.head.position.number + 1)
+        await local.run(lambda: write_paths(local.store, changes, 1 << 30))
+        local.advance(await local.run(lambda: local.store.commit(position)))
+        await eventually(lambda: local.committed.position == position)
+
+    def open(self, host: VolumeHost) -> contextlib.AbstractAsyncContextManager[BackupSource]:
+        reader = CommittedStateReader(lambda: Mock(identity=host), host.data, Mock(), Mock())
+        status = Mock(
+            service=SERVICE,
+            primary=self.primary.node,
+            confirmed=self.primary.volume_replica.head.position,
+            replicas=(),
+            voter_sets=[([one.node for one in self.hosts], b"")],
+        )
+        return BackupSources(self.base / "backups" / host.directory.name, reader).open(status, 1 << 30)
+
+    async def store(self, source: BackupSource) -> ResticSummary:
+        tree, lock, mount = source
+        return await self.repository.back_up(SERVICE, "wiki", tree.files, (VOLUME, ENTRIES), lock, 0, mount)
+
+    async def back_up(self, host: VolumeHost) -> ResticSummary:
+        async with self.open(host) as source:
+            return await self.store(source)
+
+    async def restore(self, summary: ResticSummary) -> Path:
+        """Check that a backup is exactly the primary's state, and return the volume as restic restores it."""
+        files = Path(tempfile.mkdtemp(dir=self.base))
+        await self.repository.restore(summary.snapshot_id, files)
+        changes = [change async for change in read_restored_volume(files)]
+        assert apply_changes({}, changes) == await self.primary.tree()
+        return files / VOLUME
+
+    def list_plain_files(self) -> list[Path]:
+        return list(self.base.glob("backups/*/*/*/volume/*"))
+
+
+async def corrupt_photo(*hosts: VolumeHost) -> None:
+    def corrupt() -> None:
+        database = host.volume_replica.store._db
+        query = "UPDATE contents SET data = randomblob(length(data)) WHERE length(data) > 60000"
+        assert database.execute(query).rowcount
+
+    for host in hosts:
+        await host.volume_replica.run(corrupt)
+
+
+@pytest.fixture(params=[NAMESPACE, FUSERMOUNT])
+def method(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
+    monkeypatch.setattr(version_mount, "METHODS", (request.param,))
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def empty_repository(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    create_fast_repository(path := tmp_path_factory.mktemp("restic"))
+    return path
+
+
+@pytest.fixture
+async def group(tmp_path: Path, empty_repository: Path) -> AsyncIterator[BackupGroup]:
+    shutil.copytree(empty_repository, tmp_path / "repository")
+    async with three_hosts(tmp_path) as hosts:
+        await (made := BackupGroup(tmp_path, hosts)).start()
+        yield made
+
+
+def is_mounted_below(directory: Path) -> bool:
+    return str(directory) in Path("/proc/self/mounts").read_text()
+
+
+async def test_all_metadata_is_restored_and_a_mount_replaces_the_plain_copy(
+    group: BackupGroup, method: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    secret = FileEntry(b"closed/\xff\n", FILE, 0o4000, 70, 71, 10**18, 3, xattrs=((b"user.a", b"\0b"),))
+    await group.commit(
+        FileEntry(b".colla", DIRECTORY, 0o755),
+        *file(b".colla/deployed", b"list"),
+        FileEntry(b"closed", DIRECTORY, 0, 33, 33, 12345),
+        secret,
+        PageWrite(secret.path, 0, b"key"),
+        replace(secret, path=b"closed.link", link=secret.path),
+        FileEntry(b"sparse", FILE, size=300_000),
+        FileEntry(b"symlink", SYMLINK, 0o777, mtime_ns=7, target=b"/etc"),
+    )
+    copies = group.primary.data.budget.backup_copies
+    for methods in (), (method,):
+        monkeypatch.setattr(version_mount, "METHODS", methods)
+        files = await group.restore(await group.back_up(group.primary))
+        assert (files / "closed.link").samefile(files / os.fsdecode(secret.path))
+        assert [(files / name).stat().st_mode & 0o7777 for name in ("closed", "closed.link")] == [
+            0o700,
+            0o600,
+        ]
+        if not methods:
+            assert group.list_plain_files() and copies[SERVICE].size_bytes >= len(PHOTO)
+    assert not group.list_plain_files() and not copies and not is_mounted_below(group.base)
+    assert os.getxattr(files / "closed.link", "user.a") == b"\0b"
+    assert (files / "closed").stat().st_mtime_ns == 12345
+
+
+async def test_a_change_that_keeps_size_and_mtime_is_backed_up_across_a_failover_and_a_restore(
+    group: BackupGroup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def expect(host: VolumeHost, content: bytes) -> None:
+        summary = await group.back_up(host)
+        assert (summary.files_new, summary.files_changed) == (0, 1)
+        assert (await group.restore(summary) / "db").read_bytes() == content
+
+    first, second, third = group.hosts
+    monkeypatch.setattr(time, "time_ns", lambda: 1)  # With a clock that is behind, stored ctimes recur.
+    await group.back_up(first)
+    await group.commit(PageWrite(b"db", 0, b"again"))
+    await expect(first, b"again")
+    await first.wait_replicated_to(second, third)
+    await first.do(FenceVolume, b"")
+    await second.become_primary(third)
+    group.primary = second
+    with second.volume_replica.pinned(second.volume_replica.head) as earlier:
+        await group.commit(PageWrite(b"db", 0, b"moved"))
+        await expect(third, b"moved")
+        await VolumeRestore(second.data, SERVICE).restore_version(earlier)
+        await group.commit(PageWrite(b"db", 0, b"other"))
+        await expect(third, b"other")
+        await VolumeRestore(second.data, SERVICE).restore_version(earlier)
+        await expect(second, b"again")
+
+
+async def test_unchanged_files_are_not_read(group: BackupGroup) -> None:
+    await group.back_up(group.primary)
+    await corrupt_photo(*group.hosts)  # Any read of it would fail.
+    assert (await group.back_up(group.hosts[1])).files_unmodified == 3
+
+
+async def test_the_mount_shows_one_version_and_cannot_be_written(group: BackupGroup, method: str) -> None:
+    async with group.open(group.primary) as source:
+        await group.commit(*file(b"photo", b"replaced"))
+        await group.primary.volume_replica.drop_recent_versions()
+        photo = source.mount.directory / VOLUME / "photo"
+        assert photo.read_bytes() == PHOTO
+        with pytest.raises(OSError, match="Read-only"):
+            photo.unlink()
+
+
+async def test_a_corrupt_page_is_repaired(group: BackupGroup) -> None:
+    await corrupt_photo(group.hosts[1])
+    await group.restore(await group.back_up(group.hosts[1]))
+
+
+async def test_a_page_that_nobody_has_fails_the_backup(group: BackupGroup) -> None:
+    await corrupt_photo(*group.hosts)
+    with pytest.raises(CollaError, match="is corrupt"):
+        await group.back_up(group.primary)
+    assert not await group.repository.list_snapshots()
+
+
+async def test_a_server_that_dies_unnoticed_leaves_no_backup(group: BackupGroup, method: str) -> None:
+    others = psutil.Process().children()
+    async with group.open(group.primary) as source:
+        (server,) = (child for child in psutil.Process().children() if child not in others)
+        server.kill()
+        source.mount.repair_pages = asyncio.Event().wait
+        with pytest.raises(CollaError):
+            await group.store(source)
+    assert not await group.repository.list_snapshots()
+
+
+async def test_a_standby_that_lags_waits_or_fails(
+    group: BackupGroup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _, current, lagging = group.hosts
+    await group.primary.feed(current)
+    await group.commit(PageWrite(b"db", 0, b"acked"))
+    with monkeypatch.context() as patch, pytest.raises(CollaError, match="all acknowledged writes"):
+        patch.setattr(committed_state, "CATCH_UP_S", 0.05)
+        await group.back_up(lagging)
+    assert not group.list_plain_files()
+    summary, _ = await asyncio.gather(group.back_up(lagging), group.primary.feed(current, lagging))
+    await group.restore(summary)
+
+
+async def test_restic_and_the_mount_end_with_a_killed_node(tmp_path: Path, method: str) -> None:
+    script = f'[ "$1" = backup ] || exec echo []\ncp volume/db {tmp_path}/read\nexec sleep 600'
+    (tmp_path / "restic").write_text(f"#!/bin/sh\n{script}\n")
+    (tmp_path / "restic").chmod(0o755)
+    paths = {"PYTHONPATH": os.pathsep.join(sys.path), "PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    node = await asyncio.create_subprocess_exec(
+        sys.executable, __file__, tmp_path, method, env=os.environ | paths
+    )
+    try:
+        await eventually((tmp_path / "read").exists)
+        server, restic = (ProcessIdentity.of(child.pid) for child in psutil.Process(node.pid).children())
+    finally:
+        node.kill()
+        await node.wait()
+    await eventually(lambda: all(ProcessIdentity.of(child.pid) != child for child in (server, restic)))
+    await eventually(lambda: not is_mounted_below(tmp_path))
+
+
+async def run_node(base: Path, method: str) -> None:
+    version_mount.METHODS = (method,)
+    async with three_hosts(base) as hosts:
+        await (group := BackupGroup(base, hosts)).start()
+        await group.back_up(group.primary)
+
+
+if __name__ == "__main__":
+    asyncio.run(run_node(Path(sys.argv[1]), sys.argv[2]))
