@@ -119,7 +119,7 @@ class CommittedStateReader:
     async def read_changes(
         self, status: VolumeStatus, view: ReadView | None, existing: VolumeInventory
     ) -> AsyncIterator[list[FileChange]]:
-        """Yield batches of the changes from `existing` to `view`, or else to the primary's committed state."""
+        """Yield the changes from `existing` to `view`, or else to the primary's committed state."""
 
         async def encode_inventory() -> AsyncIterator[bytes]:
             frames = bytearray()

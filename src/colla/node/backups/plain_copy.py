@@ -91,7 +91,7 @@ class PlainCopyWriter:
             raise CollaError("disk_full", disk_full_error(self._backup.files).message, SPACE_HINT)
 
     def _scan(self, tree: FileTree) -> VolumeInventory:
-        """List and hash the files. An entry whose exact metadata is not on disk differs, and is sent again."""
+        """List and hash the files. An entry whose exact metadata is not on disk is sent again."""
         inventory = VolumeInventory()
         first_paths: dict[int, bytes] = {}
         for path, status in tree.walk():

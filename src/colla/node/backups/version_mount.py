@@ -74,7 +74,7 @@ class VersionMount:
         raise _mount_error("its file system has ended")
 
     def check_complete(self, file_count: int) -> None:
-        """Raise `CollaError` unless a reader that has seen this many files can have seen the whole version."""
+        """Raise `CollaError` unless a reader of this many files can have seen the whole version."""
         if not self._volume_replica.exists or self._volume_replica.store is not self._store:
             raise _mount_error("this node's volume replica was closed meanwhile")
         if file_count < self.file_count:

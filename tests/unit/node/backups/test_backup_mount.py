@@ -166,8 +166,8 @@ async def test_a_change_that_keeps_size_and_mtime_is_backed_up_across_a_failover
 ) -> None:
     async def expect(host: VolumeHost, content: bytes) -> None:
         summary = await group.back_up(host)
-        assert (summary.files_new, summary.files_changed) == (0, 1)
         assert (await group.restore(summary) / "db").read_bytes() == content
+        assert not summary.files_new and summary.files_unmodified
 
     first, second, third = group.hosts
     monkeypatch.setattr(time, "time_ns", lambda: 1)  # With a clock that is behind, stored ctimes recur.
@@ -191,7 +191,8 @@ async def test_a_change_that_keeps_size_and_mtime_is_backed_up_across_a_failover
 async def test_unchanged_files_are_not_read(group: BackupGroup) -> None:
     await group.back_up(group.primary)
     await corrupt_photo(*group.hosts)  # Any read of it would fail.
-    assert (await group.back_up(group.hosts[1])).files_unmodified == 3
+    assert (await group.back_up(group.primary)).files_unmodified == 3
+    assert (await group.back_up(group.hosts[1])).files_unmodified == 2  # It has its own list of entries.
 
 
 async def test_the_mount_shows_one_version_and_cannot_be_written(group: BackupGroup, method: str) -> None:
