@@ -66,7 +66,7 @@ from colla.node.replicas.release_output import StoredReleaseOutput
 from colla.node.volumes.replica import snapshot_entries
 from colla.node.volumes.replication import wire
 from colla.node.volumes.snapshots import rpc
-from colla.node.volumes.storage import store
+from colla.node.volumes.storage import diff, store
 from colla.node.volumes.transfer import import_service
 from colla.project.app_catalog import AppCatalog
 
@@ -125,8 +125,7 @@ _TYPES: dict[str, Any] = {
     "object/materialization-marker": materializer._TargetMarker,
     "volume/metadata": store.StoreMetadata,
     "volume/snapshots": snapshot_entries.HistoryRecord,
-    "stream/replication-span": store.PageSpan,
-    "stream/replication-chunk": store.ChunkWrite,
+    "stream/replication-span": diff.PageSpan,
     "stream/tunnel": TunnelHeader,
     "rpc/volume-request": rpc.VolumeRequest,
     "rpc/snapshot-request": rpc.SnapshotRequest,

@@ -39,7 +39,7 @@ class SampleBuilder:
         match info:
             case inspect.Metadata():
                 return self._build(info.type, path, default)
-            case inspect.StructType():
+            case inspect.StructType() | inspect.NamedTupleType():
                 return info.cls(
                     **{
                         field.name: self._build(field.type, f"{path}.{field.name}", field.default)

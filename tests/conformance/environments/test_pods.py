@@ -17,9 +17,9 @@ import oci
 import pytest
 import pytest_asyncio
 from container_harness import ContainerHarness, isolated_podman, run_in, shell
+from store_node import StoreNode
 from waiting import eventually
 
-from store_node import StoreNode
 from colla.environments.container.engine import container_name
 from colla.environments.container.plan import get_secrets_dir
 from colla.environments.protocol import WorkloadApiAccess
@@ -279,7 +279,9 @@ async def test_tracked_volume_is_captured_with_its_whole_seed_and_its_owners(ben
     mounts = (SHARED, ContainerMount("volume", "/many", "many"))
     program = ContainerSpec("db", command=("sleep", "infinity"), user="70:71", mounts=mounts)
     seeded = oci.with_layer(image(), oci.layer({f"many/{number}": b"" for number in range(500)}))
-    spec = bench.pod_spec(seeded, program, volume=VolumeSpec(), volume_dir=str(live), volume_store=node.begin_mount())
+    spec = bench.pod_spec(
+        seeded, program, volume=VolumeSpec(), volume_dir=str(live), volume_store=node.begin_mount()
+    )
     replica, place = await bench.launch(spec)
     node.on_consistency_point = lambda: seen.append(sum(b"/many/" in path for path in node.entries))
     await asyncio.to_thread(node.connect, str(place.capture_socket))
@@ -307,7 +309,9 @@ async def test_full_volume_fails_a_write_also_of_excluded_files(
     program = ContainerSpec("db", command=("sleep", "infinity"), mounts=(SHARED,))
     volume = VolumeSpec(max_size_bytes=1 << 20, exclude=("*.tmp",))
 
-    spec = bench.pod_spec(image(), program, volume=volume, volume_dir=str(live), volume_store=node.begin_mount())
+    spec = bench.pod_spec(
+        image(), program, volume=volume, volume_dir=str(live), volume_store=node.begin_mount()
+    )
     replica, place = await bench.launch(spec)
     await asyncio.to_thread(node.connect, str(place.capture_socket))
     await replica.wait_until_listening()
@@ -327,7 +331,9 @@ async def test_seed_that_does_not_fit_never_becomes_a_version(bench: ContainerHa
     program = ContainerSpec("db", command=("true",), mounts=(SHARED, ContainerMount("volume", "/big", "big")))
     seeded = oci.with_layer(image(), oci.layer({"big/file": b"a" * (1 << 20)}))
     volume = VolumeSpec(max_size_bytes=100_000)
-    spec = bench.pod_spec(seeded, program, volume=volume, volume_dir=str(live), volume_store=node.begin_mount())
+    spec = bench.pod_spec(
+        seeded, program, volume=volume, volume_dir=str(live), volume_store=node.begin_mount()
+    )
     replica, place = await bench.launch(spec)
     await asyncio.to_thread(node.connect, str(place.capture_socket))
     assert "No space left" in (await replica.wait_for_exit()).message

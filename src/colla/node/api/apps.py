@@ -49,8 +49,8 @@ async def _check_app(call: ApiCall[AppCheckRequest]) -> AppCheckResponse:
         warnings.append("Only one online node can run it, so no other could take over.")
     size_bytes = compute_default_size(call.core.context, service, VolumeSpec())
     if size_bytes < body.volume_bytes:
-        wanted = VolumeSpec(max_size_bytes=body.volume_bytes)
-        needed_gib = math.ceil(compute_contribution_needed(call.core.context, service, wanted) / 2**30)
+        volume = VolumeSpec(max_size_bytes=body.volume_bytes)
+        needed_gib = math.ceil(compute_contribution_needed(call.core.context, service, volume) / 2**30)
         warnings.append(
             f"Its volume would hold only {size_bytes / 2**30:.1f} GiB. For more, run `colla node contribute "
             f"--disk {needed_gib}GiB`{ELSEWHERE}on the nodes that contribute less."
