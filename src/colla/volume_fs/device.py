@@ -54,8 +54,8 @@ PARKED_BYTES_MAX: Final = 64 << 20
 """If the parked requests take more than this, further ones stay in the kernel."""
 RESERVE_DELAY_S: Final = 0.5
 """How long an interrupted request still waits, so that frequent signals do not defeat the back-pressure."""
-INTERRUPTED_S_MAX: Final = 2.0
-"""How long it then waits for room in the reserve."""
+INTERRUPTED_S_MAX: Final = 60.0
+"""How long it then waits. The signal may be harmless, so this outlasts a node's restart and a repair."""
 SPACE_WAIT_S: Final = 1.0
 """How long a request waits for the space of deleted files, which the kernel frees a moment late."""
 REPAIR_WAIT_S: Final = 60.0

@@ -2,7 +2,8 @@
 
 Between two requests, the tree lacks only what the kernel holds of shared mappings. The sidecar keeps the
 files that may be mapped open, so that a barrier usually needs no further round. The program is frozen only
-while it writes to a shared file through a mapping.
+while it writes to shared files through mappings. The kernel does not announce a mapping, so that is inferred
+from earlier pages.
 
 Invariant: a barrier is answered only after a flush that began after it, and that covered every replicated
 file which has been open with `O_RDWR` ever since.
@@ -14,11 +15,13 @@ import enum
 import math
 import os
 import time
+from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 from colla.capture.protocol import CaptureStatus, WorkloadExited
 from colla.capture.server_protocol import FlushRequest, PointTaken, TakePoint, encode_server_message
 from colla.volume_fs.connections import PolledConnection
+from colla.volume_fs.epochs import Inode
 from colla.volume_fs.publisher import BackgroundPublisher
 from colla.volume_fs.requests import StoreFileSystem
 from colla.volume_fs.sender import EpochSender
@@ -26,6 +29,10 @@ from colla.volume_fs.sender import EpochSender
 SHARED_DELAY_S: Final = 0.15
 """How long a shared change waits for a barrier before it becomes a point anyway."""
 LOCAL_DELAY_S: Final = 2.0
+MAPPING_MEMORY_S: Final = 60.0
+"""For this long after a write through a mapping, any file that could be mapped is assumed to be."""
+WALK_PAUSE_S_MAX: Final = 1.0
+"""How long the next walk waits for a point. The sidecar itself may be the one that moves a directory."""
 UNSTORED_EPOCHS_MAX: Final = 16
 CLOSED_FILES_MAX: Final = 16
 """How many closed files stay on the sidecar's list, for programs that open a database for each request."""
@@ -81,6 +88,7 @@ class PointScheduler:
         """Whether the node has yet to get its first point."""
         self._sent_status: CaptureStatus | None = None
         self._point_s = math.inf
+        self._walk_pause_end_s = 0.0
         self.due_s = math.inf
 
     @property
@@ -129,11 +137,16 @@ class PointScheduler:
                 self._publisher.alive_s = awaited.sent_s
             if self._can_take:
                 self._take_flushed(take, awaited)
+            self._pause_walks(time.monotonic())
         if take.is_frozen and self._awaited is None:
             self._sidecar.send(encode_server_message(PointTaken()))
 
     def _take_flushed(self, take: TakePoint, awaited: AwaitedFlush | None) -> None:
-        must_freeze = self._must_freeze
+        # A new file that is written through a mapping consists of holes until its first flush.
+        must_freeze = self._must_freeze or (
+            awaited is not None
+            and any(not file.is_dense for file in self._find_shared(self._list_unflushed()))
+        )
         must_let_go = self._list_stale() or (self._tree.quota.is_refused and self._holds_deleted)
         if must_freeze and not take.is_frozen:
             self._request_flush(must_freeze=True)
@@ -154,8 +167,27 @@ class PointScheduler:
             self._point_s = min(self._point_s, now_s + SHARED_DELAY_S)
         elif self._buffer.has_changes:
             self._point_s = min(self._point_s, now_s + LOCAL_DELAY_S)
-        if self._awaited is not None or not self._can_take:
-            return
+        if self._awaited is None and self._can_take:
+            self._advance_phase(now_s, is_urgent=is_urgent)
+        self._pause_walks(now_s)
+
+    def _pause_walks(self, now_s: float) -> None:
+        """Keep one walk after another from putting off a point forever."""
+        tree = self._tree
+        if tree.walks and self.is_running and self._sender.is_accepted and self._is_point_due(now_s):
+            self._walk_pause_end_s = now_s + WALK_PAUSE_S_MAX
+        was_paused = tree.are_moves_paused
+        # A process cannot be frozen while its request is parked.
+        tree.are_moves_paused = now_s < self._walk_pause_end_s and not self.is_freezing
+        if tree.are_moves_paused:
+            self.due_s = min(self.due_s, self._walk_pause_end_s)
+        elif was_paused:
+            self.due_s = now_s
+
+    def _is_point_due(self, now_s: float) -> bool:
+        return self._needs_epoch or self._barrier > self._answered_barrier or now_s >= self._point_s
+
+    def _advance_phase(self, now_s: float, *, is_urgent: bool) -> None:
         if self._phase is MountPhase.EXITED:
             self._finish()
         elif self.is_running:
@@ -169,7 +201,7 @@ class PointScheduler:
             self._point_s = min(self._point_s, now_s + (SHARED_DELAY_S if is_urgent else LOCAL_DELAY_S))
         if now_s >= (poll_s := self._publisher.poll_s):
             self._request_flush(must_freeze=self._must_freeze)
-        elif self._needs_epoch or self._barrier > self._answered_barrier or now_s >= self._point_s:
+        elif self._is_point_due(now_s):
             if holds_deleted or self._list_followed() or self._list_stale():
                 self._request_flush(must_freeze=self._must_freeze)
             else:
@@ -201,6 +233,7 @@ class PointScheduler:
         ):
             buffer.seal(is_point=True, pause_us=pause_us)
         self._needs_epoch = False
+        self._walk_pause_end_s = 0.0
         # Barriers must not put off forever the flush that lets go of a deleted file.
         if not buffer.has_changes and not self._holds_deleted:
             self._point_s = math.inf
@@ -243,8 +276,14 @@ class PointScheduler:
 
     @property
     def _must_freeze(self) -> bool:
-        mapped = filter(None, map(self._buffer.find_inode, self._files.mapped))
-        return self._buffer.has_shared_changes and any(inode.links and not inode.draft for inode in mapped)
+        is_mapping = time.monotonic() < self._files.mapped_s + MAPPING_MEMORY_S
+        mapped = self._tree.inodes.opens[os.O_RDWR] if is_mapping else self._files.mapped
+        return self._buffer.has_shared_changes and any(self._find_shared(mapped))
+
+    def _find_shared(self, numbers: Iterable[int]) -> Iterator[Inode]:
+        """Yield those of these files whose content other nodes get with the next point."""
+        inodes = filter(None, map(self._buffer.find_inode, numbers))
+        return (inode for inode in inodes if inode.links and not inode.draft)
 
     def _request_flush(self, *, must_freeze: bool) -> None:
         names = self._names

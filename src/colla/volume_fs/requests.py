@@ -14,9 +14,11 @@ Source: include/uapi/linux/fuse.h, fuse(4).
 from __future__ import annotations
 
 import errno
+import math
 import os
 import stat
 import struct
+import time
 from collections.abc import Callable
 from typing import Final
 
@@ -81,6 +83,7 @@ class FileRequests:
 
     Attributes:
         mapped: The open inodes that have been written through a mapping.
+        mapped_s: When any shared file was last written through a mapping (monotonic).
         stale: The inodes with a failed write, whose data a recent kernel caches until an open drops it. A
             notification would drop it sooner, but can deadlock with a request that has locked a page.
     """
@@ -93,6 +96,7 @@ class FileRequests:
         self._contents = FileContents(tree)
         self.transients = TransientFiles(tree, self._contents)
         self.mapped: set[int] = set()
+        self.mapped_s = -math.inf
         self.stale: set[int] = set()
 
     def pack_attributes(self, inode: Inode) -> bytes:
@@ -224,6 +228,8 @@ class FileRequests:
             self.mapped.add(inode.number)
             self._contents.write(inode, offset, data, is_mapped=True)
             self.transients.on_mapped_write(inode, offset, data)
+            if inode.links and not inode.draft:
+                self.mapped_s = time.monotonic()
         else:
             self.transients.check_growth(inode, offset + count)
             self._contents.write(inode, offset, data)

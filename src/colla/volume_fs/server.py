@@ -53,6 +53,7 @@ from colla.volume_fs.write_buffer import StateReplacedError
 SIDECAR_LINE_BYTES_MAX: Final = 256
 SLICE_S: Final = 0.002
 """How long a walk may keep a request waiting."""
+FROZEN_WALK_S_MAX: Final = 1.0
 REST_S: Final = 2.0
 """After this long without a request, the server returns its free memory to the system."""
 M_TRIM_THRESHOLD: Final = -1
@@ -163,6 +164,12 @@ class VolumeServer:
             work.popleft()
         self._buffer.settle()
 
+    def _finish_walks(self) -> None:
+        """Try to end a walk that began just before a freeze, which would otherwise be in vain."""
+        end_s = time.monotonic() + FROZEN_WALK_S_MAX
+        while self._tree.walks and self._can_walk and time.monotonic() < end_s:
+            self._run_slice(self._tree.walks)
+
     def _release_memory(self) -> None:
         self._rest_s = math.inf
         self._buffer.release_memory()
@@ -189,6 +196,8 @@ class VolumeServer:
             return
         for message in messages:
             if isinstance(message, TakePoint):
+                if message.is_frozen:
+                    self._finish_walks()
                 self._points.on_take(message)
             elif isinstance(message, ProbeServer):
                 self._sidecar.send(encode_server_message(ServerAlive()))

@@ -39,7 +39,7 @@ NOTED_INODES_MAX: Final = 1000
 
 
 class WalkInProgressError(Exception):
-    """A directory cannot move until `VolumeTree.walks` is empty. Nothing has changed."""
+    """A directory must wait for a walk, or for the point that one has delayed. Nothing has changed."""
 
 
 class DirectoryPlace(NamedTuple):
@@ -168,6 +168,7 @@ class VolumeTree:
     Attributes:
         walks: The work that gives names below moved directories their states, in small steps. There is no
             consistency point until it is done.
+        are_moves_paused: Whether directories stay where they are until a point has been taken.
         noted: Some inodes that a failover does not keep as they are, although they are not excluded.
     """
 
@@ -177,6 +178,7 @@ class VolumeTree:
         self.quota = inodes.quota
         self.index = DirectoryIndex(inodes, root_zone)
         self.walks: deque[Iterator[None]] = deque()
+        self.are_moves_paused = False
         self.noted: set[int] = set()
 
     # --- states ---
@@ -346,7 +348,7 @@ class VolumeTree:
         old_zones = {
             moved.number: self.index.get_place(moved.number).zone for moved, _ in moves if moved.is_directory
         }
-        if old_zones and self.walks:
+        if old_zones and (self.walks or self.are_moves_paused):
             raise WalkInProgressError
         self._admit(sum(self._measure_move(*move) for move in moves), freed_bytes)
         states = [self._choose_state(link, moved, moved.name_count) for moved, link in moves]

@@ -241,6 +241,42 @@ def test_mapping_without_msync_is_neither_stale_nor_torn(program):
     assert all(first - last in (0, 1) for first, last in points), points
 
 
+def test_file_that_is_replaced_through_short_mappings_is_never_blank(program):
+    program.confirm("""
+        def step():
+            with open(data / "new", "w+b") as file:
+                file.truncate(4)
+                with mmap.mmap(file.fileno(), 0) as mapping:
+                    mapping[:] = b"text"; os.rename(data / "new", data / "file"); time.sleep(0.0003)
+        step(); for_ever(step)
+    """)
+    points = []
+    program.node.on_consistency_point = lambda: points.append(program.node.contents[b"data/file"])
+    while len(points) < 60:
+        program.confirm()
+    assert set(points) == {b"text"}
+
+
+@pytest.mark.parametrize("write", ["file.write(b'a')", "mapped[0] = 1"], ids=["unfrozen", "frozen"])
+def test_barrier_is_answered_while_directories_keep_crossing_an_excluded_path(program, write):
+    program.confirm(f"""
+        os.makedirs(inside := data / "cache/moved")
+        for number in range(200): (inside / str(number)).touch()
+        file = open(data / "file", "w+b", 0); file.truncate(1); mapped = mmap.mmap(file.fileno(), 0); {write}
+    """)
+    program.do("""
+        rounds = mmap.mmap(-1, 1)
+        def step():
+            if rounds[0] == 255: signal.pause()
+            os.rename(inside, data / "moved"); os.rename(data / "moved", inside); rounds[0] += 1
+        for_ever(step)
+        while not rounds[0]: time.sleep(0.01)
+    """)
+    for _ in range(3):
+        program.confirm(write)
+    assert program.do("answer = rounds[0]") < 255
+
+
 def test_write_only_file_and_excluded_hard_link_are_captured(program):
     program.confirm("""
         os.write(os.open(data / "closed", os.O_CREAT | os.O_WRONLY, 0o200), b"word")

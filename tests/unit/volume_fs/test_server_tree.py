@@ -10,25 +10,34 @@ import select
 import socket
 import stat
 import sys
+from types import SimpleNamespace
 
 import pytest
 
 from colla.capture.file_tree import VolumeScope
 from colla.capture.protocol import FILE
 from colla.capture.server_protocol import FlushRequest, ServerLineDecoder, TakePoint
+from colla.capture.supervisor import LAST_BATCH_S_MAX
 from colla.node.volumes.storage.path_reader import PathReader
 from colla.node.volumes.storage.store import VolumeStore
 from colla.volume_fs.changes import decode_changes, encode_changes
 from colla.volume_fs.connections import PolledConnection
 from colla.volume_fs.contents import FileContents
-from colla.volume_fs.device import IN_HEADER, OUT_HEADER, FuseDevice
+from colla.volume_fs.device import (
+    BUFFER_BYTES_MAX,
+    IN_HEADER,
+    INTERRUPT,
+    OUT_HEADER,
+    REPAIR_WAIT_S,
+    FuseDevice,
+)
 from colla.volume_fs.epochs import Inode, Link
 from colla.volume_fs.owners import FileOwners, IdMap
 from colla.volume_fs.points import PointScheduler
 from colla.volume_fs.protocol import MountFrameDecoder
 from colla.volume_fs.publisher import BackgroundPublisher
 from colla.volume_fs.reader import CorruptRowError, StoreReader, connect_read_only
-from colla.volume_fs.requests import TRANSFER_IN, UNLINK, StoreFileSystem
+from colla.volume_fs.requests import NUMBER, TRANSFER_IN, UNLINK, StoreFileSystem
 from colla.volume_fs.rows import ROOT, MountState
 from colla.volume_fs.sender import EpochSender
 from colla.volume_fs.startup import free_leftovers, open_fixed_tree, open_tree
@@ -389,6 +398,35 @@ def test_barrier_is_answered_only_after_the_files_that_were_open_before_it_are_f
     assert take(TakePoint(1, barrier=2)) == ([], [FlushRequest(2, [first, second], [], [], False)])
     assert take(TakePoint(2, barrier=2)) == ([2], [])
     assert take(TakePoint(2, barrier=3)) == ([3], [])
+
+
+def test_unflushed_file_whose_holes_may_hide_mapped_pages_needs_a_freeze(served, take):
+    first, second = (served.write(f"data/{name}", b"") for name in "ab")
+    mappable = served.tree.inodes.opens[os.O_RDWR]
+    mappable[first.number] = 1
+    take(TakePoint(0, barrier=1))
+    mappable[second.number] = 1
+    served.contents.resize(second, 4096)
+    assert take(TakePoint(1, barrier=1)) == ([], [FlushRequest(2, sorted(mappable), [], [], True)])
+    assert take(TakePoint(2, barrier=1, is_frozen=True))[0] == [1]
+
+
+def test_signal_fails_no_request_while_a_node_restarts_but_frees_it_in_the_end(served, monkeypatch):
+    served.buffer.note_change(BUFFER_BYTES_MAX)
+    kernel, device = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    clock = SimpleNamespace(monotonic=lambda: now_s)
+    monkeypatch.setattr("colla.volume_fs.device.time", clock)
+    now_s = 0
+    with kernel, device:
+        requests = FuseDevice(StoreFileSystem(served.tree, OWNERS), device.fileno())
+        kernel.send(IN_HEADER.pack(MKDIR, 2, served.get("data").number, 0, 0, 1) + bytes(8) + b"new\0")
+        kernel.send(IN_HEADER.pack(INTERRUPT, 3, 0, 0, 0, 0) + NUMBER.pack(2))
+        assert requests.read_request() and requests.read_request()
+        while requests.has_parked and now_s < LAST_BATCH_S_MAX:
+            now_s += 1
+            requests.retry_parked()
+        assert REPAIR_WAIT_S <= now_s < LAST_BATCH_S_MAX
+        assert OUT_HEADER.unpack(kernel.recv(4096))[1] == -errno.EINTR
 
 
 def test_background_file_that_a_kill_closed_is_not_published_by_a_late_last_point(served, take):
