@@ -21,6 +21,7 @@ from subprocess import PIPE, STDOUT
 import aiohttp
 import pytest
 from alert_servers import serve_alerts
+from capture_methods import CAN_MOUNT
 from real_nodes import RealNode, everything, sees_nodes
 from restic_repositories import install_dated_restic, list_packs
 from s3_server import CREDENTIALS, serve_s3
@@ -381,6 +382,7 @@ async def test_a_standby_backs_up_every_acknowledged_row_and_a_restore_keeps_its
         -1
     ]
     _, before = await cluster.back_up_under_load(standby)
+    assert not CAN_MOUNT or not list(standby.home.glob("**/backups/*/*/volume/*")), "it has a plain copy"
     for node in nodes:
         node.cut_power()
 
