@@ -24,7 +24,7 @@ from datetime import datetime
 from functools import partial
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 import psutil
@@ -36,11 +36,13 @@ from colla.model.text import SSH_LOGIN, SSH_PORT, escape_controls
 from colla.node.backups.host_client import HOSTED_ADDRESS, HostedRepository
 from colla.node.backups.hosted_store import HEX_NAME, HostedFile
 from colla.node.backups.schedule import BackupTarget
-from colla.node.backups.version_mount import VersionMount
 from colla.node.storage.durable_files import path_exists, translate_disk_errors
 from colla.platforms import require_linux
 from colla.platforms.processes import tie_to_parent
 from colla.tasks import race, spawn_awaited
+
+if TYPE_CHECKING:
+    from colla.node.backups.version_mount import VersionMount
 
 log = logging.getLogger(__name__)
 

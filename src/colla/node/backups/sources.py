@@ -22,15 +22,17 @@ from colla.model.ids import ServiceId
 from colla.model.volume import VolumeStatus
 from colla.node.backups.backup_tree import VOLUME, BackupTree
 from colla.node.backups.committed_state import CommittedStateReader
-from colla.node.backups.plain_copy import HEADROOM_BYTES, SPACE_HINT, PlainCopyWriter
-from colla.node.backups.version_mount import VersionMount, mount_version, remove_stale_mount
 from colla.node.storage.durable_files import translate_disk_errors
 from colla.node.volumes.fallback.listing import LISTED_PER_STEP, take_in_steps
 from colla.node.volumes.replica.budget import PlainCopy, estimate_plain_bytes
 from colla.node.volumes.replica.read_view import ReadView
 from colla.node.volumes.storage.path_reader import PathReader
-from colla.platforms import require_linux
+from colla.platforms import IS_LINUX, require_linux
 from colla.platforms.files import lock_exclusively
+
+if IS_LINUX:  # Windows cannot import these, and `lock_directory` refuses other systems before any use.
+    from colla.node.backups.plain_copy import HEADROOM_BYTES, SPACE_HINT, PlainCopyWriter
+    from colla.node.backups.version_mount import VersionMount, mount_version, remove_stale_mount
 
 MOUNTED: Final = "mounted"
 COPIED: Final = "files"
