@@ -28,14 +28,8 @@ from colla.node.volumes.fallback.listing import VolumeListing
 from colla.node.volumes.replica.budget import NodeBudget
 from colla.node.volumes.replica.read_view import ReadView
 from colla.node.volumes.replica.volume_replica import StorageRole
-from colla.node.volumes.snapshots.rpc import (
-    CHUNK_BYTES_MAX,
-    IDLE_TIMEOUT_S,
-    RPCS_MAX,
-    VOLUME_HINT,
-    VolumeRequest,
-    authorize_request,
-)
+from colla.node.volumes.snapshots.rpc import CHUNK_BYTES_MAX, VOLUME_HINT
+from colla.node.volumes.transfer.access import IDLE_TIMEOUT_S, RPCS_MAX, VolumeRequest, authorize_request
 from colla.node.volumes.transfer.tree_stream import BATCH_BYTES
 
 PRIMARY_WAIT_S = 60.0

@@ -19,7 +19,7 @@ import psutil
 import pytest
 from capture_methods import CAN_MOUNT
 from restic_repositories import KEY, create_fast_repository
-from volume_replicas import SERVICE, VolumeHost, apply_changes, file, three_hosts
+from volume_replicas import DEFINITION, SERVICE, VolumeHost, apply_changes, file, three_hosts
 from waiting import eventually
 
 from colla.capture.protocol import DIRECTORY, FILE, SYMLINK, FileChange, FileEntry, PageWrite
@@ -178,14 +178,16 @@ async def test_a_change_that_keeps_size_and_mtime_is_backed_up_across_a_failover
     await first.do(FenceVolume, b"")
     await second.become_primary(third)
     group.primary = second
-    with second.volume_replica.pinned(second.volume_replica.head) as earlier:
-        await group.commit(PageWrite(b"db", 0, b"moved"))
-        await expect(third, b"moved")
-        await VolumeRestore(second.data, SERVICE).restore_version(earlier)
-        await group.commit(PageWrite(b"db", 0, b"other"))
-        await expect(third, b"other")
-        await VolumeRestore(second.data, SERVICE).restore_version(earlier)
-        await expect(second, b"again")
+    second.definition = DEFINITION
+    await second.wait_replicated_to(third)
+    earlier = (await second.data.get_history(SERVICE).retain("manual")).version
+    await group.commit(PageWrite(b"db", 0, b"moved"))
+    await expect(third, b"moved")
+    await VolumeRestore(second.data, SERVICE).restore_version(earlier)
+    await group.commit(PageWrite(b"db", 0, b"other"))
+    await expect(third, b"other")
+    await VolumeRestore(second.data, SERVICE).restore_version(earlier)
+    await expect(second, b"again")
 
 
 async def test_unchanged_files_are_not_read(group: BackupGroup) -> None:
