@@ -214,7 +214,8 @@ class ResourceMeter:
         for process in self._list_processes():
             with suppress(psutil.NoSuchProcess):
                 cpu_s[process.pid] = sum(process.cpu_times()[:2])
-                if "colla.capture.sidecar" in " ".join(process.cmdline()):
+                command = " ".join(process.cmdline())
+                if "colla.capture.sidecar" in command or "colla.volume_fs.mount" in command:
                     read_bytes[process.pid] = process.io_counters().read_chars
         return cpu_s, read_bytes
 
@@ -223,14 +224,14 @@ class ResourceMeter:
         return used_s + measure_children_cpu_s() - self._children_s
 
     def describe(self) -> str:
-        """Return what the capture sidecars have read, with their own code, and the largest peak memory."""
+        """Return what the sidecars and servers have read, with their code, and the largest peak memory."""
         read_bytes = sum(now - self._read_bytes.get(pid, 0) for pid, now in self._sample()[1].items())
         peaks = [0]
         for process in self._list_processes():
             with suppress(OSError, IndexError):
                 status = Path(f"/proc/{process.pid}/status").read_text()
                 peaks.append(int(status.split("VmHWM:")[1].split()[0]) * 1024)
-        return f"the sidecar read {read_bytes / 1e6:.0f} MB; at most {max(peaks) / 1e6:.0f} MB per process"
+        return f"the helpers read {read_bytes / 1e6:.0f} MB; at most {max(peaks) / 1e6:.0f} MB per process"
 
 
 def measure_children_cpu_s() -> float:
@@ -258,7 +259,7 @@ def create_library(directory: Path, photos: int) -> float:
 
 
 async def wait_until_idle(cluster: WikiCluster) -> None:
-    """Wait until the nodes have finished their background work, such as filling the warm caches."""
+    """Wait until the nodes have finished their background work, such as collecting old versions."""
     busy = 1.0
     while busy > 0.25:
         meter = ResourceMeter(cluster)

@@ -4,7 +4,7 @@
 
 Method. Three real nodes, each in a network namespace, run the demo's wiki (SQLite in WAL mode). A client
 writes through each gateway and records the acknowledged writes. After a hundred more acknowledgments, all
-processes of the primary's node are killed under load, and its volume replica and live directories are
+processes of the primary's node are killed under load, and the directory of its volume replica is
 deleted. In every fourth crash the other two nodes lose power too, and their unsynced writes are undone. All
 notes are then read from the new primary, and the crashed node rejoins without its data. The *outage* lasts
 until the next acknowledgment, and counts only crashes in which the other nodes stayed up. `available` mode

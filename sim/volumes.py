@@ -9,7 +9,7 @@ Invariants:
 - A position is never reported before it is synced.
 - A long transfer moves in pieces, reports progress only for new bytes, and resumes where it was interrupted.
 - Volume replicas do nothing while the node process is paused, and are fenced after it dies.
-- Programs and their live directories survive the node process, but not a power loss.
+- Programs and the files that they see survive the node process, but not a power loss.
 """
 
 from __future__ import annotations

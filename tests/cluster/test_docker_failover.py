@@ -140,8 +140,8 @@ async def assert_serves(primary: ContainerNode, client: ContainerNode, rows: set
     assert list(await get_replica_locations(client, "board")) == [primary.name]
     assert rows <= set(state["rows"]) and len(state["rows"]) == len(set(state["rows"]))
     assert state["files"] == files
-    owners = [path.stat().st_uid for path in primary.home.glob("**/live/**/pg_control")]
-    assert owners == [primary.first_id + 999]
+    assert primary.list_stored_owners("pg_control") == [999]
+    assert primary.is_running_as(999)
 
 
 async def change_volume(cluster: ContainerCluster, at: ContainerNode, name: str, size_mib: int) -> Any:
@@ -202,7 +202,7 @@ async def test_compose_app_fails_over_from_docker_to_podman_and_back() -> None:
         usage = await cluster.colla(docker, "df", with_stderr=True)
         assert "restored" in usage and "warning" not in usage, usage
         await cluster.colla(docker, "group", "leave", "--now", "--force", "--delete", "--yes")
-        assert not list(docker.home.rglob("pg_control"))
+        assert not [*docker.home.rglob("pg_control"), *docker.home.rglob("store.db*")]
         assert docker.docker.engine.call("GET", "/containers/json?all=true") == []
         assert docker.docker.engine.call("GET", "/images/json") == []
         assert docker.docker.engine.call("GET", "/volumes")["Volumes"] in ([], None)
@@ -340,9 +340,7 @@ async def test_owners_survive_a_move_between_remapped_and_rootless_docker() -> N
             )
             await cluster.colla(source, "node", "contribute", "--environments", "none")
             assert await request(target, "GET") == f"70:71 640 {starts}"
-            assert [path.stat().st_uid for path in target.home.glob("**/live/data/own")] == [
-                target.first_id + 70
-            ]
+            assert target.list_stored_owners("own") == [70]
 
 
 async def has_containers(api: Any) -> bool:

@@ -123,7 +123,7 @@ async def wait_until_logged_out(group: MachineGroup) -> None:
 
 
 async def assert_is_tracked(group: MachineGroup, name: str) -> None:
-    """Assert that the service's program runs as Ben, on a tracking file system that he has mounted."""
+    """Assert that the service's program runs as Ben, on a volume that he has mounted."""
     await group.wait_for_volume(group.nodes[0], lambda report: report.capture_mode == "tracking", name)
     await group.shell(f"""
         program=$(pgrep -nu {USER} -f '^[^ ]*python3 {name}.py')

@@ -206,9 +206,8 @@ async def assert_uid_is_remapped(
     (successor,) = (node for node in cluster.nodes if node.name == name)
     assert successor.first_id != dead.first_id
     for node in (dead, successor):
-        assert [path.stat().st_uid for path in node.home.glob(f"*/volumes/**/{file}")] == [
-            node.first_id + 999
-        ]
+        assert node.list_stored_owners(file) == [999]
+    assert successor.is_running_as(999)
 
 
 async def test_python_with_postgresql_and_redis() -> None:
@@ -261,7 +260,7 @@ async def test_python_with_postgresql_and_redis() -> None:
         (name,) = await get_replica_locations(other, "board")
         (last,) = (node for node in cluster.nodes if node.name == name)
         await cluster.colla(last, "group", "leave", "--now", "--force", "--delete", "--yes")
-        assert not list(last.home.rglob("pg_control"))
+        assert not [*last.home.rglob("pg_control"), *last.home.rglob("store.db*")]
 
 
 @pytest.mark.skipif(bool(gitea.MISSING), reason=gitea.MISSING)

@@ -18,6 +18,7 @@ import registry
 from container_cluster import ContainerNode
 from dashboard_browser import needs_browser, open_browser
 from real_nodes import RealNode, everything, get_replica_locations
+from stored_files import find_stored_files
 from waiting import eventually
 
 from colla.api.apps import AppCheckRequest
@@ -105,7 +106,7 @@ async def test_app_installs_and_fails_over() -> None:
         await asyncio.to_thread(primary.cut_power)
         survivors = [node for node in cluster.nodes if node is not primary]
         successor = await wait_until_serving(survivors[0], app, survivors)
-        assert [path.read_bytes() for path in successor.home.glob("**/live/**/ci/marker")] == [b"kept"]
+        assert [file.content for file in find_stored_files(successor.home, "marker")] == [b"kept"]
 
 
 @needs_browser

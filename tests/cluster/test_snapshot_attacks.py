@@ -122,7 +122,7 @@ async def test_status_says_that_protected_snapshots_make_writes_fail(club: Club)
     await club.wait_for_snapshot("attic", reason="removal")
     await club.deploy("attic", "second")
     attic = club.nodes["attic"]
-    await attic.ask(lambda client: client.contribute(replace(STORING, disk_bytes=3_800_000)))
+    await attic.ask(lambda client: client.contribute(replace(STORING, disk_bytes=2_400_000)))
     with pytest.raises(CollaError):
         await club.request("attic", data=Random(2).randbytes(900_000))
 

@@ -1,4 +1,4 @@
-"""Volumes that are mounted through the tracking file system keep every acknowledged write, on real nodes."""
+"""Mounted volumes keep every acknowledged write, on real nodes."""
 
 from __future__ import annotations
 
@@ -151,7 +151,6 @@ async def test_no_number_or_depth_of_files_stops_a_service_with_default_limits(t
             create = f"os.mkdir('{part}')\nfor number in range(10_000): os.mknod(f'{part}/{{number}}')"
             await execute(cluster, node, create)
         assert sidecar.is_running()
-        # A new sidecar compares all files with the node's inventory, which takes the most memory.
         sidecar.kill()
         count = "answer = sum(len(os.listdir(str(part))) for part in range(30))"
         assert (await cluster.get_until_ok(node, "/", data=count)).text == "300000" and program.is_running()

@@ -117,9 +117,8 @@ async def test_mount_survives_restarts_and_is_removed_after_crashes(way: str) ->
         await assert_replaced()
         if engine:
             assert node.list_volume_mounts() == {replica}
-            assert [path.stat().st_uid for path in node.home.glob("*/volumes/**/live/data/lines")] == [
-                node.first_id + 70
-            ]
+            await eventually(lambda: node.list_stored_owners("lines") == [70], "user 70 owns the file")
+            assert node.is_running_as(70)
 
         await asyncio.to_thread(node.cut_power)
         await node.start_docker()

@@ -107,8 +107,12 @@ async def fetch_until_ok(laptop: WindowsNode, service: str, path: str = "/", bod
 async def test_every_portable_module_can_be_imported(group: MixedGroup) -> None:
     code = """if True:
         import importlib, pkgutil, colla
+        linux_only = (
+            "colla.capture.", "colla.environments.", "colla.volume_fs.",
+            "colla.node.backups.plain_copy", "colla.node.backups.version_mount",
+        )
         for module in pkgutil.walk_packages(colla.__path__, "colla."):
-            if not module.name.startswith(("colla.capture.", "colla.environments.")):
+            if not module.name.startswith(linux_only):
                 print(importlib.import_module(module.name).__name__)
     """
     assert "colla.node.dashboard.server" in (await group.laptop.run_python(code)).split()

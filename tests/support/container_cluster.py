@@ -23,6 +23,7 @@ import psutil
 from docker_daemon import DockerDaemon
 from real_nodes import NODE_MARKER_ENV, RealNode, sees_nodes
 from registry import registry
+from stored_files import find_stored_files
 from unprivileged_user import unprivileged_user
 from waiting import eventually
 
@@ -109,6 +110,15 @@ class ContainerNode(RealNode):
             with suppress(OSError):  # The process has exited.
                 tables += path.read_bytes()
         return set(re.findall(rf" {self.home}/\S+/replicas/(\w+)/mount fuse ", tables.decode()))
+
+    def list_stored_owners(self, name: str) -> list[int]:
+        """Return the container's user that owns each file called `name` in the node's volumes."""
+        return [file.uid for file in find_stored_files(self.home, name)]
+
+    def is_running_as(self, container_user: int) -> bool:
+        """Return whether a process has the host uid to which this node maps `container_user`."""
+        uids = (process.info["uids"] for process in psutil.process_iter(["uids"]))
+        return any(found and found.real == self.first_id + container_user for found in uids)
 
     def find_processes(self) -> list[psutil.Process]:
         """Return the node's processes, including containers and shims that are not its descendants."""

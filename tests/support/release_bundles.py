@@ -30,7 +30,7 @@ CONVERTS_FORMATS = (
     ("model/formats.py", "if found < supported:", "if False:"),
     ("volume_fs/rows.py", "\nSTORE_VERSION: Final = 6", "\nSTORE_VERSION: Final = 99"),
     (
-        "node/volumes/storage/store.py",
+        "node/volumes/storage/database.py",
         "executescript(_PRAGMAS)",
         'executescript(_PRAGMAS + "PRAGMA user_version = 99")',
     ),

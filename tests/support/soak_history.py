@@ -13,7 +13,7 @@ the nodes' resources. All times are seconds on one monotonic clock. The rules:
   or ended.
 - **Resources.** A leak raises the lowest value of a series, while a change of role or a burst does not. The
   checker therefore compares the minimums of the second and the last quarter. Caches fill in the first. For
-  disks it compares medians, because a node's warm cache is missing for a while after a restart.
+  disks it compares medians, because a store's log is empty for a while after a restart.
 
 Source: the data rule is the `set-full` checker of Jepsen.
 """

@@ -78,7 +78,7 @@ def test_pods_and_escapes(nobody: UnprivilegedUser) -> None:
 
 
 def run_tracking_tests(nobody: UnprivilegedUser, method: str, *selection: str) -> None:
-    """Run tests of the tracking file system as an ordinary user, who must mount with `method`."""
+    """Run tests of a mounted volume as an ordinary user, who must mount with `method`."""
     home = container_cluster.ContainerNode(nobody.directory, method, 7010)
     subprocess.run(["chown", "-R", "7010:7010", home.user_directory], check=True)
     words = nobody.program("-m", "pytest", "-q", "-pno:cacheprovider", f"--basetemp={home.user_directory}/t")

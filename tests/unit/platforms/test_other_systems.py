@@ -48,7 +48,7 @@ def test_macos_flushes_the_drive_for_files_and_volumes(macos: SimpleNamespace, t
     macos.calls.clear()
     store.sync()
     assert macos.calls == [F_FULLFSYNC]
-    assert store._query_value("PRAGMA fullfsync") == 1
+    assert store.reader.query("PRAGMA fullfsync") == [(1,)]
     store.close()
 
 
