@@ -1,7 +1,9 @@
 /* power.py preloads this library. Before each change to a database of the node, it appends undo information to
-   FILE.unsynced. A sync discards that information. */
+   FILE.unsynced. A sync discards that information. If FILE.faulty exists, a sync appends its outcome
+   instead, and it fails as many times as that file has bytes. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
+#include <errno.h>
 #include <fcntl.h>
 #include <pthread.h>
 #include <stdint.h>
@@ -12,6 +14,7 @@
 #include <unistd.h>
 
 #define REAL(name) ((__typeof__(&name))dlsym(RTLD_NEXT, #name))
+enum { SYNC_PASSED = -1, SYNC_FAILED = -2 };
 static pthread_mutex_t turn = PTHREAD_MUTEX_INITIALIZER;
 
 static int begin(int file) {
@@ -42,7 +45,14 @@ static int noted(int file, int64_t at, int64_t count) {
 
 static int synced(int file, int (*sync)(int)) {
     int notes = begin(file), result = sync(file);
-    if (notes >= 0 && !result) REAL(ftruncate64)(notes, 0);
+    char link[64], path[4200] = {0};
+    struct stat faulty;
+    sprintf(link, "/proc/self/fd/%d", file);
+    if (notes < 0 || result || readlink(link, path, 4096) < 0) return end(notes, result);
+    if (stat(strcat(path, ".faulty"), &faulty)) return end(notes, REAL(ftruncate64)(notes, 0));
+    int64_t outcome[3] = {faulty.st_size ? SYNC_FAILED : SYNC_PASSED};
+    if (write(notes, outcome, sizeof outcome) < 0) perror("power.c");
+    if (faulty.st_size && !truncate(path, faulty.st_size - 1)) errno = EIO, result = -1;
     return end(notes, result);
 }
 

@@ -16,6 +16,9 @@ from random import Random
 
 UNAVAILABLE_REASON = "" if shutil.which("cc") else "losing unsynced writes needs a C compiler (cc)"
 UNDO_HEADER = struct.Struct("qqq")
+SYNC_PASSED = -1
+SYNC_FAILED = -2
+"""In place of a size, these mark a sync of a file that `fail_syncs` was called for."""
 
 
 def track_writes_prefix(directory: Path) -> list[str]:
@@ -26,6 +29,11 @@ def track_writes_prefix(directory: Path) -> list[str]:
             ["cc", "-shared", "-fPIC", "-o", library, Path(__file__).with_suffix(".c"), "-ldl"], check=True
         )
     return ["env", f"LD_PRELOAD={library}"]
+
+
+def fail_syncs(path: Path, count: int) -> None:
+    """Fail a file's next syncs. As on Linux, their writes stay readable, and no later sync stores them."""
+    Path(f"{path}.faulty").write_bytes(bytes(count))
 
 
 def lose_unsynced(directory: Path, chance: Random | None = None) -> int:
@@ -45,10 +53,24 @@ def lose_unsynced(directory: Path, chance: Random | None = None) -> int:
                 notes.append((size, offset, data[at - count : at]))
         if notes and path.with_suffix("").exists():
             with path.with_suffix("").open("r+b") as file:
-                for _, offset, old in reversed(notes):
-                    if chance is None or chance.random() < 0.2:
-                        os.pwrite(file.fileno(), old, offset)
-                        lost += 1
-                if chance is None:
-                    file.truncate(notes[0][0])
+                lost += _undo(file.fileno(), notes, chance)
+    return lost
+
+
+def _undo(file: int, notes: list[tuple[int, int, bytes]], chance: Random | None) -> int:
+    lost = 0
+    next_sync = None
+    durable = []
+    for size, offset, old in reversed(notes):
+        if size in (SYNC_PASSED, SYNC_FAILED):
+            next_sync = size
+        elif next_sync == SYNC_PASSED:
+            durable.append((os.pread(file, len(old), offset), offset))
+        elif chance is None or chance.random() < 0.2:
+            os.pwrite(file, old, offset)
+            lost += 1
+    for data, offset in reversed(durable):
+        os.pwrite(file, data, offset)
+    if chance is None and next_sync is None:
+        os.ftruncate(file, notes[0][0])
     return lost

@@ -2,14 +2,20 @@
 
 A mount's server reads the file from another process, and may be stopped or hostile. So no wait for one of its
 locks is long, and a log that it keeps from being rewound counts as used space.
+
+After a failed sync, the kernel treats the lost pages as written, and later syncs succeed (Rebello et al.,
+"Can Applications Recover from fsync Failures?", 2020). So such a failure ends all syncs and checkpoints, and
+opening the file verifies the log, writes it again and starts its checkpoint over.
 """
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import shutil
 import sqlite3
+import sys
 import threading
 from pathlib import Path
 from typing import Final
@@ -25,15 +31,19 @@ RESERVE_BYTES = 32 << 20
 """Disk space that is left free so that the node can still persist its promises."""
 SLACK_PAGES: Final = 1024
 """How many free pages the file retains for future writes."""
+CHECKPOINT_BYTES: Final = 4 << 20
+"""A longer log is moved into the file. SQLite's automatic checkpoints would hide a failed sync."""
+INDEX_HEADER_BYTES: Final = 48
 LOG_BYTES_MAX = 16 << 20
 """Readers can keep SQLite from rewinding its log. After each such growth, the node waits for them."""
 CHECKPOINT_WAIT_MS: Final = 100
 LOCK_WAIT_MS = 2000
 """An honest reader holds a lock that a write needs only for an instant."""
 
-_PRAGMAS: Final = """
+_PRAGMAS: Final = f"""
 PRAGMA synchronous = NORMAL; PRAGMA secure_delete = OFF; PRAGMA cell_size_check = ON;
-PRAGMA journal_size_limit = 8388608; PRAGMA temp_store = MEMORY; PRAGMA fullfsync = ON;
+PRAGMA journal_size_limit = {CHECKPOINT_BYTES}; PRAGMA wal_autocheckpoint = 0;
+PRAGMA temp_store = MEMORY; PRAGMA fullfsync = ON;
 """
 
 
@@ -52,6 +62,7 @@ class StoreDatabase:
         self._sync_error: OSError | None = None
         self._pinned_log_bytes = 0
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        _distrust_log(path)
         with contextlib.ExitStack() as stack:
             closed_last = stack.enter_context(contextlib.ExitStack())
             self.connection = sqlite3.connect(path, isolation_level=None, timeout=LOCK_WAIT_MS / 1000)
@@ -106,6 +117,9 @@ class StoreDatabase:
         sizes = self._measure_pages()
         self.connection.execute("COMMIT")
         self._set_sizes(*sizes)
+        if self._log_bytes > CHECKPOINT_BYTES:
+            with contextlib.suppress(sqlite3.Error):  # The transaction stands, and stays in the log.
+                self._checkpoint("PASSIVE")
 
     def check_capacity(self, capacity_bytes: int) -> None:
         """Raise `NoRoomError` if the transaction grows beyond `capacity_bytes` or the disk's reserve."""
@@ -133,7 +147,8 @@ class StoreDatabase:
             self._truncate_log()
         if self.is_log_pinned:
             return False
-        self.connection.executescript(f"PRAGMA incremental_vacuum({SLACK_PAGES}); PRAGMA wal_checkpoint")
+        self.connection.executescript(f"PRAGMA incremental_vacuum({SLACK_PAGES})")
+        self._checkpoint("PASSIVE")
         self._measure_files()
         return True
 
@@ -145,10 +160,21 @@ class StoreDatabase:
                 break
         self._truncate_log()
 
+    def _checkpoint(self, mode: str) -> None:
+        if self._sync_error is not None:
+            return
+        try:
+            self._query_number(f"PRAGMA wal_checkpoint({mode})")
+        except sqlite3.OperationalError as error:
+            # SQLite's next attempt would skip the pages that it has copied while a reader held it up.
+            if error.sqlite_errorcode == sqlite3.SQLITE_IOERR_FSYNC:
+                self._sync_error = OSError(errno.EIO, os.strerror(errno.EIO))
+            raise
+
     def _truncate_log(self, wait_ms: int = CHECKPOINT_WAIT_MS) -> None:
         self._query_number(f"PRAGMA busy_timeout = {wait_ms}")
         try:
-            self._query_number("PRAGMA wal_checkpoint(TRUNCATE)")
+            self._checkpoint("TRUNCATE")
         finally:
             self._query_number(f"PRAGMA busy_timeout = {LOCK_WAIT_MS}")
         self._measure_files()
@@ -172,3 +198,17 @@ class StoreDatabase:
         self._log_bytes: int = os.fstat(self._wal_fd).st_size
         self.used_bytes: int = used_bytes
         self.overhead_bytes = free_bytes + self._log_bytes
+
+
+def _distrust_log(path: Path) -> None:
+    """Make the next sync store all of a closed store's log, and make SQLite verify it as after a crash."""
+    if sys.platform == "win32":
+        return
+    with contextlib.suppress(FileNotFoundError), Path(f"{path}-wal").open("r+b", buffering=0) as log:
+        offset = 0
+        while data := os.pread(log.fileno(), 1 << 20, offset):
+            offset += os.pwrite(log.fileno(), data, offset)
+        if offset:
+            # SQLite rebuilds an index that a server keeps open only if its header is invalid.
+            with Path(f"{path}-shm").open("r+b") as index:
+                index.write(bytes(INDEX_HEADER_BYTES))
