@@ -4,25 +4,30 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import stat
 from collections.abc import AsyncIterator
 from pathlib import Path
 from random import randbytes
+from unittest.mock import Mock, patch
 
 import pytest
 from fake_server import FakeServer, file_rows
 from hardware_faults import flip_bit
-from volume_replicas import SERVICE, VolumeHost, three_hosts
+from volume_replicas import DEFINITION, SERVICE, VolumeHost, three_hosts
 from waiting import eventually
 
 from colla.capture.protocol import BLOCK_BYTES, PAGE_BYTES, FlushBarrierAck, PrecopyDone, hash_page
-from colla.core.contract.events import VolumeReplicaFailed
+from colla.core.contract.effects import FenceVolume, SaveBranch
+from colla.core.contract.events import VolumeOperationFailed, VolumeOperationSucceeded, VolumeReplicaFailed
 from colla.model.errors import CollaError
 from colla.node.replicas.hangs import wait_for_hung_replica
 from colla.node.volumes.ingest.change_ingest import VolumeOverLimitError
 from colla.node.volumes.ingest.trial import ReleaseMarker, VolumeTrial, read_marker
 from colla.node.volumes.replica import scrubber
-from colla.node.volumes.storage import scrub
+from colla.node.volumes.replica.budget import count_storable_bytes
+from colla.node.volumes.storage import database, scrub
+from colla.node.volumes.storage.store import CorruptStoreError, VolumeStore
 from colla.volume_fs.changes import InodeChange, NameChange, PageChange
 from colla.volume_fs.protocol import BarrierReached, PrecopyRequest, RepairRequest, RepairResult
 from colla.volume_fs.rows import ROOT, InodeRecord, LocalState
@@ -148,6 +153,70 @@ async def test_refused_epoch_fails_all_barriers_until_a_smaller_one_fits(pair: P
     server.epoch = stored_epoch
     await server.commit(*NOTE)
     assert sorted(await b.tree()) == [b"note", b"photo"] and not a.data.capture_status(SERVICE).error
+
+
+@pytest.mark.extended
+async def test_no_snapshot_gives_way_to_an_epoch_that_cannot_fit(pair: Pair) -> None:
+    a, _, server = pair
+    a.definition = DEFINITION
+    history = a.data.get_history(SERVICE)
+    history.update()
+    await server.commit(*file_rows(11, b"film", randbytes(6 << 20)))
+    snapshot = await history.retain("manual")
+    await server.commit(NameChange(ROOT, b"film", 0), InodeChange(11, None))
+    a.contributed_bytes = 10 << 20
+    assert count_storable_bytes(await a.volume_replica.budget.measure_usage(), SERVICE) > 6 << 20
+    assert not await server.store(*file_rows(12, b"longer", randbytes(12 << 20)), is_point=True)
+    assert snapshot in history.entries
+    server.epoch -= 1
+    assert await server.store(*file_rows(12, b"shorter", randbytes(6 << 20)), is_point=True)
+
+
+@pytest.mark.extended
+async def test_local_files_of_a_former_primary_give_way_to_its_catch_up(pair: Pair) -> None:
+    a, b, server = pair
+    await server.commit(*file_rows(11, b"download", randbytes(6 << 20), is_pending=True))
+    await server.end(is_clean=True)
+    await a.do(FenceVolume, b"")
+    a.contributed_bytes = 10 << 20
+    await b.become_primary()
+    successor = await FakeServer.launch(b)
+    assert await successor.store(*file_rows(12, b"film", randbytes(6 << 20)), is_point=True)
+    await b.feed(a)
+    await eventually(lambda: a.node in b.acked or a.volume_replica.room.has_refused)
+    assert set(await a.tree()) == {b"photo", b"film"}
+
+
+async def test_branch_can_be_saved_after_a_failed_sync(pair: Pair) -> None:
+    _, b, _ = pair
+    await b.do(FenceVolume, b"")
+    b.definition = DEFINITION
+    with patch.object(database, "sync_file", side_effect=OSError(errno.EIO, "Input/output error")):
+        assert isinstance(await b.do(SaveBranch, "diverged", 1, 0), VolumeOperationFailed)
+    assert isinstance(await b.do(SaveBranch, "diverged", 1, 0), VolumeOperationSucceeded)
+    assert len(b.volume_replica.branches) == 1
+
+
+@pytest.mark.parametrize("renames", [1, 2])
+async def test_crash_does_not_part_a_corrupt_store_from_its_log(pair: Pair, renames: int) -> None:
+    _, b, _ = pair
+    head = b.volume_replica.head
+    rename = Path.replace
+    crash = Mock(side_effect=[None] * renames + [OSError(errno.EIO, "the node ends here")])
+    with pytest.raises(CorruptStoreError):
+        await b.volume_replica.run(Mock(side_effect=CorruptStoreError("a test says so")))
+    with (
+        patch.object(database.StoreDatabase, "_truncate_log"),
+        patch.object(Path, "replace", lambda *paths: crash() or rename(*paths)),
+    ):
+        assert isinstance(await b.do(FenceVolume, b""), VolumeOperationFailed)
+    await b.data.close()
+    b.start()
+    await b.do(FenceVolume, b"")
+    name = "store.db" if b.volume_replica.exists else "corrupt.db"
+    await b.volume_replica.close()
+    with contextlib.closing(VolumeStore(b.volume_replica.directory / name)) as store:
+        assert store.metadata.head == head
 
 
 async def test_local_files_are_bounded(pair: Pair) -> None:

@@ -15,7 +15,7 @@ from colla.model.volume import VolumeBallot, VolumePosition, add_reserve
 from colla.node.volumes.ingest.change_ingest import NO_ROOM, ChangeIngest
 from colla.node.volumes.replica.fencing import make_fenced_error
 from colla.node.volumes.storage.store import NoRoomError, StaleEpochError, VolumeStore, VolumeVersion
-from colla.volume_fs.changes import iterate_changes
+from colla.volume_fs.changes import PageChange, iterate_changes
 from colla.volume_fs.protocol import Epoch, ServerHello
 from colla.volume_fs.rows import MARKER_INODE, MountState
 
@@ -89,7 +89,14 @@ class EpochWriter:
         before = store.metadata.head
         with store.transaction():
             total_bytes = _count_all_bytes(store)
-            store.write_epoch(state, iterate_changes(epoch.changes), capacity_bytes)
+            changes = iterate_changes(epoch.changes)
+            try:
+                store.write_epoch(state, changes, capacity_bytes)
+            except NoRoomError as error:
+                # The store stops early, and snapshots must give way only if the rest fits too.
+                pages = (change.data for change in changes if isinstance(change, PageChange))
+                error.needed_bytes += sum(len(data.rstrip(b"\0")) for data in pages)
+                raise
             if bytes_max:
                 _check_size(store, bytes_max, total_bytes, is_point=epoch.is_point)
             if not epoch.is_point or self._ingest.is_withholding:

@@ -35,12 +35,19 @@ class ReplicaMaintenance:
         self._volume_replica = volume_replica
         self._warned = False
         self.tasks = BackgroundTasks()
+        self.is_running = False
 
     def start(self) -> None:
-        """Start the tasks. They end early if a sync fails."""
+        """Start the tasks."""
+        self.is_running = True
         for work in (self._sync_loop, self._maintenance_loop, self._probe_disk_loop):
             self.tasks.spawn_restarting(work)
         self.tasks.spawn_restarting(self._volume_replica.scrubber.run)
+
+    def stop(self) -> None:
+        """Cancel the tasks without waiting, because a sync has failed."""
+        self.is_running = False
+        self.tasks.cancel()
 
     async def _sync_loop(self) -> None:
         volume_replica = self._volume_replica
@@ -49,10 +56,7 @@ class ReplicaMaintenance:
                 await volume_replica.wait_until(lambda: volume_replica.head != volume_replica.synced)
                 await volume_replica.sync()
         except CollaError as error:
-            # A retried fsync would succeed without proving anything, so the file must be reopened before it
-            # is trusted again.
-            volume_replica.on_session_failed(error)
-            self.tasks.cancel()
+            log.warning("volume of %s: a sync failed: %s", short_id(volume_replica.service), error)
 
     async def _maintenance_loop(self) -> None:
         volume_replica = self._volume_replica

@@ -87,7 +87,8 @@ SESSION_ERRORS = (OSError, MalformedMessageError, CollaError)
 
 def rename_store(path: Path, target: Path) -> None:
     """Rename a closed store with its log and the log's index, which a server may still have mapped."""
-    for suffix in ("-shm", "-wal", ""):
+    # The file goes first, because without its log it could pass for an intact store of an earlier time.
+    for suffix in ("", "-wal", "-shm"):
         with contextlib.suppress(FileNotFoundError):
             path.with_name(path.name + suffix).replace(target.with_name(target.name + suffix))
 
@@ -264,14 +265,15 @@ class VolumeReplica(RetainedVersions):
         """
 
         def open_store() -> None:
-            if self._corrupt:
+            # A crash may have interrupted the renaming.
+            if self._corrupt or not path_exists(self.directory / STORE_FILE):
                 rename_store(self.directory / STORE_FILE, self.directory / CORRUPT_STORE_FILE)
                 self._corrupt = False
             if create or path_exists(self.directory / STORE_FILE):
                 self._store = self._open_store()
 
         async with self._open_lock:
-            if self.exists and len(self._maintenance.tasks):
+            if self.exists and self._maintenance.is_running:
                 return
             await self.close()
             try:
@@ -303,6 +305,7 @@ class VolumeReplica(RetainedVersions):
             if store is not None:
                 store.close()
 
+        self._maintenance.is_running = False
         await self._maintenance.tasks.cancel_and_wait()
         await self._run_on(self._sync_thread, lambda: None)
         await self.run(close_store)
@@ -409,11 +412,20 @@ class VolumeReplica(RetainedVersions):
         """
         head = self.head
         if head != self.synced:
-            await self._run_on(self._sync_thread, self.store.sync)
+            await self._sync_store()
             self.synced = head if self.exists else EMPTY_VERSION
             if self.role is StorageRole.PRIMARY and head.position.ballot == self.ballot:
                 self.context.post(SegmentStored(self.service, self.context.node, head.position))
             self.notify_waiters()
+
+    async def _sync_store(self) -> None:
+        sync = self.store.sync
+        try:
+            await self._run_on(self._sync_thread, sync)
+        except CollaError as error:
+            self.on_session_failed(error)
+            self._maintenance.stop()  # The next effect then opens the store again.
+            raise
 
     # -- snapshots -----------------------------------------------------------------------------------------
 
@@ -435,7 +447,7 @@ class VolumeReplica(RetainedVersions):
         async with self._history_lock:
             branches = self.branches
             written = await self.run(write)
-            await self._run_on(self._sync_thread, self.store.sync)
+            await self._sync_store()
             if written is self._written_history:  # The store may have been reopened meanwhile.
                 self.synced_history = written
             if branches != self.branches:

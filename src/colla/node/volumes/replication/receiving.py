@@ -37,6 +37,8 @@ COMPARED_ROWS_PER_CHANGE = 64
 """About how many rows can be compared at the cost of undoing one change and receiving it again."""
 REWIND_ROWS_MIN = 256
 """This many changes are undone even in a small volume, because a comparison sends whole blocks."""
+LOCAL_BYTES_MAX = 1 << 20
+"""A former primary keeps this much of its local files until the first change arrives."""
 
 
 async def write_difference(
@@ -78,6 +80,20 @@ async def receive_version(
     receiver = SegmentReceiver(transfer, channel, sender)
     # Going back and forth would rewrite rows that are equal in the end, and cost their space.
     return await receiver.receive_first(lambda end: None, may_rewind=False)
+
+
+async def free_local_files(volume_replica: VolumeReplica) -> None:
+    """Delete a former primary's local files now. A segment would too, but could not use their space."""
+    store = volume_replica.store
+
+    def drop() -> VolumeVersion:
+        with store.transaction():
+            store.discard()
+            store.drop_local()
+            return store.commit(store.metadata.head.position)
+
+    if store.metadata.head_local.size_bytes > LOCAL_BYTES_MAX:
+        volume_replica.advance(await volume_replica.run(drop))
 
 
 def _has_corrupt_page(store: VolumeStore) -> bool:

@@ -31,7 +31,7 @@ from colla.node.volumes.replica.standby_room import StandbyRoom
 from colla.node.volumes.replica.volume_replica import SESSION_ERRORS, VolumeReplica
 from colla.node.volumes.replication import wire
 from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
-from colla.node.volumes.replication.receiving import SegmentReceiver
+from colla.node.volumes.replication.receiving import SegmentReceiver, free_local_files
 from colla.node.volumes.replication.sending import (
     SegmentSender,
     find_base,
@@ -313,7 +313,7 @@ class StandbySession:
 
     async def run(self) -> None:
         """Follow the primary until the channel closes."""
-        async with _refuse_without_room(self._volume_replica):
+        async with _receive_within_budget(self._volume_replica):
             await self._receiver.receive_first(self._commit, timeout_s=None)
             self._receiver.on_progress = lambda: None  # The core only waits for the first segment.
             self._advance(is_synced=False)
@@ -404,7 +404,7 @@ async def fetch(transfer: ChunkTransfer, source: NodeId, position: VolumePositio
     request = wire.FetchStateRequest(volume_replica.service, position)
     async with (
         wire.connect(volume_replica.context, source, request) as channel,
-        _refuse_without_room(volume_replica),
+        _receive_within_budget(volume_replica),
     ):
         meter = _make_meter(volume_replica, source)
         await SegmentReceiver(transfer, channel, source, meter.advance).receive_first(commit)
@@ -419,7 +419,8 @@ def _commit_segment(store: VolumeStore, ballot: VolumeBallot, end: wire.SegmentE
 
 
 @contextlib.asynccontextmanager
-async def _refuse_without_room(volume_replica: VolumeReplica) -> AsyncIterator[None]:
+async def _receive_within_budget(volume_replica: VolumeReplica) -> AsyncIterator[None]:
+    await free_local_files(volume_replica)
     try:
         yield
     except NoRoomError:
