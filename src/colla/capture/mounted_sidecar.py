@@ -205,9 +205,9 @@ class MountedSidecar:
     def _serve(self, connection: SidecarConnection) -> None:
         server = self._server
         connection.begin_work()
+        self._take_point(connection)  # This ends the seeding, even if the node has left meanwhile.
         self._send_status(connection)
         connection.flush()
-        self._take_point(connection)
         probe_due_s = 0.0
         # Background files count toward the size limit when they are written, so they never lack room later.
         importer = FileImporter(self._tree, self._scope, self._is_unpublished, lacks_room=lambda: False)

@@ -121,6 +121,8 @@ class PointScheduler:
 
     def on_take(self, take: TakePoint) -> None:
         """Take a point, or ask for what it still needs."""
+        if self._tree.quota.is_seeding and self._tree.inodes.unpublished and not take.is_last:
+            self._tree.walks.append(self._publisher.publish_seeds())
         self._tree.quota.is_seeding = False
         self._barrier = max(self._barrier, take.barrier)
         if take.is_last:

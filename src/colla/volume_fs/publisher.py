@@ -8,6 +8,7 @@ Invariant: no version has a background file as it was while the program had it o
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Iterator
 from typing import Final
@@ -117,3 +118,7 @@ class BackgroundPublisher:
         for entry in self._list_quiet(len(self._queue)).items():
             self._publish(*entry)
             yield
+
+    def publish_seeds(self) -> Iterator[None]:
+        """Return the steps that publish all files which are closed now. A lost seed would stay lost."""
+        return itertools.starmap(self._publish, list(self._queue.items()))

@@ -362,6 +362,17 @@ def test_node_that_returns_frees_a_sidecar_which_waits_in_a_flush(program):
     assert set(program.files["data/file"][::4096]) == {1}
 
 
+def test_first_version_has_the_seeds_of_a_background_path(program):
+    """A volume is seeded only once, so a program that crashed at its first start would never get them."""
+    program.stop()
+    seed = {"new/thumbs/logo": b"image"}
+    points = []
+    program.node.on_consistency_point = lambda: points.append(program.files)
+    program.start(seed, paths=("/new",), background=("thumbs",))
+    program.confirm()
+    assert points[0] == seed
+
+
 def test_half_seeded_volume_never_becomes_a_version(program):
     program.stop()
     before = program.node.entries

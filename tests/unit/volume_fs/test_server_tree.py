@@ -430,6 +430,7 @@ def test_signal_fails_no_request_while_a_node_restarts_but_frees_it_in_the_end(s
 
 
 def test_background_file_that_a_kill_closed_is_not_published_by_a_late_last_point(served, take):
+    take(TakePoint(0))
     served.make_directory("data/up")
     number = served.write("data/up/file", b"half").number
     served.tree.inodes.unpublished[number] -= 1.0
