@@ -20,6 +20,7 @@ from colla.capture.fallback.engine import FreezingEngine
 from colla.capture.fallback.inventory import VolumeInventory, diff_inventories
 from colla.capture.fallback.ledger import CaptureLedger, is_past
 from colla.capture.fallback.materialize import VolumeMaterializer
+from colla.capture.fallback.stamp_log import restore_stamps
 from colla.capture.file_tree import FileTree, VolumeScope
 from colla.environments.conformance.capture_receiver import InMemoryCaptureReceiver
 from colla.node.volumes.storage.path_writer import write_paths
@@ -108,6 +109,11 @@ class PlainVolume(CapturedVolume):
 
     def reconnect(self) -> None:
         self._capture(CaptureLedger.from_inventory(self.node.make_inventory(), self.ledger))
+
+    def replace_sidecar(self) -> None:
+        ledger = CaptureLedger.from_inventory(self.node.make_inventory(), CaptureLedger())
+        restore_stamps(self._tree, ledger, lambda: None)
+        self._capture(ledger)
 
     def _capture(self, ledger: CaptureLedger) -> None:
         self.ledger = ledger

@@ -7,6 +7,8 @@ import errno
 import random
 import sqlite3
 import sys
+import tempfile
+import time
 from contextlib import closing
 from functools import cache
 from pathlib import Path
@@ -15,6 +17,9 @@ import msgspec
 import pytest
 from captured_program import CapturedProgram
 
+from colla.capture.fallback.inotify import probe_mmap_updates_ctime
+from colla.capture.fallback.ledger import is_past
+from colla.capture.file_tree import make_stamp
 from colla.capture.protocol import SYMLINK, ConsistencyPoint
 from colla.environments.cgroups import CgroupManager
 from colla.environments.process import ProcessDriver
@@ -477,6 +482,25 @@ def test_crashes_lose_no_acknowledged_write(followed, writer, count):
             confirmed = followed.confirm(statements, keep_receiving=True)
             check_no_loss()
         followed.die()
+
+
+@without_tracking
+def test_sidecar_that_replaces_a_crashed_one_reads_no_unchanged_file(followed):
+    with tempfile.TemporaryFile(dir=followed.volume_root.parent) as probe:
+        if not probe_mmap_updates_ctime(probe.fileno()):
+            pytest.skip("this file system's stamps cannot be verified")
+    followed.start()
+    followed.confirm('(data / "video").write_bytes(b"v" * (20 << 20))')
+    stamp = make_stamp((followed.volume_root / "data/video").stat())
+    while not is_past(stamp, time.time_ns()):
+        time.sleep(0.01)
+    followed.confirm()
+    followed.sidecar().kill()
+    with pytest.raises(ConnectionError):
+        followed.node.receive_until(type(None))
+    followed.reconnect()
+    followed.confirm()
+    assert followed.sidecar().io_counters().read_chars < 20 << 20
 
 
 # -- shutdown --

@@ -34,6 +34,7 @@ from .inotify import ANY_INODE, MAPPED, METADATA, SUSPECT, WRITTEN, InotifyWatch
 from .inventory import ENTRIES_MAX, LISTED_BYTES_MAX
 from .ledger import RACY_WINDOW_NS, CaptureLedger, LedgerEntry, is_past, is_racy
 from .metadata import describe_notes
+from .stamp_log import log_stamps
 
 MODE: Final = "freeze"
 REASON: Final = "its node cannot mount the volume"
@@ -229,12 +230,16 @@ class FreezingEngine:
         except OSError:
             return  # A full disk must not stop the capture of deletions. The next batch tries again.
         has_unreadable = any("unreadable" in notes for notes in self._ledger.notes.values())
+        verified = []
         for known in list(self._ledger.unverified):
             assert known.stamp is not None
             if known.stamp.inode in self._open_inodes or not is_past(known.stamp, self._listed_ns):
                 continue
             if not (known.racy and has_unreadable) and not any(map(self.background.is_pending, known.names)):
                 self._ledger.mark_verified(known)
+                verified.append(known)
+        if verified:
+            log_stamps(self._tree, self._ledger, verified, self.on_progress)
 
     @cached_property
     def _mmap_updates_ctime(self) -> bool:

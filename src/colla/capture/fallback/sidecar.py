@@ -41,6 +41,7 @@ from .engine import MODE, FreezingEngine
 from .inventory import VolumeInventory
 from .ledger import CaptureLedger
 from .materialize import VolumeMaterializer
+from .stamp_log import restore_stamps
 
 REST_S: Final = 1.0
 """The shortest time between batches that no barrier waits for."""
@@ -162,6 +163,8 @@ class FallbackSidecar:
             pass
         self._ledger = CaptureLedger.from_inventory(inventory, self._ledger)
         gc.collect()  # Reference cycles of the previous engine would keep a second ledger in memory.
+        connection.begin_work()
+        restore_stamps(self._tree, self._ledger, connection.report_progress)
 
     def _is_pending(self, entry: FileEntry) -> bool:
         known = self._ledger.entries.get(entry.path)

@@ -9,7 +9,7 @@ from pathlib import Path
 from random import randbytes
 
 import pytest
-from capture_methods import for_each_method, only_fallback
+from capture_methods import for_each_method, only_fallback, only_tracking
 from captured_volume import CapturedVolume, PlainVolume, open_volume
 from volume_replicas import SERVICE, VolumeHost, real_capture, three_hosts
 from waiting import eventually
@@ -135,6 +135,30 @@ def test_background_file_that_does_not_fit_is_reported_and_blocks_no_write(volum
     assert "a.jpg is not saved" in volume.report()
     (volume.data / "big").unlink()
     assert [volume.step() for _ in range(20)][-1] == {"a.jpg": VIDEO[:200_000]} and not volume.report()
+
+
+@pytest.mark.extended
+@only_tracking
+async def test_rewritten_file_that_no_longer_fits_is_reported_and_keeps_its_old_content(volume) -> None:
+    (volume.data / "a.jpg").write_bytes(b"old")
+    await eventually(volume.step)
+    with (volume.data / "a.jpg").open("wb", buffering=0) as rewritten:
+        rewritten.write(VIDEO[:200_000])
+        (volume.data / "big").write_bytes(VIDEO[:400_000])
+    await eventually(lambda: "a.jpg is not saved" in volume.report())
+    assert volume.commit() == {"a.jpg": b"old", "big": VIDEO[:400_000]}
+    (volume.data / "big").unlink()
+    await eventually(lambda: volume.step() == {"a.jpg": VIDEO[:200_000]})
+    await eventually(lambda: not volume.report())
+
+
+@pytest.mark.extended
+@only_tracking
+def test_mount_refuses_a_new_background_file_that_does_not_fit(volume) -> None:
+    (volume.data / "big").write_bytes(VIDEO[:400_000])
+    with pytest.raises(OSError, match="No space left"):
+        (volume.data / "a.jpg").write_bytes(VIDEO[:200_000])
+    assert "volume is full" in volume.report()
 
 
 @pytest.mark.extended

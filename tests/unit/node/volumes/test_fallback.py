@@ -22,7 +22,7 @@ from hardware_faults import flip_bit_silently
 from volume_replicas import VolumeHost, file, real_capture, three_hosts
 
 from colla.capture import protocol
-from colla.capture.fallback import comparison, inventory
+from colla.capture.fallback import comparison, inventory, stamp_log
 from colla.capture.protocol import DIRECTORY, FileEntry
 from colla.node.volumes.storage.path_reader import PathReader, StoredPath
 
@@ -40,7 +40,7 @@ def volume(tmp_path: Path) -> Iterator[PlainVolume]:
         yield made
 
 
-@pytest.mark.parametrize("event", ["chmod", "xattr", "open", "rename", "reconnect"])
+@pytest.mark.parametrize("event", ["chmod", "xattr", "open", "rename", "reconnect", "crash"])
 def test_rot_is_not_replicated_without_a_write(volume, monkeypatch, event):
     if not volume.engine._mmap_updates_ctime:
         pytest.skip("this file system's stamps cannot be verified")
@@ -52,6 +52,7 @@ def test_rot_is_not_replicated_without_a_write(volume, monkeypatch, event):
         "open": lambda: photo.open("r+b").close(),
         "rename": lambda: photo.parent.rename(volume.data / "trip"),
         "reconnect": lambda: (volume.reconnect(), volume.reconnect()),
+        "crash": lambda: (volume.replace_sidecar(), volume.replace_sidecar()),
     }[event]()
     assert [content == PHOTO for content in volume.commit().values()] == [True]
 
@@ -62,7 +63,7 @@ def test_start_repairs_a_change_that_kept_its_mtime(volume):
     assert (volume.data / "album/photo").read_bytes() == volume.files["album/photo"] == PHOTO
 
 
-@pytest.mark.parametrize("event", ["commit", "reconnect"])
+@pytest.mark.parametrize("event", ["commit", "reconnect", "replace_sidecar"])
 def test_write_with_a_restored_mtime_and_a_new_mode_is_captured(volume, event):
     before = (photo := volume.data / "album/photo").stat()
     with photo.open("r+b") as opened, mmap.mmap(opened.fileno(), 0) as mapped:
@@ -71,6 +72,39 @@ def test_write_with_a_restored_mtime_and_a_new_mode_is_captured(volume, event):
     photo.chmod(0o640)
     getattr(volume, event)()
     assert volume.files["album/photo"] == OTHER
+
+
+@pytest.mark.parametrize("change", ["content", "mode", "swap"])
+def test_new_sidecar_sends_an_old_change_that_the_node_never_stored(volume, monkeypatch, change):
+    photo = volume.data / "album/photo"
+    times_ns = (0, photo.stat().st_mtime_ns)
+    (volume.data / "trip").mkdir()
+    (volume.data / "trip/photo").write_bytes(OTHER)
+    os.utime(volume.data / "trip/photo", ns=times_ns)
+    volume.settle()
+    if change == "content":
+        photo.write_bytes(OTHER)
+        os.utime(photo, ns=times_ns)
+    elif change == "mode":
+        photo.chmod(0o600)
+    else:
+        photo.parent.rename(volume.data / "old")
+        (volume.data / "trip").rename(photo.parent)
+    with monkeypatch.context() as patches:
+        patches.setattr(volume.node, "apply", lambda batch: None)
+        volume.settle()
+    volume.replace_sidecar()
+    assert volume.files["album/photo"] == photo.read_bytes()
+    assert volume.node.entries[b"data/album/photo"].mode == photo.stat().st_mode & 0o777
+
+
+def test_overlong_stamp_log_is_rewritten_with_all_files(volume):
+    if not volume.engine._mmap_updates_ctime:
+        pytest.skip("this file system's stamps cannot be verified")
+    (log := volume.data.with_name(stamp_log.STAMP_LOG.decode())).write_bytes(OTHER)
+    (volume.data / "note").touch()
+    volume.settle()
+    assert log.stat().st_size == 2 * protocol.HASH_BYTES
 
 
 def test_write_through_a_background_name_outlives_that_name(volume):
