@@ -89,7 +89,6 @@ def write_small_files(target: Path) -> None:
         protocol.PathDeletion(b"data/old"),
         protocol.BlockHashes(b"data/file", b"h" * protocol.HASH_BYTES),
         protocol.InventoryEnd(),
-        protocol.PathRename(b"data/new", b"data/old"),
     )
     (target / "change-frames.txt").write_text(
         "".join(protocol.encode(frame).hex() + "\n" for frame in frames)

@@ -8,6 +8,7 @@ import socket
 import stat
 from typing import Any
 
+from stored_files import plan_rename
 from volume_replicas import SERVICE, FakeSidecar, VolumeHost
 
 from colla.capture.protocol import (
@@ -92,6 +93,12 @@ class FakeServer:
         while (reply := await self.expect(EpochStored | EpochRefused)).number != self.epoch:
             pass
         return isinstance(reply, EpochStored)
+
+    async def rename(self, source: bytes, target: bytes) -> None:
+        """Move a path, and wait until the node has committed that."""
+        volume_replica = self.host.volume_replica
+        changes = await volume_replica.run(lambda: plan_rename(volume_replica.store, source, target))
+        assert await self.store(*changes, is_point=True)
 
     async def hold_response(self) -> tuple[asyncio.Future[None], int]:
         """Return a future that completes when a response may be released, and the number of its barrier."""

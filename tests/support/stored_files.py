@@ -1,4 +1,4 @@
-"""Finds files in the stores of a real node, which has no plain copy of a mounted volume."""
+"""Finds and renames files in stores, since a node has no plain copy of a mounted volume."""
 
 from __future__ import annotations
 
@@ -7,8 +7,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from colla.api.paths import VOLUMES_NAME
+from colla.node.volumes.storage.path_reader import PathReader
+from colla.node.volumes.storage.store import VolumeStore
+from colla.volume_fs.changes import InodeChange, NameChange, RowChange
 from colla.volume_fs.reader import StoreReader, connect_read_only
-from colla.volume_fs.rows import STORE_FILE
+from colla.volume_fs.rows import ROOT, STORE_FILE
 
 
 class StoredFile(NamedTuple):
@@ -30,3 +33,21 @@ def find_stored_files(home: Path, name: str) -> list[StoredFile]:
                     record = reader.read_inode(inode).record
                     found.append(StoredFile(record.uid, reader.read(inode, 0, record.size)))
     return found
+
+
+def plan_rename(store: VolumeStore, source: bytes, target: bytes) -> list[RowChange]:
+    """Return the changes with which a mount would move a committed path to a vacant one."""
+    reader = PathReader(store, store.metadata.head)
+
+    def locate(path: bytes) -> tuple[int, bytes]:
+        directory, _, name = path.rpartition(b"/")
+        return reader.find(directory).inode if directory else ROOT, name
+
+    moved = reader.find(source)
+    parent, name = locate(target)
+    record = moved.record._replace(parent=parent if moved.record.parent else 0)
+    return [
+        InodeChange(moved.inode, record),
+        NameChange(*locate(source), 0),
+        NameChange(parent, name, moved.inode),
+    ]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import itertools
 import math
 import os
@@ -64,13 +63,6 @@ def apply_changes(tree: Tree, batch: Iterable[FileChange]) -> Tree:
     """Return the tree that results from applying `batch`: a naive reference model."""
     tree = dict(tree)
     for change in batch:
-        if isinstance(change, protocol.PathRename):
-            assert change.source in tree and change.path not in tree
-            for path in [path for path in tree if (path + b"/").startswith(change.source + b"/")]:
-                entry, data = tree.pop(path)
-                new_path = change.path + path[len(change.source) :]
-                tree[new_path] = (dataclasses.replace(entry, path=new_path), data)
-            continue
         entry, data = tree.get(change.path, (None, b""))
         if isinstance(change, PageWrite):
             at = change.first_page * PAGE_BYTES

@@ -1,4 +1,4 @@
-"""A sidecar's connections to its node and to its supervisor. This module uses only the standard library."""
+"""A sidecar's connections to its node and to its supervisor."""
 
 from __future__ import annotations
 

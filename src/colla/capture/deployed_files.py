@@ -1,7 +1,7 @@
 """Adds seeds and deployed files to a volume before its program starts.
 
 The work is proportional to the deployment and not to the volume, and what is unchanged is not written.
-Nothing else runs at the same time. This module uses only the standard library.
+Nothing else runs at the same time.
 
 If a program persists data inside its own directory, code and data are mixed. `DEPLOY_MANIFEST`, which is part
 of the volume, records the files that deployments installed. Each file is then merged the way dpkg treats

@@ -10,7 +10,7 @@ if the program had written them. An `ImportRequest` has one of three steps:
   captured yet, because a flush barrier would not wait for it.
 
 Invariants: a file gets its name only when it is whole, no symlink is followed, and nothing is replaced
-without `overwrite`, even if the program creates it meanwhile. This module uses only the standard library.
+without `overwrite`, even if the program creates it meanwhile.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Safe access to a volume's files for the capture sidecar, and the scope of what is replicated.
 
 Invariant: no symbolic link is ever followed, wherever it is in a path and whenever it was created. Each path
-is resolved from the root's descriptor one component at a time, and only regular files are read. This module
-uses only the standard library.
+is resolved from the root's descriptor one component at a time, and only regular files are read.
 """
 
 from __future__ import annotations

@@ -2,8 +2,7 @@
 
 It adds seeds and deployed files, flushes mappings for each barrier, places imported files and sends
 heartbeats. It keeps no record of the files, so a restarted sidecar simply goes on. The server takes no
-consistency point before this process asks for one, so a half-seeded volume never becomes a version. This
-module uses only the standard library.
+consistency point before this process asks for one, so a half-seeded volume never becomes a version.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@
 maps a persistent directory to its path in the tree. The sidecar stores its own metadata below `METADATA_DIR`,
 which is replicated like the rest.
 
-**Changes** (`FileEntry`, `PageWrite`, `PathDeletion`, and from the sidecar also `PathRename` and `FileCopy`)
+**Changes** (`FileEntry`, `PageWrite`, `PathDeletion`, and from the sidecar also `FileCopy`)
 are applied in order. A *batch* is all changes up to a `ConsistencyPoint`, and only there is the tree crash-
 consistent. A batch may have any size, stay open for a minute, and write a page several times (the last write
 wins). It may also contain unchanged pages, because the sidecar compares whole blocks; the node drops those
@@ -198,19 +198,7 @@ class ConsistencyPoint:
 class FileCopy:
     """A change that gives the file `path` the content that `source` had at the last consistency point.
 
-    The sidecar sends it for a new hard link and for a file whose rename it has not seen, after a `FileEntry`
-    with the size of `source`.
-    """
-
-    path: bytes
-    source: bytes
-
-
-@dataclass(frozen=True, slots=True)
-class PathRename:
-    """A change that moves `source` and everything below it to `path`, which must be vacant.
-
-    The parent directory of `path` must exist. The renames of one batch move at most `ENTRIES_MAX` entries.
+    The sidecar sends it for a file in a renamed directory, after a `FileEntry` with the size of `source`.
     """
 
     path: bytes
@@ -218,7 +206,7 @@ class PathRename:
 
 
 FileChange = FileEntry | PageWrite | PathDeletion
-CapturedChange = FileChange | FileCopy | PathRename
+CapturedChange = FileChange | FileCopy
 
 
 # -- control messages --
@@ -309,8 +297,7 @@ class CaptureStatus:
     """A message that tells the node, for display to users, how a volume's file changes are being captured.
 
     Attributes:
-        mode: `tracking` if the volume's file system records the changed pages, or `freeze` if the service's
-            processes are suspended to read their files.
+        mode: `tracking` if the volume is mounted, or `freeze` if the program is suspended to read its files.
         reason: Why this mode is used.
         error: What is wrong and what to do, or "" if capture works.
     """
@@ -359,26 +346,8 @@ class SizeLimit:
 
 
 @dataclass(frozen=True, slots=True)
-class WriteCount:
-    """Says that the batches so far have the first `written_bytes` that the tracking file system counted."""
-
-    written_bytes: int
-
-
-@dataclass(frozen=True, slots=True)
-class WriteAllowance:
-    """How far the `WriteCount` may rise, like QUIC's MAX_DATA. The node sends it only after such a count.
-
-    `database_bytes_max` is the higher limit for SQLite, which must write in order to delete.
-    """
-
-    written_bytes_max: int
-    database_bytes_max: int
-
-
-@dataclass(frozen=True, slots=True)
 class ImportRequest:
-    """One step of `colla volume import` (see `file_import`), for a sidecar that has sent a `SizeLimit`.
+    """One step of `colla volume import` (see `file_import`), for a sidecar that has begun to capture.
 
     `frames` holds encoded changes, and the `ImportResult` repeats `number`.
     """
@@ -422,8 +391,6 @@ CaptureMessage = (
     | PrecopyData
     | PrecopyDone
     | SizeLimit
-    | WriteCount
-    | WriteAllowance
     | ImportRequest
     | ImportResult
     | SidecarHeartbeat
@@ -433,13 +400,10 @@ CaptureMessage = (
 
 LENGTH: Final = struct.Struct("<I")
 _FIELDS: Final[dict[type[CaptureMessage], str]] = {
-    FileEntry: "yBHIIqQyxy", PageWrite: "yQy", PathDeletion: "y", ConsistencyPoint: "Q", 
-    SidecarHello: "??y",
+    FileEntry: "yBHIIqQyxy", PageWrite: "yQy", PathDeletion: "y", ConsistencyPoint: "Q", SidecarHello: "??y",
     BlockHashes: "yy", InventoryEnd: "", StartWorkload: "?t", FlushBarrier: "Q", FlushBarrierAck: "Qt",
     CaptureStatus: "tttt", WorkloadExited: "", PrecopyData: "y", PrecopyDone: "", FileCopy: "yy",
-    SizeLimit: "Q", ImportRequest: "QB?y", ImportResult: "Qyt",
-    SidecarHeartbeat: "", PathRename: "yy", WriteCount: "q", WriteAllowance: "qq",
-    AttachServer: "",
+    SizeLimit: "Q", ImportRequest: "QB?y", ImportResult: "Qyt", SidecarHeartbeat: "", AttachServer: "",
 }  # fmt: skip
 """Each message's field formats: `struct` codes, `y` for bytes, `t` for text, `x` for extended attributes.
 Add new kinds at the end."""
@@ -546,7 +510,7 @@ def _is_well_formed(message: CaptureMessage) -> bool:
             and (not message.xattrs or _are_valid_xattrs(message.xattrs))
             and (not message.link or (message.kind != DIRECTORY and is_valid_path(message.link)))
         )
-    if isinstance(message, FileCopy | PathRename):
+    if isinstance(message, FileCopy):
         return is_valid_path(message.path) and is_valid_path(message.source)
     if isinstance(message, PageWrite):
         return bool(message.data) and message.first_page * PAGE_BYTES < FILE_BYTES_MAX

@@ -1,7 +1,4 @@
-"""The sidecar's side of `server_protocol`, which flushes a program's mappings and asks for points.
-
-This module uses only the standard library.
-"""
+"""The sidecar's side of `server_protocol`, which flushes a program's mappings and asks for points."""
 
 from __future__ import annotations
 

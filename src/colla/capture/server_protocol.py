@@ -8,7 +8,6 @@ Only a process that uses the mount can make the kernel hand over what was writte
 each `FlushBarrier` of the node and each `FlushRequest` of the server, the sidecar calls fdatasync on the
 files of the latest `FlushRequest`, and sends `TakePoint`. The server then answers the node directly. A
 connection begins with the empty list, whose number is 0, and there is no point before its first `TakePoint`.
-This module uses only the standard library.
 """
 
 from __future__ import annotations

@@ -33,7 +33,6 @@ from colla.capture.protocol import (
     PrecopyDone,
     SizeLimit,
     WorkloadExited,
-    WriteAllowance,
 )
 
 MOUNT_FRAME_BYTES_MAX: Final = 32 << 20
@@ -134,6 +133,17 @@ class RepairRequest:
     inode: int
     page: int
     page_hash: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class WriteAllowance:
+    """How far a volume server's count of written bytes may rise, like QUIC's MAX_DATA.
+
+    `database_bytes_max` is the higher limit for SQLite, which must write in order to delete.
+    """
+
+    written_bytes_max: int
+    database_bytes_max: int
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,8 +10,8 @@ import enum
 import errno
 from typing import Final, NamedTuple
 
-from colla.capture.protocol import WriteAllowance
 from colla.volume_fs.epochs import Inode
+from colla.volume_fs.protocol import WriteAllowance
 from colla.volume_fs.write_buffer import WriteBuffer
 
 DEPTH_MAX: Final = 256

@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from colla.capture.protocol import MalformedMessageError, PrecopyDone, SizeLimit, WriteAllowance
+from colla.capture.protocol import MalformedMessageError, PrecopyDone, SizeLimit
 from colla.capture.server_protocol import (
     AttachNode,
     ProbeServer,
@@ -41,6 +41,7 @@ from colla.volume_fs.protocol import (
     MountMessage,
     RepairRequest,
     RepairResult,
+    WriteAllowance,
 )
 from colla.volume_fs.publisher import BackgroundPublisher
 from colla.volume_fs.reader import CorruptRowError, StoreReader, connect_read_only

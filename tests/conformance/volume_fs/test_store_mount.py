@@ -24,10 +24,10 @@ if not CAN_MOUNT:
 from mounted_volume import run_mounted
 from store_node import NO_ROOM, StoreNode
 
-from colla.capture.protocol import SizeLimit, WriteAllowance
+from colla.capture.protocol import SizeLimit
 from colla.capture.server_protocol import UNPUBLISHED_XATTR
 from colla.volume_fs.device import BUFFER_BYTES_MAX, THROTTLE_BYTES
-from colla.volume_fs.protocol import RepairRequest, RepairResult
+from colla.volume_fs.protocol import RepairRequest, RepairResult, WriteAllowance
 
 MIB = 1 << 20
 NO_SPACE = os.strerror(errno.ENOSPC)

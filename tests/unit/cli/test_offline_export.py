@@ -12,9 +12,10 @@ from pathlib import Path
 from random import Random
 
 import pytest
+from stored_files import plan_rename
 from volume_replicas import DEFINITION
 
-from colla.capture.protocol import DIRECTORY, FILE, PAGE_BYTES, FileEntry, PageWrite, PathDeletion, PathRename
+from colla.capture.protocol import DIRECTORY, FILE, PAGE_BYTES, FileEntry, PageWrite, PathDeletion
 from colla.model.errors import CollaError
 from colla.model.volume import NO_POSITION
 from colla.node.volumes.replica.snapshot_entries import HistoryRecord
@@ -157,7 +158,9 @@ def test_the_user_chooses_between_a_store_and_the_corrupt_one_beside_it(disk, co
 
 def test_a_path_that_is_too_long_moves_to_lost_and_found(disk):
     deep = [FileEntry(b"data" + (b"/" + b"d" * 250) * depth, DIRECTORY) for depth in range(1, 9)]
-    commit(disk.store, *deep, PathRename(deep[-1].path + b"/album", b"data/album"))
+    commit(disk.store, *deep)
+    disk.store.write(plan_rename(disk.store, b"data/album", deep[-1].path + b"/album"), CAPACITY_BYTES)
+    commit(disk.store)
     disk.copy()
     result, files = disk.export()
     assert (result.exit_code, sorted(files.values())) == (1, sorted(FILES.values()))

@@ -354,7 +354,7 @@ class EnvironmentsChanged(CoreEvent, frozen=True):
         isolation: (kind, level) pairs that say how strongly each isolates programs, where the driver reports
             it.
         unbounded: The kinds of environment that cannot limit a program's memory or number of processes.
-        untracked: The kinds that cannot mount the tracking file system, and so replicate writes slowly.
+        untracked: The kinds that cannot mount a volume, and so replicate writes slowly.
     """
 
     kinds: tuple[str, ...]

@@ -158,7 +158,7 @@ class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
         upgrading: Whether it claims or holds the lock with which nodes upgrade one at a time.
         platform: Its operating system, processor architecture and Python version.
         protocol_version: The newest version of the protocol between nodes that it speaks.
-        untracked: The `environments` that cannot mount the tracking file system, and so replicate slowly.
+        untracked: The `environments` that cannot mount a volume, and so replicate slowly.
         primaries: The `available` volumes that it serves as primary, each with its ballot. A node lists them
             only while it lacks a link.
         slow_flush_ms: About how long its disk has recently needed for a flush, or 0 if the disk is not slow.

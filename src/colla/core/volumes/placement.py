@@ -48,7 +48,7 @@ class VolumeCandidate(msgspec.Struct, frozen=True):
         caught_up: Whether it has the data and keeps up with the primary.
         tie_break_hash: A value that orders otherwise equal candidates.
         stores_as_voter: Whether it keeps storing new writes until it is replaced, as a draining node does.
-        can_track: Whether it would mount the tracking file system for the program.
+        can_track: Whether it would mount the volume for the program.
         may_receive_move: Whether it has been online for long enough, and has room, to take a healthy copy.
     """
 

@@ -24,7 +24,7 @@ The status file holds JSON lines: {"program": pid, "port": n}, {"listening": "un
 [port]}, {"not_http": [port]}, {"check": text}, {"failed": text}, {"overfull": text, "scratch_full": bool},
 {"capture_failed": text}, {"unkept": directory}, {"exited": code|null, "signal": n|null}.
 
-The shim uses only the standard library and the capture package; the rest of colla is not visible in the
+The shim uses only the standard library, blake3 and the capture package; the rest of colla is not in the
 sandbox.
 """
 

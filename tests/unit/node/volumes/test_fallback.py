@@ -18,6 +18,7 @@ if sys.platform != "linux":
 
 from capture_methods import only_tracking
 from captured_volume import PlainVolume, open_volume
+from fake_server import FakeServer
 from hardware_faults import flip_bit_silently
 from volume_replicas import VolumeHost, file, real_capture, three_hosts
 
@@ -211,10 +212,14 @@ async def test_volume_beyond_a_limit_does_not_start_and_loses_nothing(hosts, mon
         changes.append(FileEntry(b"data/sparse", protocol.FILE, size=2 << 40))
     else:
         changes += [FileEntry(b"data/d" + (b"/" + b"x" * 250) * depth, DIRECTORY) for depth in range(9)]
-        changes.append(protocol.PathRename(b"data/" + b"d" * 250, b"data/d"))
     program = await hosts[0].launch()
     await program.send(*changes)
     await program.commit()
+    if limit == "path":
+        program.die()
+        await hosts[0].data.on_replica_ended(program.replica)
+        await (await FakeServer.launch(hosts[0])).rename(b"data/d", b"data/" + b"d" * 250)
+        await hosts[0].wait_replicated_to(hosts[1])
     await (host := hosts[1]).become_primary(hosts[0])
     totals = host.volume_replica.head.totals
     with pytest.raises(AssertionError, match=r"cannot mount volumes.*Its data is intact"):

@@ -13,6 +13,7 @@ from functools import partial
 from random import Random
 
 import pytest
+from stored_files import plan_rename
 
 from colla.capture.protocol import (
     BLOCK_BYTES,
@@ -26,7 +27,6 @@ from colla.capture.protocol import (
     MalformedMessageError,
     PageWrite,
     PathDeletion,
-    PathRename,
 )
 from colla.model.errors import CollaError
 from colla.model.volume import NO_POSITION
@@ -174,12 +174,6 @@ def test_new_content_raises_the_ctime_even_if_the_clock_goes_back(store, monkeyp
         [FileEntry(b"f", FILE, link=b"nothing")],
         [FileEntry(b"d", DIRECTORY), FileEntry(b"f", FILE, link=b"d")],
         [FileEntry(b"f", FILE), FileCopy(b"f", b"nothing")],
-        [PathRename(b"new", b"nothing")],
-        [FileEntry(b"f", FILE), FileEntry(b"g", FILE), PathRename(b"g", b"f")],
-        [FileEntry(b"f", FILE), PathRename(b"f", b"f")],
-        [FileEntry(b"f", FILE), PathRename(b"no/folder", b"f")],
-        [FileEntry(b"f", FILE), FileEntry(b"link", SYMLINK, target=b"/etc"), PathRename(b"link/f", b"f")],
-        [FileEntry(b"d", DIRECTORY), PathRename(b"d/inside", b"d")],
     ],
 )
 def test_invalid_tree_changes_are_rejected_atomically(store, lie):
@@ -192,8 +186,9 @@ def test_invalid_tree_changes_are_rejected_atomically(store, lie):
 def test_a_deep_tree_is_read_until_a_rename_makes_it_too_long_and_can_be_replaced(store):
     deep = [FileEntry(b"/".join([b"d"] * depth), DIRECTORY) for depth in range(1, 1025)]
     assert list(commit(store, *deep).plan()) == deep
+    store.write(plan_rename(store, b"d", b"longer"), CAPACITY_BYTES)
     with pytest.raises(PathTooLongError):
-        list(commit(store, PathRename(b"longer", b"d")).walk())
+        list(commit(store).walk())
     assert not list(replace_tree(store, []).walk())
 
 

@@ -13,6 +13,7 @@ from random import Random, randbytes
 from unittest.mock import Mock
 
 import pytest
+from fake_server import FakeServer
 from link_streams import PIPE_BYTES_MAX, MemoryStream, stream_pair
 from volume_replicas import SERVICE, FakeSidecar, VolumeHost, file, three_hosts
 from waiting import eventually
@@ -25,7 +26,6 @@ from colla.capture.protocol import (
     FileCopy,
     FileEntry,
     FlushBarrierAck,
-    PathRename,
     hash_block,
 )
 from colla.core.contract.effects import SetOutputGate
@@ -392,9 +392,13 @@ async def test_a_rename_of_any_size_is_a_small_write(
     await a.feed()
     photos = [FileEntry(b"album/%d" % number, FILE) for number in range(300)]
     await program.sidecar.send(FileEntry(b"album", DIRECTORY), *photos, ConsistencyPoint())
-    await program.sidecar.send(PathRename(b"moved", source), ConsistencyPoint())
+    await eventually(lambda: a.acked[a.node].number == 2)
+    program.sidecar.die()
+    await a.data.on_replica_ended(program.sidecar.replica)
+    server = await FakeServer.launch(a)
+    await server.rename(source, b"moved")
     await eventually(lambda: a.acked[a.node].number == 3)
-    assert program.ingest.lag_since_s == math.inf
+    assert server.ingest.lag_since_s == math.inf
 
 
 async def test_volume_lags_until_a_standby_has_stored_a_renamed_directory(

@@ -13,9 +13,9 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from colla.capture.protocol import WriteAllowance
 from colla.node.volumes.replica.room import FULL_BELOW_BYTES
 from colla.node.volumes.replica.volume_replica import VolumeReplica
+from colla.volume_fs.protocol import WriteAllowance
 
 UPDATE_INTERVAL_S = 0.25
 AMPLE_BYTES = 64 << 20

@@ -24,7 +24,6 @@ from colla.capture.protocol import (
     MalformedMessageError,
     PageWrite,
     PathDeletion,
-    PathRename,
     count_blocks,
     hash_page,
 )
@@ -157,8 +156,6 @@ class _TreeEditor:
                 self._write_pages(change)
             case PathDeletion():
                 self._remove(change.path)
-            case PathRename():
-                self._rename(change)
             case FileCopy():
                 self._copy(change)
             case _:
@@ -259,17 +256,6 @@ class _TreeEditor:
         else:
             self._rows.add(InodeChange(inode, None))
         return stat.S_ISDIR(record.mode)
-
-    def _rename(self, rename: PathRename) -> None:
-        inode, record = self.find(rename.source)
-        if record is None or self.find(rename.path)[0]:
-            raise MalformedMessageError("the source of a rename is missing, or its target exists")
-        if rename.path.startswith(rename.source + b"/"):
-            raise MalformedMessageError("a directory cannot move into itself")
-        parent, name = self._require_parent(rename.path)
-        self._rows.set_name(*self._locate(rename.source), 0)
-        self._rows.set_name(parent, name, inode)
-        self._rows.set_record(inode, record._replace(parent=parent if record.parent else 0))
 
     def _write_pages(self, pages: PageWrite) -> None:
         inode, record = self._require_file(pages.path)
