@@ -16,7 +16,7 @@ services:
     volumes:
       - data:/data
     devices:
-      # The node tracks the writes to a volume with a FUSE file system.
+      # The node serves a volume through a FUSE file system.
       - /dev/fuse:/dev/fuse
     cap_drop: [ALL]
     security_opt:
