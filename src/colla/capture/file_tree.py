@@ -186,30 +186,16 @@ class FileTree:
                     raise
                 return None  # The symlink was replaced meanwhile.
 
-    def read_xattrs(self, path: bytes, parent: int | None = None) -> dict[bytes, bytes]:
-        """Return the extended attributes of `path`. Those outside `user.*` have empty values.
-
-        `parent` is a descriptor of its directory, if the caller has one.
-        """
-        if parent is None:
-            with self.open_parent(path) as (directory, _):
-                return self.read_xattrs(path, directory)
-        place = b"/proc/self/fd/%d/%b" % (parent, path.rpartition(b"/")[2])
-        found = {}
-        try:
-            names = os.listxattr(place, follow_symlinks=False)
-        except OSError as error:
-            if error.errno != errno.ENOTSUP:
-                raise
-            return {}
-        for name in map(os.fsencode, names):
+    def list_xattrs(self, path: bytes) -> list[bytes]:
+        """Return the names of the extended attributes of `path`."""
+        with self.open_parent(path) as (directory, name):
             try:
-                is_user = name.startswith(b"user.")
-                found[name] = os.getxattr(place, name, follow_symlinks=False) if is_user else b""
+                names = os.listxattr(b"/proc/self/fd/%d/%b" % (directory, name), follow_symlinks=False)
             except OSError as error:
-                if error.errno != errno.ENODATA:  # The attribute was removed meanwhile.
+                if error.errno != errno.ENOTSUP:
                     raise
-        return found
+                return []
+        return list(map(os.fsencode, names))
 
     def list_directory(self, path: bytes) -> list[bytes]:
         """Return the paths of a directory's direct children, relative to the root."""

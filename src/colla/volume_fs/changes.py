@@ -18,6 +18,7 @@ from colla.capture.protocol import (
     NAME_BYTES_MAX,
     PAGE_BYTES,
     TEXT_BYTES_MAX,
+    XATTRS_BYTES_MAX,
     MalformedMessageError,
     count_blocks,
 )
@@ -38,8 +39,6 @@ from colla.volume_fs.rows import (
 LINKS_MAX: Final = 65_000
 """The most shared names of one file, as in ext4."""
 XATTRS_MAX: Final = 1024
-XATTRS_BYTES_MAX: Final = 128 << 10
-"""The limit on the names and values of one inode's extended attributes together."""
 TIME_NS_MAX: Final = (1 << 63) - 1
 _RECORD_BYTES_MAX: Final = XATTRS_BYTES_MAX + (16 << 10)
 _SHARED_TYPES: Final = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK)

@@ -62,8 +62,8 @@ class FileContents:
         if size > content.size or blocks > content.blocks:
             if size > max(content.size, LENGTH_BYTES_MAX):
                 raise VolumeQuotaError(VolumeLimit.LENGTH)
-            more_bytes = content.measure(size, blocks)[1] - content.charged[1]
-            quota.check_growth(inode.measure(size, blocks)[0] - inode.charged[0], more_bytes)
+            more_bytes = content.measure(size, blocks).disk_bytes - content.charged.disk_bytes
+            quota.check_growth(inode.measure(size, blocks).size_bytes - inode.charged.size_bytes, more_bytes)
         if (needed_bytes := max(count, more_bytes)) > quota.allowed_bytes:
             is_database = self._may_delete_rows(inode, grows=size > content.size)
             quota.check_allowance(needed_bytes, is_database=is_database)

@@ -28,6 +28,16 @@ class NameTarget(NamedTuple):
     state: int
 
 
+class InodeCharge(NamedTuple):
+    """What an inode adds to the volume's size, and to its disk use, in which local files count too."""
+
+    size_bytes: int
+    disk_bytes: int
+
+
+NO_CHARGE: Final = InodeCharge(0, 0)
+
+
 @dataclasses.dataclass(slots=True)
 class Inode:
     """An inode in memory: its number, and the fields of its `InodeRecord` and `LocalState`.
@@ -54,7 +64,7 @@ class Inode:
     pending_links: int = 0
     draft: int = 0
     link: Link | None = None
-    charged: tuple[int, int] = (0, 0)
+    charged: InodeCharge = NO_CHARGE
 
     @property
     def name_count(self) -> int:
@@ -71,10 +81,10 @@ class Inode:
         """Whether no block is a hole."""
         return self.blocks * BLOCK_BYTES >= self.size
 
-    def measure(self, size: int, blocks: int) -> tuple[int, int]:
-        """Return the bytes that it would add to the volume's size and to its disk use, with this content."""
-        used_bytes = measure_inode(InodeRecord(0, 0, 0, size, blocks, xattrs=self.xattrs))
-        return used_bytes if self.links or self.pending_links else 0, used_bytes
+    def measure(self, size: int, blocks: int) -> InodeCharge:
+        """Return what it would be charged with this content."""
+        used_bytes = measure_inode(InodeRecord(self.mode, size=size, blocks=blocks, xattrs=self.xattrs))
+        return InodeCharge(used_bytes if self.links or self.pending_links else 0, used_bytes)
 
     def to_change(self) -> InodeChange:
         """Return the change that stores it."""
@@ -139,6 +149,7 @@ class ContentChanges:
     def list_page_changes(self, number: int) -> Iterator[PageChange]:
         """Yield the runs of pages in ascending order. None crosses the end of a block."""
         for block, pages in sorted(self.blocks.items()):
+            # Consecutive pages have the same difference between their index and their rank.
             for _, run in itertools.groupby(enumerate(sorted(pages)), lambda pair: pair[1] - pair[0]):
                 indexes = [index for _, index in run]
                 data = b"".join([pages[index] for index in indexes])

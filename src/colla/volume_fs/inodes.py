@@ -12,7 +12,7 @@ import time
 from collections import Counter, OrderedDict
 
 from colla.volume_fs.changes import TIME_NS_MAX, InodeChange
-from colla.volume_fs.epochs import Inode
+from colla.volume_fs.epochs import NO_CHARGE, Inode
 from colla.volume_fs.quota import VolumeQuota
 from colla.volume_fs.write_buffer import BufferedPages, WriteBuffer
 
@@ -31,7 +31,7 @@ class InodeTable:
         self.buffer = buffer
         self.pages = BufferedPages(buffer)
         self.quota = quota
-        self.opens: dict[int, Counter[int]] = {mode: Counter() for mode in range(4)}
+        self.opens: dict[int, Counter[int]] = {mode: Counter() for mode in range(os.O_ACCMODE + 1)}
         self.deleted: set[int] = set()
         self.unpublished: OrderedDict[int, float] = OrderedDict()
 
@@ -69,7 +69,7 @@ class InodeTable:
     def free(self, inode: Inode) -> None:
         """Delete an inode that has no name and no draft."""
         self.deleted.discard(inode.number)
-        self.quota.charge(inode, (0, 0))
+        self.quota.charge(inode, NO_CHARGE)
         self.pages.clear(inode.number)
         self.buffer.put_row(InodeChange(inode.number, None))
 
@@ -112,4 +112,4 @@ class InodeTable:
     def measure_unshared_bytes(self, inode: Inode) -> int:
         """Return how much the volume's size would grow if other nodes got the file as it is now."""
         content = self.get_content(inode)
-        return inode.measure(content.size, content.blocks)[1] - inode.charged[0]
+        return inode.measure(content.size, content.blocks).disk_bytes - inode.charged.size_bytes

@@ -50,7 +50,7 @@ MNT_DETACH = 2
 SERVER_BYTES_MAX: Final = 1 << 30
 """The server's memory, which nothing else limits on a node without cgroups."""
 
-_libc = ctypes.CDLL(None if os.name == "posix" else "msvcrt", use_errno=True)  # Windows only imports this.
+_libc = ctypes.CDLL(None, use_errno=True)
 
 
 class MountConfig(TypedDict):

@@ -10,7 +10,7 @@ import enum
 import errno
 from typing import Final, NamedTuple
 
-from colla.volume_fs.epochs import Inode
+from colla.volume_fs.epochs import Inode, InodeCharge
 from colla.volume_fs.protocol import WriteAllowance
 from colla.volume_fs.write_buffer import WriteBuffer
 
@@ -118,10 +118,10 @@ class VolumeQuota:
         if more_bytes > max(self.allowed_bytes, reserve_bytes):
             raise VolumeQuotaError(VolumeLimit.ALLOWANCE)
 
-    def charge(self, inode: Inode, charged: tuple[int, int]) -> None:
+    def charge(self, inode: Inode, charged: InodeCharge) -> None:
         """Replace what an inode counts toward `size_bytes` and `disk_bytes`."""
-        self.size_bytes += charged[0] - inode.charged[0]
-        self.disk_bytes += charged[1] - inode.charged[1]
+        self.size_bytes += charged.size_bytes - inode.charged.size_bytes
+        self.disk_bytes += charged.disk_bytes - inode.charged.disk_bytes
         inode.charged = charged
 
     def measure_space(self) -> FileSystemSpace:

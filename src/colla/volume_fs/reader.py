@@ -72,7 +72,7 @@ _FIND_NAME: Final = (
 _FIND_BLOCK: Final = (
     f"SELECT {BLOCK_COLUMNS}, {_IS_ALIVE} FROM blocks WHERE inode = ?2 AND block = ?3 AND {_LATEST}"
 )
-_ZERO_PAGE: Final = bytes(PAGE_BYTES)
+ZERO_PAGE: Final = bytes(PAGE_BYTES)
 
 
 class CorruptRowError(OSError):
@@ -374,7 +374,7 @@ class StoreReader:
         pages = []
         for index in range(first, end):
             if hashes[index] == ZERO_PAGE_HASH:
-                pages.append(_ZERO_PAGE)
+                pages.append(ZERO_PAGE)
                 continue
             if index in overlays:
                 page = self.read_content(overlays[index][1])
@@ -402,7 +402,7 @@ class StoreReader:
                     pages += self.read_block(inode, row, index, index + count)
                 else:
                     self.check_hole(inode, self.find_inode(inode, version), block, version)
-                    pages += [_ZERO_PAGE] * count
+                    pages += [ZERO_PAGE] * count
                 first += count
         return pages
 

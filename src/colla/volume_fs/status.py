@@ -72,7 +72,8 @@ class MountStatus:
         tree = self._tree
         if self._written_outside or tree.quota.is_seeding or inode.links:
             return
-        if not tree.index.get_place(tree.buffer.get_link(inode)[0]).zone.is_persistent:
+        parent, _ = tree.buffer.get_link(inode)
+        if not tree.index.get_place(parent).zone.is_persistent:
             path = tree.index.find_path(inode.number)
             if path.startswith(APP.encode() + b"/"):
                 self._written_outside = strip_sqlite_suffix(path)

@@ -93,7 +93,8 @@ class DirectoryIndex:
 
     def classify(self, link: Link) -> NameClass:
         """Return what the rules say about a name."""
-        return self.get_place(link[0]).zone.classify(link[1])
+        parent, name = link
+        return self.get_place(parent).zone.classify(name)
 
     def locate(self, parent: int, name: bytes) -> Link:
         """Return where a name of the program is stored."""
@@ -292,9 +293,8 @@ class VolumeTree:
         if link is None:
             self.inodes.deleted.add(inode.number)
         else:
-            self._set_name(
-                link, inode, NameState.EXCLUDED if is_local else self._choose_state(link, inode, 1)
-            )
+            state = NameState.EXCLUDED if is_local else self._choose_state(link, inode, 1)
+            self._set_name(link, inode, state)
             self._review(inode)
         return inode
 
@@ -320,7 +320,8 @@ class VolumeTree:
 
     def _check_movable(self, link: Link, inode: Inode) -> None:
         is_metadata = link == (ROOT, METADATA_DIR)
-        if inode.is_directory and not is_metadata and self.index.get_place(link[0]).zone.is_anchor(link[1]):
+        parent, name = link
+        if inode.is_directory and not is_metadata and self.index.get_place(parent).zone.is_anchor(name):
             raise OSError(errno.EBUSY, "the directory is or holds a persistent one")
 
     def _check_empty(self, inode: Inode) -> None:
@@ -344,7 +345,7 @@ class VolumeTree:
                 moves.append((other, source))
             else:
                 self._check_empty(other)
-                freed_bytes = other.charged[0] if other.name_count == 1 else 0
+                freed_bytes = other.charged.size_bytes if other.name_count == 1 else 0
         old_zones = {
             moved.number: self.index.get_place(moved.number).zone for moved, _ in moves if moved.is_directory
         }

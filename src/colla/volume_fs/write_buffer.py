@@ -27,14 +27,13 @@ from colla.volume_fs.epochs import (
     NameTarget,
     weigh_record,
 )
-from colla.volume_fs.reader import BATCH_ROWS, CorruptRowError, StoreReader
+from colla.volume_fs.reader import BATCH_ROWS, ZERO_PAGE, CorruptRowError, StoreReader
 from colla.volume_fs.rows import BLOCK_PAGES, END_BLOCK, NEWEST, NameRow, NameState
 
 EPOCH_BYTES: Final = 2 << 20
 """An epoch of this weight is sealed, even if nobody asks for a consistency point."""
 CACHED_INODES_MAX: Final = 2048
 DEFERRED_INODES_MAX: Final = 256
-ZERO_PAGE: Final = bytes(PAGE_BYTES)
 
 
 class StateReplacedError(Exception):
@@ -233,9 +232,10 @@ class WriteBuffer:
 
     def put_name(self, link: Link, target: NameTarget | None, *, is_shared: bool) -> None:
         """Set or delete a name. It `is_shared` if other nodes have it before or afterward."""
-        names = self.epochs[-1].names.setdefault(link[0], {})
-        self.note_change(0 if link[1] in names else ROW_WEIGHT_BYTES, is_shared=is_shared)
-        names[link[1]] = target
+        parent, name = link
+        names = self.epochs[-1].names.setdefault(parent, {})
+        self.note_change(0 if name in names else ROW_WEIGHT_BYTES, is_shared=is_shared)
+        names[name] = target
 
     def list_names(self, parent: int, after: bytes, count: int) -> list[tuple[bytes, NameTarget]]:
         """Return a directory's next `count` names in ascending order."""
@@ -271,7 +271,7 @@ class WriteBuffer:
     def prefer_shared_link(self, inode: Inode) -> None:
         """Make `get_link` return a replicated name of a file, if one is quickly found."""
         for link in self._list_possible_links(inode.number):
-            if (target := self.find_name(*link)) and target.inode == inode.number and not target.state:
+            if self.find_name(*link) == NameTarget(inode.number, NameState.SHARED):
                 inode.link = link
                 return
 

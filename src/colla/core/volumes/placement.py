@@ -166,7 +166,7 @@ def choose_bootstrap_node(candidates: Sequence[VolumeCandidate], me: NodeId) -> 
     """Choose the node that creates a new volume and becomes its first primary.
 
     In order, this prefers a node that accepts the data, can run the program, is nearly always online, can
-    track writes, and is this node (`me`). Without any candidates, the result is `me`.
+    mount volumes, and is this node (`me`). Without any candidates, the result is `me`.
     """
 
     def rank(candidate: VolumeCandidate) -> tuple[tuple[bool, ...], bytes]:

@@ -299,7 +299,7 @@ class VolumeStatusCollector:
         """Return the nodes on which the service's program could start without copying its volume, best first.
 
         Nodes that lack the links to a quorum are left out. Voters come first, and among them those with room
-        to take over, then those that can track writes, the primary, those with the newest data, and fast
+        to take over, then those that can mount volumes, the primary, those with the newest data, and fast
         disks. For a volume that does not exist yet, the result is the node that was chosen to create it. If
         no recent status is cached, this starts a query and returns None; `VolumeStatusReceived` follows.
         """

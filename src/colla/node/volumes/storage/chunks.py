@@ -70,7 +70,7 @@ class ChunkTable:
         """Return the hashes of a chunk's pages, or None if the chunk is missing or its row is corrupt."""
         query = "SELECT CAST(page_hashes AS BLOB) FROM chunks WHERE hash = ?"
         row = self._db.execute(query, (name,)).fetchone()
-        return _split_hashes(name, row[0]) if row else None
+        return _split_verified_hashes(name, row[0]) if row else None
 
     def get(self, name: bytes) -> VolumeChunk | None:
         """Return a chunk, or None if it is missing or its row is corrupt. The caller verifies the data."""
@@ -79,7 +79,7 @@ class ChunkTable:
             "LEFT JOIN contents ON id = content WHERE hash = ?",
             (name,),
         ).fetchone()
-        page_hashes = _split_hashes(name, row[0]) if row else None
+        page_hashes = _split_verified_hashes(name, row[0]) if row else None
         return VolumeChunk(row[1] or b"", page_hashes) if page_hashes is not None else None
 
     def locate(self, name: bytes) -> tuple[int, int] | None:
@@ -168,5 +168,5 @@ class ChunkTable:
         return deleted.rowcount == count
 
 
-def _split_hashes(name: bytes, joined: bytes | None) -> list[bytes] | None:
+def _split_verified_hashes(name: bytes, joined: bytes | None) -> list[bytes] | None:
     return split_hashes(joined) if joined is not None and hash_bytes(joined) == name else None

@@ -57,7 +57,7 @@ def _has_attributes(tree: FileTree, entry: FileEntry, found: os.stat_result) -> 
     if entry.kind == FILE and (found.st_nlink > 1 or entry.mode & 0o6000):
         return True
     try:
-        return any(not name.startswith(HOST_LABELS) for name in tree.read_xattrs(entry.path))
+        return any(not name.startswith(HOST_LABELS) for name in tree.list_xattrs(entry.path))
     except (PermissionError, FileNotFoundError):
         return False  # Reading its content reports this.
 

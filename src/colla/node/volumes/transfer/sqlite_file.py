@@ -16,9 +16,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
 
+from colla.capture.file_tree import SQLITE_MAGIC
 from colla.node.volumes.storage.scratch import ScratchTable
 
-MAGIC: Final = b"SQLite format 3\0"
 HEADER_BYTES: Final = 100
 LOCK_OFFSET: Final = 1 << 30
 """The page at this offset is never used."""
@@ -107,7 +107,7 @@ class SqliteFile:
             header = self._read_page(1)
         except DAMAGE_ERRORS:
             return None
-        return int.from_bytes(header[60:64]) if header.startswith(MAGIC) else None
+        return int.from_bytes(header[60:64]) if header.startswith(SQLITE_MAGIC) else None
 
     def list_cells(self, root: int) -> Iterator[RowCell]:
         """Yield the rows that can be found in the B-tree at the page `root`. Nothing verifies them."""
