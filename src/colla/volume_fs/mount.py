@@ -212,6 +212,8 @@ def _confine(config: MountConfig) -> Path:
     os.chdir("/")
     store = Path(config["store"])
     if config["method"] == FUSERMOUNT:
+        if not config["filter"]:  # Landlock would let it connect to the node's API.
+            raise OSError("there is no seccomp filter for this processor")
         landlock.allow_only_reading([*config["code"], str(store.parent)])
     else:
         _check(_libc.unshare(CLONE_NEWNET), "unshare")

@@ -562,6 +562,17 @@ def test_compromised_server_can_change_neither_the_store_nor_its_code(program, m
     assert program.files == {"data/file": b"word"}
 
 
+def test_fusermount_is_not_used_without_a_seccomp_filter(program, monkeypatch, tmp_path):
+    if not (CAN_MOUNT and shutil.which(FUSERMOUNT_PROGRAM)):
+        pytest.skip("only root can mount here")
+    monkeypatch.setattr(volume_mounts.sandbox, "ARCHITECTURES", {})
+    (mount := tmp_path / "probe").mkdir()
+    log = tmp_path / "errors"
+    with volume_mounts.open_test_store(tmp_path / "probe.db") as store, log.open("wb") as errors:
+        assert not volume_mounts._can_mount(program.driver._bubblewrap, FUSERMOUNT, store, mount, errors)
+    assert "no seccomp filter" in log.read_text()
+
+
 def test_crashing_server_runs_no_code_from_the_volume(program):
     """If the store's directory were the server's root, Python would look there for source files."""
     planted = {
