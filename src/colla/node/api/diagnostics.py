@@ -128,9 +128,9 @@ def diagnose_tracking(info: EnvironmentInfo) -> list[Finding]:
     if not info.uses_capture_fallback:
         return []
     text = (
-        f"The {escape_controls(info.kind)} environment cannot mount the file system that tracks a volume's "
-        f"writes. {escape_controls(info.tracking_problem)} Writes to large files are therefore slow here, "
-        "and this node is chosen last as a volume's primary."
+        f"The {escape_controls(info.kind)} environment cannot mount volumes. "
+        f"{escape_controls(info.tracking_problem)} A volume that runs here is therefore stored twice, writes "
+        "to large files are slow, and this node is chosen last as its primary."
     )
     return [Finding("warning", "tracking", text, TRACKING_HINT)]
 
