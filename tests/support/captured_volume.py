@@ -163,7 +163,9 @@ class PlainVolume(CapturedVolume):
 
 
 class MountedVolume(CapturedVolume):
-    """A real mount with the methods of `PlainVolume`. Local files get no room beyond `bytes_max`."""
+    """A real mount with the methods of `PlainVolume`. Local files get `spare_bytes` beyond `bytes_max`."""
+
+    spare_bytes = 0
 
     def restore(self, changes: Iterable[protocol.FileChange]) -> None:
         self.close()
@@ -186,7 +188,9 @@ class MountedVolume(CapturedVolume):
     def restart(self) -> None:
         self.stop()
         settings = {"bytes_max": self.bytes_max, "ignore": self.exclude, "background": self.background}
-        self.data = self._program.enter_context(run_mounted(self.node, self._make_directory(), 0, **settings))
+        self.data = self._program.enter_context(
+            run_mounted(self.node, self._make_directory(), self.spare_bytes, **settings)
+        )
         self.commit()
 
     def disconnect(self) -> None:

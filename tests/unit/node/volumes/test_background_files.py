@@ -140,6 +140,8 @@ def test_background_file_that_does_not_fit_is_reported_and_blocks_no_write(volum
 @pytest.mark.extended
 @only_tracking
 async def test_rewritten_file_that_no_longer_fits_is_reported_and_keeps_its_old_content(volume) -> None:
+    volume.spare_bytes = len(VIDEO)
+    volume.restart()
     (volume.data / "a.jpg").write_bytes(b"old")
     await eventually(volume.step)
     with (volume.data / "a.jpg").open("wb", buffering=0) as rewritten:
