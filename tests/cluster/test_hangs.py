@@ -17,6 +17,7 @@ import container_cluster
 import oci
 import psutil
 import pytest
+from capture_methods import WITHOUT_FUSE
 from hangs import deadlock_thread, find_part, find_program, swallow_requests, take_fuse_device
 from hardware_faults import slow_syncs
 from msgspec.structs import replace
@@ -29,7 +30,6 @@ from colla.model.service import ResourceLimits, VolumeSpec
 
 pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, pytest.mark.timeout(400)]
 
-WITHOUT_FUSE = ["unshare", "-m", "sh", "-c", 'mount --bind /dev/null /dev/fuse && exec "$@"', "sh"]
 LONGER_THAN_A_HANG_S = 22
 SMALL = ResourceLimits(memory_bytes=96 << 20)
 COUNTER = r"""

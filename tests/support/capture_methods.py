@@ -11,6 +11,8 @@ import pytest
 from colla.capture.fallback.inotify import find_writable_inodes
 
 CAN_MOUNT = sys.platform == "linux" and os.geteuid() == 0 and os.access("/dev/fuse", os.W_OK)
+WITHOUT_FUSE = ["unshare", "-m", "sh", "-c", 'mount --bind /dev/null /dev/fuse && exec "$@"', "sh"]
+"""A command prefix that makes a real node use the fallback."""
 TRACKING = pytest.param(
     "tracking", marks=pytest.mark.skipif(not CAN_MOUNT, reason="only root can mount here")
 )

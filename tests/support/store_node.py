@@ -63,6 +63,7 @@ class StoreNode:
         self.call(self.store.discard)
         if is_failover:
             self.call(self.store.drop_local)
+            self.call(lambda: self.store.commit(self.store.metadata.head.position))
         self.call(self.store.begin_mount)
         return str(self.path)
 

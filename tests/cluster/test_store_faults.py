@@ -1,0 +1,146 @@
+"""A primary whose store is damaged, or whose server was stopped, serves and commits nothing wrong."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+import signal
+import sqlite3
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
+from pathlib import Path
+
+import file_program
+import psutil
+import pytest
+from capture_methods import CAN_MOUNT
+from file_cluster import (
+    find_server,
+    find_shared_inode,
+    find_store,
+    read_store,
+    send_operations,
+    wait_for_standbys,
+)
+from real_nodes import RealNode
+from waiting import eventually
+from wiki_cluster import WikiCluster, signal_all, wiki_cluster
+
+from colla.model.service import VolumeSpec
+from colla.node.volumes.replica.scrubber import SCRUB_MARKER
+from colla.node.volumes.replica.volume_replica import CORRUPT_STORE_FILE
+from colla.volume_fs.reader import CorruptRowError
+
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.partition,
+    pytest.mark.nightly,
+    pytest.mark.timeout(300),
+    pytest.mark.skipif(not CAN_MOUNT, reason="only root can mount here"),
+]
+
+PHOTO = file_program.make_data(1, 300_000)
+PHOTO_HASH = hashlib.sha1(PHOTO).hexdigest()
+
+
+@asynccontextmanager
+async def store_photo(base: Path) -> AsyncIterator[tuple[WikiCluster, RealNode]]:
+    """Yield three nodes that store a photo, and their primary, whose program has never read or written it."""
+    async with wiki_cluster(base, 3, track_unsynced=False) as cluster:
+        await cluster.deploy_wiki(VolumeSpec(consistency="consistent"), program=file_program.__file__)
+        await cluster.get_until_ok(cluster.nodes[0], "/")
+        await send_operations(cluster, cluster.nodes[0], ("write", "photo", 0, len(PHOTO), 1))
+        primary = cluster.running_except(await wait_for_standbys(cluster))[0]
+        await primary.ask(lambda client: client.move_service("wiki", primary.name))
+        await cluster.get_until_ok(primary, "/")
+        yield cluster, primary
+        assert not [node.name for node in cluster.nodes if "Traceback" in node.log_tail(10_000)]
+
+
+def has_photo(node: RealNode) -> bool:
+    with read_store(node) as reader:
+        inode = find_shared_inode(reader, "photo")
+        try:
+            return inode is not None and reader.read(inode, 0, len(PHOTO)) == PHOTO
+        except CorruptRowError:
+            return False
+
+
+def corrupt_photo(node: RealNode) -> None:
+    with closing(sqlite3.connect(find_store(node), timeout=60)) as database, database:
+        statement = "UPDATE contents SET data = randomblob(length(data)) WHERE instr(data, ?)"
+        assert database.execute(statement, [PHOTO[100_000:100_016]]).rowcount
+    assert not has_photo(node)
+
+
+async def test_corrupt_pages_are_repaired_by_a_read_and_by_the_scrub(tmp_path: Path) -> None:
+    async with store_photo(tmp_path) as (cluster, primary):
+        run_id, _ = await send_operations(cluster, primary)
+        corrupt_photo(primary)
+        assert await send_operations(cluster, primary, ("read", "photo")) == (run_id, [PHOTO_HASH])
+        assert has_photo(primary)
+
+        standby = cluster.running_except(primary)[0]
+        await asyncio.to_thread(standby.cut_power)
+        corrupt_photo(standby)
+        marker = find_store(standby).with_name(SCRUB_MARKER)
+        marker.unlink(missing_ok=True)
+        await standby.up()
+        await eventually(marker.exists, "the scrub has ended")
+        assert has_photo(standby)
+
+
+async def test_wholly_damaged_store_of_the_primary_is_rebuilt(tmp_path: Path) -> None:
+    async with store_photo(tmp_path) as (cluster, primary):
+        store = find_store(primary)
+        with closing(sqlite3.connect(store, timeout=60)) as database:
+            # A new log makes the node and the server drop the pages that they have cached.
+            await eventually(lambda: not database.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()[0])
+        with store.open("r+b") as file:
+            file.write(os.urandom(store.stat().st_size))
+
+        async def read_photo() -> bool:
+            response = await cluster.get_until_ok(primary, "/", json=[("read", "photo")])
+            assert any(result in response.text for result in (PHOTO_HASH, "EIO", "ENOTCONN", "ECONNABORTED"))
+            return PHOTO_HASH in response.text
+
+        await eventually(read_photo, "the program reads the photo")
+        await eventually(store.with_name(CORRUPT_STORE_FILE).exists, "the store is set aside")
+        await wait_for_standbys(cluster)
+        await eventually(lambda: has_photo(primary), "the store is rebuilt")
+
+
+async def test_resumed_server_of_a_former_primary_commits_nothing(tmp_path: Path) -> None:
+    async with store_photo(tmp_path) as (cluster, primary):
+        other = cluster.running_except(primary)[0]
+        server = find_server(primary)
+        (program,) = [process for process in primary.find_processes() if process.cmdline()[1:] == ["wiki.py"]]
+        assert primary.process is not None
+        node = psutil.Process(primary.process.pid)
+        await send_operations(cluster, primary, ("apply_on_signal", "write", "photo", 0, 5000, 2))
+        node.suspend()
+        # The node cannot take this change, so it stays with the server.
+        program.send_signal(signal.SIGUSR1)
+        await eventually(lambda: program.status() == psutil.STATUS_STOPPED, "the program has written")
+        # Whatever could end the server is stopped with it.
+        stopped = [process for process in primary.find_processes() if process != node]
+        signal_all(stopped, signal.SIGSTOP)
+        node.kill()
+        primary.process.wait()
+        await cluster.get_until_ok(other, "/")
+        await send_operations(cluster, other, ("mkdir", "newer"))
+        await primary.up()
+
+        def has_caught_up() -> bool:
+            with read_store(primary) as reader:
+                return find_shared_inode(reader, "newer") is not None
+
+        await eventually(has_caught_up, "the former primary follows the new one")
+        assert server.status() == psutil.STATUS_STOPPED
+        signal_all(stopped, signal.SIGCONT)
+        await eventually(lambda: not server.is_running(), "the old server has ended")
+        await wait_for_standbys(cluster)
+        assert all(map(has_photo, cluster.nodes))
+        await other.ask(lambda client: client.move_service("wiki", primary.name))
+        assert PHOTO_HASH in (await cluster.get_until_ok(primary, "/", json=[("read", "photo")])).text
