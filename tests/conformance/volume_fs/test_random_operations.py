@@ -54,7 +54,7 @@ async def test_random_operations_are_captured(tmp_path: Path, method: str, seed:
                 assert files.apply(*operation) == result
                 # The fallback may miss a hard link that exists only between two consistency points.
                 if rng.random() < 0.15 or (is_fallback and operation[0] == "link"):
-                    print("commit")
+                    print("consistency point")
                     unsaved = list_unsaved(plain, volume.step()) - plain.get_state().unpublished.keys()
                     assert not [path for path in unsaved if not (is_fallback and is_background_path(path))]
             compare_trees(files.describe(), plain.tree)

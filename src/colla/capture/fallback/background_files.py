@@ -70,6 +70,8 @@ class BackgroundFiles:
         """Each path's suspicion level, and the monotonic time from which it may count as closed."""
         self._closed: dict[bytes, int] = {}
         self._copying: dict[bytes, int] = {}
+        self._names: dict[int, bytes] = {}
+        """The only name that each inode had when it was deferred. Some may no longer be pending."""
         self._round: Iterator[bool] | None = None
         self._poll_s = 0.0
         self.awaits_ack = False
@@ -91,6 +93,8 @@ class BackgroundFiles:
             found = self._tree.stat(path)
             if found is not None and (stat.S_ISDIR(found.st_mode) or found.st_nlink > 1):
                 return False
+            if found is not None:
+                self._note_name(found.st_ino, path)
         if is_event or not self.is_pending(path):
             earlier = (
                 self._changing.get(path, (0, 0.0))[0],
@@ -99,6 +103,17 @@ class BackgroundFiles:
             )
             self._changing[path] = (max(suspicion, *earlier), time.monotonic() + QUIET_S)
         return True
+
+    def _note_name(self, inode: int, path: bytes) -> None:
+        if len(self._names) > 2 * (len(self._changing) + len(self._closed) + ROUND_PATHS):
+            newest = {name: number for number, name in self._names.items() if self.is_pending(name)}
+            self._names = {number: name for name, number in newest.items()}
+        self._names.pop(inode, None)
+        self._names[inode] = path
+
+    def pop_name(self, inode: int) -> bytes | None:
+        """Return and forget the path under which a file was deferred, if it was."""
+        return self._names.pop(inode, None)
 
     def is_pending(self, path: bytes) -> bool:
         """Return whether `path` is a background path that may have changes that the node lacks."""

@@ -299,6 +299,11 @@ class FreezingEngine:
         self._batch_open = True
         self._send(change)
 
+    def enqueue_deferred_name(self, inode: int) -> None:
+        """Have the background name of a file compared, now that it has a further name."""
+        if path := self.background.pop_name(inode):
+            self.enqueue(path, SUSPECT)
+
     def postpone(self, path: bytes, known: LedgerEntry, found: os.stat_result) -> bool:
         """Leave a changed file to the freeze if that must read it anyway, and return whether it must."""
         has_grown = found.st_size - known.entry.size >= PRECOPY_GROWTH_BYTES_MIN

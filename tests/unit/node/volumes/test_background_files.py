@@ -186,3 +186,15 @@ async def test_planned_stop_saves_files_in_a_new_directory_behind_a_slow_precopy
     volume.commit()
     volume.stop()
     assert volume.files["album.jpg/small"] == b"closed long ago"
+
+
+@for_each_method
+def test_write_through_an_unpublished_name_reaches_its_hard_link(tmp_path: Path, method: str) -> None:
+    with open_volume(tmp_path, method, background=["thumb"]) as volume:
+        (thumb := volume.data / "thumb").write_bytes(b"old")
+        volume.commit()
+        os.link(thumb, volume.data / "photo")
+        volume.settle()
+        thumb.write_bytes(b"new")
+        thumb.unlink()
+        assert volume.commit()["photo"] == b"new"
