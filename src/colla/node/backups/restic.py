@@ -280,7 +280,9 @@ class ResticRepository:
         """Remove the snapshot with this tag, which restic saves even if it could not read some files."""
         try:
             async with asyncio.timeout(OPEN_TIMEOUT_S):
-                await self.forget([one for one in await self.list_snapshots() if attempt in (one.tags or ())])
+                await self.forget(
+                    [backup for backup in await self.list_snapshots() if attempt in (backup.tags or ())]
+                )
         except (CollaError, TimeoutError) as error:
             log.warning("cannot remove what a failed backup may have left: %r", error)
 

@@ -122,7 +122,11 @@ class BackupSources:
                 text = "The disk space that this node contributes has no room for a backup's files."
                 raise CollaError("disk_full", text, SPACE_HINT)
             copy.size_bytes += growth
-        stored = [one.contents for one in status.replicas if one.node == status.primary and one.contents]
+        stored = [
+            replica.contents
+            for replica in status.replicas
+            if replica.node == status.primary and replica.contents
+        ]
         size_bytes = max((contents.size_bytes for contents in stored), default=0)
         await PlainCopyWriter(self._get_tree(status.service, COPIED)).update(
             partial(self._reader.read_changes, status, view),
@@ -170,7 +174,9 @@ async def _list_entries(view: ReadView, mount: VersionMount) -> AsyncIterator[li
     plan = PathReader(view.volume_replica.store, view.version).plan()
     async for step in take_in_steps(view.volume_replica, plan, LISTED_PER_STEP):
         entries = [
-            one for one in step if isinstance(one, FileEntry) and not one.path.startswith(LOCAL_PREFIX)
+            planned
+            for planned in step
+            if isinstance(planned, FileEntry) and not planned.path.startswith(LOCAL_PREFIX)
         ]
         mount.file_count += sum(entry.kind == FILE for entry in entries)
         yield entries

@@ -73,7 +73,7 @@ class BackupGroup:
             primary=self.primary.node,
             confirmed=self.primary.volume_replica.head.position,
             replicas=(),
-            voter_sets=[([one.node for one in self.hosts], b"")],
+            voter_sets=[([voter.node for voter in self.hosts], b"")],
         )
         return BackupSources(self.base / "backups" / host.directory.name, reader).open(status, 1 << 30)
 

@@ -147,7 +147,9 @@ async def test_random_changes_and_interruptions_end_in_the_exact_state(
                 [PathDeletion(path)],
             ]
             sources = [
-                one for one in entries.values() if one.kind != DIRECTORY and not one.path.startswith(path)
+                other
+                for other in entries.values()
+                if other.kind != DIRECTORY and not other.path.startswith(path)
             ]
             if sources:
                 source = rng.choice(sources)

@@ -23,7 +23,10 @@ HEADER_BYTES: Final = 100
 LOCK_OFFSET: Final = 1 << 30
 """The page at this offset is never used."""
 PAYLOAD_BYTES_MAX: Final = 64 << 20
-INDEX_INTERIOR, TABLE_INTERIOR, INDEX_LEAF, TABLE_LEAF = (2, 5, 10, 13)
+INDEX_INTERIOR: Final = 2
+TABLE_INTERIOR: Final = 5
+INDEX_LEAF: Final = 10
+TABLE_LEAF: Final = 13
 NON_ROOT_PAGE: Final = 5
 """The type that the pointer map gives to the pages of a B-tree below its root."""
 DAMAGE_ERRORS: Final = (ValueError, IndexError, OSError, struct.error)
