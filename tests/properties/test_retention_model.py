@@ -101,7 +101,7 @@ class ModelVolume:
         self.snapshots.before_advance(successor)
         self.head = successor
 
-    def measure_old_content(self, numbers: Collection[int]) -> Counter[frozenset[int]]:
+    async def measure_old_content(self, numbers: Collection[int]) -> Counter[frozenset[int]]:
         sizes = Counter()
         for block in Blocks().union(*self.versions.values()) - self.blocks:
             sizes[frozenset(number for number in numbers if block in self.versions[number])] += (

@@ -183,11 +183,11 @@ def test_diff_leads_from_any_retained_version_to_any_other(make_store: StoreFact
         assert read_shared(target, target.commit(NO_POSITION)) == rows
         base = version.number
         # A restore writes to the store from which it reads.
-        for change in diff_versions(source, source.metadata.head.number, version.number):
+        for change in filter(None, diff_versions(source, source.metadata.head.number, version.number)):
             source.write(load_changes(source, version.number, [change]), ROOM_BYTES)
         restored = source.commit(NO_POSITION)
         assert read_shared(source, restored) == rows
-        assert not list(diff_versions(source, version.number, restored.number))
+        assert not any(diff_versions(source, version.number, restored.number))
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -233,7 +233,7 @@ def count_steps(store: VolumeStore, base: int, version: int) -> tuple[int, int]:
     steps: list[None] = []
     store._db.set_progress_handler(lambda: steps.append(None), 10)
     diff.find_oldest_within(store, 10)
-    return len(list(diff_versions(store, base, version))), len(steps)
+    return len(list(filter(None, diff_versions(store, base, version)))), len(steps)
 
 
 @pytest.mark.extended

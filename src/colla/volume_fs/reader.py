@@ -226,6 +226,12 @@ class StoreReader:
         """Return the next `count` of the newest inodes that are local or have a `LocalState`."""
         return self._list_inodes("INDEXED BY local_inodes WHERE has_local AND died IS NULL", after, count, 0)
 
+    def select_leaves(self, inodes: Sequence[int]) -> set[int]:
+        """Return those of `inodes` that exist and are not directories, without decoding their rows."""
+        numbers = ", ".join("?" * len(inodes))
+        query = f"SELECT inode FROM inodes WHERE inode IN ({numbers}) AND +died IS NULL AND parent = 0"
+        return {inode for (inode,) in self.query(query, *inodes)}
+
     def _list_inodes(self, where: str, after: int, count: int, version: int) -> list[tuple[int, InodeRow]]:
         query = f"SELECT {INODE_COLUMNS} FROM inodes {where} AND inode > ?2 ORDER BY inode LIMIT ?3"
         rows = [(row[0], self.verify_inode(row)) for row in self.query(query, version, after, count)]

@@ -144,6 +144,20 @@ class DirectoryIndex:
             yield from ((directory, name) for name, _ in names)
             after = names[-1][0]
 
+    def _iterate_affected(self, directory: int, zone: Zone, old_zone: Zone | None) -> Iterator[Link]:
+        """Like `iterate_links`, but skip most of the files that both zones treat alike."""
+        if old_zone is None:
+            yield from self.iterate_links(directory)
+            return
+        after = b""
+        while names := self._buffer.list_names(directory, after, WALK_NAMES):
+            after = names.pop()[0]
+            leaves = self._buffer.read_store().select_leaves([target.inode for _, target in names])
+            for name, target in names:
+                if target.inode not in leaves or zone.classify(name) is not old_zone.classify(name):
+                    yield directory, name
+            yield directory, after  # This lets the caller pause after each batch.
+
     def walk(
         self, directory: int, place: DirectoryPlace, old_zone: Zone | None = None
     ) -> Iterator[tuple[Link, Inode, DirectoryPlace]]:
@@ -151,7 +165,7 @@ class DirectoryIndex:
 
         This skips the subtrees that `old_zone` treats in the same way. The tree may change between the items.
         """
-        stack = [(self.iterate_links(directory), place, old_zone)]
+        stack = [(self._iterate_affected(directory, place.zone, old_zone), place, old_zone)]
         while stack:
             links, place, old_zone = stack[-1]
             if place.zone == old_zone or (link := next(links, None)) is None:
@@ -159,7 +173,10 @@ class DirectoryIndex:
             elif inode := self.find(link):
                 if inode.is_directory:
                     old_below = old_zone.enter(link[1]) if old_zone else None
-                    stack.append((self.iterate_links(inode.number), place.enter(link[1]), old_below))
+                    below = place.enter(link[1])
+                    stack.append(
+                        (self._iterate_affected(inode.number, below.zone, old_below), below, old_below)
+                    )
                 yield link, inode, place
 
 

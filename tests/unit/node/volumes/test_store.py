@@ -406,7 +406,7 @@ def test_snapshot_retains_no_local_content(store: VolumeStore) -> None:
     collect(store, snapshot := store.commit(NO_POSITION))
     assert snapshot.totals == EMPTY_VERSION.totals and store.local_bytes == 2 * BLOCK_BYTES + 2
     commit(store, file(4))
-    assert list(store.measure_old_content([snapshot.number])) == [frozenset()]
+    assert list(store.begin_measurement([snapshot.number]).step()) == [frozenset()]
     collect(store, snapshot)
     assert not store.local_bytes and not store.reader.query("SELECT 1 FROM contents")
 
@@ -416,7 +416,7 @@ def test_snapshot_shares_a_renamed_file_until_it_is_deleted(store: VolumeStore) 
     rename = [NameChange(ROOT, b"2", 0), NameChange(ROOT, b"new", 2)]
     for changes, old_bytes in (rename, 0), ([*delete(2), NameChange(ROOT, b"new", 0)], len(content)):
         collect(store, snapshot, commit(store, changes))
-        assert old_bytes <= sum(store.measure_old_content([snapshot.number]).values()) < old_bytes + 2000
+        assert old_bytes <= sum(store.begin_measurement([snapshot.number]).step().values()) < old_bytes + 2000
         assert store.reader.read(2, 0, len(content), snapshot.number) == content
 
 

@@ -58,6 +58,7 @@ from colla.node.volumes.storage.store import (
     CorruptPageError,
     CorruptStoreError,
     NoRoomError,
+    OldContent,
     PageKey,
     VolumeStore,
     VolumeVersion,
@@ -142,6 +143,7 @@ class VolumeReplica(RetainedVersions):
         self._maintenance = ReplicaMaintenance(self)
         self._open_lock = asyncio.Lock()
         self._history_lock = asyncio.Lock()
+        self._collection_lock = asyncio.Lock()
         self._corrupt = False
 
     async def give_way_to_writes(self, node: NodeId) -> None:
@@ -457,16 +459,27 @@ class VolumeReplica(RetainedVersions):
 
     async def collect_garbage(self, *, including_staged: bool = False) -> None:
         """Free the disk space of versions that are no longer in use, and optionally of all staged chunks."""
-        wanted = self.versions_in_use
-        newest = max(wanted)
 
-        def collect() -> bool:
+        def collect(wanted: set[int]) -> bool:
+            newest = max(wanted)
             # A list that was being written just now may name a version that `history` has already lost.
             written = {min(entry.version.number, newest) for entry in self._written_history.entries}
             return self.store.collect_garbage(wanted | written, including_staged=including_staged)
 
-        while await self.run(collect):
-            pass
+        has_more = True
+        while has_more:
+            # Callers with different sets of versions would keep undoing each other's progress.
+            async with self._collection_lock:
+                has_more = await self.run(partial(collect, self.versions_in_use))
+
+    async def measure_old_content(self, numbers: set[int]) -> OldContent:
+        """Estimate the space of what the head lacks, by its holders among `numbers`, in short steps."""
+        async with self._collection_lock:
+            store = self.store
+            meter = await self.run(partial(store.begin_measurement, numbers))
+            while (sizes := await self.run(lambda: meter.step() if store is self._store else {})) is None:
+                pass
+            return sizes
 
     def expire_recent_versions(self) -> None:
         """Stop keeping versions for peers that lag by more than `RECENT_S`."""

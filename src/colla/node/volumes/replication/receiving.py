@@ -39,6 +39,8 @@ REWIND_ROWS_MIN = 256
 """This many changes are undone even in a small volume, because a comparison sends whole blocks."""
 LOCAL_BYTES_MAX = 1 << 20
 """A former primary keeps this much of its local files until the first change arrives."""
+REWIND_ROWS_MAX = 16384
+"""Every stream begins by counting up to this many rows, and a failover waits for that."""
 
 
 async def write_difference(
@@ -49,7 +51,9 @@ async def write_difference(
     await volume_replica.run(store.discard)
     batches = PlanBatches(diff_versions(store, store.metadata.head.number, version.number))
 
-    def write(capacity_bytes: int) -> None:
+    def write(capacity_bytes: int) -> bool:
+        if batches.current() and store.drop_some_local():
+            return False
         store.write(load_changes(store, version.number, batches.current()), capacity_bytes)
         if batches.exhausted and store.open_version.totals.digest != version.totals.digest:
             raise CollaError(
@@ -57,9 +61,11 @@ async def write_difference(
                 "An earlier state of the volume does not match its digest on this node.",
                 "Check this node's disk.",
             )
+        return True
 
     while not batches.exhausted:
-        await volume_replica.write(write)
+        while not await volume_replica.write(write):
+            on_progress()
         batches.advance()
         on_progress()
 
@@ -109,6 +115,7 @@ def _prepare_store(store: VolumeStore, *, may_rewind: bool) -> int | None:
     """Discard what is not worth resuming. Return the oldest version to offer, or None to compare."""
     head = store.metadata.head
     rows_max = (head.totals.entries + head.totals.size_bytes // BLOCK_BYTES) // COMPARED_ROWS_PER_CHANGE
+    rows_max = min(rows_max, REWIND_ROWS_MAX)
     if store.metadata.changes.author == "mount" or find_oldest_within(store, rows_max) <= head.number:
         store.discard()
     if store.has_shared_changes or _has_corrupt_page(store):
@@ -234,12 +241,15 @@ class SegmentReceiver:
         store = volume_replica.store
         fetched: dict[bytes, VolumeChunk] = {}
 
-        def write(capacity_bytes: int) -> list[bytes]:
+        def write(capacity_bytes: int) -> list[bytes] | None:
+            """Return the missing chunks, or None if further local rows must be dropped first."""
             with store.transaction():
                 changes = decode_part(store, base.number, part)
                 # This check and the write are one step, so no chunk is collected in between.
                 if missing := [name for name in store.find_missing_chunks(changes) if name not in fetched]:
                     return missing
+                if changes and store.drop_some_local():
+                    return None
                 store.write(changes, capacity_bytes, list(fetched.values()))
                 if part.end is not None:
                     if part.end.digest != store.open_version.totals.digest:
@@ -252,7 +262,10 @@ class SegmentReceiver:
 
         try:
             with contextlib.ExitStack() as claims:
-                while missing := await volume_replica.write(write):
+                while (missing := await volume_replica.write(write)) != []:
+                    if missing is None:
+                        self.on_progress()
+                        continue
                     if self._sender is None:
                         raise MalformedMessageError("the segment names a chunk that cannot be fetched")
                     claimed = await self._transfer.claim_missing(missing, claims)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from itertools import islice
 
 from colla.node.volumes.replica.progress_meter import ByteCounter
 from colla.node.volumes.replica.volume_replica import VolumeReplica
@@ -25,8 +24,8 @@ from colla.node.volumes.storage.diff import (
 )
 from colla.node.volumes.storage.store import EMPTY_VERSION, VolumeVersion
 
-MEASURED_CHANGES_MAX = 1024
-"""How many changes are measured in one step on the store's thread, so that writes need not wait long."""
+MEASURED_BYTES_MAX = 8 << 20
+"""How much of a plan is measured in one step on the store's thread, so that writes need not wait long."""
 
 
 async def send_version(
@@ -61,6 +60,23 @@ def find_base(
 def get_committed_segment(volume_replica: VolumeReplica) -> int:
     """Return the newest segment of the current ballot that a quorum stores, or -1."""
     return volume_replica.gate.confirmed if volume_replica.gate.ballot == volume_replica.ballot else -1
+
+
+async def measure_plan(
+    volume_replica: VolumeReplica,
+    plan: Iterator[PlannedChange | None],
+    measure: Callable[[list[PlannedChange]], int],
+    on_progress: Callable[[], None] = lambda: None,
+) -> int:
+    """Return the sum of `measure` over the batches of a plan, whose versions the caller has pinned."""
+    batches = PlanBatches(plan, MEASURED_BYTES_MAX)
+    total = 0
+    while True:
+        total += measure(await volume_replica.run(batches.current))
+        if batches.exhausted:
+            return total
+        batches.advance()
+        on_progress()
 
 
 def _name_no_chunk(span: PageSpan, chunk_hash: bytes) -> bool:
@@ -119,13 +135,7 @@ class SegmentSender:
         if base is None or not base.totals.entries:
             return max(0, self.version.totals.size_bytes - receiver.size_bytes)
         plan = diff_versions(self.volume_replica.store, base.number, self.version.number, _name_no_chunk)
-        total_bytes = 0
-        while True:
-            changes = await self.volume_replica.run(lambda: list(islice(plan, MEASURED_CHANGES_MAX)))
-            total_bytes += _count_data_bytes(changes)
-            if len(changes) < MEASURED_CHANGES_MAX:
-                return total_bytes
-            self.on_progress()
+        return await measure_plan(self.volume_replica, plan, _count_data_bytes, self.on_progress)
 
     async def _compare(self, comparison: RangeComparison) -> None:
         while ranges := comparison.take_ranges():

@@ -16,7 +16,6 @@ import math
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator
-from functools import partial
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -590,7 +589,7 @@ class VolumeHistory(SnapshotHistory):
         if not volume_replica.exists:
             return {}
         numbers = {*volume_replica.held_versions, *(entry.version.number for entry in self.entries)}
-        return await volume_replica.run(partial(volume_replica.store.measure_old_content, numbers))
+        return await volume_replica.measure_old_content(numbers)
 
     async def measure_state(self) -> retention.HistoryState:
         """Return the result of `build_state` with a new measurement."""
@@ -630,7 +629,8 @@ class VolumeHistory(SnapshotHistory):
         )
         self._measured_entries = state.entries
         self._measured_inputs = inputs
-        self._measure_again_s = began_s + min((self._boot_s() - began_s) / MEASURE_SHARE, MEASURE_PAUSE_MAX_S)
+        ended_s = self._boot_s()
+        self._measure_again_s = ended_s + min((ended_s - began_s) / MEASURE_SHARE, MEASURE_PAUSE_MAX_S)
         return self.space
 
     async def measure_freed_bytes(self, ids: Collection[str]) -> int:

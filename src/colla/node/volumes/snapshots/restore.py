@@ -16,7 +16,6 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
 from functools import partial
-from itertools import islice
 from typing import Final
 
 import msgspec
@@ -40,7 +39,7 @@ from colla.node.volumes.replica.fencing import make_fenced_error, run_fenceable
 from colla.node.volumes.replica.snapshot_entries import SnapshotEntry, compute_snapshot_id
 from colla.node.volumes.replica.volume_replica import VolumeReplica
 from colla.node.volumes.replication.receiving import receive_version, write_difference
-from colla.node.volumes.replication.sending import send_version
+from colla.node.volumes.replication.sending import measure_plan, send_version
 from colla.node.volumes.replication.wire import ReplicationChannel
 from colla.node.volumes.snapshots.managed_volumes import ManagedVolumes
 from colla.node.volumes.snapshots.rpc import SnapshotProof
@@ -54,8 +53,6 @@ from colla.volume_fs.rows import MARKER_INODE
 
 ROW_BYTES: Final = 192
 """What a change adds to the store apart from its content."""
-MEASURED_ROWS: Final = 1024
-"""How many changes are measured in one visit to the store's thread."""
 PROOF_BYTES_MAX: Final = 16 << 10
 READY: Final = b"\1"
 """Tells a snapshot's holder that the program has stopped."""
@@ -85,11 +82,9 @@ class VolumeRestore:
     async def check_room_for_version(self, version: VolumeVersion) -> None:
         """Raise `disk_full` unless there is room to restore a snapshot of the volume's own store."""
         volume_replica = self._volume_replica
-        content_bytes = 0
         with self._history.read_version(version), volume_replica.pinned(volume_replica.head) as head:
-            sizes = map(_measure_change, diff_versions(volume_replica.store, head.number, version.number))
-            while batch_bytes := await volume_replica.run(lambda: sum(islice(sizes, MEASURED_ROWS))):
-                content_bytes += batch_bytes
+            plan = diff_versions(volume_replica.store, head.number, version.number)
+            content_bytes = await measure_plan(volume_replica, plan, _measure_changes)
         await self._check_room(content_bytes, self._count_plain_growth(version.totals))
 
     async def check_room_for_difference(self, size_bytes: int) -> None:
@@ -249,8 +244,8 @@ async def offer_snapshot(volume_replica: VolumeReplica, entry: SnapshotEntry, st
         await send_version(volume_replica, ReplicationChannel(stream, volume_replica.context.upload), version)
 
 
-def _measure_change(change: PlannedChange) -> int:
-    return ROW_BYTES + (change.size_bytes if isinstance(change, PageSpan) else 0)
+def _measure_changes(changes: list[PlannedChange]) -> int:
+    return sum(ROW_BYTES + (change.size_bytes if isinstance(change, PageSpan) else 0) for change in changes)
 
 
 def _make_no_room_error(subject: str, lacking_bytes: int) -> CollaError:

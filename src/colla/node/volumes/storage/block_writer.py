@@ -26,6 +26,7 @@ from colla.capture.protocol import (
     hash_page,
 )
 from colla.node.volumes.storage.chunks import ChunkTable, VolumeChunk
+from colla.node.volumes.storage.errors import check_ascending
 from colla.volume_fs.reader import StoreReader
 from colla.volume_fs.rows import (
     BLOCK_PAGES,
@@ -43,6 +44,10 @@ OVERLAYS_MAX: Final = 4
 """How many pages may lie over a chunk. This bounds the space of the pages that they hide."""
 ROW_BYTES: Final = 128
 """About what a row takes with its indexes."""
+ENDED_BLOCKS_MAX = 4096
+"""How many rows one statement changes. SQLite keeps what it needs to undo a statement in memory."""
+
+_LIVE_BLOCKS: Final = "died IS NULL AND inode = ?1 AND block >= ?2"
 
 
 class OpenInode:
@@ -157,9 +162,30 @@ class BlockWriter:
 
     def punch_hole(self, file: OpenInode, first: int, end: int) -> None:
         """Apply a `HoleChange`."""
+        is_in_bulk = (first, end) == (0, END_BLOCK) and file.stored_blocks > 2
+        if is_in_bulk:
+            self._end_plain_blocks(file)
         if file.stored_blocks and first < end:
             for row in self._reader.iterate_blocks(file.number, first, end):
                 self._end_block(file, row, {})
+        if is_in_bulk:
+            file.content_sum = 0
+
+    def _end_plain_blocks(self, file: OpenInode) -> None:
+        """End a file's committed blocks without overlays. That needs no hash, if its sum will be 0 anyway."""
+        source = "blocks INDEXED BY blocks_died"
+        first = 0
+        while first < END_BLOCK:
+            query = f"SELECT block FROM {source} WHERE {_LIVE_BLOCKS} ORDER BY block LIMIT ?3, 1"
+            (end,) = self._execute(query, (file.number, first, ENDED_BLOCKS_MAX)).fetchone() or (END_BLOCK,)
+            check_ascending((first,), (end,))
+            file.stored_blocks -= self._execute(
+                f"UPDATE {source} SET died = ?4, local_since = ?5 "
+                f"WHERE {_LIVE_BLOCKS} AND block < ?3 AND born < ?4 AND overlays = x''",
+                (file.number, first, end, self._version, file.local_since or None),
+            ).rowcount
+            first = end
+        self.has_changed = True
 
     def truncate(self, file: OpenInode) -> None:
         """Cut off the content beyond a file's size."""

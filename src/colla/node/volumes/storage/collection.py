@@ -9,14 +9,18 @@ from __future__ import annotations
 import sqlite3
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Collection, Mapping
-from itertools import chain, pairwise
-from typing import Final
+from collections.abc import Collection, Iterator, Mapping
+from itertools import groupby, pairwise
+from operator import itemgetter
+from typing import Any, Final, NamedTuple
 
-from colla.volume_fs.rows import TABLE_KEYS
+from colla.capture.protocol import BLOCK_BYTES, HASH_BYTES
+from colla.node.volumes.storage.errors import check_ascending
+from colla.volume_fs.rows import BLOCK_PAGES, TABLE_KEYS
 
 COLLECTED_ROWS_MAX = 2048
-"""One step deletes about this many rows, so that writes can run in between."""
+"""One step looks at about this many rows, so that writes can run in between."""
+MEASURED_ROWS_MAX = 2048
 
 OldContent = Mapping[frozenset[int], int]
 """Maps sets of version numbers to the bytes that exactly those versions have, and the head does not."""
@@ -30,37 +34,90 @@ _ROW_BYTES: Final = {
 }
 """The sizes of a row with its indexes, with about what SQLite adds to them."""
 _END: Final = "coalesce(local_since, died)"
-_OLD_CHUNKS_QUERY: Final = f"""
-SELECT lifetimes, total(60 + length(page_hashes) + {_CONTENT_BYTES})
-FROM (
-    SELECT chunk, count(*) AS uses, CAST(group_concat(DISTINCT born || ' ' || {_END}) AS BLOB) AS lifetimes
-    FROM blocks INDEXED BY blocks_died WHERE died > 0 AND died <= ? AND chunk GROUP BY chunk
-) CROSS JOIN chunks ON content = chunk AND refs = uses GROUP BY lifetimes
-"""
+# Looking up the length of every chunk would take a random read for each 64 KiB.
+_CHUNK_COLUMNS: Final = f"""chunk, (SELECT refs FROM chunks WHERE content = chunk), (
+    SELECT 60 + length(page_hashes) + CASE length(page_hashes)
+        WHEN {BLOCK_PAGES * HASH_BYTES} THEN {BLOCK_BYTES + 512} ELSE {_CONTENT_BYTES} END
+    FROM chunks WHERE content = chunk
+)"""
 _MATCH_KEY: Final = {
     table: " AND ".join(f"{column} = ?" for column in key.split(", ")) for table, key in TABLE_KEYS.items()
 }
 
 
-def measure_old_content(connection: sqlite3.Connection, head: int, numbers: Collection[int]) -> OldContent:
-    """Estimate the disk space of what version `head` lacks, by the versions among `numbers` that have it."""
-    ordered = sorted(numbers)
-    sizes: Counter[frozenset[int]] = Counter()
+def _iterate_dead_rows(
+    connection: sqlite3.Connection, table: str, columns: str, deaths: range, batch_rows: int
+) -> Iterator[list[Any]]:
+    """Yield batches of the rows that died in `deaths`. A row has `columns`, `died`, and then its key."""
+    key = TABLE_KEYS[table]
+    width = len(key.split(", "))
+    source = f"SELECT {columns}, died, {key} FROM {table} INDEXED BY {table}_died"
+    # One comparison of row values would do, but SQLite does not extend that to a rowid.
+    same_version = f"{source} WHERE died = ? AND ({key}) > ({', '.join('?' * width)}) ORDER BY {key} LIMIT ?"
+    later_versions = f"{source} WHERE died > ? AND died < ? ORDER BY died, {key} LIMIT ?"
+    after = (deaths.start - 1,)
+    rows: list[Any] = []
+    while True:
+        rows += connection.execute(later_versions, (after[0], deaths.stop, batch_rows - len(rows)))
+        yield rows
+        if len(rows) < batch_rows:
+            return
+        check_ascending(after, last := rows[-1][-width - 1 :])
+        after = last
+        rows = connection.execute(same_version, (*after, batch_rows)).fetchall()
 
-    def list_holders(born: int, died: int) -> list[int]:
-        return ordered[bisect_left(ordered, born) : bisect_left(ordered, died)]
 
-    for table, row_bytes in _ROW_BYTES.items():
-        query = (
-            f"SELECT born, {_END}, total({row_bytes}) FROM {table} INDEXED BY {table}_died "
-            "WHERE died > 0 AND died <= ? GROUP BY 2, 1"
-        )
-        for born, died, size_bytes in connection.execute(query, (head,)):
-            sizes[frozenset(list_holders(born, died))] += int(size_bytes)
-    for lifetimes, size_bytes in connection.execute(_OLD_CHUNKS_QUERY, (head,)):
-        holders = (list_holders(*map(int, lifetime.split())) for lifetime in lifetimes.split(b","))
-        sizes[frozenset(chain.from_iterable(holders))] += int(size_bytes)
-    return sizes
+class OldContentMeter:
+    """Estimates the disk space of what version `head` lacks, by the versions among `numbers` that have it.
+
+    Writes may run between its steps, but garbage collection may not.
+    """
+
+    def __init__(self, connection: sqlite3.Connection, head: int, numbers: Collection[int]) -> None:
+        self._ordered = sorted(numbers)
+        self._sizes: Counter[int] = Counter()
+        """The bytes for each set of holders, which has one bit for each of `_ordered`."""
+        self._chunks: dict[int, tuple[int, int]] = {}
+        """The references and holders found so far, for each chunk that has further references."""
+        self._batches = self._count_rows(connection, range(1, head + 1))
+
+    def step(self) -> OldContent | None:
+        """Count some rows, and return the result after the last ones."""
+        counted_rows = 0
+        for count in self._batches:
+            counted_rows += count
+            if counted_rows >= MEASURED_ROWS_MAX:
+                return None
+        return {
+            frozenset(number for bit, number in enumerate(self._ordered) if holders >> bit & 1): size_bytes
+            for holders, size_bytes in self._sizes.items()
+        }
+
+    def _count_rows(self, connection: sqlite3.Connection, deaths: range) -> Iterator[int]:
+        for table, row_bytes in _ROW_BYTES.items():
+            columns = f"born, {_END}, {row_bytes}, {_CHUNK_COLUMNS if table == 'blocks' else '0, 0, 0'}"
+            for rows in _iterate_dead_rows(connection, table, columns, deaths, MEASURED_ROWS_MAX):
+                for lifetime, group in groupby(rows, itemgetter(0, 1)):
+                    first, end = (bisect_left(self._ordered, number) for number in lifetime)
+                    self._count_group(group, max(0, (1 << end) - (1 << first)))
+                yield len(rows)
+
+    def _count_group(self, rows: Iterator[Any], holders: int) -> None:
+        for row_bytes, chunk, refs, chunk_bytes in map(itemgetter(2, 3, 4, 5), rows):
+            self._sizes[holders] += row_bytes or 0
+            if chunk_bytes:
+                found, other_holders = self._chunks.pop(chunk, (0, 0))
+                if found + 1 == refs:
+                    self._sizes[holders | other_holders] += chunk_bytes
+                else:
+                    self._chunks[chunk] = (found + 1, holders | other_holders)
+
+
+class _GarbageSweep(NamedTuple):
+    """An unfinished pass over the rows that died up to `high`. `batches` yields how many it has looked at."""
+
+    high: int
+    batches: Iterator[int]
 
 
 class RowCollector:
@@ -70,33 +127,41 @@ class RowCollector:
         self._connection = connection
         self._collected: dict[int, int] = {}
         """Maps each retained version to the version up to which the garbage after it has been collected."""
+        self._sweeps: dict[int, _GarbageSweep] = {}
 
     def reset(self) -> None:
-        """Forget the progress, because a transaction has been rolled back."""
+        """Forget the progress, because a step has been rolled back."""
         self._collected = {}
+        self._sweeps = {}
 
     def collect(self, head: int, wanted: Collection[int]) -> bool:
         """Delete some rows that neither `wanted` nor a later version has, and return whether more remain."""
         retained = sorted({0, *(min(number, head) for number in wanted)})
+        gaps = dict(pairwise(retained))
         self._collected = {low: self._collected.get(low, low + 1) for low in retained}
+        self._sweeps = {low: sweep for low, sweep in self._sweeps.items() if sweep.high <= gaps.get(low, 0)}
         if any(self._collect_local(table, head) for table in TABLE_KEYS):
             return True
         remaining = COLLECTED_ROWS_MAX
-        for low, high in pairwise(retained):
-            if self._collected[low] >= high:
-                continue
-            for table, key in TABLE_KEYS.items():
-                rows = self._connection.execute(
-                    f"SELECT {key} FROM {table} INDEXED BY {table}_died "
-                    "WHERE died > ? AND died <= ? AND born > ? LIMIT ?",
-                    (self._collected[low], high, low, remaining),
-                ).fetchall()
-                self._connection.executemany(f"DELETE FROM {table} WHERE {_MATCH_KEY[table]}", rows)
-                remaining -= len(rows)
-                if not remaining:
-                    return True
-            self._collected[low] = high
+        for low, high in gaps.items():
+            while self._collected[low] < high:
+                sweep = self._sweeps.setdefault(low, _GarbageSweep(high, self._sweep(low, high)))
+                for count in sweep.batches:
+                    remaining -= count
+                    if remaining <= 0:
+                        return True
+                self._collected[low] = self._sweeps.pop(low).high
         return False
+
+    def _sweep(self, low: int, high: int) -> Iterator[int]:
+        deaths = range(self._collected[low] + 1, high + 1)
+        for table in TABLE_KEYS:
+            for rows in _iterate_dead_rows(
+                self._connection, table, "CAST(born AS INT)", deaths, COLLECTED_ROWS_MAX
+            ):
+                garbage = [row[2:] for row in rows if (row[0] or 0) > low]
+                self._connection.executemany(f"DELETE FROM {table} WHERE {_MATCH_KEY[table]}", garbage)
+                yield len(rows)
 
     def _collect_local(self, table: str, head: int) -> bool:
         """Let some dead rows end where they became local, and return whether more remain."""
@@ -118,4 +183,5 @@ class RowCollector:
                 earliest_death = min(earliest_death, local_since)
         for low, collected in self._collected.items():
             self._collected[low] = max(low + 1, min(collected, earliest_death - 1))
+        self._sweeps = {low: sweep for low, sweep in self._sweeps.items() if sweep.high < earliest_death}
         return len(rows) == COLLECTED_ROWS_MAX

@@ -34,6 +34,8 @@ SLACK_PAGES: Final = 1024
 CHECKPOINT_BYTES: Final = 4 << 20
 """A longer log is moved into the file. SQLite's automatic checkpoints would hide a failed sync."""
 INDEX_HEADER_BYTES: Final = 48
+FREE_PAGES_MAX = 16384
+"""SQLite searches the list of free pages for each one that it returns, so that list must stay short."""
 LOG_BYTES_MAX = 16 << 20
 """Readers can keep SQLite from rewinding its log. After each such growth, the node waits for them."""
 CHECKPOINT_WAIT_MS: Final = 100
@@ -151,6 +153,10 @@ class StoreDatabase:
         self._checkpoint("PASSIVE")
         self._measure_files()
         return True
+
+    def limit_free_pages(self) -> bool:
+        """Do a `vacuum_step` if that must precede further deletions, and return whether it did."""
+        return self.vacuum_step(FREE_PAGES_MAX)
 
     def shrink(self) -> None:
         """Return the free pages and the log to the file system."""

@@ -15,10 +15,11 @@ from itertools import groupby, product
 from typing import Any, NamedTuple
 
 from colla.capture.protocol import BLOCK_BYTES, PAGE_BYTES, ZERO_BLOCK_HASH
+from colla.node.volumes.storage.errors import check_ascending
 from colla.node.volumes.storage.store import CorruptStoreError, VolumeStore
 from colla.volume_fs.changes import ChunkChange, HoleChange, InodeChange, NameChange, PageChange, RowChange
 from colla.volume_fs.reader import BATCH_ROWS, StoreReader
-from colla.volume_fs.rows import BLOCK_PAGES, BlockRow, InodeRow
+from colla.volume_fs.rows import BLOCK_PAGES, END_BLOCK, BlockRow, InodeRow
 
 BATCH_BYTES = 256 * 1024
 """The target size of a batch, by `measure_change`."""
@@ -65,9 +66,10 @@ def measure_change(change: PlannedChange) -> int:
 
 
 class PlanBatches:
-    """Splits a plan into batches of about `BATCH_BYTES`. A None in the plan ends a batch early."""
+    """Splits a plan into batches of about `BATCH_BYTES` by default. A None in the plan ends a batch."""
 
-    def __init__(self, plan: Iterator[PlannedChange | None]) -> None:
+    def __init__(self, plan: Iterator[PlannedChange | None], batch_bytes: int | None = None) -> None:
+        self._batch_bytes = batch_bytes or BATCH_BYTES
         self._plan = plan
         self._batch: list[PlannedChange] | None = None
         self.exhausted = False
@@ -86,7 +88,7 @@ class PlanBatches:
                 return
             yield change
             size_bytes += measure_change(change)
-            if size_bytes >= BATCH_BYTES:
+            if size_bytes >= self._batch_bytes:
                 return
         self.exhausted = True
 
@@ -123,19 +125,17 @@ def plan_block(
 
 def diff_versions(
     store: VolumeStore, base: int, version: int, names_chunk: ChunkPolicy = name_every_chunk
-) -> Iterator[PlannedChange]:
+) -> Iterator[PlannedChange | None]:
     """Yield the changes that turn the shared rows of the version number `base` into those of `version`.
 
-    A `base` of 0 yields the whole volume. Only the result of all changes is a valid tree.
+    A `base` of 0 yields the whole volume. Only the result of all changes is a valid tree. A None is a
+    chance to pause, because many rows in a row may need no change.
 
     Raises:
         CorruptStoreError: A row is damaged.
     """
     if base != version:
-        diff = _VersionDiff(store, base, version, names_chunk)
-        yield from diff.plan_inodes()
-        yield from diff.plan_patches()
-        yield from diff.plan_names()
+        yield from _VersionDiff(store, base, version, names_chunk).plan()
 
 
 def find_oldest_within(store: VolumeStore, rows_max: int) -> int:
@@ -146,6 +146,9 @@ def find_oldest_within(store: VolumeStore, rows_max: int) -> int:
         for (version,) in store.reader.query(query, rows_max):
             oldest = max(oldest, version)
     return oldest
+
+
+_Key = tuple[Any, ...]
 
 
 class _ChangedKeys:
@@ -159,34 +162,34 @@ class _ChangedKeys:
         successor = (
             f"SELECT {is_in_newer} FROM {table} WHERE {same_key} AND born <= ?2 ORDER BY born DESC LIMIT 1"
         )
-        conditions = {"born": is_in_newer, "died": f"+born <= ?1 AND NOT ({successor})"}
+        conditions = {"born": is_in_newer, "died": f"CASE WHEN born <= ?1 THEN NOT ({successor}) END"}
         self._first_key = (0,) * len(columns)
         self._queries = [
-            f"SELECT {event}, {key} FROM {table} AS own INDEXED BY {table}_{event} WHERE {event} <= ?2 "
-            f"AND {condition} AND ({event}, {key}) > (?, {after}) ORDER BY {event}, {key} LIMIT {BATCH_ROWS}"
+            f"SELECT {condition}, {event}, {key} FROM {table} AS own INDEXED BY {table}_{event} "
+            f"WHERE {event} <= ?2 AND ({event}, {key}) > (?, {after}) "
+            f"ORDER BY {event}, {key} LIMIT {BATCH_ROWS}"
             for event, condition in conditions.items()
         ]
 
-    def iterate(self, reader: StoreReader, base: int, version: int) -> Iterator[tuple[Any, ...]]:
-        older, newer = sorted((base, version))
+    def plan(
+        self,
+        reader: StoreReader,
+        versions: tuple[int, int],
+        plan_keys: Callable[[list[_Key]], Iterator[PlannedChange]],
+        skip_ahead: Callable[[_Key], _Key] = lambda key: key,
+    ) -> Iterator[PlannedChange | None]:
+        """Yield the changes for each batch of keys. `skip_ahead` may move its last key further on."""
+        older, newer = sorted(versions)
         for query in self._queries:
-            after = (older + 1, *self._first_key)
+            after: _Key = (older + 1, *self._first_key)
             while True:
                 rows = reader.query(query, older, newer, *after)
-                for row in rows:
-                    yield row[1:]
+                yield from plan_keys([row[2:] for row in rows if row[0]])
                 if len(rows) < BATCH_ROWS:
                     break
-                if not _is_ascending(after, rows[-1]):
-                    raise CorruptStoreError("its rows are out of order")
-                after = rows[-1]
-
-
-def _is_ascending(first: tuple[Any, ...], second: tuple[Any, ...]) -> bool:
-    try:
-        return first < second
-    except TypeError:
-        return False
+                check_ascending(after, rows[-1][1:])
+                after = (rows[-1][1], *skip_ahead(rows[-1][2:]))
+                yield None
 
 
 _INODE_KEYS = _ChangedKeys("inodes", "inode")
@@ -213,8 +216,15 @@ class _VersionDiff:
         row = self._reader.find_name(parent, name, version)
         return row.inode if row and not row.state else 0
 
-    def plan_inodes(self) -> Iterator[PlannedChange]:
-        for (inode,) in _INODE_KEYS.iterate(self._reader, self._base, self._version):
+    def plan(self) -> Iterator[PlannedChange | None]:
+        versions = (self._base, self._version)
+        yield from _INODE_KEYS.plan(self._reader, versions, self._plan_inodes)
+        if self._patched_sizes:
+            yield from _BLOCK_KEYS.plan(self._reader, versions, self._plan_patches, self._skip_unpatched)
+        yield from _NAME_KEYS.plan(self._reader, versions, self._plan_names)
+
+    def _plan_inodes(self, keys: list[_Key]) -> Iterator[PlannedChange]:
+        for (inode,) in keys:
             old = self._find_inode(inode, self._base)
             new = self._find_inode(inode, self._version)
             if new is None:
@@ -253,10 +263,10 @@ class _VersionDiff:
         new = self._find_inode(inode, self._version)
         return new.record.size if old and new else 0
 
-    def plan_patches(self) -> Iterator[PlannedChange]:
-        if not self._patched_sizes:
-            return
-        keys = _BLOCK_KEYS.iterate(self._reader, self._base, self._version)
+    def _skip_unpatched(self, key: _Key) -> _Key:
+        return key if self._find_patched_size(key[0]) else (key[0], END_BLOCK)
+
+    def _plan_patches(self, keys: list[_Key]) -> Iterator[PlannedChange]:
         for inode, group in groupby(keys, lambda key: key[0]):
             file_bytes = self._find_patched_size(inode)
             for _, block in group:
@@ -284,8 +294,8 @@ class _VersionDiff:
                     yield PageSpan(inode, page, size_bytes, inode)
                 page += count
 
-    def plan_names(self) -> Iterator[NameChange]:
-        for parent, name in _NAME_KEYS.iterate(self._reader, self._base, self._version):
+    def _plan_names(self, keys: list[_Key]) -> Iterator[NameChange]:
+        for parent, name in keys:
             inode = self._resolve_name(parent, name, self._version)
             if inode != self._resolve_name(parent, name, self._base):
                 yield NameChange(parent, name, inode)

@@ -6,6 +6,7 @@ import contextlib
 import sqlite3
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 from colla.capture.protocol import MalformedMessageError
 from colla.model.errors import CollaError, disk_full_error
@@ -78,3 +79,11 @@ def translate_store_errors(path: Path) -> Iterator[None]:
             f"A disk operation failed on this node ({error}).",
             "Check the disk's health and free space.",
         ) from error
+
+
+def check_ascending(first: tuple[Any, ...], second: tuple[Any, ...]) -> None:
+    """Raise `CorruptStoreError` unless two keys ascend, because a scan in batches might then never end."""
+    with contextlib.suppress(TypeError):
+        if first < second:
+            return
+    raise CorruptStoreError("its rows are out of order")

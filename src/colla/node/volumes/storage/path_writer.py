@@ -17,6 +17,7 @@ from colla.capture.protocol import (
     BLOCK_BYTES,
     DIRECTORY,
     PAGE_BYTES,
+    PATH_BYTES_MAX,
     CapturedChange,
     FileChange,
     FileCopy,
@@ -388,9 +389,20 @@ class TreeReplacement:
             editor.apply(PathDeletion(entry.path))
 
     def _list_stored_paths(self) -> Iterator[bytes]:
+        """Yield the names in the kept directories. One that goes comes after everything below it."""
+        reader = self._store.reader
         for path, inode in itertools.chain([(b"", ROOT)], self._kept_directories.values()):
-            for row in iterate_shared_names(self._store.reader, inode, NEWEST):
-                yield join_path(path, row.name)
+            stack = [(path, iterate_shared_names(reader, inode, NEWEST))]
+            while stack:
+                directory, names = stack[-1]
+                if (row := next(names, None)) is None:
+                    stack.pop()
+                    if stack:
+                        yield directory
+                elif (below := join_path(directory, row.name)) in self._paths or len(below) > PATH_BYTES_MAX:
+                    yield below
+                else:
+                    stack.append((below, iterate_shared_names(reader, row.inode, NEWEST)))
 
     def finish(self, capacity_bytes: int) -> bool:
         """Delete some of what the stream did not have, and return whether more may be left."""

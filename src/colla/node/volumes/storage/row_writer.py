@@ -105,18 +105,13 @@ class RowWriter:
             case _:
                 assert_never(change)
 
-    def drop_local(self) -> None:
-        """Delete all local names and inodes, and the local state of the shared inodes."""
+    def drop_some_local(self) -> None:
+        """Delete a batch of local names and inodes, or of the local state of shared inodes."""
         for state in NameState.PENDING, NameState.EXCLUDED:
-            after = (0, b"")
-            while names := self._reader.list_local_names(state, after, BATCH_ROWS):
-                for name in names:
-                    self.apply(NameChange(name.parent, name.name, 0))
-                after = names[-1][:2]
-        inode = 0
-        while inodes := self._reader.list_local_inodes(inode, BATCH_ROWS):
-            for inode, row in inodes:
-                self.apply(InodeChange(inode, row.record if row.record.links else None))
+            for name in self._reader.list_local_names(state, (0, b""), BATCH_ROWS):
+                self.apply(NameChange(name.parent, name.name, 0))
+        for inode, row in self._reader.list_local_inodes(0, BATCH_ROWS):
+            self.apply(InodeChange(inode, row.record if row.record.links else None))
 
     def finish(self) -> StoreMetadata:
         """Return the store's new metadata, which is the same object if no row has changed."""

@@ -23,6 +23,7 @@ import secrets
 import sys
 import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import TypeVar
@@ -34,7 +35,7 @@ from colla.capture.protocol import PAGE_BYTES, ZERO_BLOCK_HASH, MalformedMessage
 from colla.model.errors import CollaError
 from colla.model.volume import NO_POSITION, VolumePosition
 from colla.node.volumes.storage.chunks import ChunkTable, VolumeChunk
-from colla.node.volumes.storage.collection import OldContent, RowCollector, measure_old_content
+from colla.node.volumes.storage.collection import OldContent, OldContentMeter, RowCollector
 from colla.node.volumes.storage.database import RESERVE_BYTES, StoreDatabase
 from colla.node.volumes.storage.errors import (
     CorruptPageError,
@@ -189,7 +190,6 @@ class VolumeStore:
         except BaseException:
             self.metadata = before
             self.corrupt_pages.update(corrupt_pages)
-            self._collector.reset()
             self._db.rollback()
             raise
 
@@ -225,12 +225,20 @@ class VolumeStore:
     def drop_local(self) -> None:
         """Discard a mount's open version, and delete the local rows in the open version."""
         with self.transaction():
+            while self.drop_some_local():
+                pass
+
+    def drop_some_local(self) -> bool:
+        """Do one step of `drop_local`, and return whether more remain. A write or commit does the rest."""
+        with self.transaction():
             if self.metadata.changes.author == "mount":
                 self.discard()
-            if self.metadata.local != LocalTotals():
+            before = self.metadata.local
+            if before != LocalTotals():
                 writer = self._start_write(sys.maxsize)
-                writer.drop_local()
+                writer.drop_some_local()
                 self._finish_own_write(writer)
+        return self.metadata.local not in (before, LocalTotals())
 
     def begin_mount(self) -> MountState:
         """Fence all earlier servers. The open version is kept only if it is a mount's."""
@@ -300,6 +308,8 @@ class VolumeStore:
         Raises:
             MalformedMessageError: The open version is not a valid tree. It stays open.
         """
+        if self.metadata.changes.author == "node" and self.metadata.local != LocalTotals():
+            self.drop_local()
         metadata = self.metadata
         last_inode = max(metadata.last_inode, min(last_inode, INODE_MAX))
         head = replace(metadata.head, position=position)
@@ -363,9 +373,9 @@ class VolumeStore:
             self._database.save_record(CLOCK_RECORD, _encode_record(clock_s))
         self.clock_s = clock_s
 
-    def measure_old_content(self, numbers: Collection[int]) -> OldContent:
-        """Estimate the space of what the head lacks, by its holders among `numbers`, in proportional time."""
-        return measure_old_content(self._db, self.metadata.head.number, numbers)
+    def begin_measurement(self, numbers: Collection[int]) -> OldContentMeter:
+        """Return a meter for the space of what the head lacks, by its holders among `numbers`."""
+        return OldContentMeter(self._db, self.metadata.head.number, numbers)
 
     def collect_garbage(self, wanted: Collection[int], *, including_staged: bool = False) -> bool:
         """Do one step of freeing the disk space of old versions, and return whether to call this again.
@@ -373,12 +383,20 @@ class VolumeStore:
         These versions are kept: those whose numbers are in `wanted`, and all that are newer than the newest
         of them. Staged chunks are kept until they expire, unless `including_staged` is set.
         """
-        with self.transaction():
-            if self._collector.collect(self.metadata.head.number, wanted):
-                return True
-            if self.chunks.delete_unreferenced(math.inf if including_staged else time.time()):
-                return True
-        return self._database.vacuum_step()
+        if self._database.limit_free_pages():
+            return True
+        delete_chunks = partial(
+            self.chunks.delete_unreferenced, math.inf if including_staged else time.time()
+        )
+        head = self.metadata.head.number
+        try:
+            with self.transaction():
+                # Unreferenced chunks go first, because the budget counts them again and again.
+                has_more = delete_chunks() or self._collector.collect(head, wanted) or delete_chunks()
+        except BaseException:
+            self._collector.reset()
+            raise
+        return has_more or self._database.vacuum_step()
 
     def drop_cache(self) -> None:
         """Empty SQLite's page cache, which could hide damage that another connection sees."""

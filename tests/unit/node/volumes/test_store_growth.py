@@ -1,0 +1,243 @@
+"""No step on a store's thread grows with the volume or its history. Work is counted, and never timed."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import stat
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, contextmanager
+from functools import partial
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+from volume_replicas import SERVICE, file, three_hosts
+
+from colla.capture.protocol import BLOCK_BYTES, DIRECTORY, FILE, ZERO_BLOCK_HASH, FileEntry
+from colla.model.volume import NO_POSITION
+from colla.node.volumes.replication import receiving
+from colla.node.volumes.storage import (
+    block_writer,
+    collection,
+    database,
+    diff,
+    path_writer,
+    row_writer,
+)
+from colla.node.volumes.storage.store import NoRoomError, VolumeStore
+from colla.volume_fs.changes import ChunkChange, InodeChange, NameChange, PageChange, RowChange
+from colla.volume_fs.rows import ROOT, InodeRecord, LocalState, MountState, NameState
+from colla.volume_fs.startup import open_tree
+
+ROOM_BYTES = 1 << 40
+RECORD = InodeRecord(stat.S_IFREG, links=1)
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[VolumeStore]:
+    with closing(VolumeStore(tmp_path / "store.db")) as opened:
+        yield opened
+
+
+@contextmanager
+def count_work(store: VolumeStore) -> Iterator[list[None]]:
+    """Yield a list that grows with every ten instructions of SQLite."""
+    work: list[None] = []
+    store._db.set_progress_handler(lambda: work.append(None), 10)
+    yield work
+    store._db.set_progress_handler(None, 0)
+
+
+def count_steps(store: VolumeStore, step: Callable[[], object]) -> list[int]:
+    """Return the work of each call of `step`, until one returns a false value."""
+    counts = []
+    while True:
+        with count_work(store) as work:
+            has_more = step()
+        counts.append(len(work))
+        if not has_more:
+            return counts
+
+
+def commit(store: VolumeStore, changes: Iterable[RowChange]) -> int:
+    store.write(changes, ROOM_BYTES)
+    return store.commit(store.metadata.head.position).number
+
+
+def create(inodes: Iterable[int], blocks: int = 1) -> Iterator[RowChange]:
+    for inode in inodes:
+        yield InodeChange(inode, RECORD._replace(size=blocks * BLOCK_BYTES, blocks=blocks))
+        yield NameChange(ROOT, b"%d" % inode, inode)
+        yield from (ChunkChange(inode, block, ZERO_BLOCK_HASH) for block in range(blocks))
+
+
+def delete(inodes: Iterable[int]) -> Iterator[RowChange]:
+    for inode in inodes:
+        yield from (InodeChange(inode, None), NameChange(ROOT, b"%d" % inode, 0))
+
+
+def commit_excluded(store: VolumeStore, inodes: range) -> int:
+    changes: list[RowChange] = [InodeChange(n, RECORD._replace(links=0), LocalState(1)) for n in inodes]
+    changes += [NameChange(ROOT, b"%d" % n, n, NameState.EXCLUDED) for n in inodes]
+    store.write_epoch(MountState(store.begin_mount().generation, 1), changes, ROOM_BYTES)
+    return store.commit(store.metadata.head.position).number
+
+
+def test_collection_passes_retained_rows_once_and_in_steps(store, monkeypatch):
+    monkeypatch.setattr(collection, "COLLECTED_ROWS_MAX", 8)
+    snapshot = commit(store, create(range(2, 602)))
+    commit(store, create(range(602, 642)))
+    collect = partial(store.collect_garbage, [snapshot, commit(store, delete(range(2, 642)))])
+    assert max(count_steps(store, collect)) < 200
+    assert store.reader.query("SELECT count(*) FROM blocks") == [(600,)]
+    with pytest.raises(NoRoomError):
+        store.write([*create([999], 9), PageChange(999, 0, os.urandom(9 * BLOCK_BYTES))], 0)
+    assert sum(count_steps(store, collect)) < 200
+
+
+def test_collection_keeps_few_free_pages_and_unreferenced_chunks(store, monkeypatch):
+    monkeypatch.setattr(collection, "COLLECTED_ROWS_MAX", 4)
+    monkeypatch.setattr(database, "FREE_PAGES_MAX", 64, raising=False)
+    commit(store, [*create([2], 64), PageChange(2, 0, os.urandom(64 * BLOCK_BYTES))])
+    head = commit(store, delete([2]))
+    while store.collect_garbage([head]):
+        assert store.chunks.measure_unreferenced_bytes() <= 8 * BLOCK_BYTES
+        assert store.reader.query("PRAGMA freelist_count")[0][0] < 256
+    assert not store.reader.query("SELECT 1 FROM contents")
+
+
+@pytest.mark.extended
+async def test_history_is_measured_in_steps_that_collection_does_not_disturb(tmp_path, monkeypatch):
+    monkeypatch.setattr(collection, "MEASURED_ROWS_MAX", 8, raising=False)
+    async with three_hosts(tmp_path) as (a, _, _):
+        await a.become_primary()
+        replica = a.volume_replica
+        store = replica.store
+        counts = []
+        run = replica.run
+
+        def run_counted(step):
+            with count_work(store) as work:
+                result = step()
+            counts.append(len(work))
+            return result
+
+        async def change(*changes):
+            await run(partial(commit, store, changes))
+            await replica.refresh_and_sync()
+
+        data = os.urandom(BLOCK_BYTES)
+        await change(*create([2], 600), PageChange(2, 599 * 16, data))
+        with replica.pinned(replica.head) as old:
+            await change(*create([3]), PageChange(3, 0, data))
+            await change(*delete([3]))
+            await change(*delete([2]))
+            monkeypatch.setattr(collection, "COLLECTED_ROWS_MAX", 8)
+            monkeypatch.setattr(replica, "run", lambda step: run(partial(run_counted, step)))
+            measurement = a.data.get_history(SERVICE).measure_state()
+            state, _ = await asyncio.gather(measurement, replica.drop_recent_versions())
+            monkeypatch.undo()
+        held_bytes = sum(size for holders, size in state.old_content.items() if old.number in holders)
+        assert BLOCK_BYTES < held_bytes - 600 * 70 < BLOCK_BYTES + 2000
+        assert max(counts) < 200
+
+
+def test_diff_skips_the_blocks_of_a_deleted_file(store):
+    base = commit(store, [*create([2], 2100), *create([3])])
+    version = commit(store, [*delete([2]), PageChange(3, 0, b"new")])
+    with count_work(store) as work:
+        assert len(list(filter(None, diff.diff_versions(store, base, version)))) == 3
+    assert len(work) < 4000
+
+
+def test_diff_pauses_among_local_rows(store):
+    plan = diff.diff_versions(store, 0, commit_excluded(store, range(2, 1102)))
+    counts = count_steps(store, lambda: next(plan, False) is None)
+    assert max(counts) < sum(counts) / 3
+
+
+def test_deleting_a_file_takes_no_statement_per_block(store, monkeypatch):
+    monkeypatch.setattr(block_writer, "ENDED_BLOCKS_MAX", 64, raising=False)
+    old = commit(store, [*create([2], 500), PageChange(2, 99, b"page")])
+    store.write([ChunkChange(2, 6, ZERO_BLOCK_HASH), PageChange(2, 999, b"open")], ROOM_BYTES)
+    statements = []
+    store._db.set_trace_callback(statements.append)
+    head = commit(store, delete([2]))
+    assert len(statements) < 100
+    assert store.reader.read(2, 99, 4, old) == b"page"
+    assert len(list(store.reader.iterate_blocks(2, version=old))) == 500
+    count_steps(store, partial(store.collect_garbage, [head]))
+    assert not store.reader.query("SELECT 1 FROM blocks UNION SELECT 1 FROM contents")
+
+
+def test_a_restore_deletes_a_large_directory_in_steps(store, monkeypatch):
+    monkeypatch.setattr(path_writer, "SWEPT_NAMES", 8)
+    files = (FileEntry(b"a/b/%d" % number, FILE) for number in range(100))
+    directories = (FileEntry(path, DIRECTORY) for path in (b"a", b"a/b"))
+    path_writer.write_paths(store, [*directories, *files], ROOM_BYTES)
+    counts = count_steps(store, partial(path_writer.TreeReplacement(store).finish, ROOM_BYTES))
+    assert max(counts) < sum(counts) / 5
+    assert not store.commit(NO_POSITION).totals.entries
+
+
+def test_offering_bases_does_not_grow_with_the_volume(store, monkeypatch):
+    monkeypatch.setattr(receiving, "COMPARED_ROWS_PER_CHANGE", 1)
+    monkeypatch.setattr(receiving, "REWIND_ROWS_MAX", 256, raising=False)
+    counts = []
+    for inode in 2, 3:
+        commit(store, create([inode], 600))
+        with count_work(store) as work:
+            receiving._prepare_store(store, may_rewind=True)
+        counts.append(len(work))
+    assert counts[1] < 1.2 * counts[0]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("is_rewinding", [False, True])
+async def test_former_primary_drops_its_excluded_files_in_steps(tmp_path, monkeypatch, is_rewinding):
+    monkeypatch.setattr(row_writer, "BATCH_ROWS", 8)
+    async with three_hosts(tmp_path) as (a, b, _):
+        await a.become_primary(b)
+        sidecar = await a.launch()
+        await sidecar.commit(*file(b"a", b"1"))
+        await a.wait_replicated_to(b)
+        replica = b.volume_replica
+        store = replica.store
+        await replica.run(partial(commit_excluded, store, range(100, 300)))
+        await replica.refresh_and_sync()
+        statements = []
+        await replica.run(partial(store._db.set_trace_callback, statements.append))
+        if is_rewinding:
+            await receiving.write_difference(replica, receiving.EMPTY_VERSION)
+        else:
+            await sidecar.commit(*file(b"a", b"2"))
+            await a.wait_replicated_to(b)
+            assert await b.tree() == await a.tree()
+        assert not store.metadata.local.entries and not store.metadata.local.inodes
+        transactions = " ".join(statements).split("COMMIT")
+        assert max(transaction.count("SET died = ") for transaction in transactions) <= 24
+
+
+def test_no_version_has_only_some_of_its_local_rows(store, monkeypatch):
+    monkeypatch.setattr(row_writer, "BATCH_ROWS", 8)
+    commit_excluded(store, range(2, 50))
+    assert store.drop_some_local()
+    store.commit(NO_POSITION)
+    assert not store.reader.list_local_inodes(0, 1)
+
+
+def test_new_rules_load_only_the_files_that_they_exclude(store, monkeypatch):
+    directories = (FileEntry(path, DIRECTORY) for path in (b"data", b"data/0"))
+    files = (FileEntry(b"data/%d" % number, FILE) for number in range(1, 300))
+    logs = (FileEntry(path, FILE) for path in (b"data/1.log", b"data/0/1.log"))
+    path_writer.write_paths(store, [*directories, *files, *logs], ROOM_BYTES)
+    store.commit(NO_POSITION)
+    rules = {"folders": ["data"], "local_folders": [], "ignore": ["*.log"], "background": []}
+    tree = open_tree(store.reader, {**rules, "bytes_max": ROOM_BYTES, "spare_bytes": 0})
+    monkeypatch.setattr(store.reader, "find_inode", find_inode := Mock(wraps=store.reader.find_inode))
+    steps = len(list(tree.walks[0]))
+    tree.buffer.settle()
+    changed = tree.buffer.epochs[-1].names.values()
+    assert [names[b"1.log"].state for names in changed if b"1.log" in names] == [NameState.EXCLUDED] * 2
+    assert find_inode.call_count < 20 and steps > 5
