@@ -8,8 +8,9 @@ import stat
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import DEFAULT, Mock
 
 import pytest
 from volume_replicas import SERVICE, file, three_hosts
@@ -25,9 +26,10 @@ from colla.node.volumes.storage import (
     path_writer,
     row_writer,
 )
+from colla.node.volumes.storage.scrub import verify_version
 from colla.node.volumes.storage.store import NoRoomError, VolumeStore
 from colla.volume_fs.changes import ChunkChange, InodeChange, NameChange, PageChange, RowChange
-from colla.volume_fs.rows import ROOT, InodeRecord, LocalState, MountState, NameState
+from colla.volume_fs.rows import MARKER_INODE, ROOT, InodeRecord, LocalState, MountState, NameState
 from colla.volume_fs.startup import open_tree
 
 ROOM_BYTES = 1 << 40
@@ -194,8 +196,8 @@ def test_offering_bases_does_not_grow_with_the_volume(store, monkeypatch):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("is_rewinding", [False, True])
-async def test_former_primary_drops_its_excluded_files_in_steps(tmp_path, monkeypatch, is_rewinding):
+@pytest.mark.parametrize("cause", ["segment", "rewind", "space"])
+async def test_former_primary_drops_its_excluded_files_in_steps(tmp_path, monkeypatch, cause):
     monkeypatch.setattr(row_writer, "BATCH_ROWS", 8)
     async with three_hosts(tmp_path) as (a, b, _):
         await a.become_primary(b)
@@ -208,7 +210,12 @@ async def test_former_primary_drops_its_excluded_files_in_steps(tmp_path, monkey
         await replica.refresh_and_sync()
         statements = []
         await replica.run(partial(store._db.set_trace_callback, statements.append))
-        if is_rewinding:
+        if cause == "space":
+            monkeypatch.setattr(receiving, "LOCAL_BYTES_MAX", -1)
+            await replica.run(store.drop_some_local)
+            await receiving.free_local_files(replica)
+            assert "SET died = NULL" not in " ".join(statements), "an earlier attempt was undone"
+        elif cause == "rewind":
             await receiving.write_difference(replica, receiving.EMPTY_VERSION)
         else:
             await sidecar.commit(*file(b"a", b"2"))
@@ -241,3 +248,50 @@ def test_new_rules_load_only_the_files_that_they_exclude(store, monkeypatch):
     changed = tree.buffer.epochs[-1].names.values()
     assert [names[b"1.log"].state for names in changed if b"1.log" in names] == [NameState.EXCLUDED] * 2
     assert find_inode.call_count < 20 and steps > 5
+
+
+@pytest.mark.parametrize("operation", [VolumeStore.discard, VolumeStore.clear])
+def test_discarding_and_clearing_need_no_long_log(store, operation):
+    old = commit(store, create([2], 2100))
+    store.write(delete([2]), ROOM_BYTES)
+    changed_rows = []
+
+    def note_transaction(statement):
+        if statement.startswith(("BEGIN", "COMMIT")):
+            changed_rows.append(store._db.total_changes)
+
+    store._db.set_trace_callback(note_transaction)
+    operation(store)
+    assert max(after - before for before, after in pairwise(changed_rows)) < 1100
+    assert len(list(store.reader.iterate_blocks(2, version=old))) == 2100
+    assert len(list(store.reader.iterate_blocks(2))) == (2100 if operation is VolumeStore.discard else 0)
+
+
+@pytest.mark.parametrize("operation", [VolumeStore.discard, VolumeStore.clear])
+@pytest.mark.parametrize(
+    "resume",
+    [
+        lambda store: None,
+        VolumeStore.begin_mount,
+        lambda store: store.write(create([99]), ROOM_BYTES),
+        lambda store: store.set_annotation(MARKER_INODE, b"marker"),
+        partial(receiving._prepare_store, may_rewind=True),
+    ],
+)
+def test_interrupted_discarding_or_clearing_is_never_committed(tmp_path, monkeypatch, operation, resume):
+    monkeypatch.setattr("colla.node.volumes.storage.bulk_changes.STEP_ROWS", 4)
+    with closing(VolumeStore(tmp_path / "store.db")) as store:
+        commit(store, create(range(2, 12)))
+        mount = store.begin_mount()
+        if operation is VolumeStore.discard:
+            store.write_epoch(
+                mount._replace(epoch=1), [*delete(range(2, 9)), *create(range(20, 29))], ROOM_BYTES
+            )
+        store._database.commit = Mock(wraps=store._database.commit, side_effect=[*[DEFAULT] * 3, OSError])
+        with pytest.raises(OSError, match=r"^$"):
+            operation(store)
+    with closing(VolumeStore(store.path)) as store:
+        assert store.mount_state.generation > mount.generation
+        resume(store)
+        assert all(verify_version(store, store.commit(NO_POSITION)))
+        assert {name.inode for name in store.reader.list_names(ROOT, b"", 99)} - {99} == set(range(2, 12))

@@ -91,15 +91,13 @@ async def receive_version(
 async def free_local_files(volume_replica: VolumeReplica) -> None:
     """Delete a former primary's local files now. A segment would too, but could not use their space."""
     store = volume_replica.store
-
-    def drop() -> VolumeVersion:
-        with store.transaction():
-            store.discard()
-            store.drop_local()
-            return store.commit(store.metadata.head.position)
-
     if store.metadata.head_local.size_bytes > LOCAL_BYTES_MAX:
-        volume_replica.advance(await volume_replica.run(drop))
+        # The peer may give up waiting, so the next attempt goes on where this one ends.
+        if await volume_replica.run(lambda: store.has_shared_changes):
+            await volume_replica.run(store.discard)
+        while await volume_replica.run(store.drop_some_local):
+            pass
+        volume_replica.advance(await volume_replica.run(lambda: store.commit(store.metadata.head.position)))
 
 
 def _has_corrupt_page(store: VolumeStore) -> bool:
@@ -116,7 +114,8 @@ def _prepare_store(store: VolumeStore, *, may_rewind: bool) -> int | None:
     head = store.metadata.head
     rows_max = (head.totals.entries + head.totals.size_bytes // BLOCK_BYTES) // COMPARED_ROWS_PER_CHANGE
     rows_max = min(rows_max, REWIND_ROWS_MAX)
-    if store.metadata.changes.author == "mount" or find_oldest_within(store, rows_max) <= head.number:
+    is_resumable = store.metadata.changes.author in (None, "node")
+    if not is_resumable or find_oldest_within(store, rows_max) <= head.number:
         store.discard()
     if store.has_shared_changes or _has_corrupt_page(store):
         return None

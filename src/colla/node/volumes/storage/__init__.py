@@ -3,6 +3,7 @@
 - `store`: `VolumeStore`, through which all else writes. `versions` and `errors` have its types.
 - `database`: the file, its log and its disk space.
 - `row_writer`, `block_writer`: apply changes to the open version. `validation` checks it before a commit.
+- `bulk_changes`: discards or empties the open version in many short transactions.
 - `chunks`: the blocks that files and versions share.
 - `collection`: measures and frees what only old versions have.
 - `scrub`, `scrub_schedule`, `page_repair`: find and repair corruption.

@@ -40,7 +40,7 @@ _CHUNK_COLUMNS: Final = f"""chunk, (SELECT refs FROM chunks WHERE content = chun
         WHEN {BLOCK_PAGES * HASH_BYTES} THEN {BLOCK_BYTES + 512} ELSE {_CONTENT_BYTES} END
     FROM chunks WHERE content = chunk
 )"""
-_MATCH_KEY: Final = {
+MATCH_KEY: Final = {
     table: " AND ".join(f"{column} = ?" for column in key.split(", ")) for table, key in TABLE_KEYS.items()
 }
 
@@ -160,7 +160,7 @@ class RowCollector:
                 self._connection, table, "CAST(born AS INT)", deaths, COLLECTED_ROWS_MAX
             ):
                 garbage = [row[2:] for row in rows if (row[0] or 0) > low]
-                self._connection.executemany(f"DELETE FROM {table} WHERE {_MATCH_KEY[table]}", garbage)
+                self._connection.executemany(f"DELETE FROM {table} WHERE {MATCH_KEY[table]}", garbage)
                 yield len(rows)
 
     def _collect_local(self, table: str, head: int) -> bool:
@@ -174,10 +174,10 @@ class RowCollector:
         earliest_death = head + 1
         for born, local_since, *key in rows:
             if local_since <= born:
-                execute(f"DELETE FROM {table} WHERE {_MATCH_KEY[table]}", key)
+                execute(f"DELETE FROM {table} WHERE {MATCH_KEY[table]}", key)
             else:
                 execute(
-                    f"UPDATE {table} SET died = local_since, local_since = NULL WHERE {_MATCH_KEY[table]}",
+                    f"UPDATE {table} SET died = local_since, local_since = NULL WHERE {MATCH_KEY[table]}",
                     key,
                 )
                 earliest_death = min(earliest_death, local_since)

@@ -34,6 +34,7 @@ from msgspec.structs import replace
 from colla.capture.protocol import PAGE_BYTES, ZERO_BLOCK_HASH, MalformedMessageError, hash_page
 from colla.model.errors import CollaError
 from colla.model.volume import NO_POSITION, VolumePosition
+from colla.node.volumes.storage.bulk_changes import end_rows, revert_rows
 from colla.node.volumes.storage.chunks import ChunkTable, VolumeChunk
 from colla.node.volumes.storage.collection import OldContent, OldContentMeter, RowCollector
 from colla.node.volumes.storage.database import RESERVE_BYTES, StoreDatabase
@@ -67,7 +68,6 @@ from colla.volume_fs.rows import (
     MOUNT_FORMAT,
     MOUNT_RECORD,
     STORE_VERSION,
-    TABLE_KEYS,
     MountState,
     PageKey,
     StoreUsage,
@@ -224,14 +224,13 @@ class VolumeStore:
 
     def drop_local(self) -> None:
         """Discard a mount's open version, and delete the local rows in the open version."""
-        with self.transaction():
-            while self.drop_some_local():
-                pass
+        while self.drop_some_local():
+            pass
 
     def drop_some_local(self) -> bool:
         """Do one step of `drop_local`, and return whether more remain. A write or commit does the rest."""
         with self.transaction():
-            if self.metadata.changes.author == "mount":
+            if self.metadata.changes.author in ("mount", "abandoned"):
                 self.discard()
             before = self.metadata.local
             if before != LocalTotals():
@@ -255,7 +254,7 @@ class VolumeStore:
             StaleEpochError: `state` is not the next epoch of the current generation.
         """
         generation, epoch = self.mount_state
-        if state != (generation, epoch + 1) or self.metadata.changes.author == "node":
+        if state != (generation, epoch + 1) or self.metadata.changes.author not in (None, "mount"):
             raise StaleEpochError("the epoch does not follow the stored state")
         with self.transaction():
             writer = self._start_write(capacity_bytes)
@@ -269,6 +268,7 @@ class VolumeStore:
 
     def set_annotation(self, inode: int, value: bytes) -> None:
         """Set one of `ANNOTATION_INODES` in the open version, or delete it for b"". A mount stays valid."""
+        self._discard_abandoned()
         with self.transaction():
             writer = self._start_write(sys.maxsize)
             writer.apply(annotate(inode, value))
@@ -308,6 +308,7 @@ class VolumeStore:
         Raises:
             MalformedMessageError: The open version is not a valid tree. It stays open.
         """
+        self._discard_abandoned()
         if self.metadata.changes.author == "node" and self.metadata.local != LocalTotals():
             self.drop_local()
         metadata = self.metadata
@@ -332,31 +333,33 @@ class VolumeStore:
 
     def discard(self) -> None:
         """Discard all uncommitted changes. If there are any, this fences the mount."""
-        if self.metadata.uncommitted is None:
-            return
-        version = (self.open_version.number,)
-        with self.transaction():
-            for table in TABLE_KEYS:
-                self._db.execute(f"DELETE FROM {table} WHERE born = ?", version)
-                self._db.execute(
-                    f"UPDATE {table} SET died = NULL, local_since = NULL WHERE died = ?", version
-                )
-            self.chunks.delete_unreferenced(0)
-            self._set_head(self.metadata.head, self.metadata.head_local, self.metadata.last_inode)
-            self._advance_generation()
+        if self.metadata.uncommitted is not None:
+            steps = revert_rows(self._db, self.open_version.number)
+            self._change_in_bulk(steps, self.metadata.head, self.metadata.head_local)
+
+    def _discard_abandoned(self) -> None:
+        if self.metadata.changes.author == "abandoned":
+            self.discard()
 
     def clear(self) -> VolumeVersion:
         """Discard uncommitted changes, make an empty tree the head, and return it. Older versions stay."""
         number = self.open_version.number
-        with self.transaction():
-            self.discard()
-            self.drop_local()
-            for table in TABLE_KEYS:
-                self._db.execute(f"DELETE FROM {table} WHERE born = ?", (number,))
-                self._db.execute(f"UPDATE {table} SET died = ? WHERE died IS NULL", (number,))
-            self._set_head(VolumeVersion(number), LocalTotals(), self.metadata.last_inode)
-            self._advance_generation()
+        self.discard()
+        self.drop_local()
+        self._change_in_bulk(end_rows(self._db, number), VolumeVersion(number), LocalTotals())
         return self.metadata.head
+
+    def _change_in_bulk(self, steps: Iterator[bool], head: VolumeVersion, local: LocalTotals) -> None:
+        """Run the steps that lead to `head`. If one fails, the open version counts as discarded."""
+        while True:
+            with self.transaction():
+                self._advance_generation()
+                if not next(steps, False):
+                    self.chunks.delete_unreferenced(0)
+                    self._set_head(head, local, self.metadata.last_inode)
+                    return
+                totals = self.metadata.head.totals
+                self.metadata = replace(self.metadata, uncommitted=totals, changes=OpenChanges("abandoned"))
 
     def _set_head(self, head: VolumeVersion, local: LocalTotals, last_inode: int) -> None:
         self.metadata = StoreMetadata(head, None, OpenChanges(), local, local, last_inode, self.mount_state)

@@ -61,11 +61,12 @@ class OpenChanges(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         author: Whether they are a mount's epochs or the node's writes. An annotation has no author.
+            Changes that are half discarded are "abandoned", and only the rest of that may follow.
         has_new_shape: Whether names, link counts or parents have changed, so the tree must be validated.
         miscounted_files: How many shared files have another number of blocks than their record says.
     """
 
-    author: Literal["mount", "node"] | None = None
+    author: Literal["mount", "node", "abandoned"] | None = None
     has_new_shape: bool = False
     miscounted_files: int = 0
 
