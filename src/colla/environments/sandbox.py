@@ -600,6 +600,23 @@ LANDLOCK_CONDITIONAL: Final = {
     },
 }  # fmt: skip
 """The system calls that are denied under Landlock for certain arguments."""
+SERVER_DENIED: Final = {
+    "x86_64": {
+        "kill": 62, "rt_sigqueueinfo": 129, "rt_tgsigqueueinfo": 297, "pidfd_send_signal": 424, "fchmod": 91,
+        "fchown": 93, "fsetxattr": 190, "fremovexattr": 199, "utimensat": 280,
+    },
+    "aarch64": {
+        "kill": 129, "rt_sigqueueinfo": 138, "rt_tgsigqueueinfo": 240, "pidfd_send_signal": 424, "fchmod": 52,
+        "fchown": 55, "fsetxattr": 7, "fremovexattr": 16, "utimensat": 88,
+    },
+}  # fmt: skip
+"""The further calls that a volume's server is denied. It shares its user and process IDs with the node."""
+SERVER_FATAL: Final = {"x86_64": {"tkill": 200, "tgkill": 234}, "aarch64": {"tkill": 130, "tgkill": 131}}
+"""The calls that end a volume's server, because a crashing process uses them to end itself."""
+IOCTL: Final = {"x86_64": 16, "aarch64": 29}
+SIGNALING_IOCTLS: Final = {"FIOSETOWN": 0x8901, "SIOCSPGRP": 0x8902}
+SIGNALING_FCNTLS: Final = {"F_SETOWN": 8, "F_SETOWN_EX": 15}
+"""These commands have the kernel signal any process when a descriptor becomes ready."""
 CLONE3: Final = 435
 """A filter cannot see the flags of clone3, which are behind a pointer. On ENOSYS, glibc uses clone."""
 CLONE: Final = {"x86_64": 56, "aarch64": 220}
@@ -672,6 +689,30 @@ def build_seccomp_filter(machine: str, for_landlock: bool = False, sockets: bool
         _instruction(RETURN, ALLOW),
     ]
     return b"".join(program)
+
+
+def build_server_filter(machine: str) -> bytes | None:
+    """Return the filter of a volume's server, which also may not send signals or change a file's metadata."""
+    common = build_seccomp_filter(machine, for_landlock=True, sockets=False)
+    if common is None:
+        return None
+    refuse = _instruction(RETURN, ERRNO | errno.EPERM)
+    # This part allows nothing, so it may precede the check of the architecture.
+    program = [_instruction(LOAD, OFFSET_NUMBER)]
+    for number in SERVER_DENIED[machine].values():
+        program += [_instruction(JUMP_EQUAL, number, 0, 1), refuse]
+    for number in SERVER_FATAL[machine].values():
+        program += [_instruction(JUMP_EQUAL, number, 0, 1), _instruction(RETURN, KILL)]
+    for number, commands in (IOCTL[machine], SIGNALING_IOCTLS), (FCNTL[machine], SIGNALING_FCNTLS):
+        check = [_instruction(LOAD, OFFSET_FIRST_ARGUMENT + ARGUMENT_BYTES)]
+        for command in commands.values():
+            check += [_instruction(JUMP_EQUAL, command, 0, 1), refuse]
+        program += [
+            _instruction(LOAD, OFFSET_NUMBER),
+            _instruction(JUMP_EQUAL, number, 0, len(check)),
+            *check,
+        ]
+    return b"".join(program) + common
 
 
 def _build_argument_check(name: str, refuse: bytes) -> list[bytes]:

@@ -518,18 +518,20 @@ def test_link_in_the_place_of_a_persistent_directory_is_not_mounted(program, tmp
 
 
 COMPROMISED_SERVER = """
-import ctypes, os, socket
+import ctypes, fcntl, os, socket
 from colla.volume_fs import server
-from colla.volume_fs.quota import LENGTH_BYTES_MAX
 def serve(config, store, *arguments, serve=server.serve):
     import decimal, lzma, sqlite3, ssl, traceback, unicodedata
     "text".encode("shift_jis")
-    os.close(os.open(store, os.O_RDONLY))
+    readable = os.open(store, os.O_RDONLY)
+    pair = socket.socketpair()
     ctypes.CDLL(None).mount(b"", os.path.dirname(store).encode(), None, 0x1020, None)  # Remount for writing.
     attacks = [
         (os.open, os.__file__, os.O_WRONLY), (os.open, "/planted.py", os.O_CREAT),
         (os.open, "/etc/passwd", os.O_RDONLY), (os.open, f"{store}-journal", os.O_CREAT),
         (socket.socket, socket.AF_UNIX), (socket.socket, socket.AF_INET),
+        (os.fchmod, readable, 0o600), (os.utime, readable), (os.kill, os.getpid(), 0),
+        (fcntl.fcntl, pair[0], fcntl.F_SETOWN, 0), (fcntl.ioctl, pair[0], 0x8901, bytes(4)),
     ]
     for path in store, f"{store}-wal", f"{store}-shm":
         attacks += [
