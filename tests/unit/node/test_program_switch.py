@@ -33,6 +33,7 @@ from colla.node.install.upgrades.program_switch import choose_program
 from colla.node.storage.group_directory import create_group
 from colla.node.storage.record_store import RecordStore
 from colla.node.volumes.replica.volume_replica import STORE_FILE
+from colla.node.volumes.storage.path_writer import write_paths
 from colla.node.volumes.storage.store import VolumeStore
 from colla.platforms.process_identity import ProcessIdentity
 from colla.platforms.processes import start_detached
@@ -200,7 +201,7 @@ def test_the_check_opens_only_a_copy_of_a_volume(
     monkeypatch.setattr(start_check, "SAMPLE_BYTES_MAX", bytes_max)
     path, corrupt = (tmp_path / VOLUMES_NAME / name / STORE_FILE for name in ("aa", "bb"))
     with contextlib.closing(VolumeStore(path)) as store:
-        store.write([FileEntry(b"f", FILE, mode=0o600, size=4), PageWrite(b"f", 0, b"data")], 2**30)
+        write_paths(store, [FileEntry(b"f", FILE, mode=0o600, size=4), PageWrite(b"f", 0, b"data")], 2**30)
         store.commit(NO_POSITION)
         metadata = store.metadata
     corrupt.parent.mkdir()
