@@ -461,6 +461,21 @@ def test_library_takes_its_size_and_a_full_store_can_delete_it(store: VolumeStor
     assert store.path.stat().st_size == empty_bytes and not store.overhead_bytes
 
 
+def test_full_store_takes_a_bounded_amount_of_data_along_with_deletions(store: VolumeStore) -> None:
+    def replace_with_smaller(inodes: range) -> None:
+        for inode in inodes:
+            store.write([*file(100 + inode, os.urandom(100_000)), *delete(inode)], 0)
+            store.commit(NO_POSITION)
+
+    content = os.urandom(4 * BLOCK_BYTES)  # The files share it, so that deleting one frees nothing.
+    commit(store, [change for inode in range(2, 22) for change in file(inode, content)])
+    full_bytes = store.used_bytes
+    replace_with_smaller(range(2, 4))
+    with pytest.raises(NoRoomError):
+        replace_with_smaller(range(4, 22))
+    assert store.used_bytes <= full_bytes + (1 << 20)
+
+
 def test_sparse_file_counts_by_its_blocks(store: VolumeStore) -> None:
     assert commit(store, file(2, size=16 << 30)).totals.size_bytes == DENSE_BYTES
     pages = [PageChange(2, 32 * block, b"x") for block in range(1025)]

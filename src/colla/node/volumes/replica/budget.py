@@ -5,7 +5,7 @@
 
 Invariants:
 - No write is admitted beyond the contribution or the disk's free space. If either has shrunk below what is
-  charged, only the reserve for deletions is still given out.
+  charged, only the reserve for deletions is still given out, and the store's `DELETION_GRACE_BYTES`.
 - Nothing gives way to a write that is known not to fit.
 - A volume is refused before any smaller one of the same creator, whatever its primary sends.
 """

@@ -29,6 +29,8 @@ from colla.volume_fs.rows import SCHEMA, STORE_VERSION
 
 RESERVE_BYTES = 32 << 20
 """Disk space that is left free so that the node can still persist its promises."""
+DELETION_GRACE_BYTES: Final = 1 << 20
+"""How far a full store grows in all for deletions that cannot be stored without an earlier, refused write."""
 SLACK_PAGES: Final = 1024
 """How many free pages the file retains for future writes."""
 CHECKPOINT_BYTES: Final = 4 << 20
@@ -63,6 +65,7 @@ class StoreDatabase:
         self._sync_lock = threading.Lock()
         self._sync_error: OSError | None = None
         self._pinned_log_bytes = 0
+        self._grace_end_bytes = sys.maxsize
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         _distrust_log(path)
         with contextlib.ExitStack() as stack:
@@ -123,17 +126,23 @@ class StoreDatabase:
             with contextlib.suppress(sqlite3.Error):  # The transaction stands, and stays in the log.
                 self._checkpoint("PASSIVE")
 
-    def check_capacity(self, capacity_bytes: int) -> None:
-        """Raise `NoRoomError` if the transaction grows beyond `capacity_bytes` or the disk's reserve."""
+    def check_capacity(self, capacity_bytes: int, deleted_bytes: int = 0) -> None:
+        """Raise `NoRoomError` if the transaction grows beyond `capacity_bytes` or the disk's reserve.
+
+        Args:
+            deleted_bytes: How much smaller it makes the files. Their space is free only after the commit.
+        """
         used_bytes = self._measure_pages()[0]
         if self._pinned_log_bytes:
             used_bytes += self._log_bytes
         if used_bytes <= self.used_bytes:
             return
-        if used_bytes > capacity_bytes:
-            raise NoRoomError(used_bytes - self.used_bytes)
-        if shutil.disk_usage(self._path).free < RESERVE_BYTES:
-            raise NoRoomError(used_bytes - self.used_bytes, is_disk_short=True)
+        if used_bytes <= capacity_bytes and shutil.disk_usage(self._path).free >= RESERVE_BYTES:
+            self._grace_end_bytes = sys.maxsize
+            return
+        self._grace_end_bytes = min(self._grace_end_bytes, self.used_bytes + DELETION_GRACE_BYTES)
+        if used_bytes > min(self._grace_end_bytes, self.used_bytes + deleted_bytes):
+            raise NoRoomError(used_bytes - self.used_bytes, is_disk_short=used_bytes <= capacity_bytes)
 
     @property
     def is_log_pinned(self) -> bool:

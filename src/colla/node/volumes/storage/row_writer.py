@@ -78,7 +78,8 @@ class RowWriter:
         self._last_inode = metadata.last_inode
         self._has_new_shape = metadata.changes.has_new_shape
         self._miscounted_files = metadata.changes.miscounted_files
-        self._copyable_blocks = COPIED_BLOCKS_MIN + 2 * (self._size_bytes + self._local_bytes) // BLOCK_BYTES
+        self._initial_bytes = self._size_bytes + self._local_bytes
+        self._copyable_blocks = COPIED_BLOCKS_MIN + 2 * self._initial_bytes // BLOCK_BYTES
         self._has_changed = False
         self._unchecked_bytes = 0
         self._added_rows = 0
@@ -119,7 +120,8 @@ class RowWriter:
         # A deletion needs a little space too, but it is the way out of a full store.
         is_deletion = self._added_rows < 0 and not self._has_added_data
         if not is_deletion or self._database.is_log_pinned:
-            self._database.check_capacity(self._capacity_bytes)
+            deleted_bytes = self._initial_bytes - self._size_bytes - self._local_bytes
+            self._database.check_capacity(self._capacity_bytes, deleted_bytes)
         if not (self._has_changed or self._blocks.has_changed):
             return self._before
         return replace(
