@@ -84,6 +84,20 @@ def sync_file(descriptor: int, *, data_only: bool = False) -> None:
         os.fsync(descriptor)
 
 
+def rewrite_file(path: Path) -> int:
+    """Write a file over itself, so that the next sync also stores the pages that a failed one has dropped.
+
+    Returns:
+        The number of bytes written, which is 0 on Windows.
+    """
+    offset = 0
+    if sys.platform != "win32":
+        with path.open("r+b", buffering=0) as file:
+            while data := os.pread(file.fileno(), 1 << 20, offset):
+                offset += os.pwrite(file.fileno(), data, offset)
+    return offset
+
+
 def sync_directory(directory: Path) -> None:
     """Make a directory's entries durable. Windows cannot sync a directory, and relies on NTFS's journal."""
     if IS_WINDOWS:

@@ -23,7 +23,7 @@ from typing import Final
 from colla.capture.protocol import PAGE_BYTES, hash_bytes
 from colla.model.formats import check_format_version
 from colla.node.volumes.storage.errors import NoRoomError
-from colla.platforms.files import open_descriptor, sync_directory, sync_file
+from colla.platforms.files import open_descriptor, rewrite_file, sync_directory, sync_file
 from colla.volume_fs.reader import connect_read_only
 from colla.volume_fs.rows import SCHEMA, STORE_VERSION
 
@@ -217,13 +217,8 @@ class StoreDatabase:
 
 def _distrust_log(path: Path) -> None:
     """Make the next sync store all of a closed store's log, and make SQLite verify it as after a crash."""
-    if sys.platform == "win32":
-        return
-    with contextlib.suppress(FileNotFoundError), Path(f"{path}-wal").open("r+b", buffering=0) as log:
-        offset = 0
-        while data := os.pread(log.fileno(), 1 << 20, offset):
-            offset += os.pwrite(log.fileno(), data, offset)
-        if offset:
+    with contextlib.suppress(FileNotFoundError):
+        if rewrite_file(Path(f"{path}-wal")):
             # SQLite rebuilds an index that a server keeps open only if its header is invalid.
             with Path(f"{path}-shm").open("r+b") as index:
                 index.write(bytes(INDEX_HEADER_BYTES))
