@@ -12,7 +12,6 @@ from collections import deque
 from typing import Final, Protocol
 
 from .protocol import (
-    DATA_BYTES_MAX,
     HEARTBEAT_INTERVAL_S,
     CaptureFrameDecoder,
     CaptureMessage,
@@ -25,6 +24,8 @@ WORKLOAD_EXIT_FD: Final = 0
 STALLED_S_MAX: Final = 20.0
 """The final batch is abandoned if the node reads nothing for this many seconds."""
 SEND_BYTES: Final = 256 << 10
+RECEIVE_BYTES: Final = 120 << 10
+"""The C library would map and unmap a larger buffer for every barrier."""
 
 
 class NodeDisconnectedError(Exception):
@@ -123,7 +124,7 @@ class SidecarConnection:
             raise NodeDisconnectedError
         if self._socket.fileno() in ready:
             try:
-                data = self._socket.recv(DATA_BYTES_MAX)
+                data = self._socket.recv(RECEIVE_BYTES)
             except ConnectionError:
                 data = b""
             if not data:

@@ -92,5 +92,8 @@ class FrameReader:
         return b"".join([*parts, last[:used]])
 
     async def _read(self, needed_bytes: int, timeout_s: float | None) -> bytes:
+        count = min(max(needed_bytes, self._read_ahead_bytes), READ_BYTES_MAX)
+        if timeout_s is None:
+            return await self._stream.read(count)
         async with asyncio.timeout(timeout_s):
-            return await self._stream.read(min(max(needed_bytes, self._read_ahead_bytes), READ_BYTES_MAX))
+            return await self._stream.read(count)

@@ -65,6 +65,9 @@ class UploadLimiter:
                 wait_s = self._reserve(len(part) / rate)
                 self._own_turn_s = self._next_send_s
                 await asyncio.sleep(wait_s)
-            async with asyncio.timeout(timeout_s):
+            if timeout_s is None:
                 await stream.write(part)
+            else:
+                async with asyncio.timeout(timeout_s):
+                    await stream.write(part)
             self.sent_bytes += len(part)
