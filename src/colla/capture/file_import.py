@@ -16,6 +16,7 @@ without `overwrite`, even if the program creates it meanwhile.
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import stat
 from collections.abc import Callable, Iterator
@@ -71,7 +72,8 @@ class FileImporter:
         self._is_pending = is_pending
         self._lacks_room = lacks_room
         self._entry: FileEntry | None = None
-        """The file that is being written under `TEMPORARY_NAME`."""
+        """The file that is being written, without a name or under `TEMPORARY_NAME`."""
+        self._is_nameless = False
         self._file = -1
         self._written_bytes = 0
         self._uncaptured: dict[bytes, FileEntry] = {}
@@ -102,7 +104,8 @@ class FileImporter:
                 file = self._file
                 self._file = -1
                 os.close(file)
-            self._remove_temporary()
+            if not self._is_nameless:
+                self._remove_temporary()
 
     def _remove_temporary(self) -> None:
         with self._tree.open_parent(TEMPORARY_NAME) as (root, name), contextlib.suppress(FileNotFoundError):
@@ -165,7 +168,7 @@ class FileImporter:
             verdicts = bytes([INCOMPLETE]) if self._entry else b""
             self.close()
             if isinstance(change, FileEntry):
-                self._begin(change)
+                self._begin(change, overwrite)
         if (entry := self._entry) is None or self._written_bytes < entry.size:
             return verdicts
         try:
@@ -185,16 +188,33 @@ class FileImporter:
             and self._written_bytes + len(change.data) <= self._entry.size
         )
 
-    def _begin(self, entry: FileEntry) -> None:
+    def _begin(self, entry: FileEntry, overwrite: bool) -> None:
         self._entry = entry
         self._written_bytes = 0
+        self._is_nameless = False
         if entry.kind == DIRECTORY:
             return
+        # Only a named file can replace another. A nameless background file would be pre-copied once more.
+        if entry.kind == FILE and not overwrite and not self._scope.is_background(entry.path):
+            self._is_nameless = self._create_nameless(entry)
+            if self._is_nameless:
+                return
         try:
             self._create_temporary(entry)
         except FileExistsError:  # A crash may have left a second name of an imported file.
             self._remove_temporary()
             self._create_temporary(entry)
+
+    def _create_nameless(self, entry: FileEntry) -> bool:
+        """Open a file without a name, which takes fewer requests. Return False if that is not supported."""
+        flags = os.O_WRONLY | os.O_TMPFILE
+        try:
+            self._file = os.open(b".", flags, _choose_mode(entry), dir_fd=self._tree.fileno())
+        except OSError as error:
+            if error.errno != errno.ENOTSUP:
+                raise
+            return False
+        return True
 
     def _create_temporary(self, entry: FileEntry) -> None:
         with self._tree.open_parent(TEMPORARY_NAME) as (root, name):
@@ -206,20 +226,14 @@ class FileImporter:
     def _place(self, entry: FileEntry, overwrite: bool, verdict: int) -> int:
         """Give an entry its name and the owner of its directory. Return `verdict`, or why that failed."""
         try:
-            with (
-                self._tree.open_parent(TEMPORARY_NAME) as (root, temporary),
-                self._tree.open_parent(entry.path) as (directory, name),
-            ):
+            with self._tree.open_parent(entry.path) as (directory, name):
                 if entry.kind == DIRECTORY:
                     os.mkdir(name, entry.mode & 0o777 | 0o700, dir_fd=directory)
                     self._inherit_owner(directory, name, directory)
+                elif self._is_nameless:
+                    self._place_nameless(entry, directory, name)
                 else:
-                    self._inherit_owner(root, temporary, directory)
-                    self._finish_file(entry)
-                    if overwrite:
-                        os.rename(temporary, name, src_dir_fd=root, dst_dir_fd=directory)
-                    else:  # Unlike a rename, a link fails if the name exists.
-                        os.link(temporary, name, src_dir_fd=root, dst_dir_fd=directory, follow_symlinks=False)
+                    self._place_temporary(entry, directory, name, overwrite)
         except FileExistsError:
             verdict = self._compare(entry, False)
             return verdict if verdict in (SAME, BLOCKED) else DIFFERENT
@@ -237,13 +251,31 @@ class FileImporter:
             parent = os.fstat(directory)
             os.chown(name, parent.st_uid, parent.st_gid, dir_fd=holder, follow_symlinks=False)
 
-    def _finish_file(self, entry: FileEntry) -> None:
+    def _place_nameless(self, entry: FileEntry, directory: int, name: bytes) -> None:
+        if self._tree.preserve_owners:
+            parent = os.fstat(directory)
+            os.fchown(self._file, parent.st_uid, parent.st_gid)
+        self._set_attributes(entry)
+        os.link(b"/proc/self/fd/%d" % self._file, name, dst_dir_fd=directory, follow_symlinks=True)
+
+    def _place_temporary(self, entry: FileEntry, directory: int, name: bytes, overwrite: bool) -> None:
+        root = self._tree.fileno()
+        self._inherit_owner(root, TEMPORARY_NAME, directory)
         if entry.kind == FILE:
-            os.fchmod(self._file, entry.mode & 0o777 | 0o400)
-            os.utime(self._file, ns=(entry.mtime_ns, entry.mtime_ns))
+            self._set_attributes(entry)
             file = self._file
             self._file = -1
             os.close(file)
+        if overwrite:
+            os.rename(TEMPORARY_NAME, name, src_dir_fd=root, dst_dir_fd=directory)
+        else:  # Unlike a rename, a link fails if the name exists.
+            os.link(TEMPORARY_NAME, name, src_dir_fd=root, dst_dir_fd=directory, follow_symlinks=False)
+
+    def _set_attributes(self, entry: FileEntry) -> None:
+        os.utime(self._file, ns=(entry.mtime_ns, entry.mtime_ns))
+        # The kernel has just got the status, so that reading it costs no request.
+        if stat.S_IMODE(os.fstat(self._file).st_mode) != _choose_mode(entry):
+            os.fchmod(self._file, _choose_mode(entry))
 
     def _settle(self, number: int) -> ImportResult:
         self.close()
@@ -257,6 +289,10 @@ class FileImporter:
                     return ImportResult(number, error=f"{format_path(path)} does not fit into the volume")
                 return ImportResult(number, bytes([PENDING]))
         return ImportResult(number)
+
+
+def _choose_mode(entry: FileEntry) -> int:
+    return entry.mode & 0o777 | 0o400
 
 
 def is_same_content(entry: FileEntry, other: FileEntry | None) -> bool:
