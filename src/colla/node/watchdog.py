@@ -18,15 +18,16 @@ import asyncio
 import contextlib
 import enum
 import os
-import threading
+import weakref
 from collections.abc import Awaitable, Callable
-from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
+from queue import SimpleQueue
 from typing import Final, TypeVar
 
 from colla.platforms.files import sync_directory
 from colla.platforms.process_identity import ProcessIdentity
-from colla.tasks import spawn_awaited
+from colla.tasks import spawn_awaited, start_thread
 
 ROUND_S: Final = 1.0
 HUNG_ROUNDS: Final = 15
@@ -140,11 +141,27 @@ async def _is_answered(
     return False
 
 
+def _run_queued(queue: SimpleQueue[Callable[[], None] | None]) -> None:
+    while operation := queue.get():
+        operation()
+        del operation  # An idle thread must keep neither the last data nor its owner alive.
+
+
+def _settle_unless_canceled(future: asyncio.Future[T], settle: Callable[[], None]) -> None:
+    if not future.cancelled():
+        settle()
+
+
 class WatchedThread:
-    """A thread that runs disk operations in order, and notices when one gets no further."""
+    """A thread that runs disk operations in order, and notices when one gets no further.
+
+    Every replicated write passes through four such threads, and an executor's second future, with its locks
+    and its further turn of the event loop, would double the cost of each visit.
+    """
 
     def __init__(self, name: str) -> None:
-        self._executor = ThreadPoolExecutor(1, name)
+        self._name = name
+        self._queue: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._operation: object | None = None
         """A token for the running operation, or None while the thread is idle."""
         self._sampled_operation: object | None = None
@@ -153,16 +170,26 @@ class WatchedThread:
         self._blocked_rounds = 0
 
     def run(self, work: Callable[[], T]) -> Awaitable[T]:
-        """Queue `work` behind all earlier operations at once, and return its future result."""
-        return asyncio.get_running_loop().run_in_executor(self._executor, self._run, work)
+        """Queue `work` behind all earlier operations at once. It is skipped if it is canceled in time."""
+        if not self._native_id:
+            self._native_id = start_thread(partial(_run_queued, self._queue), self._name).native_id or 0
+            weakref.finalize(self, self._queue.put, None)
+        future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self._queue.put(partial(self._run, work, future))
+        return future
 
-    def _run(self, work: Callable[[], T]) -> T:
-        self._native_id = threading.get_native_id()
+    def _run(self, work: Callable[[], T], future: asyncio.Future[T]) -> None:
+        if future.cancelled():
+            return
         self._operation = object()
         try:
-            return work()
-        finally:
-            self._operation = None
+            settle = partial(future.set_result, work())
+        except BaseException as error:
+            settle = partial(future.set_exception, error)
+        self._operation = None
+        with contextlib.suppress(RuntimeError):  # The event loop has been closed, so nobody waits.
+            future.get_loop().call_soon_threadsafe(_settle_unless_canceled, future, settle)
+        del future, settle  # An error's traceback refers to this frame, which would close a cycle.
 
     def sample(self) -> None:
         """Update `is_stalled`. Call this once in each round."""
