@@ -45,6 +45,8 @@ SMALL_PART_BYTES = 1024
 """Pages that compress to this size are not worth reading a larger dictionary."""
 INLINE_BYTES_MAX = 256 * 1024
 """How much new content a segment carries itself, which saves a small write the round trip of a fetch."""
+PREPARED_PARTS_MAX = 6
+"""This covers the 250 or so small files that a program or an import creates between two points."""
 
 _PLAN_DECODER = msgspec.msgpack.Decoder(
     Annotated[list[bytes | PageSpan], Meta(max_length=wire.PART_BYTES_MAX // ROW_BYTES)]
@@ -85,27 +87,39 @@ class PreparedSegment:
     """The primary's latest small segment, which is encoded once and needs no further visit to the store."""
 
     def __init__(self) -> None:
-        self._latest: dict[tuple[bytes, bytes], EncodedPart] = {}
-        """The segment by the digests before and after it. The store's thread replaces this as a whole."""
+        self._latest: dict[tuple[bytes, bytes], list[EncodedPart]] = {}
+        """The parts by the digests before and after them. The store's thread replaces this as a whole."""
 
     def prepare(self, store: VolumeStore, base: VolumeVersion, head: VolumeVersion) -> None:
-        """Encode the segment between two versions, if it has only one part. This raises no store's error."""
+        """Encode the segment between two versions, unless it is large. This raises no store's error."""
         if base.totals.digest == head.totals.digest:
             return
         batches = PlanBatches(diff_versions(store, base.number, head.number, DeltaPolicy(store, base.number)))
         try:
             with translate_store_errors(store.path), store.reader.transaction():
-                plan = tuple(batches.current())
-                if batches.exhausted:
-                    part = encode_part(store, base.number, head.number, plan)
-                    self._latest = {(base.totals.digest, head.totals.digest): part}
+                if plans := _take_small_plan(batches):
+                    parts = [encode_part(store, base.number, head.number, plan) for plan in plans]
+                    self._latest = {(base.totals.digest, head.totals.digest): parts}
         except CollaError as error:
             # The commit has succeeded. Each sender meets this fault again, and repairs or reports it.
             log.info("cannot encode a segment in advance: %s", error)
 
-    def find(self, base: VolumeVersion, head: VolumeVersion) -> EncodedPart | None:
+    def find(self, base: VolumeVersion, head: VolumeVersion) -> list[EncodedPart] | None:
         """Return the whole segment between two versions, if it is the prepared one. This does not block."""
         return self._latest.get((base.totals.digest, head.totals.digest))
+
+
+def _take_small_plan(batches: PlanBatches) -> list[tuple[PlannedChange, ...]]:
+    """Return all batches, or none if they are too many or have more data than one part."""
+    plans: list[tuple[PlannedChange, ...]] = []
+    data_bytes = 0
+    while not batches.exhausted:
+        if len(plans) == PREPARED_PARTS_MAX or data_bytes >= wire.PART_BYTES:
+            return []
+        plans.append(tuple(batches.current()))
+        data_bytes += sum(change.size_bytes for change in plans[-1] if isinstance(change, PageSpan))
+        batches.advance()
+    return plans
 
 
 @functools.lru_cache(maxsize=4)

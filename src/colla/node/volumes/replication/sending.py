@@ -122,10 +122,11 @@ class SegmentSender:
         else:
             await self._send_plan(base.number, diff_versions(store, base.number, self.version.number, policy))
 
-    async def send_next(self, base: VolumeVersion, prepared: EncodedPart | None) -> None:
+    async def send_next(self, base: VolumeVersion, prepared: list[EncodedPart] | None) -> None:
         """Send the segment that follows `base`. `prepared` is all of it, if it has been encoded already."""
         if prepared is not None:
-            await self._send_part(prepared, is_last=True)
+            for count, part in enumerate(prepared, 1):
+                await self._send_part(part, is_last=count == len(prepared))
             return
         store = self.volume_replica.store
         plan = diff_versions(store, base.number, self.version.number, DeltaPolicy(store, base.number))
