@@ -134,10 +134,9 @@ class FuseDevice:
     @property
     def due_s(self) -> float:
         """When `retry_parked` must be called at the latest."""
-        return min(
-            (min(request.deadline_s, request.interrupt_s) for request in self._parked.values()),
-            default=math.inf,
-        )
+        if not self._parked:
+            return math.inf
+        return min(min(request.deadline_s, request.interrupt_s) for request in self._parked.values())
 
     def read_request(self) -> bool:
         """Answer or park one request. Return False if the file system has been unmounted."""

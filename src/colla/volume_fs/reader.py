@@ -62,6 +62,7 @@ INODE_COLUMNS: Final = "inode, born, value"
 NAME_COLUMNS: Final = "parent, name, inode, state, born, checksum"
 BLOCK_COLUMNS: Final = "block, hash, chunk, overlays, born, checksum"
 """What a query must select for `verify_inode`, `verify_name` and `verify_block`."""
+JOINED_TRANSACTION: Final = contextlib.nullcontext()
 
 _IS_ALIVE: Final = "died IS NULL OR died > ?1"
 _LATEST: Final = "born <= ?1 ORDER BY born DESC LIMIT 1"
@@ -138,12 +139,12 @@ class StoreReader:
             time.sleep(RECOVERY_PAUSE_S)
         return self._connection.execute(statement, values).fetchall()
 
-    @contextlib.contextmanager
-    def transaction(self) -> Iterator[None]:
+    def transaction(self) -> contextlib.AbstractContextManager[None]:
         """Let all reads in the context see one state. Keep it short, because it holds up checkpoints."""
-        if self._connection.in_transaction:
-            yield
-            return
+        return JOINED_TRANSACTION if self._connection.in_transaction else self._run_transaction()
+
+    @contextlib.contextmanager
+    def _run_transaction(self) -> Iterator[None]:
         self._connection.execute("BEGIN")
         try:
             yield
@@ -250,10 +251,13 @@ class StoreReader:
     def verify_name(self, columns: Sequence[Any]) -> NameRow:
         """Decode a result that begins with `NAME_COLUMNS`."""
         row = NameRow._make(columns[:5])
-        with contextlib.suppress(TypeError, OverflowError):
-            if compute_name_checksum(row) == columns[5]:
-                return row
-        raise self._build_error("a name does not match its checksum")
+        try:
+            is_intact = compute_name_checksum(row) == columns[5]
+        except (TypeError, OverflowError):
+            is_intact = False
+        if not is_intact:
+            raise self._build_error("a name does not match its checksum")
+        return row
 
     def find_name(self, parent: int, name: bytes, version: int = NEWEST) -> NameRow | None:
         """Return an entry of a directory, if it exists."""
@@ -309,10 +313,13 @@ class StoreReader:
     def verify_block(self, inode: int, columns: Sequence[Any]) -> BlockRow:
         """Decode a result that begins with `BLOCK_COLUMNS`."""
         row = BlockRow._make(columns[:5])
-        with contextlib.suppress(TypeError, OverflowError):
-            if compute_block_checksum(inode, row) == columns[5]:
-                return row
-        raise self._build_error("a block does not match its checksum")
+        try:
+            is_intact = compute_block_checksum(inode, row) == columns[5]
+        except (TypeError, OverflowError):
+            is_intact = False
+        if not is_intact:
+            raise self._build_error("a block does not match its checksum")
+        return row
 
     def find_block(self, inode: int, block: int, version: int = NEWEST) -> BlockRow | None:
         """Return a block's row, or None for a hole. If it has no overlays, its hash names its chunk."""

@@ -57,7 +57,7 @@ from colla.node.volumes.storage.versions import (
     VolumeVersion,
 )
 from colla.volume_fs.changes import ChunkChange, PageChange, RowChange, annotate, is_local_change
-from colla.volume_fs.reader import CorruptRowError, StoreReader
+from colla.volume_fs.reader import JOINED_TRANSACTION, CorruptRowError, StoreReader
 from colla.volume_fs.rows import (
     BLOCK_PAGES,
     CLOCK_RECORD,
@@ -172,12 +172,12 @@ class VolumeStore:
         """The further disk space that `shrink` can free."""
         return self._database.overhead_bytes
 
-    @contextlib.contextmanager
-    def transaction(self) -> Iterator[None]:
+    def transaction(self) -> contextlib.AbstractContextManager[None]:
         """Make all writes inside the context atomic. A nested call joins it, so its errors must end both."""
-        if self._db.in_transaction:
-            yield
-            return
+        return JOINED_TRANSACTION if self._db.in_transaction else self._run_transaction()
+
+    @contextlib.contextmanager
+    def _run_transaction(self) -> Iterator[None]:
         before = self.metadata
         corrupt_pages = dict(self.corrupt_pages)
         self._database.begin()
