@@ -55,6 +55,8 @@ SIDECAR_LINE_BYTES_MAX: Final = 256
 SLICE_S: Final = 0.002
 """How long a walk may keep a request waiting."""
 FROZEN_WALK_S_MAX: Final = 1.0
+BURST_S: Final = 0.005
+"""The requests within this time share one look for due work, which costs as much as a simple request."""
 REST_S: Final = 2.0
 """After this long without a request, the server returns its free memory to the system."""
 M_TRIM_THRESHOLD: Final = -1
@@ -99,15 +101,21 @@ class VolumeServer:
             self._sidecar.close()
 
     def _loop(self, on_control_message: Callable[[], None]) -> None:
+        due_s = 0.0
         while True:
-            due_s = self._advance()
+            if time.monotonic() >= due_s or self._kernel.has_parked or self._tree.walks:
+                due_s = self._advance()
             timeout_ms = None if due_s == math.inf else max(0.0, due_s - time.monotonic()) * 1000
             for source, _ in self._poller.poll(timeout_ms):
                 if source == self._device:
-                    self._rest_s = time.monotonic() + REST_S
+                    now_s = time.monotonic()
+                    self._rest_s = now_s + REST_S
+                    due_s = min(due_s, now_s + BURST_S)
                     if not self._kernel.read_request():
                         return
-                elif source == self._node.descriptor:
+                    continue
+                due_s = 0.0
+                if source == self._node.descriptor:
                     self._serve_node()
                 elif source == self._sidecar.descriptor:
                     self._serve_sidecar()

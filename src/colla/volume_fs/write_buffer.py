@@ -73,6 +73,8 @@ class WriteBuffer:
         self._cache: dict[int, Inode] = {}
         self._changed: dict[int, Inode] = {}
         self._deferred: dict[int, Inode] = {}
+        self._vacant: Link | None = None
+        """The last name that was not found. The kernel looks up each name right before it creates it."""
 
     def read_store(self) -> StoreReader:
         """Return the reader, in a transaction that lasts until `settle`. This may drop epochs."""
@@ -228,7 +230,11 @@ class WriteBuffer:
                 return names[name]
             if parent in epoch.created:
                 return None
-        return self._to_target(self.read_store().find_name(parent, name, self.version))
+        if (parent, name) == self._vacant:
+            return None
+        if (target := self._to_target(self.read_store().find_name(parent, name, self.version))) is None:
+            self._vacant = (parent, name)
+        return target
 
     def put_name(self, link: Link, target: NameTarget | None, *, is_shared: bool) -> None:
         """Set or delete a name. It `is_shared` if other nodes have it before or afterward."""
@@ -236,6 +242,7 @@ class WriteBuffer:
         names = self.epochs[-1].names.setdefault(parent, {})
         self.note_change(0 if name in names else ROW_WEIGHT_BYTES, is_shared=is_shared)
         names[name] = target
+        self._vacant = None
 
     def list_names(self, parent: int, after: bytes, count: int) -> list[tuple[bytes, NameTarget]]:
         """Return a directory's next `count` names in ascending order."""
