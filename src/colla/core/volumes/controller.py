@@ -884,6 +884,8 @@ class VolumeController:
         if service is None or not self._is_steady(service, state, now):
             self.advance(now)
             return
+        if min(position.number, state.last_segment) <= self.gate.confirmed:
+            return  # The segment is committed already, or still waits for this node's own disk.
         try:
             self._update_gate(service, state, now)
         except invariants.VolumeInvariantError as error:
