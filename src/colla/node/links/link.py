@@ -671,11 +671,12 @@ class IrohLink:
     async def _write_frames(self, sending: iroh.SendStream) -> None:
         # Frames take priority over bulk data, so that a heartbeat never waits behind an object transfer.
         await sending.set_priority(1)
+        calls = iroh_calls.DirectStreamCalls()
         while True:
             self._wake.clear()
             frames = [] if self.peer_finished else self._queue.take(WRITE_BYTES_MAX)
             if frames:
-                await sending.write_all(encode_frames(frames))
+                await calls.write(sending, encode_frames(frames))
                 self._counters.frames_out += len(frames)
                 self._counters.bytes_out += sum(map(len, frames))
                 self.used_at = asyncio.get_running_loop().time()
@@ -689,7 +690,11 @@ class IrohLink:
 
     async def _read_frames(self, receiving: iroh.RecvStream) -> None:
         splitter = FrameSplitter()
-        while data := await receiving.read(FRAMES_READ_BYTES):
+        calls = iroh_calls.DirectStreamCalls()
+        while data := await calls.read(receiving, FRAMES_READ_BYTES):
+            if not calls.has_waited:
+                await asyncio.sleep(0)  # A peer that floods this link must not starve the event loop.
+            calls.has_waited = False
             limit = FRAME_BYTES_MAX if self.accepted else UNTRUSTED_FRAME_BYTES_MAX
             try:
                 for frame in splitter.feed(data, limit):

@@ -58,10 +58,12 @@ class UploadLimiter:
 
     async def send(self, stream: LinkStream, data: bytes, timeout_s: float | None = IDLE_TIMEOUT_S) -> None:
         """Write `data` to `stream` within the rate limit. Raises `LinkError` or `TimeoutError`."""
-        step = SLICE_BYTES if self._bytes_per_s() else UNLIMITED_SLICE_BYTES
-        for at in range(0, len(data), step):
-            part = data[at : at + step]
-            if rate := self._bytes_per_s():
+        at = 0
+        while at < len(data):
+            rate = self._bytes_per_s()
+            part = data[at : at + (SLICE_BYTES if rate else UNLIMITED_SLICE_BYTES)]
+            at += len(part)
+            if rate:
                 wait_s = self._reserve(len(part) / rate)
                 self._own_turn_s = self._next_send_s
                 await asyncio.sleep(wait_s)
