@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -157,3 +158,20 @@ async def test_silent_sidecar_has_hung_unless_the_store_holds_it_up(tmp_path: Pa
     await eventually(lambda: not host.events_of(VolumeDiskStallChanged)[-1].is_stalled)
     await host.background_tasks.cancel_and_wait()
     await host.data.close()
+
+
+async def test_thread_keeps_the_order_skips_canceled_work_and_ends_with_its_owner() -> None:
+    thread = watchdog.WatchedThread("test")
+    release = threading.Event()
+    done: list[int] = []
+    first = thread.run(release.wait)
+    later = [asyncio.ensure_future(thread.run(partial(done.append, number))) for number in range(3)]
+    later[1].cancel()
+    release.set()
+    await first
+    with pytest.raises(ZeroDivisionError):
+        await thread.run(lambda: 1 / 0)
+    assert done == [0, 2]
+    worker = await thread.run(threading.current_thread)
+    del thread
+    await eventually(lambda: not worker.is_alive(), "the thread has ended")
