@@ -379,10 +379,18 @@ class StoreReader:
         rows = self.query("SELECT CAST(data AS BLOB) FROM contents WHERE id = ?", content) if content else []
         return (rows[0][0] or b"") if rows else b""
 
+    def _read_contents(self, contents: list[int]) -> dict[int, bytes | None]:
+        if not contents:
+            return {}
+        marks = ",".join("?" * len(contents))
+        query = f"SELECT id, CAST(data AS BLOB) FROM contents WHERE id IN ({marks})"
+        return dict(self.query(query, *contents))
+
     def read_block(self, inode: int, row: BlockRow, first: int = 0, end: int = BLOCK_PAGES) -> list[bytes]:
         """Return the pages of a block with the indexes from `first` to before `end`, with 4 KiB each."""
         hashes = self.read_page_hashes(row)
         overlays = decode_overlays(row.overlays)
+        contents = self._read_contents([overlays[at][1] for at in range(first, end) if at in overlays])
         chunk = None
         pages = []
         for index in range(first, end):
@@ -390,7 +398,7 @@ class StoreReader:
                 pages.append(ZERO_PAGE)
                 continue
             if index in overlays:
-                page = self.read_content(overlays[index][1])
+                page = contents.get(overlays[index][1]) or b""
             else:
                 chunk = chunk or self.read_content(row.chunk)
                 page = chunk[index * PAGE_BYTES : (index + 1) * PAGE_BYTES]

@@ -43,6 +43,8 @@ LEAD_PAGES_MAX = 16
 """How many preceding pages the dictionary of one part may hold in all. A larger part uses none."""
 SMALL_PART_BYTES = 1024
 """Pages that compress to this size are not worth reading a larger dictionary."""
+LEAD_SAVING_MIN = 0.2
+"""The share of a part that the larger dictionary must save, because each standby has to read it too."""
 INLINE_BYTES_MAX = 256 * 1024
 """How much new content a segment carries itself, which saves a small write the round trip of a fetch."""
 PREPARED_PARTS_MAX = 6
@@ -135,7 +137,9 @@ def encode_part(store: VolumeStore, base: int, version: int, plan: tuple[Planned
     new = b"".join([read_span(store, version, span) for span in spans])
     part = _compress_part(store, base, plan, new, 0)
     if len(part.pages) > SMALL_PART_BYTES and len(new) <= LEAD_PAGES_MAX * PAGE_BYTES:
-        return _compress_part(store, base, plan, new, LEAD_PAGES_MAX // len(spans))
+        with_lead = _compress_part(store, base, plan, new, LEAD_PAGES_MAX // len(spans))
+        if len(with_lead.pages) <= (1 - LEAD_SAVING_MIN) * len(part.pages):
+            return with_lead
     return part
 
 
