@@ -315,4 +315,5 @@ async def test_streams_yield_to_the_loop_and_fail_cleanly(bind) -> None:
     for reading in waiting:
         with pytest.raises(LinkError):
             await reading
-    assert not iroh_calls._queues and not iroh_calls._ready
+    assert len(iroh_calls._queues) == 2, "only the frame reader at each end of the link still waits"
+    assert not iroh_calls._ready
