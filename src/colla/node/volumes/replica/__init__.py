@@ -3,6 +3,7 @@
 | file | owns |
 | --- | --- |
 | `volume_replica.py`, `context.py` | its role, store and threads; what it needs of the node |
+| `interface.py` | what its room, maintenance and scrubber may use of it |
 | `retained_versions.py` | the versions that it keeps readable |
 | `waiters.py`, `fencing.py` | waiting for its state; work that a fence interrupts |
 | `maintenance.py`, `scrubber.py` | syncing and garbage collection; finding corruption early |

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from typing import TYPE_CHECKING
 
 from colla.core.contract.effects import LocalEvent
 from colla.core.contract.events import VolumeContentsChanged
@@ -13,10 +12,9 @@ from colla.model.errors import CollaError
 from colla.model.ids import short_id
 from colla.model.volume import NEARLY_FULL, describe_fullness
 from colla.node.volumes.replica.context import StorageRole
+from colla.node.volumes.replica.interface import StoredVolume
+from colla.node.volumes.replica.scrubber import StoreScrubber
 from colla.tasks import BackgroundTasks
-
-if TYPE_CHECKING:
-    from colla.node.volumes.replica.volume_replica import VolumeReplica
 
 log = logging.getLogger(__name__)
 
@@ -31,18 +29,18 @@ WARN_AGAIN_BELOW = 0.7
 class ReplicaMaintenance:
     """The tasks that run while a volume replica's store is open."""
 
-    def __init__(self, volume_replica: VolumeReplica) -> None:
+    def __init__(self, volume_replica: StoredVolume) -> None:
         self._volume_replica = volume_replica
         self._warned = False
         self.tasks = BackgroundTasks()
         self.is_running = False
 
-    def start(self) -> None:
+    def start(self, scrubber: StoreScrubber) -> None:
         """Start the tasks."""
         self.is_running = True
         for work in (self._sync_loop, self._maintenance_loop, self._probe_disk_loop):
             self.tasks.spawn_restarting(work)
-        self.tasks.spawn_restarting(self._volume_replica.scrubber.run)
+        self.tasks.spawn_restarting(scrubber.run)
 
     def stop(self) -> None:
         """Cancel the tasks without waiting, because a sync has failed."""

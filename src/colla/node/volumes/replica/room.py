@@ -7,18 +7,16 @@ import contextlib
 import logging
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 from colla.model.errors import CollaError
 from colla.model.ids import short_id
 from colla.model.volume import SpaceState
 from colla.node.volumes.replica.budget import count_available_bytes, count_storable_bytes
 from colla.node.volumes.replica.context import StorageRole
+from colla.node.volumes.replica.interface import StoredVolume
 from colla.node.volumes.replica.standby_room import QuorumRoom
 from colla.node.volumes.storage.store import NoRoomError
-
-if TYPE_CHECKING:
-    from colla.node.volumes.replica.volume_replica import VolumeReplica
 
 log = logging.getLogger(__name__)
 
@@ -35,7 +33,7 @@ T = TypeVar("T")
 class ReplicaRoom:
     """The room of one volume replica, and whether it has had to refuse a write."""
 
-    def __init__(self, volume_replica: VolumeReplica) -> None:
+    def __init__(self, volume_replica: StoredVolume) -> None:
         self._volume_replica = volume_replica
         self._budget = volume_replica.budget
         self._service = volume_replica.service

@@ -12,16 +12,14 @@ import struct
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 from colla.model.errors import CollaError
 from colla.model.ids import short_id
+from colla.node.volumes.replica.interface import StoredVolume
 from colla.node.volumes.storage.scrub import ScrubCursor, scrub_content, verify_version
 from colla.node.volumes.storage.scrub_schedule import SCRUB_INTERVAL_S, compute_scrub_delay_s
 from colla.node.volumes.storage.store import CorruptPageError, PageKey
-
-if TYPE_CHECKING:
-    from colla.node.volumes.replica.volume_replica import VolumeReplica
 
 log = logging.getLogger(__name__)
 
@@ -41,7 +39,7 @@ T = TypeVar("T")
 class StoreScrubber:
     """Scrubs the store of one volume replica."""
 
-    def __init__(self, volume_replica: VolumeReplica) -> None:
+    def __init__(self, volume_replica: StoredVolume) -> None:
         self._volume_replica = volume_replica
         self._cursor_file = volume_replica.directory / CURSOR_FILE
         self._is_suspected = asyncio.Event()

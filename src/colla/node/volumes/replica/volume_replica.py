@@ -284,7 +284,7 @@ class VolumeReplica(RetainedVersions):
                 await self.run(open_store)
             if self.exists:
                 self._reset_versions(self.store.metadata.head)
-                self._maintenance.start()
+                self._maintenance.start(self.scrubber)
 
     def _open_store(self) -> VolumeStore:
         """Open the store and read its history, which must be known before anything can collect garbage."""
