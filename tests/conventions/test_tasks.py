@@ -19,8 +19,8 @@ ALLOWED = {
     # kills the workload with a reason.
     "src/colla/capture/supervisor.py": {"Thread"},
     "src/colla/environments/shim/main.py": {"start_new_thread"},
-    # This runs in the sandbox too. Its thread catches every exception, and the volume's status reports it.
-    # The thread waits for each result, and the coroutine that awaits the thread gets its exception.
+    # This runs in the sandbox too. An exception in its thread ends the sidecar, which is then restarted.
+    "src/colla/capture/mounted_sidecar.py": {"Thread"},
     # The timers force the process to exit, and nothing is left to report to.
     "src/colla/node/shutdown.py": {"Timer"},
 }

@@ -11,6 +11,7 @@ import contextlib
 import errno
 import os
 import socket
+import sys
 import threading
 import time
 from collections import deque
@@ -89,6 +90,14 @@ class NodeAcceptor:
         return connection, None
 
     def _run(self) -> None:
+        try:
+            self._accept_forever()
+        except BaseException as error:
+            # No node could connect again, so the supervisor must start a new sidecar.
+            sys.excepthook(type(error), error, error.__traceback__)
+            os._exit(1)
+
+    def _accept_forever(self) -> None:
         while True:
             connection, _ = self._listener.accept()
             try:
