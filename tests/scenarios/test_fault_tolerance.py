@@ -328,7 +328,7 @@ async def test_standby_counts_only_while_it_is_prepared_within_its_contribution(
     replicas = AsyncMock()
     monkeypatch.setattr(standby, "PREPARED_KINDS", ("static",))  # The simulator has only this kind.
     monkeypatch.setattr(standby, "now", group[1].clock.now)
-    preparer = standby.StandbyPreparer(lambda: group[1].core, replicas, AsyncMock(), lambda: 0, group[1].post)
+    preparer = standby.StandbyPreparer(lambda: group[1].core, replicas, AsyncMock(), group[1].post)
     size_bytes = DEFAULT_CONTRIBUTION.disk_bytes // 2
     replicas.prepare_standby.side_effect = [OSError("It broke."), size_bytes]
 
