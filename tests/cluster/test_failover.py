@@ -21,8 +21,8 @@ import asyncio, os, sys
 if "colla.node" in sys.orig_argv:
     from msgspec.structs import replace
     from colla.core.volumes.primary import PrimaryState
-    from colla.node.volumes import replication
-    from colla.node.volumes.ingest import ChangeIngest
+    from colla.node.volumes.replication import segments as replication
+    from colla.node.volumes.ingest.change_ingest import ChangeIngest
 
     def plant(owner, name, bug):
         correct = getattr(owner, name)
@@ -33,7 +33,7 @@ if "colla.node" in sys.orig_argv:
         setattr(owner, name, call)
 
     # No standby gets the write, so the release is early however fast they are.
-    plant(replication, "_send_segment", lambda *_: asyncio.Future())
+    plant(replication.ReplicationSender, "_send_segment", lambda *_: asyncio.Future())
     plant({bug})
 """
 """A `sitecustomize` module whose bug takes effect on a node once its home has the file `bug`."""

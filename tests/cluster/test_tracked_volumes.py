@@ -1,4 +1,4 @@
-"""Volumes that are mounted through the tracking file system keep every acknowledged write, on real nodes."""
+"""Mounted volumes keep every acknowledged write, on real nodes."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ async def test_deaths_of_the_server_the_sidecar_and_the_node_lose_no_write(tmp_p
         await cluster.deploy_wiki(VolumeSpec(consistency="consistent"))
         await cluster.write_until_confirmed(cluster.nodes[0])
         async with cluster.background_writes(cluster.nodes):
-            for victim in ["capture.tracking_mount", "capture.sidecar", "node"] * 2:
+            for victim in ["volume_fs.mount", "capture.sidecar", "node"] * 2:
                 await cluster.wait_for_more_notes(20)
                 primary = await cluster.wait_for_primary(3)
                 if victim == "node":
@@ -151,7 +151,6 @@ async def test_no_number_or_depth_of_files_stops_a_service_with_default_limits(t
             create = f"os.mkdir('{part}')\nfor number in range(10_000): os.mknod(f'{part}/{{number}}')"
             await execute(cluster, node, create)
         assert sidecar.is_running()
-        # A new sidecar compares all files with the node's inventory, which takes the most memory.
         sidecar.kill()
         count = "answer = sum(len(os.listdir(str(part))) for part in range(30))"
         assert (await cluster.get_until_ok(node, "/", data=count)).text == "300000" and program.is_running()

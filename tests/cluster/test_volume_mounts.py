@@ -109,17 +109,16 @@ async def test_mount_survives_restarts_and_is_removed_after_crashes(way: str) ->
         assert same == replica and found > lines
         lines = found
 
-        kill(node, "tracking_mount", signal.SIGSEGV)
+        kill(node, "volume_fs.mount", signal.SIGSEGV)
         (log,) = node.home.glob("*/node.log")
-        texts = "tracking_server.py", "colla itself failed: Fatal Python error"
+        texts = "volume_fs/server.py", "colla itself failed: Fatal Python error"
         await eventually(lambda: all(text in log.read_text() for text in texts), "the log has the crash")
         await eventually(lambda: replica not in node.list_volume_mounts(), "the dead mount is gone")
         await assert_replaced()
         if engine:
             assert node.list_volume_mounts() == {replica}
-            assert [path.stat().st_uid for path in node.home.glob("*/volumes/**/live/data/lines")] == [
-                node.first_id + 70
-            ]
+            await eventually(lambda: node.list_stored_owners("lines") == [70], "user 70 owns the file")
+            assert node.is_running_as(70)
 
         await asyncio.to_thread(node.cut_power)
         await node.start_docker()

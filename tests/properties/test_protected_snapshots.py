@@ -47,15 +47,16 @@ from colla.core.volumes.messages import BallotRange
 from colla.model.ids import MemberId, ObjectId, ServiceId
 from colla.model.volume import COUNT_MAX, NO_POSITION, VolumeBallot, VolumePosition
 from colla.node.api.restore import _with_replicated_paths
+from colla.node.volumes.replica.snapshot_entries import HistoryRecord, SnapshotEntry
+from colla.node.volumes.replica.volume_replica import STORE_FILE, VolumeReplica
 from colla.node.volumes.snapshots import held, history, retention
 from colla.node.volumes.snapshots.client import SnapshotClient
-from colla.node.volumes.snapshots.entries import HistoryRecord, SnapshotEntry
 from colla.node.volumes.snapshots.held import _summarize
 from colla.node.volumes.snapshots.key_values import record_key_values
 from colla.node.volumes.snapshots.retention import DAY_S, HOUR_S, WEEK_S
 from colla.node.volumes.snapshots.rpc import SnapshotQuery
-from colla.node.volumes.store import NoRoomError, VolumeStore
-from colla.node.volumes.volume_replica import STORE_FILE, VolumeReplica
+from colla.node.volumes.storage.path_writer import write_paths
+from colla.node.volumes.storage.store import NoRoomError, VolumeStore
 
 FILE_BYTES = 150_000
 STEPS = 40
@@ -87,7 +88,7 @@ class Siege:
         return self.victim.data.get_history(SERVICE).entries
 
     async def read(self, entry: SnapshotEntry) -> Tree:
-        with self.victim.data.read_version(SERVICE, entry.version) as view:
+        with self.victim.data.get_history(SERVICE).read_version(entry.version) as view:
             return apply_changes({}, [change async for change in view.changes()])
 
     async def send(self, *batch: FileChange, attacker: VolumeHost | None = None) -> None:
@@ -96,7 +97,7 @@ class Siege:
         victim = self.victim
         await attacker.become_primary()
         forger = attacker.volume_replica
-        await forger.write(partial(forger.store.write, batch))
+        await forger.write(partial(write_paths, forger.store, batch))
         position = VolumePosition(forger.ballot, forger.head.position.number + 1)
         forger.advance(await forger.run(partial(forger.store.commit, position)))
         refusals = self.refusals
@@ -137,7 +138,7 @@ class Siege:
         await self.victim.data.budget.restore_headroom()
 
     async def delete_all(self) -> None:
-        await self.victim.data.delete_snapshots(SERVICE, [entry.id for entry in self.entries])
+        await self.victim.data.histories.delete(SERVICE, [entry.id for entry in self.entries])
 
     async def take_over_repeatedly(self) -> None:
         for _ in range(retention.EVENT_SNAPSHOTS_MAX + retention.PROTECTED_SNAPSHOTS_MAX):
@@ -167,7 +168,7 @@ class Siege:
     async def settle(self) -> None:
         """Run the victim's maintenance, delete all that it does not retain, and note what it stores."""
         victim = self.victim
-        await victim.data.update_history(SERVICE)
+        await victim.data.histories.update(SERVICE)
         if victim.volume_replica.exists:
             victim.volume_replica._recent.clear()
             victim.volume_replica.committed = victim.volume_replica.head
@@ -332,7 +333,7 @@ async def test_a_write_fails_before_a_protected_snapshot_goes(siege: Siege) -> N
     await siege.send(*file(b"notes", Random(2).randbytes(600_000)))
     assert siege.refusals
     ids = [entry.id for entry in siege.entries]
-    await siege.victim.data.delete_snapshots(SERVICE, ids, including_protected=True)
+    await siege.victim.data.histories.delete(SERVICE, ids, including_protected=True)
     await siege.settle()
     await siege.send(*file(b"more", b"fits"))
     assert b"more" in await siege.victim.tree()

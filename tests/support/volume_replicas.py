@@ -3,23 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import itertools
 import math
 import os
 import socket
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from capture_methods import serve_volume
 from link_streams import MemoryStream, stream_pair
+from mounted_volume import mount_store
 from waiting import eventually
 
 from colla.capture import protocol
+from colla.capture.fallback.inventory import VolumeInventory
 from colla.capture.protocol import FILE, PAGE_BYTES, FileChange, FileEntry, PageWrite, PathDeletion
 from colla.capture.supervisor import CaptureSupervisor, SidecarConfig
 from colla.core.contract.effects import (
@@ -38,9 +38,9 @@ from colla.model.ids import MemberId, NodeId, ObjectId, ReplicaId, ServiceId
 from colla.model.service import SettingOrigins, SignedSpecification, VolumeSpec
 from colla.model.volume import GateState, VolumeBallot, VolumePosition
 from colla.node.volumes import UploadLimiter, VolumeContext, VolumeManager
-from colla.node.volumes.ingest import SidecarSocket
-from colla.node.volumes.snapshots.entries import ServiceDefinition
-from colla.node.volumes.trial import VolumeTrial
+from colla.node.volumes.ingest.sidecar_socket import SidecarSocket
+from colla.node.volumes.ingest.trial import VolumeTrial
+from colla.node.volumes.replica.snapshot_entries import ServiceDefinition
 from colla.tasks import BackgroundTasks
 
 SERVICE = ServiceId(b"s" * 16)
@@ -63,13 +63,6 @@ def apply_changes(tree: Tree, batch: Iterable[FileChange]) -> Tree:
     """Return the tree that results from applying `batch`: a naive reference model."""
     tree = dict(tree)
     for change in batch:
-        if isinstance(change, protocol.PathRename):
-            assert change.source in tree and change.path not in tree
-            for path in [path for path in tree if (path + b"/").startswith(change.source + b"/")]:
-                entry, data = tree.pop(path)
-                new_path = change.path + path[len(change.source) :]
-                tree[new_path] = (dataclasses.replace(entry, path=new_path), data)
-            continue
         entry, data = tree.get(change.path, (None, b""))
         if isinstance(change, PageWrite):
             at = change.first_page * PAGE_BYTES
@@ -116,6 +109,8 @@ class VolumeHost:
         self.definition: ServiceDefinition | None = None
         """The service's definition. Without one, the node takes no snapshots."""
         self.boot_offset_s = 0.0
+        self.can_mount = False
+        """Whether the budget leaves out plain files."""
         self.background_tasks = BackgroundTasks()
         self.start()
 
@@ -134,6 +129,7 @@ class VolumeHost:
             UploadLimiter(lambda: 0),
             lambda _: self.definition,
             can_commit=lambda _, standbys: 1 + len(standbys) >= self.quorum_size,
+            can_mount=lambda _: self.can_mount,
         )
         self.data = VolumeManager(self.directory, around, ask)
         self.volume_replica = self.data.get_volume_replica(SERVICE)
@@ -203,7 +199,7 @@ class VolumeHost:
         if snapshot_id:
             entry = self.data.get_history(SERVICE).find(snapshot_id)
             assert entry is not None
-            with self.data.read_version(SERVICE, entry.version) as view:
+            with self.data.get_history(SERVICE).read_version(entry.version) as view:
                 return apply_changes({}, [change async for change in view.changes()])
         async with self.data.read_view(SERVICE) as snapshot:
             return apply_changes({}, [change async for change in snapshot.changes()])
@@ -218,33 +214,26 @@ class VolumeHost:
         return sidecar
 
 
-class FakeSidecarSocket(SidecarSocket):
-    """A connection that by default ignores the scrub, which begins in any test that takes long enough."""
-
-    async def receive(self, *, with_scrub: bool = False) -> protocol.CaptureMessage:
-        while isinstance(message := await super().receive(), protocol.ScrubRequest) and not with_scrub:
-            pass
-        return message
-
-
 class FakeSidecar:
     """A capture sidecar that the test controls."""
 
-    def __init__(self, host: VolumeHost) -> None:
+    def __init__(self, host: VolumeHost, trial: VolumeTrial | None = None) -> None:
         self.host = host
         self.replica = ReplicaId(next(_numbers).to_bytes(16))
         self.fresh = False
         self.tree: Tree = {}
-        self.line = FakeSidecarSocket()
+        self.line = SidecarSocket()
         self._listener = socket.socket(socket.AF_UNIX)
         self._listener.bind("")
         self._listener.listen()
         self._listener.setblocking(False)
         host.background_tasks.spawn(asyncio.sleep(math.inf)).add_done_callback(lambda _: self.die())
-        self.attach()
+        self.attach(trial)
 
-    def attach(self) -> None:
-        self.host.data.attach(SERVICE, self.replica, lambda: asyncio.sleep(0, self._listener.getsockname()))
+    def attach(self, trial: VolumeTrial | None = None) -> None:
+        self.host.data.attach(
+            SERVICE, self.replica, lambda: asyncio.sleep(0, self._listener.getsockname()), trial
+        )
 
     def die(self) -> None:
         self._listener.close()
@@ -255,10 +244,10 @@ class FakeSidecar:
         self.line.socket, _ = await asyncio.get_running_loop().sock_accept(self._listener)
         await self.send(*greeting)
 
-    async def reconnect(self) -> protocol.VolumeInventory:
+    async def reconnect(self) -> VolumeInventory:
         """Accept the next connection, and return the inventory that the node sends."""
         await self.accept(protocol.SidecarHello(materialized=True))
-        inventory = protocol.VolumeInventory()
+        inventory = VolumeInventory()
         while not inventory.receive(await self.line.receive()):
             pass
         return inventory
@@ -310,23 +299,26 @@ async def real_capture(
     exclude: Sequence[str] = (),
 ) -> AsyncIterator[tuple[Path, Callable[[], Awaitable[None]]]]:
     """Yield a directory that the real sidecar captures, and a function that waits until it is replicated."""
-    root = await host.data.prepare_live_directory(SERVICE, trial=trial)
+    host.can_mount = method == "tracking"
+    root = await host.data.prepare_live_directory(SERVICE, trial=trial, is_mounted=host.can_mount)
     replica = ReplicaId(next(_numbers).to_bytes(16))
     root.mkdir(exist_ok=True)
-    with socket.socket(socket.AF_UNIX) as listener, serve_volume(root, method) as view:
+    with socket.socket(socket.AF_UNIX) as listener, ExitStack() as stack:
         listener.bind("")
         listener.listen()
         kept = SidecarConfig(root=str(root), folders=["data"], ignore=list(exclude), bytes_max=host.bytes_max)
         kept["background"] = list(background)
-        if view.control is not None:
-            kept["tracking"] = view.control.fileno(), str(view.root)
+        if method == "tracking":
+            root = root.parents[2] / f"mount-{replica.hex()}"
+            kept["root"] = str(root)
+            stack.enter_context(mount_store(host.volume_replica.directory / "store.db", kept))
         # Background files depend on whether the writer, which is the test, has them open.
         workload = NoopFreezer(os.getpid()) if background else NoopFreezer()
         supervisor = CaptureSupervisor(kept, listener.fileno(), workload)
         host.data.attach(SERVICE, replica, lambda: asyncio.sleep(0, listener.getsockname()), trial)
         try:
             assert await asyncio.to_thread(supervisor.wait_materialized), supervisor.error
-            yield view.root / "data", lambda: host.data.wait_replicated(SERVICE, replica)
+            yield root / "data", lambda: host.data.wait_replicated(SERVICE, replica)
         finally:
             await asyncio.to_thread(supervisor.end)
             workload.abort = lambda reason: None  # The mount's server ends next.

@@ -1,6 +1,6 @@
 """Places imported files into the volume's directories while the program runs.
 
-This runs in the capture sidecar, which has the workload's privileges. The engine then captures the files as
+This runs in the capture sidecar, which has the workload's privileges. The files are then captured as
 if the program had written them. An `ImportRequest` has one of three steps:
 
 - `COMPARE` returns what would happen to each `FileEntry`.
@@ -10,21 +10,21 @@ if the program had written them. An `ImportRequest` has one of three steps:
   captured yet, because a flush barrier would not wait for it.
 
 Invariants: a file gets its name only when it is whole, no symlink is followed, and nothing is replaced
-without `overwrite`, even if the program creates it meanwhile. This module uses only the standard library.
+without `overwrite`, even if the program creates it meanwhile.
 """
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import stat
+from collections.abc import Callable, Iterator
 from typing import Final
 
-from .background_files import BackgroundFiles
 from .file_tree import (
     KINDS,
     MISSING_ERRNOS,
-    CaptureLedger,
     FileTree,
     VolumeScope,
     format_path,
@@ -55,14 +55,25 @@ class FileImporter:
     """The state of imports during one connection to the node."""
 
     def __init__(
-        self, tree: FileTree, scope: VolumeScope, ledger: CaptureLedger, background: BackgroundFiles
+        self,
+        tree: FileTree,
+        scope: VolumeScope,
+        is_pending: Callable[[FileEntry], bool],
+        lacks_room: Callable[[], bool],
     ) -> None:
+        """Prepare to write into `tree`.
+
+        Args:
+            is_pending: Whether an imported background entry would be missing from the next version.
+            lacks_room: Whether background files are held back because they do not fit into the volume.
+        """
         self._tree = tree
         self._scope = scope
-        self._ledger = ledger
-        self._background = background
+        self._is_pending = is_pending
+        self._lacks_room = lacks_room
         self._entry: FileEntry | None = None
-        """The file that is being written under `TEMPORARY_NAME`."""
+        """The file that is being written, without a name or under `TEMPORARY_NAME`."""
+        self._is_nameless = False
         self._file = -1
         self._written_bytes = 0
         self._uncaptured: dict[bytes, FileEntry] = {}
@@ -73,11 +84,13 @@ class FileImporter:
         try:
             if request.step == SETTLE:
                 return self._settle(request.number)
-            for change in CaptureFrameDecoder().feed(request.frames):
-                if request.step == WRITE:
+            changes = CaptureFrameDecoder().feed(request.frames)
+            if request.step == WRITE:
+                for change in changes:
                     verdicts += self._write(change, request.overwrite)
-                elif isinstance(change, FileEntry):
-                    verdicts.append(self._compare(change, request.overwrite))
+            else:
+                entries = [change for change in changes if isinstance(change, FileEntry)]
+                verdicts.extend(self._compare_all(entries, request.overwrite))
         except OSError as error:
             self.close()
             return ImportResult(request.number, error=f"a file cannot be written: {error.strerror}")
@@ -91,14 +104,30 @@ class FileImporter:
                 file = self._file
                 self._file = -1
                 os.close(file)
-            self._remove_temporary()
+            if not self._is_nameless:
+                self._remove_temporary()
 
     def _remove_temporary(self) -> None:
         with self._tree.open_parent(TEMPORARY_NAME) as (root, name), contextlib.suppress(FileNotFoundError):
             os.unlink(name, dir_fd=root)
 
+    def _is_excluded(self, path: bytes) -> bool:
+        return not self._scope.includes(path) or path.partition(b"/")[0] == METADATA_DIR
+
+    def _compare_all(self, entries: list[FileEntry], overwrite: bool) -> Iterator[int]:
+        """Yield the verdicts, without a lookup for what lies in a directory that was just found missing."""
+        missing = set()
+        for entry in entries:
+            if entry.path.rpartition(b"/")[0] in missing and not self._is_excluded(entry.path):
+                verdict = ADDED
+            else:
+                verdict = self._compare(entry, overwrite)
+            if verdict == ADDED:
+                missing.add(entry.path)
+            yield verdict
+
     def _compare(self, entry: FileEntry, overwrite: bool) -> int:
-        if not self._scope.includes(entry.path) or entry.path.partition(b"/")[0] == METADATA_DIR:
+        if self._is_excluded(entry.path):
             return EXCLUDED
         try:
             if (found := self._tree.stat(entry.path)) is None:
@@ -118,7 +147,7 @@ class FileImporter:
         if KINDS.get(stat.S_IFMT(found.st_mode)) != entry.kind:
             return False
         if entry.kind == SYMLINK:
-            return _is_same(entry, self._tree.make_entry(entry.path, found))
+            return is_same_content(entry, self._tree.make_entry(entry.path, found))
         return entry.kind == DIRECTORY or (found.st_size, found.st_mtime_ns) == (entry.size, entry.mtime_ns)
 
     def _track(self, entry: FileEntry) -> None:
@@ -139,11 +168,13 @@ class FileImporter:
             verdicts = bytes([INCOMPLETE]) if self._entry else b""
             self.close()
             if isinstance(change, FileEntry):
-                self._begin(change)
+                self._begin(change, overwrite)
         if (entry := self._entry) is None or self._written_bytes < entry.size:
             return verdicts
         try:
-            verdict = self._compare(entry, overwrite)
+            # Each lookup is a request to the volume's server, and `_place` notices a name that is taken.
+            needs_lookup = overwrite or self._is_excluded(entry.path)
+            verdict = self._compare(entry, overwrite) if needs_lookup else ADDED
             verdict = self._place(entry, overwrite, verdict) if verdict in (ADDED, REPLACED) else verdict
         finally:
             self.close()
@@ -157,12 +188,35 @@ class FileImporter:
             and self._written_bytes + len(change.data) <= self._entry.size
         )
 
-    def _begin(self, entry: FileEntry) -> None:
+    def _begin(self, entry: FileEntry, overwrite: bool) -> None:
         self._entry = entry
         self._written_bytes = 0
+        self._is_nameless = False
         if entry.kind == DIRECTORY:
             return
-        self._remove_temporary()  # A crash may have left a second name of an imported file.
+        # Only a named file can replace another. A nameless background file would be pre-copied once more.
+        if entry.kind == FILE and not overwrite and not self._scope.is_background(entry.path):
+            self._is_nameless = self._create_nameless(entry)
+            if self._is_nameless:
+                return
+        try:
+            self._create_temporary(entry)
+        except FileExistsError:  # A crash may have left a second name of an imported file.
+            self._remove_temporary()
+            self._create_temporary(entry)
+
+    def _create_nameless(self, entry: FileEntry) -> bool:
+        """Open a file without a name, which takes fewer requests. Return False if that is not supported."""
+        flags = os.O_WRONLY | os.O_TMPFILE
+        try:
+            self._file = os.open(b".", flags, _choose_mode(entry), dir_fd=self._tree.fileno())
+        except OSError as error:
+            if error.errno != errno.ENOTSUP:
+                raise
+            return False
+        return True
+
+    def _create_temporary(self, entry: FileEntry) -> None:
         with self._tree.open_parent(TEMPORARY_NAME) as (root, name):
             if entry.kind == SYMLINK:
                 os.symlink(entry.target, name, dir_fd=root)
@@ -172,22 +226,17 @@ class FileImporter:
     def _place(self, entry: FileEntry, overwrite: bool, verdict: int) -> int:
         """Give an entry its name and the owner of its directory. Return `verdict`, or why that failed."""
         try:
-            with (
-                self._tree.open_parent(TEMPORARY_NAME) as (root, temporary),
-                self._tree.open_parent(entry.path) as (directory, name),
-            ):
+            with self._tree.open_parent(entry.path) as (directory, name):
                 if entry.kind == DIRECTORY:
                     os.mkdir(name, entry.mode & 0o777 | 0o700, dir_fd=directory)
                     self._inherit_owner(directory, name, directory)
+                elif self._is_nameless:
+                    self._place_nameless(entry, directory, name)
                 else:
-                    self._inherit_owner(root, temporary, directory)
-                    self._finish_file(entry)
-                    if overwrite:
-                        os.rename(temporary, name, src_dir_fd=root, dst_dir_fd=directory)
-                    else:  # Unlike a rename, a link fails if the name exists.
-                        os.link(temporary, name, src_dir_fd=root, dst_dir_fd=directory, follow_symlinks=False)
+                    self._place_temporary(entry, directory, name, overwrite)
         except FileExistsError:
-            return SAME if self._compare(entry, False) == SAME else DIFFERENT
+            verdict = self._compare(entry, False)
+            return verdict if verdict in (SAME, BLOCKED) else DIFFERENT
         except OSError as error:
             if error.errno not in MISSING_ERRNOS and not isinstance(
                 error, PermissionError | IsADirectoryError
@@ -202,30 +251,52 @@ class FileImporter:
             parent = os.fstat(directory)
             os.chown(name, parent.st_uid, parent.st_gid, dir_fd=holder, follow_symlinks=False)
 
-    def _finish_file(self, entry: FileEntry) -> None:
+    def _place_nameless(self, entry: FileEntry, directory: int, name: bytes) -> None:
+        if self._tree.preserve_owners:
+            parent = os.fstat(directory)
+            os.fchown(self._file, parent.st_uid, parent.st_gid)
+        self._set_attributes(entry)
+        os.link(b"/proc/self/fd/%d" % self._file, name, dst_dir_fd=directory, follow_symlinks=True)
+
+    def _place_temporary(self, entry: FileEntry, directory: int, name: bytes, overwrite: bool) -> None:
+        root = self._tree.fileno()
+        self._inherit_owner(root, TEMPORARY_NAME, directory)
         if entry.kind == FILE:
-            os.fchmod(self._file, entry.mode & 0o777 | 0o400)
-            os.utime(self._file, ns=(entry.mtime_ns, entry.mtime_ns))
+            self._set_attributes(entry)
             file = self._file
             self._file = -1
             os.close(file)
+        if overwrite:
+            os.rename(TEMPORARY_NAME, name, src_dir_fd=root, dst_dir_fd=directory)
+        else:  # Unlike a rename, a link fails if the name exists.
+            os.link(TEMPORARY_NAME, name, src_dir_fd=root, dst_dir_fd=directory, follow_symlinks=False)
+
+    def _set_attributes(self, entry: FileEntry) -> None:
+        os.utime(self._file, ns=(entry.mtime_ns, entry.mtime_ns))
+        # The kernel has just got the status, so that reading it costs no request.
+        if stat.S_IMODE(os.fstat(self._file).st_mode) != _choose_mode(entry):
+            os.fchmod(self._file, _choose_mode(entry))
 
     def _settle(self, number: int) -> ImportResult:
         self.close()
         while self._uncaptured:
             path, entry = self._uncaptured.popitem()
-            known = self._ledger.entries.get(path)
             found = self._tree.stat(path)
             # A file that the program has changed or removed since is no longer the import's concern.
-            if not (known and _is_same(entry, known.entry)) and found and self._matches(entry, found):
+            if found and self._matches(entry, found) and self._is_pending(entry):
                 self._uncaptured[path] = entry
-                if self._background.without_room:
+                if self._lacks_room():
                     return ImportResult(number, error=f"{format_path(path)} does not fit into the volume")
                 return ImportResult(number, bytes([PENDING]))
         return ImportResult(number)
 
 
-def _is_same(entry: FileEntry, other: FileEntry | None) -> bool:
+def _choose_mode(entry: FileEntry) -> int:
+    return entry.mode & 0o777 | 0o400
+
+
+def is_same_content(entry: FileEntry, other: FileEntry | None) -> bool:
+    """Return whether an import takes two entries for equal, by kind, size, target and a file's mtime."""
     return (
         other is not None
         and (entry.kind, entry.size, entry.target) == (other.kind, other.size, other.target)

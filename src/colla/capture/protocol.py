@@ -4,14 +4,25 @@
 maps a persistent directory to its path in the tree. The sidecar stores its own metadata below `METADATA_DIR`,
 which is replicated like the rest.
 
-**Changes** (`FileEntry`, `PageWrite`, `PathDeletion`, and from the sidecar also `PathRename` and `FileCopy`)
+**Changes** (`FileEntry`, `PageWrite`, `PathDeletion`, and from the sidecar also `FileCopy`)
 are applied in order. A *batch* is all changes up to a `ConsistencyPoint`, and only there is the tree crash-
 consistent. A batch may have any size, stay open for a minute, and write a page several times (the last write
 wins). It may also contain unchanged pages, because the sidecar compares whole blocks; the node drops those
 before it replicates. An incomplete batch is discarded when the connection ends.
 
 **Connections.** The node connects to the socket that the environment's `follow` call returns. A new
-connection replaces the previous one. If the workload has not started yet:
+connection replaces the previous one. `SidecarHello` says whether the volume is mounted or has plain files.
+
+**A mounted volume** sends no changes here, because its server sends them to the node (`volume_fs`).
+
+1. The node answers every hello with `AttachServer`, and adds `StartWorkload` unless it is `materialized`.
+2. The sidecar adds seeds and deployed files. Only then does it ask the server for the first consistency
+   point, and send a `CaptureStatus`.
+3. The sidecar passes each `FlushBarrier` on to the server, which acknowledges it. The sidecar itself sends
+   a `FlushBarrierAck` only with an error.
+4. `WorkloadExited` follows once the node has stored the last point.
+
+**Plain files.** If the workload has not started yet:
 
 1. The sidecar sends `SidecarHello(materialized=False)` and its inventory, ending with `InventoryEnd`.
 2. The node sends the changes from `diff_inventories` and `StartWorkload()`, or only
@@ -27,10 +38,6 @@ whenever the status changes. The first batch is sent unprompted, even if it is e
 `FlushBarrier(n)` at any time, and the sidecar replies with `FlushBarrierAck(n)`. After the workload exits,
 the sidecar sends a final batch and `WorkloadExited`.
 
-A node that has filled the root from its warm cache creates the file `WARM_MARKER` in it. The sidecar may then
-list files without reading them, and so without hashes. Before `StartWorkload`, the node either sends the
-`BlockHashes` of such a file, or all of its content.
-
 The node keeps reading while it stops the workload, because the replica ends only after `WorkloadExited`. The
 sidecar waits `LINGER_S` for a node that is not connected. If a connection ends without `WorkloadExited`, the
 node reconnects as long as the replica lives, and repeats its barrier. A slow node slows down the sidecar,
@@ -43,16 +50,17 @@ and a workload that keeps writing then has to wait.
 each message on its own (lengths, no `..`). The code that applies a change must check it against the tree: the
 parent is a directory and not a symlink, pages lie within the file, and the total size is within the limit.
 
-This module uses only the standard library.
+This module uses only the standard library and blake3.
 """
 
 from __future__ import annotations
 
-import hashlib
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
+
+from blake3 import blake3
 
 PAGE_BYTES: Final = 4096
 BLOCK_BYTES: Final = 16 * PAGE_BYTES
@@ -66,21 +74,18 @@ TEXT_BYTES_MAX: Final = 4095
 """The maximum length of a symlink target or a user-facing text."""
 FRAME_BYTES_MAX: Final = DATA_BYTES_MAX + PATH_BYTES_MAX + 64
 FILE_BYTES_MAX: Final = 1 << 44
+XATTRS_BYTES_MAX: Final = 128 << 10
+"""The maximum total length of the names and values of one entry's extended attributes."""
+USER_PREFIX: Final = b"user."
+HOST_LABELS: Final = (b"security.selinux", b"security.SMACK64", b"security.ima", b"security.evm")
+"""Attributes that the host's kernel gives to every file. They belong to the node, not to the program."""
+MTIME_NS_MIN: Final = -(2**63)
+MTIME_NS_MAX: Final = 2**63 - 1
 DENSE_BYTES: Final = 64 << 20
 """This much of a file counts toward a volume's size by its length, and the rest without its holes."""
-ENTRIES_MAX: Final = 500_000
-"""The maximum number of files, directories and symlinks in one volume."""
-INVENTORY_BYTES_MAX: Final = 256 << 20
-"""The maximum total size of the paths and hashes in one inventory."""
-LISTED_BYTES_MAX: Final = INVENTORY_BYTES_MAX - (16 << 20)
-"""What capture may use of that. The rest is for stored paths that the service no longer persists."""
-COMPARED_BLOCKS: Final = 1024
-"""Two lists of hashes are compared in steps of this many blocks."""
-SCRUB_BLOCKS: Final = 16
-"""How many blocks one `ScrubRequest` covers. A flush barrier may have to wait while they are read."""
 LINGER_S: Final = 2.0
 HEARTBEAT_INTERVAL_S: Final = 2.0
-# The kinds of entries. Sockets, pipes and devices are not captured. See also `attribute_files`.
+# The kinds of entries. Sockets, pipes and devices are not captured.
 FILE = 0
 DIRECTORY = 1
 SYMLINK = 2
@@ -89,8 +94,6 @@ IMPORT_MARKER_PREFIX: Final = METADATA_DIR + b"/importing-"
 """A state of a volume that has a file with this prefix holds only a part of an initial import."""
 LOCAL_PREFIX: Final = b".colla-"
 """Names in the root that begin with this belong to one node's copy, and are never replicated."""
-WARM_MARKER = LOCAL_PREFIX + b"warm"
-STAT_CACHE = LOCAL_PREFIX + b"stat-cache"
 OVERFULL_MARKER: Final = LOCAL_PREFIX + b"overfull"
 """Says that the program was killed for its disk use. Its excluded files would get the next one killed too."""
 APP = "app"
@@ -142,10 +145,20 @@ class FileEntry:
     """The owner's user ID inside the container, or 0 for single-user workloads. `gid` is analogous."""
     gid: int = 0
     mtime_ns: int = 0
-    """The modification time. It and `size` apply to files only, and later page writes do not change it."""
+    """The modification time. Later page writes and changes within a directory do not change it."""
     size: int = 0
     target: bytes = b""
     """The target of a symlink. It may be any bytes and must never be followed."""
+    xattrs: tuple[tuple[bytes, bytes], ...] = ()
+    """The names and values of the `user.*` extended attributes, sorted by name."""
+    link: bytes = b""
+    """As in tar, an earlier path of which this file or symlink is a hard link. The other fields repeat those
+    of that entry, and no pages follow. An entry without it updates an existing file under all its names."""
+
+    @property
+    def content_bytes(self) -> int:
+        """The length of the content that belongs to this entry in a stream. A hard link has none."""
+        return 0 if self.link else self.size
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,19 +198,7 @@ class ConsistencyPoint:
 class FileCopy:
     """A change that gives the file `path` the content that `source` had at the last consistency point.
 
-    The sidecar sends it for a new hard link and for a file whose rename it has not seen, after a `FileEntry`
-    with the size of `source`.
-    """
-
-    path: bytes
-    source: bytes
-
-
-@dataclass(frozen=True, slots=True)
-class PathRename:
-    """A change that moves `source` and everything below it to `path`, which must be vacant.
-
-    The parent directory of `path` must exist. The renames of one batch move at most `ENTRIES_MAX` entries.
+    The sidecar sends it for a file in a renamed directory, after a `FileEntry` with the size of `source`.
     """
 
     path: bytes
@@ -205,7 +206,7 @@ class PathRename:
 
 
 FileChange = FileEntry | PageWrite | PathDeletion
-CapturedChange = FileChange | FileCopy | PathRename
+CapturedChange = FileChange | FileCopy
 
 
 # -- control messages --
@@ -217,10 +218,22 @@ class SidecarHello:
 
     If `materialized` is False, the node must first send the volume's files so that the program can start. If
     it is True, they are already on disk, and the node sends a listing of its own copy, so that the sidecar
-    can report the differences.
+    can report the differences. If the volume is `mounted` from the node's store, neither is sent, and
+    `materialized` says whether the sidecar has already received `StartWorkload`.
     """
 
     materialized: bool
+    mounted: bool = False
+    directories: bytes = b""
+    """The persistent directories of plain files, separated by NUL. The node then leaves out other paths."""
+
+
+@dataclass(frozen=True, slots=True)
+class AttachServer:
+    """The node's first message to the sidecar of a mounted volume, which it sends with `socket.send_fds`.
+
+    It carries one end of a new pair of stream sockets, which the sidecar passes on to the volume's server.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -228,8 +241,7 @@ class BlockHashes:
     """A message with the 16-byte hashes of the next 64 KiB blocks of the file `path`, concatenated in `data`.
 
     It follows the file's `FileEntry` in a listing of a volume's files, so that only blocks that differ need
-    to be transferred. Sent by the node before the program starts, it instead gives the hashes of a
-    file from the warm cache that the sidecar has listed without reading it.
+    to be transferred.
     """
 
     path: bytes
@@ -251,6 +263,8 @@ class StartWorkload:
     """
 
     fresh: bool = False
+    error: str = ""
+    """If not empty, why the volume cannot become plain files. The program then does not start."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -283,8 +297,7 @@ class CaptureStatus:
     """A message that tells the node, for display to users, how a volume's file changes are being captured.
 
     Attributes:
-        mode: `tracking` if the volume's file system records the changed pages, or `freeze` if the service's
-            processes are suspended to read their files.
+        mode: `tracking` if the volume is mounted, or `freeze` if the program is suspended to read its files.
         reason: Why this mode is used.
         error: What is wrong and what to do, or "" if capture works.
     """
@@ -333,26 +346,8 @@ class SizeLimit:
 
 
 @dataclass(frozen=True, slots=True)
-class WriteCount:
-    """Says that the batches so far have the first `written_bytes` that the tracking file system counted."""
-
-    written_bytes: int
-
-
-@dataclass(frozen=True, slots=True)
-class WriteAllowance:
-    """How far the `WriteCount` may rise, like QUIC's MAX_DATA. The node sends it only after such a count.
-
-    `database_bytes_max` is the higher limit for SQLite, which must write in order to delete.
-    """
-
-    written_bytes_max: int
-    database_bytes_max: int
-
-
-@dataclass(frozen=True, slots=True)
 class ImportRequest:
-    """One step of `colla volume import` (see `file_import`), for a sidecar that has sent a `SizeLimit`.
+    """One step of `colla volume import` (see `file_import`), for a sidecar that has begun to capture.
 
     `frames` holds encoded changes, and the `ImportResult` repeats `number`.
     """
@@ -373,25 +368,6 @@ class ImportResult:
 
 
 @dataclass(frozen=True, slots=True)
-class ScrubRequest:
-    """The node's request to read and hash `SCRUB_BLOCKS` blocks of a file, while the program runs."""
-
-    path: bytes
-    first_block: int
-
-
-@dataclass(frozen=True, slots=True)
-class ScrubResponse:
-    """The reply to a `ScrubRequest`: the file's mtime after the read, and the hashes of the blocks.
-
-    `hashes` is empty if the file cannot be read, or is not expected to equal the node's copy.
-    """
-
-    mtime_ns: int = 0
-    hashes: bytes = b""
-
-
-@dataclass(frozen=True, slots=True)
 class SidecarHeartbeat:
     """The sidecar's sign that the replica's write path is alive.
 
@@ -404,6 +380,7 @@ CaptureMessage = (
     CapturedChange
     | ConsistencyPoint
     | SidecarHello
+    | AttachServer
     | BlockHashes
     | InventoryEnd
     | StartWorkload
@@ -414,12 +391,8 @@ CaptureMessage = (
     | PrecopyData
     | PrecopyDone
     | SizeLimit
-    | WriteCount
-    | WriteAllowance
     | ImportRequest
     | ImportResult
-    | ScrubRequest
-    | ScrubResponse
     | SidecarHeartbeat
 )
 
@@ -427,16 +400,17 @@ CaptureMessage = (
 
 LENGTH: Final = struct.Struct("<I")
 _FIELDS: Final[dict[type[CaptureMessage], str]] = {
-    FileEntry: "yBHIIqQy", PageWrite: "yQy", PathDeletion: "y", ConsistencyPoint: "Q", SidecarHello: "?",
-    BlockHashes: "yy", InventoryEnd: "", StartWorkload: "?", FlushBarrier: "Q", FlushBarrierAck: "Qt",
+    FileEntry: "yBHIIqQyxy", PageWrite: "yQy", PathDeletion: "y", ConsistencyPoint: "Q", SidecarHello: "??y",
+    BlockHashes: "yy", InventoryEnd: "", StartWorkload: "?t", FlushBarrier: "Q", FlushBarrierAck: "Qt",
     CaptureStatus: "tttt", WorkloadExited: "", PrecopyData: "y", PrecopyDone: "", FileCopy: "yy",
-    SizeLimit: "Q", ImportRequest: "QB?y", ImportResult: "Qyt", ScrubRequest: "yI", ScrubResponse: "qy",
-    SidecarHeartbeat: "", PathRename: "yy", WriteCount: "q", WriteAllowance: "qq",
+    SizeLimit: "Q", ImportRequest: "QB?y", ImportResult: "Qyt", SidecarHeartbeat: "", AttachServer: "",
 }  # fmt: skip
-"""Each message's field formats: `struct` codes, `y` for bytes, `t` for text. Add new kinds at the end."""
+"""Each message's field formats: `struct` codes, `y` for bytes, `t` for text, `x` for extended attributes.
+Add new kinds at the end."""
+_XATTR_LENGTHS: Final = struct.Struct("<BI")
 _KINDS: Final = list(_FIELDS)
 _HEADERS: Final = {
-    kind: struct.Struct("<B" + format_codes.replace("y", "I").replace("t", "I"))
+    kind: struct.Struct("<B" + format_codes.replace("y", "I").replace("t", "I").replace("x", "I"))
     for kind, format_codes in _FIELDS.items()
 }
 
@@ -448,7 +422,9 @@ def encode(message: CaptureMessage) -> bytes:
     tails = []
     for name, format_code in zip(kind.__match_args__, _FIELDS[kind], strict=True):
         value = getattr(message, name)
-        if format_code in "yt":
+        if format_code == "x":
+            value = b"".join(_XATTR_LENGTHS.pack(len(key), len(data)) + key + data for key, data in value)
+        if format_code in "ytx":
             tails.append(value.encode(errors="replace")[:TEXT_BYTES_MAX] if format_code == "t" else value)
             value = len(tails[-1])
         numbers.append(value)
@@ -471,16 +447,38 @@ def decode(body: bytes) -> CaptureMessage:
         raise MalformedMessageError("unknown or truncated capture message") from None
     at = _HEADERS[kind].size
     for index, format_code in enumerate(_FIELDS[kind]):
-        if format_code in "yt":
+        if format_code in "ytx":
             if values[index] > (TEXT_BYTES_MAX if format_code == "t" else DATA_BYTES_MAX):
                 raise MalformedMessageError("capture message is too long")
             tail = body[at : at + values[index]]
             at = at + values[index]
             values[index] = _printable(tail) if format_code == "t" else tail
+            if format_code == "x":
+                values[index] = tuple(_decode_xattrs(tail))
     message = kind(*values)
     if at != len(body) or not _is_well_formed(message):
         raise MalformedMessageError(f"malformed {kind.__name__} message")
     return message
+
+
+def _decode_xattrs(encoded: bytes) -> Iterator[tuple[bytes, bytes]]:
+    end = 0
+    while end + _XATTR_LENGTHS.size <= len(encoded):
+        name_bytes, value_bytes = _XATTR_LENGTHS.unpack_from(encoded, end)
+        value_at = end + _XATTR_LENGTHS.size + name_bytes
+        end = value_at + value_bytes
+        yield encoded[value_at - name_bytes : value_at], encoded[value_at:end]
+    if end != len(encoded):
+        raise MalformedMessageError("truncated extended attributes")
+
+
+def _are_valid_xattrs(xattrs: tuple[tuple[bytes, bytes], ...]) -> bool:
+    names = [name for name, _ in xattrs]
+    return (
+        names == sorted(set(names))
+        and all(name.startswith(USER_PREFIX) and b"\0" not in name for name in names)
+        and sum(len(name) + len(value) for name, value in xattrs) <= XATTRS_BYTES_MAX
+    )
 
 
 def _printable(text: bytes) -> str:
@@ -497,12 +495,10 @@ def is_valid_path(path: bytes) -> bool:
 
 
 def _is_well_formed(message: CaptureMessage) -> bool:
-    if isinstance(
-        message, FileEntry | PageWrite | PathDeletion | BlockHashes | ScrubRequest
-    ) and not is_valid_path(message.path):
+    if isinstance(message, FileEntry | PageWrite | PathDeletion | BlockHashes) and not is_valid_path(
+        message.path
+    ):
         return False
-    if isinstance(message, ScrubResponse):
-        return len(message.hashes) <= SCRUB_BLOCKS * HASH_BYTES
     if isinstance(message, FileEntry):
         return (
             message.kind in (FILE, DIRECTORY, SYMLINK)
@@ -511,11 +507,16 @@ def _is_well_formed(message: CaptureMessage) -> bool:
             and bool(message.target) == (message.kind == SYMLINK)
             and len(message.target) <= TEXT_BYTES_MAX
             and b"\0" not in message.target
+            and (not message.xattrs or _are_valid_xattrs(message.xattrs))
+            and (not message.link or (message.kind != DIRECTORY and is_valid_path(message.link)))
         )
-    if isinstance(message, FileCopy | PathRename):
+    if isinstance(message, FileCopy):
         return is_valid_path(message.path) and is_valid_path(message.source)
     if isinstance(message, PageWrite):
         return bool(message.data) and message.first_page * PAGE_BYTES < FILE_BYTES_MAX
+    if isinstance(message, SidecarHello):
+        directories = message.directories.split(b"\0")
+        return len(message.directories) <= BLOCK_BYTES and max(map(len, directories)) <= PATH_BYTES_MAX
     return not isinstance(message, BlockHashes) or len(message.data) % HASH_BYTES == 0
 
 
@@ -544,7 +545,7 @@ class CaptureFrameDecoder:
         return messages
 
 
-# -- inventories ---------------------------------------------------------------------------------------------
+# -- hashes --------------------------------------------------------------------------------------------------
 
 
 def hash_block(block: bytes | memoryview) -> bytes:
@@ -557,152 +558,35 @@ def hash_block(block: bytes | memoryview) -> bytes:
     )
 
 
+def hash_bytes(data: bytes | memoryview) -> bytes:
+    """Return the first 16 bytes of the BLAKE3 hash of `data`."""
+    return blake3(data).digest(HASH_BYTES)
+
+
 def hash_page(page: bytes | memoryview) -> bytes:
-    """Return the first 16 bytes of the SHA-256 of one 4 KiB page. A short page is padded with zeros."""
-    return hashlib.sha256(bytes(page).ljust(PAGE_BYTES, b"\0")).digest()[:HASH_BYTES]
+    """Return the 16-byte hash of one 4 KiB page. A short page is padded with zeros."""
+    if len(page) < PAGE_BYTES:
+        page = bytes(page).ljust(PAGE_BYTES, b"\0")
+    return blake3(page).digest(HASH_BYTES)
+
+
+ZERO_PAGE_HASH: Final = hash_page(b"")
+ZERO_BLOCK_HASH: Final = hash_bytes(b"")
+
+
+def trim_page_hashes(page_hashes: list[bytes]) -> list[bytes]:
+    """Return the hashes of a block's pages without those of its trailing zero pages."""
+    end = len(page_hashes)
+    while end and page_hashes[end - 1] == ZERO_PAGE_HASH:
+        end -= 1
+    return page_hashes[:end]
 
 
 def combine_page_hashes(page_hashes: list[bytes]) -> bytes:
-    """Return the hash of the block whose pages have these hashes."""
-    return hashlib.sha256(b"".join(page_hashes)).digest()[:HASH_BYTES]
+    """Return the hash of the block whose pages have these hashes. Trailing zeros do not change it."""
+    return hash_bytes(b"".join(trim_page_hashes(page_hashes)))
 
 
 def count_blocks(size: int) -> int:
     """Return the number of 64 KiB blocks in a file of `size` bytes, counting a partial last block."""
     return -(-size // BLOCK_BYTES)
-
-
-_ZERO_BLOCKS: Final = [
-    hash_block(bytes(size)) if size else b"" for size in range(0, BLOCK_BYTES + 1, PAGE_BYTES)
-]
-
-
-def hash_zeros(size: int) -> bytearray:
-    """Return the concatenated block hashes of a file of `size` bytes that holds only zeros."""
-    blocks, pages = divmod(-(-size // PAGE_BYTES), BLOCK_BYTES // PAGE_BYTES)
-    hashes = bytearray(_ZERO_BLOCKS[-1]) * blocks
-    hashes += _ZERO_BLOCKS[pages]  # In place, because those of a sparse file may take 100 MB.
-    return hashes
-
-
-def locate_hash(block: int) -> slice:
-    """Return where the hash of a block is in a file's concatenated block hashes."""
-    return slice(block * HASH_BYTES, (block + 1) * HASH_BYTES)
-
-
-def find_differing_blocks(
-    hashes: bytes | bytearray, other: bytes | bytearray, blocks: range
-) -> Iterator[int]:
-    """Yield those of `blocks` whose hashes differ between two lists. Long equal runs cost little."""
-    for first in blocks[::COMPARED_BLOCKS]:
-        end = min(blocks.stop, first + COMPARED_BLOCKS)
-        if hashes[first * HASH_BYTES : end * HASH_BYTES] != other[first * HASH_BYTES : end * HASH_BYTES]:
-            yield from (at for at in range(first, end) if hashes[locate_hash(at)] != other[locate_hash(at)])
-
-
-def measure_listed_bytes(entry: FileEntry) -> int:
-    """Return how much an entry and its block hashes count toward `INVENTORY_BYTES_MAX`."""
-    return len(entry.path) + len(entry.target) + count_blocks(entry.size) * HASH_BYTES
-
-
-class VolumeInventory:
-    """A listing of a volume's files, directories and symlinks, with a hash for each 64 KiB block of a file.
-
-    The node and the process that captures file changes exchange such listings to find the blocks that they
-    must transfer. A block whose hash is missing is treated as different.
-    """
-
-    def __init__(self) -> None:
-        self.entries: dict[bytes, FileEntry] = {}
-        self.hashes: dict[bytes, bytes] = {}
-        self._pending_hashes: dict[bytes, bytearray] = {}
-        self._received_bytes = 0
-
-    def to_messages(self) -> Iterator[CaptureMessage]:
-        """Yield this listing as protocol messages: each entry and its block hashes, and finally
-        `InventoryEnd`.
-        """
-        for path in sorted(self.entries):
-            yield self.entries[path]
-            hashes = self.hashes.get(path, b"")
-            for at in range(0, len(hashes), DATA_BYTES_MAX):
-                yield BlockHashes(path, hashes[at : at + DATA_BYTES_MAX])
-        yield InventoryEnd()
-
-    def receive(self, message: CaptureMessage) -> bool:
-        """Add one message of a file listing that the peer is sending, and return True if the listing is
-        complete.
-
-        The block hashes are complete only at that point.
-
-        Raises:
-            MalformedMessageError: The message does not belong in a listing, or the listing is too large.
-        """
-        if isinstance(message, FileEntry):
-            self.entries[message.path] = message
-            self._received_bytes += len(message.path) + len(message.target)
-        elif isinstance(message, BlockHashes) and message.path in self.entries:
-            path = self.entries[message.path].path  # Sharing this object saves memory.
-            if path in self.hashes or path in self._pending_hashes:
-                first = bytearray(self.hashes.pop(path, b""))
-                self._pending_hashes.setdefault(path, first).extend(message.data)
-            else:
-                self.hashes[path] = message.data
-            self._received_bytes += len(message.data)
-        elif isinstance(message, InventoryEnd):
-            while self._pending_hashes:
-                path, hashes = self._pending_hashes.popitem()
-                self.hashes[path] = bytes(hashes)
-        else:
-            raise MalformedMessageError(f"unexpected {type(message).__name__} message in an inventory")
-        if len(self.entries) > ENTRIES_MAX or self._received_bytes > INVENTORY_BYTES_MAX:
-            raise MalformedMessageError("inventory is too large")
-        return isinstance(message, InventoryEnd)
-
-
-def vouch_for_unread_files(current: VolumeInventory, target: VolumeInventory) -> Iterator[BlockHashes]:
-    """Yield the hashes of the warm cache's files that a sidecar listed unread, and add them to `current`.
-
-    The warm cache must have been at the state `target`. A file whose size or mtime differs has been changed
-    by someone else. It gets no hashes, so it is written again.
-    """
-    for path, hashes in target.hashes.items():
-        found = current.entries.get(path)
-        wanted = target.entries[path]
-        if (
-            found
-            and path not in current.hashes
-            and (found.size, found.mtime_ns) == (wanted.size, wanted.mtime_ns)
-        ):
-            current.hashes[path] = hashes
-            for at in range(0, len(hashes), DATA_BYTES_MAX):
-                yield BlockHashes(path, hashes[at : at + DATA_BYTES_MAX])
-
-
-def diff_inventories(
-    current: VolumeInventory, target: VolumeInventory, read: Callable[[bytes, int, int], bytes]
-) -> Iterator[FileChange]:
-    """Yield the deletions, entries and writes that turn the files listed in `current` into those in `target`.
-
-    Only the 64 KiB blocks whose hashes differ or are unknown are written. The node uses this to update a
-    volume's directories before the service starts.
-
-    Args:
-        read: Returns content of a file in `target`, given its path, an offset and a length in bytes.
-    """
-    for path in sorted(current.entries.keys() - target.entries.keys(), reverse=True):
-        yield PathDeletion(path)
-    for path, entry in sorted(target.entries.items()):
-        old = current.hashes.get(path, b"")
-        new = target.hashes.get(path, b"")
-        places = (
-            slice(block * HASH_BYTES, (block + 1) * HASH_BYTES) for block in range(count_blocks(entry.size))
-        )
-        differing = [block for block, at in enumerate(places) if not new[at] or old[at] != new[at]]
-        if differing or entry != current.entries.get(path):
-            yield entry
-        for block in differing:
-            offset = block * BLOCK_BYTES
-            yield PageWrite(
-                path, offset // PAGE_BYTES, read(path, offset, min(BLOCK_BYTES, entry.size - offset))
-            )

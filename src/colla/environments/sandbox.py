@@ -43,6 +43,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from colla.capture import landlock
+from colla.capture.supervisor import find_hash_package
 from colla.environments.protocol import EXHAUSTION_THREATS, THREATS
 from colla.environments.runtime import make_error, make_private_directory
 from colla.environments.shim import interception, main
@@ -54,7 +55,8 @@ SHIM_IMPORT_ROOT: Final = Path("/run/colla/lib")
 SHIM_PACKAGES: Final = ("colla/capture", "colla/environments/shim")
 """The only parts of colla that a sandbox shows, relative to the import root."""
 SHIM_BOOTSTRAP: Final = (
-    "import sys; sys.path.append(sys.argv.pop(1)); from colla.environments.shim.main import main; main()"
+    "import sys; sys.path += sys.argv.pop(1).splitlines(); "
+    "from colla.environments.shim.main import main; main()"
 )
 """The shim's directory comes last in `sys.path`, so that it cannot shadow the standard library."""
 WORKLOAD_API_DIR: Final = "/run/colla-group"
@@ -212,21 +214,28 @@ def get_import_root() -> Path:
     return Path(main.__file__).resolve().parents[3]
 
 
+def _list_hash_code() -> list[Path]:
+    """Return the directory of blake3, and that of the libraries which some of its wheels bring along."""
+    package = Path(find_hash_package())
+    return [path for path in (package, package.with_suffix(".libs")) if path.is_dir()]
+
+
 def list_capture_code() -> list[str]:
-    """Return the directories from which the `capture` package and the standard library load their code."""
+    """Return the directories from which a volume's sidecar and server load their code."""
     system = (name for name in ("/usr", *SYSTEM_DIRECTORIES) if Path(name).is_dir())
-    return [*system, *map(str, interpreter_directories()), str(get_import_root() / "colla/capture")]
+    own = (get_import_root() / package for package in ("colla/capture", "colla/volume_fs"))
+    return [*system, *map(str, (*interpreter_directories(), *own, *_list_hash_code()))]
 
 
-def build_shim_command(import_root: Path) -> list[str]:
+def build_shim_command(import_path: Path | str) -> list[str]:
     """Return the command that starts the shim, without its arguments.
 
     The shim is the parent process that supervises a replica's program.
 
     Args:
-        import_root: The directory that contains `SHIM_PACKAGES`, as the shim sees it.
+        import_path: The directories with `SHIM_PACKAGES` and blake3 as the shim sees them, one per line.
     """
-    return [str(interpreter()), "-I", "-S", "-B", "-Xfaulthandler", "-c", SHIM_BOOTSTRAP, str(import_root)]
+    return [str(interpreter()), "-I", "-S", "-B", "-Xfaulthandler", "-c", SHIM_BOOTSTRAP, str(import_path)]
 
 
 def set_up_direct_egress(channel: socket.socket) -> str:
@@ -334,6 +343,8 @@ class Bubblewrap:
         command += ["--tmpfs", "/dev/shm", "--tmpfs", "/run"]
         for package in SHIM_PACKAGES:
             command += ["--ro-bind", str(get_import_root() / package), str(SHIM_IMPORT_ROOT / package)]
+        for path in _list_hash_code():
+            command += ["--ro-bind", str(path), str(SHIM_IMPORT_ROOT / path.name)]
         if api_directory is not None and api_directory.is_dir():
             command += ["--ro-bind", str(api_directory), WORKLOAD_API_DIR]
         command += ["--ro-bind", str(artifact), APP, "--bind", str(scratch), SCRATCH]
@@ -589,6 +600,23 @@ LANDLOCK_CONDITIONAL: Final = {
     },
 }  # fmt: skip
 """The system calls that are denied under Landlock for certain arguments."""
+SERVER_DENIED: Final = {
+    "x86_64": {
+        "kill": 62, "rt_sigqueueinfo": 129, "rt_tgsigqueueinfo": 297, "pidfd_send_signal": 424, "fchmod": 91,
+        "fchown": 93, "fsetxattr": 190, "fremovexattr": 199, "utimensat": 280,
+    },
+    "aarch64": {
+        "kill": 129, "rt_sigqueueinfo": 138, "rt_tgsigqueueinfo": 240, "pidfd_send_signal": 424, "fchmod": 52,
+        "fchown": 55, "fsetxattr": 7, "fremovexattr": 16, "utimensat": 88,
+    },
+}  # fmt: skip
+"""The further calls that a volume's server is denied. It shares its user and process IDs with the node."""
+SERVER_FATAL: Final = {"x86_64": {"tkill": 200, "tgkill": 234}, "aarch64": {"tkill": 130, "tgkill": 131}}
+"""The calls that end a volume's server, because a crashing process uses them to end itself."""
+IOCTL: Final = {"x86_64": 16, "aarch64": 29}
+SIGNALING_IOCTLS: Final = {"FIOSETOWN": 0x8901, "SIOCSPGRP": 0x8902}
+SIGNALING_FCNTLS: Final = {"F_SETOWN": 8, "F_SETOWN_EX": 15}
+"""These commands have the kernel signal any process when a descriptor becomes ready."""
 CLONE3: Final = 435
 """A filter cannot see the flags of clone3, which are behind a pointer. On ENOSYS, glibc uses clone."""
 CLONE: Final = {"x86_64": 56, "aarch64": 220}
@@ -661,6 +689,30 @@ def build_seccomp_filter(machine: str, for_landlock: bool = False, sockets: bool
         _instruction(RETURN, ALLOW),
     ]
     return b"".join(program)
+
+
+def build_server_filter(machine: str) -> bytes | None:
+    """Return the filter of a volume's server, which also may not send signals or change a file's metadata."""
+    common = build_seccomp_filter(machine, for_landlock=True, sockets=False)
+    if common is None:
+        return None
+    refuse = _instruction(RETURN, ERRNO | errno.EPERM)
+    # This part allows nothing, so it may precede the check of the architecture.
+    program = [_instruction(LOAD, OFFSET_NUMBER)]
+    for number in SERVER_DENIED[machine].values():
+        program += [_instruction(JUMP_EQUAL, number, 0, 1), refuse]
+    for number in SERVER_FATAL[machine].values():
+        program += [_instruction(JUMP_EQUAL, number, 0, 1), _instruction(RETURN, KILL)]
+    for number, commands in (IOCTL[machine], SIGNALING_IOCTLS), (FCNTL[machine], SIGNALING_FCNTLS):
+        check = [_instruction(LOAD, OFFSET_FIRST_ARGUMENT + ARGUMENT_BYTES)]
+        for command in commands.values():
+            check += [_instruction(JUMP_EQUAL, command, 0, 1), refuse]
+        program += [
+            _instruction(LOAD, OFFSET_NUMBER),
+            _instruction(JUMP_EQUAL, number, 0, len(check)),
+            *check,
+        ]
+    return b"".join(program) + common
 
 
 def _build_argument_check(name: str, refuse: bytes) -> list[bytes]:

@@ -110,11 +110,11 @@ from colla.node.storage.group_directory import GroupJoiner, reconcile_founding_r
 from colla.node.storage.record_store import DATABASE, RecordStore
 from colla.node.storage.settings import SettingsStore, apply_platform_defaults, read_node_key
 from colla.node.volumes import VOLUME_STREAM, UploadLimiter, VolumeContext, VolumeManager
-from colla.node.volumes.import_service import ImportService
 from colla.node.volumes.snapshots.client import SnapshotClient
 from colla.node.volumes.snapshots.held import HeldSnapshots, ServiceDefinitions
 from colla.node.volumes.snapshots.maintenance import SnapshotMaintenance
 from colla.node.volumes.snapshots.service import SnapshotService
+from colla.node.volumes.transfer.import_service import ImportService
 from colla.platforms.clock import boot_s
 from colla.platforms.process_identity import ProcessIdentity
 from colla.platforms.processes import handle_signal, raise_open_file_limit, release_directory
@@ -299,6 +299,10 @@ class NodeDaemon:
             share = self.core.contribution.share
             return charged or creator, share.disk_bytes if charged and share else math.inf
 
+        def can_mount(service: ServiceId) -> bool:
+            known = self.core.catalog.service(service)
+            return known is None or known.specification.environment not in self.core.own.untracked
+
         dependencies = VolumeContext(
             self.identity.node,
             self.runner.post,
@@ -311,6 +315,7 @@ class NodeDaemon:
             ServiceDefinitions(lambda: self.core).describe,
             find_share,
             can_commit=lambda service, standbys: self.core.volumes.can_commit(service, standbys),
+            can_mount=can_mount,
         )
         return VolumeManager(self.directory / VOLUMES_DIRECTORY, dependencies, self.core_client.submit)
 
@@ -343,9 +348,7 @@ class NodeDaemon:
         self.replica_rpc = ReplicaRpc(
             core, links, self.rpc, replicas, core_client.submit, self.jobs.start_run
         )
-        self.standby = StandbyPreparer(
-            core, replicas, self.files.ensure_local, self.volumes.count_warm_bytes, self.runner.post
-        )
+        self.standby = StandbyPreparer(core, replicas, self.files.ensure_local, self.runner.post)
         self.last_runs = LastRuns(core, self.directory)
         replicas.list_pinned = self.standby.list_pinned
         self.replica_rpc.report_readiness = lambda: self.standby.report_readiness(self.last_runs.update())

@@ -7,6 +7,8 @@ import errno
 import random
 import sqlite3
 import sys
+import tempfile
+import time
 from contextlib import closing
 from functools import cache
 from pathlib import Path
@@ -15,6 +17,9 @@ import msgspec
 import pytest
 from captured_program import CapturedProgram
 
+from colla.capture.fallback.inotify import probe_mmap_updates_ctime
+from colla.capture.fallback.ledger import is_past
+from colla.capture.file_tree import make_stamp
 from colla.capture.protocol import SYMLINK, ConsistencyPoint
 from colla.environments.cgroups import CgroupManager
 from colla.environments.process import ProcessDriver
@@ -59,7 +64,7 @@ def followed(request, driver_of, bubblewrap, tmp_path):
     except EnvironmentCallError as error:
         pytest.skip(error.message)
     yield made
-    made.die()
+    made.close()
 
 
 def database_with(notes: int) -> bytes:
@@ -141,6 +146,7 @@ def test_successor_gets_attributes_and_hard_links(followed):
 
 
 @pytest.mark.standard
+@without_tracking
 def test_restart_undoes_uncommitted_changes_without_following_links(followed, tmp_path):
     (outside := tmp_path / "outside").mkdir()
     followed.start(paths=("/var/db", "/data"))
@@ -365,7 +371,7 @@ def test_wal_commits_are_streamed_without_freezing(followed):
     assert followed.notes() == 7
     for _ in range(12):
         followed.confirm("db.execute('update notes set body = randomblob(1 << 20) where id = 1')")
-    assert (followed.volume_root / "data/db-wal").stat().st_size < 7 << 20, "its WAL never starts anew"
+    assert followed.node.entries[b"data/db-wal"].size < 7 << 20, "its WAL never starts anew"
     assert followed.notes() == 7
     assert set(followed.node.consistency_points) == {ConsistencyPoint(pause_us=0)}
 
@@ -478,10 +484,29 @@ def test_crashes_lose_no_acknowledged_write(followed, writer, count):
         followed.die()
 
 
+@without_tracking
+def test_sidecar_that_replaces_a_crashed_one_reads_no_unchanged_file(followed):
+    with tempfile.TemporaryFile(dir=followed.volume_root.parent) as probe:
+        if not probe_mmap_updates_ctime(probe.fileno()):
+            pytest.skip("this file system's stamps cannot be verified")
+    followed.start()
+    followed.confirm('(data / "video").write_bytes(b"v" * (20 << 20))')
+    stamp = make_stamp((followed.volume_root / "data/video").stat())
+    while not is_past(stamp, time.time_ns()):
+        time.sleep(0.01)
+    followed.confirm()
+    followed.sidecar().kill()
+    with pytest.raises(ConnectionError):
+        followed.node.receive_until(type(None))
+    followed.reconnect()
+    followed.confirm()
+    assert followed.sidecar().io_counters().read_chars < 20 << 20
+
+
 # -- shutdown --
 
 
-@for_each_method
+@without_tracking
 def test_deleting_the_data_directory_is_not_replicated(followed):
     followed.start()
     followed.confirm('(data / "note").write_text("stays")')

@@ -13,8 +13,8 @@ import msgspec
 import pytest
 
 from colla.capture import protocol
+from colla.capture.deployed_files import add_initial_files
 from colla.capture.file_tree import FileTree, VolumeScope
-from colla.capture.materialize import VolumeMaterializer
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.errors import CollaError
 from colla.node.backups import backup_tree
@@ -24,8 +24,8 @@ from colla.node.storage.group_directory import create_group
 from colla.node.storage.record_store import RecordStore
 from colla.node.storage.settings import read_settings
 from colla.node.storage.sqlite_salvage import WriteAheadLog
-from colla.node.volumes.snapshots.tar import VolumeArchive, write_archive
-from colla.node.volumes.store import VolumeStore
+from colla.node.volumes.storage.store import VolumeStore
+from colla.node.volumes.transfer.tar import VolumeArchive, write_archive
 from colla.project.app_catalog import CATALOGS_DIRECTORY, AppCatalogStore
 
 OLD = 1
@@ -54,7 +54,7 @@ def directory(tmp_path: Path) -> Path:
 
 @other_versions
 async def test_data_directory_of_another_version_is_refused(directory: Path, version: int) -> None:
-    assert (directory / "format-version").read_text() == "3\n"
+    assert (directory / "format-version").read_text() == "4\n"
     (directory / "format-version").write_text(f"{version}\n")
     (directory / "node.key").write_text("a key in another format")
     with refused(directory, version, "move the directory away"):
@@ -85,7 +85,7 @@ async def test_settings_of_another_version_are_refused(directory: Path, version:
 def test_volume_replica_of_another_version_is_refused(tmp_path: Path, version: int) -> None:
     VolumeStore(tmp_path / "store.db").close()
     with contextlib.closing(sqlite3.connect(tmp_path / "store.db")) as database:
-        assert database.execute("PRAGMA user_version").fetchone() == (5,)
+        assert database.execute("PRAGMA user_version").fetchone() == (6,)
         database.executescript(f"PRAGMA user_version = {version}; UPDATE metadata SET value = 'other'")
     with refused(tmp_path, version):
         VolumeStore(tmp_path / "store.db")
@@ -142,9 +142,7 @@ def test_list_of_deployed_files_of_another_version_is_refused(tmp_path: Path, ve
     def deploy(content: str) -> None:
         (deployed / "code").write_text(content)
         with contextlib.closing(FileTree(str(volume))) as tree:
-            materializer = VolumeMaterializer(tree, VolumeScope(["app"], []))
-            materializer.scan()
-            materializer.finish({}, str(deployed))
+            add_initial_files(tree, VolumeScope(["app"], []), [], {}, str(deployed))
 
     deploy("first")
     path = volume / ".colla/deployed"

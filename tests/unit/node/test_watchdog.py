@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -20,7 +21,8 @@ from waiting import eventually
 from colla.capture import protocol
 from colla.core.contract.events import VolumeDiskStallChanged
 from colla.node import watchdog
-from colla.node.volumes import ingest, volume_replica
+from colla.node.volumes.ingest import sidecar_socket
+from colla.node.volumes.replica import volume_replica
 from colla.node.watchdog import HUNG_ROUNDS, UNEXAMINED_ROUNDS, wait_for_hang
 from colla.platforms.process_identity import ProcessIdentity
 
@@ -31,7 +33,7 @@ EXAMINED_ROUNDS = HUNG_ROUNDS - UNEXAMINED_ROUNDS
 
 @pytest.fixture(autouse=True)
 def short_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (watchdog, ingest, volume_replica):
+    for module in (watchdog, sidecar_socket, volume_replica):
         monkeypatch.setattr(module, "ROUND_S", ROUND_S)
 
 
@@ -138,7 +140,7 @@ async def test_silent_sidecar_has_hung_unless_the_store_holds_it_up(tmp_path: Pa
     sidecar = await host.launch()
     changes = host.data.get_ingest(SERVICE, sidecar.replica)
     assert changes is not None
-    watching = asyncio.create_task(wait_for_hang(changes.wait_for_heartbeat, list, FakeDisk().probe))
+    watching = asyncio.create_task(wait_for_hang(changes.liveness.wait_for_heartbeat, list, FakeDisk().probe))
     await pass_rounds(3 * HUNG_ROUNDS)
     assert not watching.done(), "the program has not started yet"
 
@@ -156,3 +158,20 @@ async def test_silent_sidecar_has_hung_unless_the_store_holds_it_up(tmp_path: Pa
     await eventually(lambda: not host.events_of(VolumeDiskStallChanged)[-1].is_stalled)
     await host.background_tasks.cancel_and_wait()
     await host.data.close()
+
+
+async def test_thread_keeps_the_order_skips_canceled_work_and_ends_with_its_owner() -> None:
+    thread = watchdog.WatchedThread("test")
+    release = threading.Event()
+    done: list[int] = []
+    first = thread.run(release.wait)
+    later = [asyncio.ensure_future(thread.run(partial(done.append, number))) for number in range(3)]
+    later[1].cancel()
+    release.set()
+    await first
+    with pytest.raises(ZeroDivisionError):
+        await thread.run(lambda: 1 / 0)
+    assert done == [0, 2]
+    worker = await thread.run(threading.current_thread)
+    del thread
+    await eventually(lambda: not worker.is_alive(), "the thread has ended")

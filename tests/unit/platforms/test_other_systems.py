@@ -18,7 +18,7 @@ from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.errors import CollaError
 from colla.node.storage import settings
 from colla.node.storage.durable_files import replace_file
-from colla.node.volumes.store import VolumeStore
+from colla.node.volumes.storage.store import VolumeStore
 from colla.platforms import clock, files
 
 F_FULLFSYNC = 51
@@ -48,7 +48,7 @@ def test_macos_flushes_the_drive_for_files_and_volumes(macos: SimpleNamespace, t
     macos.calls.clear()
     store.sync()
     assert macos.calls == [F_FULLFSYNC]
-    assert store._query_value("PRAGMA fullfsync") == 1
+    assert store.reader.query("PRAGMA fullfsync") == [(1,)]
     store.close()
 
 

@@ -48,7 +48,7 @@ class VolumeCandidate(msgspec.Struct, frozen=True):
         caught_up: Whether it has the data and keeps up with the primary.
         tie_break_hash: A value that orders otherwise equal candidates.
         stores_as_voter: Whether it keeps storing new writes until it is replaced, as a draining node does.
-        can_track: Whether it would mount the tracking file system for the program.
+        can_track: Whether it would mount the volume for the program.
         may_receive_move: Whether it has been online for long enough, and has room, to take a healthy copy.
     """
 
@@ -166,7 +166,7 @@ def choose_bootstrap_node(candidates: Sequence[VolumeCandidate], me: NodeId) -> 
     """Choose the node that creates a new volume and becomes its first primary.
 
     In order, this prefers a node that accepts the data, can run the program, is nearly always online, can
-    track writes, and is this node (`me`). Without any candidates, the result is `me`.
+    mount volumes, and is this node (`me`). Without any candidates, the result is `me`.
     """
 
     def rank(candidate: VolumeCandidate) -> tuple[tuple[bool, ...], bytes]:

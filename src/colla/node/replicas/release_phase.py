@@ -47,9 +47,9 @@ from colla.node.replicas.failures import classify_exit
 from colla.node.replicas.manager import ReplicaManager
 from colla.node.replicas.release_output import ReleaseOutput, ReleaseOutputStore
 from colla.node.volumes import VolumeManager
-from colla.node.volumes.ingest import wait_at_gate
+from colla.node.volumes.ingest.change_ingest import wait_at_gate
+from colla.node.volumes.ingest.trial import ReleaseMarker, VolumeTrial, read_marker
 from colla.node.volumes.snapshots.service import SnapshotService
-from colla.node.volumes.trial import ReleaseMarker, VolumeTrial, read_marker
 from colla.tasks import BackgroundTasks, TaskScope
 
 log = logging.getLogger(__name__)
@@ -405,4 +405,6 @@ def _as_release_command(specification: SignedSpecification) -> SignedSpecificati
         _without_workers(replace(specification, command=specification.release_command)),
         healthcheck=HealthCheck(start_period_s=specification.release_timeout_s + START_MARGIN_S),
         socket_activation=False,
+        # A background file that is closed just before the exit would be dropped as possibly unfinished.
+        volume=replace(specification.volume, background=()) if specification.volume else None,
     )

@@ -1,13 +1,7 @@
 """Manages all volume replicas on this node.
 
 The manager performs the core's `VolumeEffect`s, serves the replication streams that the core has authorized,
-and is the interface for the rest of the node. Each service has a directory with its store file. If the
-service has run here, that directory also holds the live directories, which only the capture sidecar inspects.
-
-Invariants:
-- The effects for one volume replica are performed in order, but a fence takes effect as soon as it is
-  requested.
-- A store that has snapshots is never deleted.
+and is the interface for the rest of the node. Each service has a directory with its store file.
 """
 
 from __future__ import annotations
@@ -15,134 +9,52 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import secrets
-from collections import Counter, defaultdict
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterator
+from collections import defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar, assert_never
+from typing import Any
 
-from colla.capture.protocol import CaptureStatus, FileChange, FileEntry, MalformedMessageError
-from colla.core.contract.effects import (
-    BecomePrimary,
-    DropVolumeReplica,
-    FenceVolume,
-    FetchVolumeState,
-    LocalEvent,
-    ReplicateFromPrimary,
-    ReplicateToStandbys,
-    SaveBranch,
-    SetOutputGate,
-    VolumeEffect,
-)
-from colla.core.contract.events import (
-    CoreRequest,
-    VolumeContentsChanged,
-    VolumeOperationFailed,
-    VolumeOperationSucceeded,
-)
+from colla.capture.protocol import CaptureStatus, SidecarHello
+from colla.core.contract.effects import VolumeEffect
+from colla.core.contract.events import CoreRequest
 from colla.core.volumes.requests import SuspendProgram
-from colla.environments.runtime import ABANDONED_PREFIX, remove_tree
+from colla.environments.runtime import ABANDONED_PREFIX
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId, short_id
-from colla.model.volume import NO_POSITION, GateState, VolumeBlocker, VolumePosition
+from colla.model.volume import VolumeBlocker, VolumePosition
 from colla.node.links import LinkStream
-from colla.node.storage.durable_files import path_exists
-from colla.node.volumes import replication, restore, wire
-from colla.node.volumes.account import SALVAGED_DIRECTORY, VolumeAccount
-from colla.node.volumes.budget import NodeBudget
-from colla.node.volumes.chunk_transfer import ChunkTransfer
-from colla.node.volumes.ingest import NO_ROOM, ChangeIngest
-from colla.node.volumes.live_scrub import LiveScrub
-from colla.node.volumes.size_limit import write_capture_memory, write_size_limit
-from colla.node.volumes.snapshots.entries import SnapshotEntry
-from colla.node.volumes.snapshots.history import VolumeHistory, release_history
-from colla.node.volumes.store import NoRoomError, VolumeStore, VolumeVersion
-from colla.node.volumes.trial import MARKER_PATH, VolumeTrial
-from colla.node.volumes.volume_replica import (
-    CORRUPT_STORE_FILE,
-    HALTED,
-    SESSION_ERRORS,
+from colla.node.volumes.fallback.session import FallbackSession
+from colla.node.volumes.fallback.size_limit import write_capture_memory, write_size_limit
+from colla.node.volumes.ingest.change_ingest import NO_ROOM, ChangeIngest
+from colla.node.volumes.ingest.connector import SessionFactory, SidecarConnector
+from colla.node.volumes.ingest.trial import VolumeTrial, make_lost_trial_error
+from colla.node.volumes.local_volume import LocalVolume
+from colla.node.volumes.mount.session import MountSession
+from colla.node.volumes.replica.budget import NodeBudget
+from colla.node.volumes.replica.read_view import ReadView
+from colla.node.volumes.replica.trash import DirectoryTrash
+from colla.node.volumes.replica.volume_replica import (
+    LIVE_DIRECTORY,
     STORE_FILE,
     StorageRole,
     VolumeContext,
     VolumeReplica,
 )
-from colla.node.volumes.warm_cache import (
-    LIVE_DIRECTORY,
-    WarmCache,
-    remove_untrusted_caches,
-    revoke_stat_cache,
-)
-from colla.platforms.files import sync_directory
-from colla.tasks import BackgroundTasks
+from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
+from colla.node.volumes.replication.stream_server import VolumeStreamServer
+from colla.node.volumes.snapshots.history import VolumeHistory
+from colla.node.volumes.snapshots.volume_histories import VolumeHistories
+from colla.node.volumes.storage.store import NoRoomError
+from colla.tasks import BackgroundTasks, TaskScope
 
 log = logging.getLogger(__name__)
 
-TEMPORARY_PREFIX = "spare-"
-"""The name prefix of directories that are being staged or deleted. They are removed at startup."""
 ENDED_REPLICAS_MAX = 1024
 """How many ended replicas are remembered, because their responses may still be in flight."""
-OPEN_TIMEOUT_S = 10.0
-STREAMS_MAX = 48
-"""How many streams one volume replica serves concurrently."""
 COMMIT_WAIT_S = 3.0
 CAPTURE_WAIT_S = 10.0
 SUSPEND_S = 600.0
-HISTORY_CHECK_S = 1.0
-HISTORY_RETRY_S = 10.0
-
-T = TypeVar("T")
-AwaitedVolumeEffect = (
-    FenceVolume | FetchVolumeState | ReplicateFromPrimary | BecomePrimary | SaveBranch | DropVolumeReplica
-)
-
-
-class ReadView:
-    """A read-only view of a volume at one point in time. Later writes do not affect it."""
-
-    def __init__(self, volume_replica: VolumeReplica, version: VolumeVersion) -> None:
-        self._volume_replica = volume_replica
-        self._store = volume_replica.store
-        self._version = version
-        self.position = version.position
-        self.size_bytes = version.totals.size_bytes
-        self.version = version
-
-    async def changes(self) -> AsyncIterator[FileChange]:
-        """Yield the volume's full contents as the changes that would recreate it in an empty directory.
-
-        The metadata of each file, directory or link comes in path order. A file's metadata is followed by its
-        data, without the 4 KiB pages that hold only zeros.
-
-        Raises:
-            CollaError: The stored data is corrupt or cannot be read.
-        """
-        # Listing verifies the rows against the digest.
-        await self._volume_replica.build_inventory(self._version, invalidate_corrupt=False, store=self._store)
-        async for batch in self._volume_replica.read(
-            self._version, self._store.plan_contents(self._version.number), self._store
-        ):
-            for change in batch:
-                if change.path != MARKER_PATH:
-                    yield change
-
-    async def get_entry(self, path: bytes) -> FileEntry | None:
-        """Return the metadata of `path`, or None if it does not exist."""
-        return await self._volume_replica.run(lambda: self._store.get_entry(self._version.number, path))
-
-    async def list_directory(self, path: bytes, after: bytes, count_max: int) -> list[FileEntry]:
-        """Return the first entries directly in `path` whose names sort after `after`."""
-        return await self._volume_replica.run(
-            lambda: self._store.list_directory(self._version.number, path, after, count_max)
-        )
-
-    async def read_path(self, path: bytes) -> AsyncIterator[FileChange]:
-        """Yield `path` and everything below it as `changes` would, without reading anything else."""
-        plan = self._store.plan_subtree(self._version.number, path)
-        async for batch in self._volume_replica.read(self._version, plan, self._store):
-            for change in batch:
-                yield change
 
 
 class VolumeManager:
@@ -158,40 +70,25 @@ class VolumeManager:
         self._directory = directory
         self._context = context
         self._submit = submit
-        self._volume_replicas: dict[ServiceId, VolumeReplica] = {}
-        self._transfers: dict[ServiceId, ChunkTransfer] = {}
-        self._histories: dict[ServiceId, VolumeHistory] = {}
-        self._locks: defaultdict[ServiceId, asyncio.Lock] = defaultdict(asyncio.Lock)
-        self._scrubs: dict[ServiceId, LiveScrub] = {}
+        self._volumes: dict[ServiceId, LocalVolume] = {}
+        self._connectors: dict[ReplicaId, SidecarConnector] = {}
         self._suspension_locks: defaultdict[ServiceId, asyncio.Lock] = defaultdict(asyncio.Lock)
-        """The core keeps one suspension per service, so the end of a repair's would also end a restore's."""
-        self._fence_counts: Counter[ServiceId] = Counter()
-        self._replication_targets: dict[ServiceId, ReplicateToStandbys] = {}
-        self._senders: defaultdict[ServiceId, dict[NodeId, asyncio.Task[None]]] = defaultdict(dict)
-        self._streams: Counter[ServiceId] = Counter()
-        self._ingests: dict[ReplicaId, ChangeIngest] = {}
-        self._latest_ingest: dict[ServiceId, ChangeIngest] = {}
+        """The core keeps one suspension per service, so the end of an import's would also end a restore's."""
         self._background = BackgroundTasks()
-        self._warm_caches: dict[ServiceId, WarmCache] = {}
-        self._accounts: dict[ServiceId, VolumeAccount] = {}
-        self.budget = NodeBudget(
-            directory, context.contributed_bytes, partial(release_history, self._histories.values())
+        self._trash = DirectoryTrash(directory, self._background)
+        self._streams = VolumeStreamServer(context.upload)
+        self.histories = VolumeHistories(
+            lambda service: self._volumes[service].lock.locked(),
+            lambda volume_replica: self._volumes[volume_replica.service].delete_if_unused(),
         )
+        self.budget = NodeBudget(directory, context.contributed_bytes, self.histories.release)
         self._background.spawn_restarting(self.budget.run)
-        self._loop = asyncio.get_running_loop()
-        self.on_snapshot_taken: Callable[[ServiceId, SnapshotEntry], None] = lambda service, entry: None
-        """Is called when this node, as the primary, has taken an hourly snapshot or one before a restore."""
-        for left in (
-            *directory.glob(f"{TEMPORARY_PREFIX}*"),
-            *directory.glob(f"[0-9a-f]*/{TEMPORARY_PREFIX}*"),
-        ):
-            self._background.spawn(_delete(left))
 
     async def close(self) -> None:
         """Stop all writes and replication of the volumes on this node and close their files, at shutdown."""
         self.fence_all()
         await self._background.cancel_and_wait()
-        for volume_replica in list(self._volume_replicas.values()):
+        for volume_replica in [volume.volume_replica for volume in self._volumes.values()]:
             await volume_replica.fenceable_tasks.cancel_and_wait()
             try:
                 await self.get_history(volume_replica.service).save(with_clock=True)
@@ -206,37 +103,29 @@ class VolumeManager:
         This does not touch the disk, and the node need not store the volume. The result's `exists` tells
         whether it has an open file.
         """
-        if service not in self._volume_replicas:
-            self._volume_replicas[service] = VolumeReplica(
+        return self._ensure_volume(service).volume_replica
+
+    def _ensure_volume(self, service: ServiceId) -> LocalVolume:
+        if service not in self._volumes:
+            volume_replica = VolumeReplica(
                 service, self._directory / service.hex(), self._context, self.budget
             )
-            self._transfers[service] = ChunkTransfer(self._volume_replicas[service])
-            history = VolumeHistory(
-                self._volume_replicas[service], lambda entry: self.on_snapshot_taken(service, entry)
-            )
-            self._histories[service] = history
-            account = VolumeAccount(history, partial(self._is_idle, service), self._delete_now)
-            self._accounts[service] = account
-            self.budget.consumers[service] = account
-            self._background.spawn_restarting(account.run)
-            self._scrubs[service] = LiveScrub(
-                self._volume_replicas[service],
-                lambda: self._background.spawn(self._restart_to_repair(service)),
-            )
-            self._volume_replicas[service].before_advance = history.before_advance
-            self._background.spawn_restarting(self._volume_replicas[service].watch_disk)
-            self._background.spawn_restarting(partial(self._maintain_history, history))
-        return self._volume_replicas[service]
+            volume = LocalVolume(self.histories.add(volume_replica), self._background, self._trash)
+            self._volumes[service] = volume
+            self._streams.transfers[service] = volume.transfer
+            self.budget.consumers[service] = volume.account
+            self._background.spawn_restarting(volume.account.run)
+            self._background.spawn_restarting(volume_replica.watch_disk)
+            self._background.spawn_restarting(partial(self.histories.maintain, volume.history))
+        return self._volumes[service]
 
     def get_chunk_transfer(self, service: ServiceId) -> ChunkTransfer:
         """Return the object that pre-copies content to the standbys of the service's volume."""
-        return self._transfers[self.get_volume_replica(service).service]
+        return self._ensure_volume(service).transfer
 
     def services(self) -> tuple[ServiceId, ...]:
         """Return the services whose volume is stored and open on this node."""
-        return tuple(
-            service for service, volume_replica in self._volume_replicas.items() if volume_replica.exists
-        )
+        return tuple(service for service, volume in self._volumes.items() if volume.volume_replica.exists)
 
     @property
     def context(self) -> VolumeContext:
@@ -252,11 +141,7 @@ class VolumeManager:
 
     def get_history(self, service: ServiceId) -> VolumeHistory:
         """Return the object that holds this node's snapshots of the service's volume."""
-        return self._histories[self.get_volume_replica(service).service]
-
-    def list_histories(self) -> list[VolumeHistory]:
-        """Return that object for each open volume replica that has snapshots."""
-        return [history for history in self._histories.values() if history.entries]
+        return self.histories.get(self.get_volume_replica(service).service)
 
     async def open_all(self) -> bool:
         """Open every store on the disk, including those of volumes that the core has forgotten.
@@ -267,72 +152,12 @@ class VolumeManager:
         is_complete = True
         for path in await asyncio.to_thread(lambda: sorted(self._directory.glob(f"[0-9a-f]*/{STORE_FILE}"))):
             try:
-                await self._open_existing(ServiceId(bytes.fromhex(path.parent.name)))
+                await self.open_existing(ServiceId(bytes.fromhex(path.parent.name)))
             except (CollaError, ValueError) as error:
                 log.warning("cannot read the snapshots in %s: %s", path, error)
                 if isinstance(error, CollaError) and error.code != "format_too_old":
                     is_complete = False
         return is_complete
-
-    @contextlib.contextmanager
-    def read_version(self, service: ServiceId, version: VolumeVersion) -> Iterator[ReadView]:
-        """Provide a read-only view of a snapshot's version, which stays readable in the context.
-
-        Raises:
-            CollaError: `not_found` if the snapshot is gone. Reading its remains would look like corruption.
-        """
-        volume_replica = self.get_volume_replica(service)
-        if all(entry.version != version for entry in self.get_history(service).entries):
-            hint = "Run `colla snapshot ls` to find another one."
-            raise CollaError("not_found", "The node no longer has this snapshot.", hint)
-        with volume_replica.pinned(version):
-            yield ReadView(volume_replica, version)
-
-    async def update_history(self, service: ServiceId) -> None:
-        """Take and expire the volume's snapshots as they are due. Raises `CollaError`."""
-        history = self.get_history(service)
-        had_entries = bool(history.entries)
-        # During a removal, the data would look as if they had come back after their last snapshot.
-        if not self._locks[service].locked():
-            await history.update_and_measure()
-        if had_entries and not history.entries:
-            await self._delete_if_unused(history.volume_replica)
-        await history.save()
-
-    async def delete_snapshots(
-        self, service: ServiceId, ids: Collection[str], *, including_protected: bool = False
-    ) -> None:
-        """Delete snapshots and free their space. Only this computer's owner may include protected ones."""
-        await self._open_existing(service)
-        history = self.get_history(service)
-        if not any(map(history.find, ids)):
-            return
-        await history.delete(ids, including_protected=including_protected)
-        await self._delete_if_unused(history.volume_replica)
-
-    async def _maintain_history(self, history: VolumeHistory) -> None:
-        volume_replica = history.volume_replica
-        while True:
-            await volume_replica.wait_until(lambda: volume_replica.exists)
-            await volume_replica.wait_until(lambda: not history.is_saved, HISTORY_CHECK_S)
-            try:
-                if history.poll() or not history.is_saved:
-                    await self.update_history(volume_replica.service)
-            except CollaError as error:
-                name = short_id(volume_replica.service)
-                log.warning("volume of %s: cannot store its snapshots: %s", name, error)
-                await asyncio.sleep(HISTORY_RETRY_S)
-
-    async def _delete_if_unused(self, volume_replica: VolumeReplica) -> None:
-        """Delete a store that was kept only for snapshots that are now gone."""
-        async with self._locks[volume_replica.service]:
-            is_empty = (
-                volume_replica.head.position == NO_POSITION
-                and not self.get_history(volume_replica.service).entries
-            )
-            if is_empty and volume_replica.role is StorageRole.FENCED:
-                await self._drop(volume_replica)
-                self._context.post(VolumeContentsChanged(volume_replica.service, volume_replica.contents))
 
     # -- the core's effects ---------------------------------------------------------------------------------
 
@@ -344,26 +169,7 @@ class VolumeManager:
         post a success or failure event. A request to stop writes and replication (`FenceVolume`) also
         interrupts the running operation.
         """
-        volume_replica = self.get_volume_replica(effect.service)
-        if isinstance(effect, SetOutputGate):
-            if volume_replica.violation is not None:
-                return
-            volume_replica.gate = effect.gate
-            if effect.gate.confirmed >= 0:
-                volume_replica.mark_committed(VolumePosition(effect.gate.ballot, effect.gate.confirmed))
-            volume_replica.notify_waiters()
-        elif isinstance(effect, ReplicateToStandbys):
-            self._replication_targets[volume_replica.service] = effect
-            self._update_senders(volume_replica)
-        elif isinstance(effect, AwaitedVolumeEffect):
-            if isinstance(effect, FenceVolume):
-                self._fence_counts[volume_replica.service] += 1
-                volume_replica.fence()
-            self._background.spawn(
-                self._perform_and_report(volume_replica, effect, self._fence_counts[volume_replica.service])
-            )
-        else:
-            raise TypeError(f"unsupported volume effect: {effect!r}")
+        self._ensure_volume(effect.service).perform(effect)
 
     def fence_all(self) -> None:
         """Immediately stop all local volumes from accepting writes, replicating and releasing responses.
@@ -371,214 +177,12 @@ class VolumeManager:
         Call this when the node's state machine fails or stops, because nothing tracks then whether this node
         is still primary. Each volume stays inactive until the state machine gives it a role again.
         """
-        for volume_replica in self._volume_replicas.values():
-            self._fence_counts[volume_replica.service] += 1
-            volume_replica.gate = GateState()
-            volume_replica.fence()
-
-    async def _perform_and_report(
-        self, volume_replica: VolumeReplica, effect: AwaitedVolumeEffect, fence_count: int
-    ) -> None:
-        async with self._locks[volume_replica.service]:
-            try:
-                if not isinstance(effect, SaveBranch):
-                    volume_replica.fence()
-                    await volume_replica.fenceable_tasks.cancel_and_wait()
-                await volume_replica.open(
-                    create=isinstance(effect, FetchVolumeState | ReplicateFromPrimary | BecomePrimary)
-                )
-                await volume_replica.refresh_and_sync()
-                self._ensure_warm_cache(volume_replica)
-                if volume_replica.exists and not self._accounts[effect.service].is_measured:
-                    # Until then, history counts as current, which could make this node look full.
-                    await self.budget.measure_usage(at_once=False)
-                await self._take_snapshot_before(effect)
-                await self._apply_effect(
-                    volume_replica, effect, lambda: fence_count != self._fence_counts[volume_replica.service]
-                )
-            except Exception as error:
-                if not isinstance(error, SESSION_ERRORS):
-                    log.exception("internal error while performing %s", type(effect).__name__)
-                volume_replica.fence()
-                volume_replica.on_session_failed(error)
-                self._context.post(
-                    VolumeOperationFailed(effect.id, str(error) or "the other node stopped responding")
-                )
-            else:
-                self._context.post(VolumeOperationSucceeded(effect.id, volume_replica.contents))
-
-    async def _take_snapshot_before(self, effect: AwaitedVolumeEffect) -> None:
-        history = self.get_history(effect.service)
-        writer = history.volume_replica.head.position.ballot.node
-        if isinstance(effect, DropVolumeReplica):
-            history.take("removal")
-            await history.save()
-        elif isinstance(effect, FetchVolumeState) or (
-            isinstance(effect, ReplicateFromPrimary | BecomePrimary) and effect.ballot.node != writer
-        ):
-            history.take("primary")
-
-    async def _apply_effect(
-        self, volume_replica: VolumeReplica, effect: AwaitedVolumeEffect, is_superseded: Callable[[], bool]
-    ) -> None:
-        if volume_replica.violation is not None and not isinstance(effect, FenceVolume):
-            self._context.post(volume_replica.violation)  # The core forgets it when it restarts.
-            raise CollaError("volume_unavailable", HALTED.describe())
-        match effect:
-            case FenceVolume(reader=reader):
-                volume_replica.authorized_peers = (reader,) if reader and not is_superseded() else ()
-            case FetchVolumeState(source=source, position=position):
-                if is_superseded():
-                    raise _fenced_error()
-                volume_replica.authorized_peers = (source,)
-                transfer = self._transfers[volume_replica.service]
-                await run_fenceable(volume_replica, replication.fetch(transfer, source, position))
-                await volume_replica.sync()
-            case ReplicateFromPrimary(ballot=ballot):
-                if not is_superseded():
-                    volume_replica.role = StorageRole.STANDBY
-                    volume_replica.ballot = ballot
-                    volume_replica.authorized_peers = (ballot.node,)
-            case BecomePrimary(ballot=ballot, ancestors=ancestors):
-                if ancestors and ancestors[-1] != volume_replica.head.position:
-                    # The store was found corrupt and reset after the election. Under the new ballot, its
-                    # empty state would override every other volume replica.
-                    raise CollaError(
-                        "volume_corrupt",
-                        "The volume replica on this node changed unexpectedly during the election and "
-                        "may be corrupt.",
-                        "Check this node's disk.",
-                    )
-                _salvage_live_directory(volume_replica)
-                if volume_replica.head.position.ballot.node != self._context.node:
-                    revoke_stat_cache(volume_replica.directory)
-                await volume_replica.run(volume_replica.store.discard)
-                await volume_replica.run(
-                    partial(
-                        volume_replica.store.commit,
-                        VolumePosition(ballot, volume_replica.head.position.number),
-                    )
-                )
-                await volume_replica.refresh_and_sync()
-                if not is_superseded():
-                    volume_replica.role = StorageRole.PRIMARY
-                    volume_replica.ballot = ballot
-                    self._update_senders(volume_replica)
-                    if ingest := self._latest_ingest.get(volume_replica.service):
-                        ingest.resume()
-            case SaveBranch():
-                if volume_replica.exists:
-                    await self.get_history(effect.service).save_branch(
-                        effect.why, effect.answers, effect.until_ms
-                    )
-            case DropVolumeReplica():
-                if effect.branches:
-                    self.get_history(effect.service).drop_manual_and_diverged()
-                await self._drop(volume_replica)
-            case _:
-                assert_never(effect)
-        volume_replica.notify_waiters()
-
-    def count_warm_bytes(self) -> int:
-        """Return the disk space that the warm caches take."""
-        return sum(cache.size_bytes for cache in self._warm_caches.values())
-
-    def _is_idle(self, service: ServiceId) -> bool:
-        return service not in self._latest_ingest or self._latest_ingest[service].finished
-
-    def _ensure_warm_cache(self, volume_replica: VolumeReplica) -> None:
-        service = volume_replica.service
-        if volume_replica.exists and service not in self._warm_caches:
-            cache = WarmCache(volume_replica, partial(self._is_idle, service), self._delete_in_background)
-            self._warm_caches[service] = cache
-            self._accounts[service].warm_cache = cache
-            self._background.spawn_restarting(cache.run)
-
-    def _update_senders(self, volume_replica: VolumeReplica) -> None:
-        wanted = self._replication_targets.get(volume_replica.service)
-        senders = self._senders[volume_replica.service]
-        if (
-            wanted is None
-            or volume_replica.role is not StorageRole.PRIMARY
-            or volume_replica.ballot != wanted.ballot
-        ):
-            return
-        volume_replica.authorized_peers = wanted.standbys
-        volume_replica.low_priority = wanted.low_priority
-        volume_replica.notify_waiters()
-        for node in [
-            node for node, sender in senders.items() if node not in wanted.standbys or sender.done()
-        ]:
-            senders.pop(node).cancel()
-        for node in wanted.standbys:
-            if node not in senders:
-                senders[node] = volume_replica.fenceable_tasks.spawn_restarting(
-                    replication.ReplicationSender(self._transfers[volume_replica.service], node).run
-                )
-
-    async def _drop(self, volume_replica: VolumeReplica) -> None:
-        volume_replica.generation += 1
-        history = self.get_history(volume_replica.service)
-        deletes_store = not history.entries
-        if deletes_store:
-            await volume_replica.close()
-        else:
-            volume_replica.advance(await volume_replica.run(volume_replica.store.clear))
-            volume_replica.mark_committed(NO_POSITION)
-            await volume_replica.sync()
-        unused = volume_replica.directory if deletes_store else volume_replica.directory / LIVE_DIRECTORY
-        await volume_replica.run(partial(self._delete_in_background, unused))
-        self._accounts[volume_replica.service].forget_live_directory()
-        await history.free_space()
-        if self._directory.exists():
-            await volume_replica.run(partial(sync_directory, self._directory))
-
-    def _delete_in_background(self, directory: Path) -> None:
-        """Rename the directory away immediately and delete it in the background.
-
-        Thread-safe; raises `OSError`.
-        """
-        if renamed := _move_aside(directory):
-            self._loop.call_soon_threadsafe(lambda: self._background.spawn(_delete(renamed)))
-
-    async def _delete_now(self, directory: Path) -> None:
-        """Rename the directory away immediately, and wait until its space is free. Raises `OSError`."""
-        if renamed := _move_aside(directory):
-            await asyncio.wait([self._background.spawn(_delete(renamed))])
-
-    # -- replication streams --------------------------------------------------------------------------------
+        for volume in self._volumes.values():
+            volume.fence()
 
     async def serve(self, peer: NodeId, stream: LinkStream) -> None:
-        """Serve a volume stream from the node `peer`: receive its writes, or send the volume or one page.
-
-        The stream is closed without access to any data if the node's state machine has not authorized that
-        peer for the volume, if the request does not fit this node's current role, or if too many streams are
-        open.
-        """
-        volume_replica = None
-        async with contextlib.aclosing(wire.ReplicationChannel(stream, self._context.upload)) as channel:
-            try:
-                request = await channel.receive(
-                    wire.ReplicationMessage, OPEN_TIMEOUT_S, wire.REQUEST_BYTES_MAX
-                )
-                if not isinstance(request, wire.StreamRequest):
-                    raise MalformedMessageError("the stream does not start with a request")
-                volume_replica = self._volume_replicas.get(request.service)
-                if (
-                    volume_replica is not None
-                    and _is_authorized(self._transfers[request.service], peer, request)
-                    and self._streams[volume_replica.service] < STREAMS_MAX
-                ):
-                    self._streams[volume_replica.service] += 1
-                    try:
-                        await _serve(self._transfers[request.service], peer, request, channel)
-                    finally:
-                        self._streams[volume_replica.service] -= 1
-            except SESSION_ERRORS as error:
-                level = logging.WARNING if isinstance(error, MalformedMessageError) else logging.DEBUG
-                log.log(level, "volume stream with %s failed: %r", short_id(peer), error)
-                if volume_replica is not None:
-                    volume_replica.on_session_failed(error)
+        """Serve a volume stream from the node `peer`, if the core has authorized that node."""
+        await self._streams.serve(peer, stream)
 
     # -- running replicas -----------------------------------------------------------------------------------
 
@@ -587,28 +191,29 @@ class VolumeManager:
         service: ServiceId,
         on_progress: Callable[[], None] = lambda: None,
         trial: VolumeTrial | None = None,
+        *,
+        is_mounted: bool = False,
     ) -> Path:
-        """Return the directory that will hold the volume's files for a replica that is about to start.
+        """Prepare the volume for a replica that is about to start, and return its `ReplicaSpec.volume_dir`.
 
-        If this node has maintained a plain-file copy of the volume as a standby, that copy is moved there
-        first. `on_progress` is called while that copy is brought up to date. The files that an earlier
-        program of `trial` has left are never replaced.
+        The changes that an earlier program of `trial` has left are kept. `on_progress` is called while
+        the volume is listed for plain files.
 
         Raises:
-            NoRoomError: The files are not here yet, and do not fit.
+            NoRoomError: The replica needs plain files, which are not here yet and do not fit.
+            CollaError: This node is not the primary, the trial's changes are lost, or the disk failed.
         """
         volume_replica = self.get_volume_replica(service)
         for abandoned in volume_replica.directory.glob(f"{ABANDONED_PREFIX}*"):
-            await volume_replica.run(partial(self._delete_in_background, abandoned))
+            await volume_replica.run(partial(self._trash.delete_in_background, abandoned))
+        if is_mounted:
+            await self._volumes[service].prepare_mount(trial)
+            return volume_replica.directory / LIVE_DIRECTORY
+        if trial is not None and trial.mount_state is not None:
+            raise make_lost_trial_error()
         await self._make_room_for_plain_files(volume_replica)
-        warm_cache = None if trial and trial.has_files else self._warm_caches.get(service)
-        volume_replica.cached_version = await warm_cache.promote(on_progress) if warm_cache else None
-        if volume_replica.cached_version is None:
-            await volume_replica.run(
-                partial(remove_untrusted_caches, volume_replica.directory, self._delete_in_background)
-            )
         await write_size_limit(volume_replica)
-        await write_capture_memory(volume_replica, volume_replica.head.totals)
+        await write_capture_memory(volume_replica, on_progress)
         return volume_replica.directory / LIVE_DIRECTORY
 
     async def _make_room_for_plain_files(self, volume_replica: VolumeReplica) -> None:
@@ -616,7 +221,7 @@ class VolumeManager:
             return
         space = await self.budget.measure_usage()
         if not self.budget.can_run(volume_replica.service):
-            await self._accounts[volume_replica.service].survey()
+            await self._volumes[volume_replica.service].account.survey()
         if not self.budget.can_run(volume_replica.service):
             raise NoRoomError(is_disk_short=space.is_disk_short)
         await self.budget.restore_headroom()
@@ -639,71 +244,65 @@ class VolumeManager:
                 changes.
             trial: The trial to which the instance belongs. Its changes are stored only if that is committed.
         """
-        if replica not in self._ingests:
-            for old in [replica_id for replica_id, ingest in self._ingests.items() if ingest.finished][
-                :-ENDED_REPLICAS_MAX
-            ]:
-                del self._ingests[old]
-            ingest = self._ingests[replica] = self._latest_ingest[service] = ChangeIngest(
-                self.get_chunk_transfer(service),
-                self._scrubs[service],
-                get_socket_path,
-                replica,
-                trial,
-            )
-            ingest.resume()
-        return self._ingests[replica]
+        if replica not in self._connectors:
+            ended = [other for other, connector in self._connectors.items() if connector.ingest.finished]
+            for old in ended[:-ENDED_REPLICAS_MAX]:
+                del self._connectors[old]
+            volume = self._ensure_volume(service)
+            ingest = ChangeIngest(volume.transfer, replica, trial)
+            volume.connector = SidecarConnector(ingest, get_socket_path, _choose_session)
+            self._connectors[replica] = volume.connector
+            volume.connector.resume()
+        return self._connectors[replica].ingest
 
     def on_replica_ready(self, replica: ReplicaId) -> None:
         """Note that a service instance has started, so that its writes so far count as unacknowledged.
 
         This does nothing for an instance without a volume.
         """
-        if ingest := self._ingests.get(replica):
-            ingest.on_replica_ready()
+        if connector := self._connectors.get(replica):
+            connector.ingest.on_replica_ready()
 
     async def on_replica_ended(self, replica: ReplicaId) -> None:
         """Wait until the last file changes of an exited service instance are on this node's disk.
 
         This does nothing for an instance without a volume.
         """
-        if ingest := self._ingests.get(replica):
-            await ingest.end()
-            self._accounts[ingest.volume_replica.service].note_live_directory()
-
-    async def _restart_to_repair(self, service: ServiceId) -> None:
-        async with self._suspension_locks[service]:
-            if not self._scrubs[service].corrupt_blocks:
-                return  # The program has started again meanwhile, which has repaired them.
-            try:
-                async with self._suspend_program(service):
-                    pass
-            except CollaError as error:
-                log.warning("volume of %s: cannot restart to repair its files: %s", short_id(service), error)
+        if connector := self._connectors.get(replica):
+            await connector.end()
+            self._volumes[connector.ingest.volume_replica.service].account.note_live_directory()
 
     @contextlib.asynccontextmanager
     async def suspend_program(self, service: ServiceId) -> AsyncIterator[None]:
         """Keep the program stopped during the context. Raises `CollaError` unless this node is primary."""
-        async with self._suspension_locks[service], self._suspend_program(service):
-            yield
+        async with self._suspension_locks[service]:
+            try:
+                await self._submit(SuspendProgram(service, SUSPEND_S))
+                async with TaskScope() as scope:
+                    scope.spawn_linked(self._renew_suspension(service))
+                    yield
+            finally:
+                # If the request is refused, there is no suspension to lift.
+                with contextlib.suppress(CollaError):
+                    await self._submit(SuspendProgram(service, 0))
 
-    @contextlib.asynccontextmanager
-    async def _suspend_program(self, service: ServiceId) -> AsyncIterator[None]:
-        """Keep the program stopped during the context. The caller holds the service's suspension lock."""
-        try:
-            await self._submit(SuspendProgram(service, SUSPEND_S))
-            yield
-        finally:
-            # If the request is refused, there is no suspension to lift.
-            with contextlib.suppress(CollaError):
-                await self._submit(SuspendProgram(service, 0))
+    async def _renew_suspension(self, service: ServiceId) -> None:
+        # A refusal means that this node is no longer primary, which has fenced the caller's work.
+        with contextlib.suppress(CollaError):
+            while True:
+                await asyncio.sleep(SUSPEND_S / 3)
+                await self._submit(SuspendProgram(service, SUSPEND_S))
+
+    def _get_latest_ingest(self, service: ServiceId) -> ChangeIngest | None:
+        volume = self._volumes.get(service)
+        return volume.connector.ingest if volume and volume.connector else None
 
     def has_hosted_replica(self, service: ServiceId) -> bool:
         """Return whether an instance of the service has run here with a volume since the node started.
 
         If so, the service's output must be held back until its writes are replicated.
         """
-        return service in self._latest_ingest
+        return self._get_latest_ingest(service) is not None
 
     def find_gate_blocker(self, service: ServiceId, replica: ReplicaId) -> VolumeBlocker | None:
         """Return why a running service instance must not get requests or send responses now, or else None.
@@ -716,8 +315,8 @@ class VolumeManager:
 
     def get_ingest(self, service: ServiceId, replica: ReplicaId) -> ChangeIngest | None:
         """Return the object that stores a replica's file changes, or None if the replica has no volume."""
-        ingest = self._ingests.get(replica)
-        return ingest if ingest and ingest.volume_replica.service == service else None
+        connector = self._connectors.get(replica)
+        return connector.ingest if connector and connector.ingest.volume_replica.service == service else None
 
     async def wait_replicated(self, service: ServiceId, replica: ReplicaId) -> None:
         """Wait until a quorum stores everything that a service instance has written to its volume so far.
@@ -742,7 +341,7 @@ class VolumeManager:
         A write that no response followed, such as one by `colla exec`, is otherwise captured only after a
         delay. If the writes cannot be captured in ten seconds, this logs a warning and returns.
         """
-        ingest = self._latest_ingest.get(service)
+        ingest = self._get_latest_ingest(service)
         if ingest is None or ingest.capture_status is None or ingest.finished or ingest.find_gate_blocker():
             return
         try:
@@ -753,7 +352,7 @@ class VolumeManager:
 
     def get_running_ingest(self, service: ServiceId) -> ChangeIngest | None:
         """Return the object that stores the changes of the service's replica, if one is running here."""
-        ingest = self._latest_ingest.get(service)
+        ingest = self._get_latest_ingest(service)
         return ingest if ingest and not ingest.finished and ingest.trial is None else None
 
     def capture_status(self, service: ServiceId) -> CaptureStatus | None:
@@ -771,10 +370,11 @@ class VolumeManager:
 
     # -- user operations ------------------------------------------------------------------------------------
 
-    async def _open_existing(self, service: ServiceId) -> VolumeReplica:
+    async def open_existing(self, service: ServiceId) -> VolumeReplica:
+        """Return the service's volume replica, after opening its store if there is one on the disk."""
         volume_replica = self.get_volume_replica(service)
         if not volume_replica.exists:
-            async with self._locks[service]:
+            async with self._volumes[service].lock:
                 await volume_replica.open(create=False)
         return volume_replica
 
@@ -788,7 +388,7 @@ class VolumeManager:
         Raises:
             CollaError: `no_data` if this node does not store the volume.
         """
-        volume_replica = await self._open_existing(service)
+        volume_replica = await self.open_existing(service)
         with volume_replica.pinned(volume_replica.head) as version:
             is_committed = await volume_replica.wait_until(
                 lambda: (
@@ -807,166 +407,6 @@ class VolumeManager:
             ) as chosen:
                 yield ReadView(volume_replica, chosen)
 
-    async def replace(
-        self, service: ServiceId, full_tree: AsyncIterable[FileChange], size_bytes: int = 0
-    ) -> str:
-        """Restore a volume: replace all of its contents with `full_tree`, and wait for a quorum.
 
-        This node must be the volume's primary. The new contents are first read and validated, and only then
-        is the service suspended. The previous contents become a snapshot, so that the restore can be undone.
-
-        Args:
-            full_tree: The complete new contents. Any exception that it raises is propagated.
-            size_bytes: Their expected size. If there is no room for that, they are not even read.
-
-        Returns:
-            The ID of that snapshot, or "" if the volume had never been written.
-
-        Raises:
-            CollaError: The data is invalid or too large, there is no room (`disk_full`), the disk fails, or
-                this node is no longer primary.
-        """
-        volume_replica = await self._open_existing(service)
-        await restore.check_room_for_tree(volume_replica, size_bytes)
-        # The program starts only after the staged copy is gone, because its files may need that space.
-        async with contextlib.AsyncExitStack() as suspension, self._open_staging(volume_replica) as staged:
-            version = await restore.stage_tree(volume_replica, staged, full_tree)
-            await suspension.enter_async_context(self.suspend_program(service))
-            return await run_fenceable(volume_replica, self._write_version(service, staged, version))
-
-    async def restore_version(self, service: ServiceId, version: VolumeVersion) -> str:
-        """Like `replace`, for a version that this node retains now. No copy of it is made."""
-        volume_replica = self.get_volume_replica(service)
-        store = volume_replica.store
-        with self.read_version(service, version):
-            restore.check_size_limit(volume_replica, version.totals.size_bytes)
-            await restore.check_room_for_version(volume_replica, version)
-            async with self.suspend_program(service):
-                return await run_fenceable(volume_replica, self._write_version(service, store, version))
-
-    @contextlib.asynccontextmanager
-    async def _open_staging(self, volume_replica: VolumeReplica) -> AsyncIterator[VolumeStore]:
-        directory = self._directory / _temporary_name()
-        staged = await volume_replica.run(partial(VolumeStore, directory / "staged.db"))
-        volume_replica.staged_restores.append(staged)
-        try:
-            yield staged
-        finally:
-            try:
-                await volume_replica.run(staged.close)
-                await _delete(directory)
-            finally:
-                volume_replica.staged_restores.remove(staged)
-
-    async def _write_version(self, service: ServiceId, source: VolumeStore, version: VolumeVersion) -> str:
-        history = self.get_history(service)
-        if history.volume_replica.role is not StorageRole.PRIMARY:
-            raise _fenced_error()
-        return await restore.write_version(history, source, version, self.on_snapshot_taken)
-
-
-def _salvage_live_directory(volume_replica: VolumeReplica) -> None:
-    """Preserve the live directories of a corrupt volume replica. Raises `OSError`.
-
-    They may hold the last intact copy of the data, and the next materialization would empty them.
-    """
-    live = volume_replica.directory / LIVE_DIRECTORY
-    salvaged = volume_replica.directory / SALVAGED_DIRECTORY
-    if (
-        volume_replica.head.position == NO_POSITION
-        and path_exists(volume_replica.directory / CORRUPT_STORE_FILE)
-        and path_exists(live)
-        and not path_exists(salvaged)
-    ):
-        live.rename(salvaged)
-        text = (
-            f"The volume replica on this node was corrupt. The service's last files are in {salvaged}. To "
-            "recover them, pack the directories there with tar and run `colla restore --from`."
-        )
-        volume_replica.context.notify(LocalEvent("volume_corrupt", text, volume_replica.service))
-
-
-def _is_authorized(transfer: ChunkTransfer, peer: NodeId, request: wire.StreamRequest) -> bool:
-    return peer in transfer.volume_replica.authorized_peers or (
-        isinstance(request, wire.VolumeChunkRequest) and transfer.is_downstream(peer)
-    )
-
-
-async def _serve(
-    transfer: ChunkTransfer, peer: NodeId, request: wire.StreamRequest, channel: wire.ReplicationChannel
-) -> None:
-    volume_replica = transfer.volume_replica
-    match request:
-        case wire.StartReplication(ballot=ballot):
-            if volume_replica.role is StorageRole.STANDBY and volume_replica.ballot == ballot:
-                # The previous stream may not have noticed yet that it is dead.
-                volume_replica.fenceable_tasks.cancel()
-                await run_fenceable(volume_replica, replication.receive_from_primary(transfer, channel))
-        case wire.StartPrecopy(ballot=ballot):
-            if volume_replica.role is StorageRole.STANDBY and volume_replica.ballot == ballot:
-                await run_fenceable(volume_replica, transfer.receive_announcements(channel), writes=False)
-        case wire.VolumeChunkRequest():
-            await transfer.serve(peer, request, channel)
-        case wire.FetchStateRequest(position=position):
-            if volume_replica.role is StorageRole.FENCED and volume_replica.head.position == position:
-                await run_fenceable(volume_replica, replication.serve_fetch(volume_replica, channel))
-        case wire.PageRequest(page=page):
-            await channel.send(
-                wire.PageResponse(await volume_replica.run(partial(volume_replica.store.find_page, page)))
-            )
-            await channel.wait_closed()
-        case _:
-            assert_never(request)
-
-
-async def run_fenceable(
-    volume_replica: VolumeReplica, work: Coroutine[Any, Any, T], *, writes: bool = True
-) -> T:
-    """Run `work` as a task that fencing cancels. Raises `CollaError` (`no_primary`) if that happens.
-
-    With `writes`, the task has the store's open version to itself.
-    """
-    outcome: list[T | Exception] = []
-
-    async def fenceable() -> None:
-        try:
-            async with volume_replica.write_lock if writes else contextlib.nullcontext():
-                outcome.append(await work)
-        except Exception as error:
-            outcome.append(error)
-
-    running = volume_replica.fenceable_tasks.spawn(fenceable())
-    running.add_done_callback(lambda _: work.close())
-    try:
-        await asyncio.wait([running])
-    finally:
-        running.cancel()
-    result = outcome[0] if outcome else _fenced_error()
-    if isinstance(result, Exception):
-        raise result
-    return result
-
-
-def _temporary_name() -> str:
-    return TEMPORARY_PREFIX + secrets.token_hex(8)
-
-
-def _move_aside(directory: Path) -> Path | None:
-    # Rename it within its parent. Moving it elsewhere requires write permission on the directory itself,
-    # which directories owned by containers do not grant.
-    return directory.rename(directory.with_name(_temporary_name())) if directory.exists() else None
-
-
-def _fenced_error() -> CollaError:
-    return CollaError(
-        "no_primary",
-        "The volume's primary changed during the operation.",
-        "Check the volume with `colla volume inspect`, then try again.",
-    )
-
-
-async def _delete(directory: Path) -> None:
-    try:
-        await asyncio.to_thread(remove_tree, directory)
-    except (OSError, RecursionError) as error:
-        log.warning("cannot delete the unused directory %s: %s", directory, error)
+def _choose_session(hello: SidecarHello) -> SessionFactory:
+    return MountSession if hello.mounted else FallbackSession

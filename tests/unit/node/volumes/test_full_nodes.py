@@ -22,8 +22,8 @@ from waiting import eventually
 from colla.capture import protocol
 from colla.core.contract.events import VolumeReplicaFailed
 from colla.model.errors import CollaError
-from colla.node.volumes import replication
-from colla.node.volumes.budget import Room
+from colla.node.volumes.replica.budget import Room
+from colla.node.volumes.replication import segments as replication
 
 pytestmark = pytest.mark.extended
 
@@ -43,7 +43,7 @@ async def service(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Service]:
     monkeypatch.setattr(replication, "RETRY_MAX_S", 0.05)
-    monkeypatch.setattr("colla.node.volumes.budget.NodeSpace.deletion_reserve_bytes", RESERVE_BYTES)
+    monkeypatch.setattr("colla.node.volumes.replica.budget.NodeSpace.deletion_reserve_bytes", RESERVE_BYTES)
     async with three_hosts(tmp_path) as hosts:
         primary, *standbys = hosts
         await primary.become_primary(*standbys)
@@ -58,7 +58,7 @@ async def service(
 
 async def contribute(server: FileServer, hosts: list[VolumeHost], size_bytes: int) -> None:
     """Change what `hosts` contribute, and return when the program's file system knows."""
-    await server.host.volume_replica.measure_room()
+    await server.host.volume_replica.room.measure_room()
     for host in hosts:
         host.contributed_bytes = size_bytes
     await server.ingest.prepare_write(1 << 50)
@@ -160,7 +160,7 @@ async def test_a_full_standby_gets_no_data_until_it_has_room(service: Service) -
     server, (primary, _, full) = service
     full.contributed_bytes = 8 * MIB
     assert (await server.request("POST", server.write("film", 6 * MIB))).startswith("200")
-    await eventually(lambda: primary.volume_replica.quorum_room.refused_bytes)
+    await eventually(lambda: primary.volume_replica.room.quorum_room.refused_bytes)
     sizes: list[int] = []
 
     async def observe(target: VolumeHost, data: bytes) -> None:
@@ -222,7 +222,7 @@ async def test_rewriting_faster_than_standbys_follow_uses_up_no_room(tmp_path: P
         await primary.become_primary(*standbys)
         program = await primary.launch()
         volume_replica = primary.volume_replica
-        await eventually(lambda: len(volume_replica.quorum_room.reports) == len(standbys))
+        await eventually(lambda: len(volume_replica.room.quorum_room.reports) == len(standbys))
         has_recovered = asyncio.Event()
         for host in standbys[:slow_count]:
             host.on_write = lambda target, data: has_recovered.wait()
@@ -232,7 +232,7 @@ async def test_rewriting_faster_than_standbys_follow_uses_up_no_room(tmp_path: P
             await program.send(*file(b"table", table), protocol.ConsistencyPoint())
             await eventually(lambda number=number: volume_replica.head.position.number == number)
             await primary.wait_replicated_to(*standbys[slow_count:])
-            assert await volume_replica.has_room(MIB), number
+            assert await volume_replica.room.has_room(MIB), number
         has_recovered.set()
         await primary.wait_replicated_to(*standbys)
 
@@ -266,13 +266,11 @@ async def test_parallel_uploads_get_the_room_for_which_they_were_admitted(servic
 
 
 @MOUNTED
-async def test_hard_links_cannot_outgrow_the_room(service: Service) -> None:
+async def test_hard_links_take_no_room_for_content(service: Service) -> None:
     server, hosts = service
     await contribute(server, hosts, 24 * MIB)
-    os.link(server.data / "old", server.data / "fits")
-    with pytest.raises(OSError, match="No space"):
-        for number in range(12):
-            os.link(server.data / "old", server.data / f"link{number}")
+    for number in range(24):
+        os.link(server.data / "old", server.data / f"link{number}")
     assert (await server.request("POST")).startswith("200")
 
 

@@ -15,8 +15,9 @@ from waiting import eventually
 from colla.capture.protocol import ConsistencyPoint, FlushBarrierAck
 from colla.gateway.identity_proxy import IdentityProxyStream
 from colla.gateway.output_gate import OutputGateStream, ReplicationWaiter
-from colla.node.volumes import ingest, relaxed_reads
-from colla.node.volumes.request_bodies import VolumeRequestPolicy
+from colla.node.volumes.ingest import lag
+from colla.node.volumes.uploads import relaxed_reads
+from colla.node.volumes.uploads.request_bodies import VolumeRequestPolicy
 
 GET = b"GET / HTTP/1.1\r\n\r\n"
 STORED = b"HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\nstored"
@@ -85,7 +86,7 @@ class LaggingService:
 
 @pytest.fixture
 async def service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LaggingService]:
-    monkeypatch.setattr(ingest, "BULK_LAG_S", 0.0)
+    monkeypatch.setattr(lag, "BULK_LAG_S", 0.0)
     monkeypatch.setattr(relaxed_reads, "LONG_POLL_S", 3600.0)
     async with three_hosts(tmp_path) as (a, b, _):
         await a.become_primary(b)

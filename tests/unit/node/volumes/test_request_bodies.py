@@ -13,6 +13,7 @@ from random import Random, randbytes
 from unittest.mock import Mock
 
 import pytest
+from fake_server import FakeServer
 from link_streams import PIPE_BYTES_MAX, MemoryStream, stream_pair
 from volume_replicas import SERVICE, FakeSidecar, VolumeHost, file, three_hosts
 from waiting import eventually
@@ -25,7 +26,6 @@ from colla.capture.protocol import (
     FileCopy,
     FileEntry,
     FlushBarrierAck,
-    PathRename,
     hash_block,
 )
 from colla.core.contract.effects import SetOutputGate
@@ -33,9 +33,12 @@ from colla.gateway.identity_proxy import IdentityProxyStream, RequestSummary
 from colla.gateway.output_gate import OutputGateStream, ReplicationWaiter
 from colla.model.ids import ServiceId
 from colla.model.volume import GateState
-from colla.node.volumes import chunk_transfer, ingest, request_bodies, spools
-from colla.node.volumes.request_bodies import BlockExtractor, VolumeRequestPolicy
-from colla.node.volumes.store import RESERVE_BYTES
+from colla.node.volumes.ingest import lag
+from colla.node.volumes.replica import spools
+from colla.node.volumes.replication import chunk_transfer
+from colla.node.volumes.storage.store import RESERVE_BYTES
+from colla.node.volumes.uploads import request_bodies
+from colla.node.volumes.uploads.request_bodies import BlockExtractor, VolumeRequestPolicy
 
 FILM = randbytes(1_500_000)
 PHOTO = randbytes(200_000)
@@ -153,7 +156,7 @@ async def test_chunked_body_is_precopied_while_it_passes(
     group: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     program, _, b = group
-    monkeypatch.setattr(ingest, "LARGE_BODY_LAG_S", 3600.0)
+    monkeypatch.setattr(lag, "LARGE_BODY_LAG_S", 3600.0)
     client = await program.send(CHUNKED_PUT, b"2\r\n%b\r\n" % FILM[:2])
     assert await program.receive_body(FILM[:2] + b"\r\n")
     rest = b"%x\r\n%b\r\n0\r\n\r\n" % (len(FILM) - 2, FILM[2:])
@@ -237,7 +240,7 @@ async def test_upload_is_refused_at_its_head_unless_all_its_copies_fit(group: Gr
     if short == "primary":
         a.contributed_bytes = 3 * len(FILM)
     else:
-        a.volume_replica.get_quorum_room = lambda: len(FILM) - 1
+        a.volume_replica.room.get_quorum_room = lambda: len(FILM) - 1
     client = await program.send(put(len(FILM)), b"")
     assert (await client.read(999)).startswith(b"HTTP/1.1 507")
     await client.abort()
@@ -356,8 +359,8 @@ async def test_only_relaxed_reads_skip_the_gate_and_only_with_lag_and_a_lease(
     skips: bool,
 ) -> None:
     program, a, _ = group
-    monkeypatch.setattr(ingest, "BULK_LAG_S", 0.0)
-    monkeypatch.setattr(ingest, "CAPTURE_LAG_S", 0.0)
+    monkeypatch.setattr(lag, "BULK_LAG_S", 0.0)
+    monkeypatch.setattr(lag, "CAPTURE_LAG_S", 0.0)
     await a.feed()
     write = await program.sidecar.answer(*file(b"film", FILM[:written_bytes]))
     await eventually(lambda: a.acked[a.node].number == 2)
@@ -380,25 +383,29 @@ async def test_only_relaxed_reads_skip_the_gate_and_only_with_lag_and_a_lease(
     await client.abort()
 
 
-@pytest.mark.parametrize(("source", "lags"), [(b"album", True), (b"album/1", False)])
-async def test_only_a_rename_of_many_entries_makes_the_volume_lag(
-    group: Group, monkeypatch: pytest.MonkeyPatch, source: bytes, lags: bool
+@pytest.mark.parametrize("source", [b"album", b"album/1"])
+async def test_a_rename_of_any_size_is_a_small_write(
+    group: Group, monkeypatch: pytest.MonkeyPatch, source: bytes
 ) -> None:
     program, a, _ = group
-    monkeypatch.setattr(ingest, "BULK_LAG_S", 0.0)
+    monkeypatch.setattr(lag, "BULK_LAG_S", 0.0)
     await a.feed()
     photos = [FileEntry(b"album/%d" % number, FILE) for number in range(300)]
     await program.sidecar.send(FileEntry(b"album", DIRECTORY), *photos, ConsistencyPoint())
-    await program.sidecar.send(PathRename(b"moved", source), ConsistencyPoint())
+    await eventually(lambda: a.acked[a.node].number == 2)
+    program.sidecar.die()
+    await a.data.on_replica_ended(program.sidecar.replica)
+    server = await FakeServer.launch(a)
+    await server.rename(source, b"moved")
     await eventually(lambda: a.acked[a.node].number == 3)
-    assert (program.ingest.lag_since_s < math.inf) == lags
+    assert server.ingest.lag_since_s == math.inf
 
 
 async def test_volume_lags_until_a_standby_has_stored_a_renamed_directory(
     group: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     program, a, _ = group
-    monkeypatch.setattr(ingest, "BULK_LAG_S", 0.0)
+    monkeypatch.setattr(lag, "BULK_LAG_S", 0.0)
     await a.feed()
     first = await program.sidecar.answer(*file(b"photo", FILM[:9]))
     await eventually(lambda: a.acked[a.node].number == 2)

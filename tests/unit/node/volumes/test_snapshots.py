@@ -33,14 +33,15 @@ from colla.model.service import AllowedNodes, Service, SignedSpecification
 from colla.model.volume import VolumeReplicaStatus
 from colla.node.backups.committed_state import READ_CHANGES, CommittedStateReader
 from colla.node.links.peer_rpc import PeerRpc
-from colla.node.volumes import import_service
-from colla.node.volumes.import_service import IMPORT_FILES, ImportCall, ImportService
 from colla.node.volumes.snapshots.maintenance import SnapshotMaintenance
+from colla.node.volumes.snapshots.restore import VolumeRestore
 from colla.node.volumes.snapshots.retention import DAY_S, HOUR_S
 from colla.node.volumes.snapshots.rpc import MANAGE_VOLUME, READ_VOLUME, SnapshotRequest, VolumeRequest
 from colla.node.volumes.snapshots.service import SnapshotService
-from colla.node.volumes.snapshots.tar import SECRETS_FILE, VolumeArchive, write_archive
-from colla.node.volumes.snapshots.tree_stream import validated_changes
+from colla.node.volumes.transfer import import_service
+from colla.node.volumes.transfer.import_service import IMPORT_FILES, ImportCall, ImportService
+from colla.node.volumes.transfer.tar import SECRETS_FILE, VolumeArchive, write_archive
+from colla.node.volumes.transfer.tree_stream import validated_changes
 
 NOISE = Random(1).randbytes(3 << 20)
 ODD = b"data/\xff\n\\" + b"x" * 200
@@ -75,7 +76,9 @@ async def as_stream(changes):
 async def collect_tree(tree) -> dict:
     found = {}
     async for change in validated_changes(tree):
-        if isinstance(change, FileEntry):
+        if isinstance(change, FileEntry) and change.link:
+            found[change] = next(data for entry, data in found.items() if entry.path == change.link)
+        elif isinstance(change, FileEntry):
             content = found[change] = bytearray(change.size)
         else:
             start = change.first_page * PAGE_BYTES
@@ -157,7 +160,6 @@ async def test_handmade_tar_can_be_imported(tmp_path):
     found = {
         (entry.path, entry.uid, bytes(content))
         for entry, content in (await collect_tree(archive.read_tree())).items()
-        if not entry.path.startswith(b".colla")
     }
     archive.close()
     assert found == {
@@ -253,14 +255,14 @@ async def test_serving_node_enforces_authorization(asker, role, method, sent):
         ([encode(PathDeletion(b"data")), b""], "neither a file entry nor|unexpected PathDeletion"),
     ],
 )
-async def test_truncated_or_malformed_contents_and_inventories_are_errors(chunks, reason):
+async def test_truncated_or_malformed_contents_and_inventories_are_errors(chunks, reason, monkeypatch):
+    monkeypatch.setattr(VolumeRestore, "restore_tree", lambda _, tree, size_bytes: collect_tree(tree))
+
     async def upload():
         for chunk in chunks:
             yield chunk
 
-    rpc, _ = connect_to_primary(
-        b"anna", Role.MEMBER, Mock(replace=lambda _, tree, size_bytes: collect_tree(tree))
-    )
+    rpc, _ = connect_to_primary(b"anna", Role.MEMBER, Mock(open_existing=AsyncMock()))
     for method, sent in (
         (MANAGE_VOLUME, SnapshotRequest(b"wiki", "replace")),
         (READ_CHANGES, VolumeRequest(b"wiki")),

@@ -17,14 +17,13 @@ from colla.model.errors import CollaError
 from colla.model.ids import NodeId, short_id
 from colla.model.secret_encryption import decrypt_value
 from colla.node.links.peer_rpc import PeerRpc
-from colla.node.volumes.snapshots.entries import ServiceDefinition
+from colla.node.volumes.replica.snapshot_entries import ServiceDefinition
 from colla.node.volumes.snapshots.files import check_page, validate_subtree
 from colla.node.volumes.snapshots.held import may_restore, open_definition_keys
 from colla.node.volumes.snapshots.rpc import (
     CONFIRM_SNAPSHOT,
     DELETE_SNAPSHOT,
     DESCRIBE_SNAPSHOT,
-    IDLE_TIMEOUT_S,
     LIST_PATH,
     LIST_SNAPSHOTS,
     READ_PATH,
@@ -39,6 +38,7 @@ from colla.node.volumes.snapshots.rpc import (
     decode_tree,
 )
 from colla.node.volumes.snapshots.timeline import NodeReport, Timeline
+from colla.node.volumes.transfer.access import IDLE_TIMEOUT_S
 from colla.tasks import run_all
 
 log = logging.getLogger(__name__)

@@ -34,18 +34,20 @@ from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId, short_id
 from colla.model.secret_encryption import decrypt_value, unwrap_content_key
 from colla.model.service import Service
+from colla.node.links import LinkStream
 from colla.node.links.peer_rpc import PeerRpc
 from colla.node.objects import ObjectStore
 from colla.node.objects.service import ObjectService
-from colla.node.volumes import VolumeManager
-from colla.node.volumes.budget import count_available_bytes
-from colla.node.volumes.manager import ReadView
+from colla.node.volumes.replica.budget import count_available_bytes
+from colla.node.volumes.replica.read_view import ReadView
+from colla.node.volumes.replica.snapshot_entries import ServiceDefinition, SnapshotEntry
 from colla.node.volumes.snapshots import retention
 from colla.node.volumes.snapshots.archived import ArchivedHistory, load_archived
-from colla.node.volumes.snapshots.entries import ServiceDefinition, SnapshotEntry
 from colla.node.volumes.snapshots.files import ProgramFiles, SnapshotFiles, list_page, read_subtree
 from colla.node.volumes.snapshots.history import SnapshotHistory, VolumeHistory
 from colla.node.volumes.snapshots.key_values import KeyValueRecorder
+from colla.node.volumes.snapshots.managed_volumes import ManagedVolumes
+from colla.node.volumes.snapshots.restore import offer_snapshot
 from colla.node.volumes.snapshots.rpc import (
     CONFIRM_SNAPSHOT,
     DELETE_SNAPSHOT,
@@ -53,6 +55,7 @@ from colla.node.volumes.snapshots.rpc import (
     LIST_PATH,
     LIST_SNAPSHOTS,
     LISTED_MAX,
+    OFFER_SNAPSHOT,
     READ_PATH,
     READ_SNAPSHOT,
     DirectoryPage,
@@ -60,13 +63,15 @@ from colla.node.volumes.snapshots.rpc import (
     SnapshotListing,
     SnapshotQuery,
     SnapshotRef,
+    SnapshotResponse,
     SnapshotSummary,
-    authorize_request,
     encode_tree,
     may_manage,
 )
 from colla.node.volumes.snapshots.stateless import StatelessHistorySet
 from colla.node.volumes.snapshots.timeline import shorten_id
+from colla.node.volumes.snapshots.tunnel import serve_tunnel
+from colla.node.volumes.transfer.access import authorize_request
 
 log = logging.getLogger(__name__)
 
@@ -124,7 +129,7 @@ class HeldSnapshots:
         self,
         directory: Path,
         core: Callable[[], Core],
-        volumes: VolumeManager,
+        volumes: ManagedVolumes,
         objects: ObjectStore,
         object_service: ObjectService,
         rpc: PeerRpc,
@@ -149,6 +154,7 @@ class HeldSnapshots:
         rpc.register(LIST_SNAPSHOTS, self._list, authorize=rpc.require_member)
         rpc.register(DESCRIBE_SNAPSHOT, self._describe, authorize=self.find)
         rpc.register(READ_SNAPSHOT, self._send_tree, authorize=self.find)
+        rpc.register(OFFER_SNAPSHOT, self._offer, authorize=self.find)
         rpc.register(LIST_PATH, self._list_path, authorize=self.find)
         rpc.register(READ_PATH, self._send_path, authorize=self.find)
         rpc.register(DELETE_SNAPSHOT, self._delete_unprotected, authorize=self._authorize_deletion)
@@ -157,7 +163,7 @@ class HeldSnapshots:
     async def list_local(self) -> list[VolumeHistory]:
         """Return the volume replicas on this node that have snapshots, once all have been opened."""
         await self._opened.wait()
-        return self._volumes.list_histories()
+        return self._volumes.histories.list_histories()
 
     async def _list_held(self) -> list[HeldHistory]:
         volumes = await self.list_local()
@@ -180,7 +186,7 @@ class HeldSnapshots:
         """
         for held in await self._list_holding(ref):
             if isinstance(held, VolumeHistory):
-                await self._volumes.delete_snapshots(
+                await self._volumes.histories.delete(
                     ref.service, [ref.id], including_protected=including_protected
                 )
             else:
@@ -217,7 +223,7 @@ class HeldSnapshots:
         """Return whether a snapshot has this program or value. It may until all stores are open."""
         if not self._are_all_open or object_id in self.stateless.programs:
             return True
-        volumes = self._volumes.list_histories()
+        volumes = self._volumes.histories.list_histories()
         for history in (*volumes, *self.stateless.list_histories()):
             declared_bytes = history.values.get(object_id)
             if declared_bytes and 0 < self._core().holdings.get_size_bytes(object_id) <= declared_bytes:
@@ -374,6 +380,20 @@ class HeldSnapshots:
 
         return encode_tree(read_tree())
 
+    def _offer(
+        self, caller: NodeId, ref: SnapshotRef, inputs: AsyncIterator[bytes]
+    ) -> AsyncGenerator[bytes | SnapshotResponse, None]:
+        async def send(stream: LinkStream) -> SnapshotResponse:
+            held, entry = await self.find(caller, ref)
+            if entry.definition.specification.volume is None:
+                hint = "Run `colla snapshot ls` to find another one."
+                raise CollaError("no_volume", "The service had no volume at the time of that snapshot.", hint)
+            async with self._open_view(held, entry) as view:
+                await offer_snapshot(view.volume_replica, entry, stream)
+            return SnapshotResponse()
+
+        return serve_tunnel(inputs, send)
+
     async def _list_path(self, caller: NodeId, request: PathRequest) -> DirectoryPage:
         async with self._open_files(caller, request) as files:
             return await list_page(files, request)
@@ -389,7 +409,7 @@ class HeldSnapshots:
             async with held.open_view(entry) as view:
                 yield view
         else:
-            with self._volumes.read_version(held.service, entry.version) as view:
+            with self._volumes.get_history(held.service).read_version(entry.version) as view:
                 yield view
 
     @contextlib.asynccontextmanager

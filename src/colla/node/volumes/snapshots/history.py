@@ -10,12 +10,12 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterable
-from functools import partial
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -25,15 +25,16 @@ from colla.core.contract.effects import LocalEvent
 from colla.model.errors import CollaError
 from colla.model.ids import ObjectId, ServiceId, short_id
 from colla.model.volume import NO_POSITION, VolumeBranch, VolumePosition
-from colla.node.volumes.snapshots import retention
-from colla.node.volumes.snapshots.entries import (
+from colla.node.volumes.replica.read_view import ReadView
+from colla.node.volumes.replica.snapshot_entries import (
     HistoryRecord,
     ServiceDefinition,
     SnapshotEntry,
     compute_snapshot_id,
 )
-from colla.node.volumes.store import OldContent, VolumeStore, VolumeVersion
-from colla.node.volumes.volume_replica import StorageRole, VolumeReplica
+from colla.node.volumes.replica.volume_replica import StorageRole, VolumeReplica
+from colla.node.volumes.snapshots import retention
+from colla.node.volumes.storage.store import OldContent, VolumeStore, VolumeVersion
 
 log = logging.getLogger(__name__)
 
@@ -363,7 +364,7 @@ class SnapshotHistory(ABC):
         self, reason: SnapshotReason, version: VolumeVersion, definition: ServiceDefinition
     ) -> SnapshotEntry:
         snapshot_id = compute_snapshot_id(
-            self.service, version.position.number, version.totals.digest, definition
+            self.service, version.position.number, version.totals.digest, definition.fingerprint
         )
         clock_s = self.clock_s if self.entries else 0.0
         return SnapshotEntry(snapshot_id, reason, False, time.time(), clock_s, version, definition)
@@ -482,6 +483,19 @@ class VolumeHistory(SnapshotHistory):
         if not self.is_saved or (current.entries and is_clock_due):
             await self.volume_replica.save_history(self.clock_s)
 
+    @contextlib.contextmanager
+    def read_version(self, version: VolumeVersion) -> Iterator[ReadView]:
+        """Provide a read-only view of a snapshot's version, which stays readable in the context.
+
+        Raises:
+            CollaError: `not_found` if the snapshot is gone. Reading its remains would look like corruption.
+        """
+        if all(entry.version != version for entry in self.entries):
+            hint = "Run `colla snapshot ls` to find another one."
+            raise CollaError("not_found", "The node no longer has this snapshot.", hint)
+        with self.volume_replica.pinned(version):
+            yield ReadView(self.volume_replica, version)
+
     # -- taking snapshots -----------------------------------------------------------------------------------
 
     def before_advance(self, successor: VolumeVersion) -> None:
@@ -575,7 +589,7 @@ class VolumeHistory(SnapshotHistory):
         if not volume_replica.exists:
             return {}
         numbers = {*volume_replica.held_versions, *(entry.version.number for entry in self.entries)}
-        return await volume_replica.run(partial(volume_replica.store.measure_old_content, numbers))
+        return await volume_replica.measure_old_content(numbers)
 
     async def measure_state(self) -> retention.HistoryState:
         """Return the result of `build_state` with a new measurement."""
@@ -615,7 +629,8 @@ class VolumeHistory(SnapshotHistory):
         )
         self._measured_entries = state.entries
         self._measured_inputs = inputs
-        self._measure_again_s = began_s + min((self._boot_s() - began_s) / MEASURE_SHARE, MEASURE_PAUSE_MAX_S)
+        ended_s = self._boot_s()
+        self._measure_again_s = ended_s + min((ended_s - began_s) / MEASURE_SHARE, MEASURE_PAUSE_MAX_S)
         return self.space
 
     async def measure_freed_bytes(self, ids: Collection[str]) -> int:

@@ -1,0 +1,343 @@
+"""One running program's writes to its volume, and the output gate that holds its responses.
+
+A session (`session.py`) stores the writes. This module has what outlasts the session's connections.
+
+Invariants:
+- Changes are accepted only while this node is primary, and never again once the volume has reached a state
+  that this replica did not write.
+- A consistency point gets the next segment number, unless it changes nothing that is replicated.
+- During a trial (`trial.py`), no version is committed.
+- While this node has no room for a write, no barrier completes. That is no failure of the volume replica.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Callable
+from functools import partial
+
+from colla.capture.protocol import CaptureStatus
+from colla.core.contract.effects import LocalEvent
+from colla.core.contract.events import ReplicaProgressed, WriteAcknowledged
+from colla.model.errors import CollaError
+from colla.model.ids import ReplicaId
+from colla.model.volume import VolumeBlocker
+from colla.node.volumes.ingest.barriers import FlushBarriers
+from colla.node.volumes.ingest.import_channel import ImportChannel
+from colla.node.volumes.ingest.lag import LagTracker
+from colla.node.volumes.ingest.sidecar_socket import SidecarLiveness
+from colla.node.volumes.ingest.trial import ReleaseMarker, VolumeTrial, read_marker
+from colla.node.volumes.ingest.write_allowance import AllowanceSender
+from colla.node.volumes.replica import invariants
+from colla.node.volumes.replica.progress_meter import ProgressMeter
+from colla.node.volumes.replica.volume_replica import VolumeReplica
+from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
+
+GATE_CLOSED_S_MAX = 15
+"""How long a response waits at a closed output gate. This is longer than removing a dead voter takes."""
+NOTICE_INTERVAL_S = 60.0
+NO_ROOM = "the nodes that store the volume have no room for the service's latest writes"
+GATE_POLL_S = 0.25
+SUPERSEDED = VolumeBlocker("overwritten")
+
+
+class VolumeOverLimitError(CollaError):
+    """The program's writes were not saved, because they exceed the volume's size or its nodes' room."""
+
+
+class ChangeIngest:
+    """Holds one replica's responses until its writes are replicated, from its launch until after its exit.
+
+    Args:
+        transfer: Pre-copies background files, and leads to this node's stored copy of the volume.
+        trial: The trial to which the replica belongs, until it has been committed.
+    """
+
+    def __init__(self, transfer: ChunkTransfer, replica: ReplicaId, trial: VolumeTrial | None = None) -> None:
+        volume_replica = transfer.volume_replica
+        self.volume_replica = volume_replica
+        self.transfer = transfer
+        self.replica = replica
+        self.trial = trial
+        self.is_withholding = trial is not None
+        """Whether the session completes barriers without committing the writes, because of the trial."""
+        self.barriers = FlushBarriers(volume_replica)
+        self.lag = LagTracker(volume_replica, self.barriers)
+        self.liveness = SidecarLiveness()
+        self.allowance = AllowanceSender(volume_replica)
+        self.launch_meter = ProgressMeter(partial(volume_replica.context.post, ReplicaProgressed(replica)))
+        self.capture_status: CaptureStatus | None = None
+        self.sidecar_bytes_max = 0
+        """The limit that the connected sidecar enforces, or 0 if it has not reported one."""
+        self.imports = ImportChannel(volume_replica)
+        """The channel of the current connection, which is usable while `sidecar_bytes_max` is set."""
+        self.rejection: str | None = None
+        """Why no write of the replica can ever be stored again, so that it must be killed."""
+        self.finished = False
+        """Whether the replica has exited and no more changes will arrive."""
+        self.replacement_search = asyncio.Lock()
+        """Lets one upload at a time search the store for the file that it replaces, so that writes go on."""
+        self.write_request_s = -math.inf
+        """When the program last received an HTTP request that may write, in seconds of `time.monotonic()`."""
+        self._generation = volume_replica.generation
+        self._startup_barrier = 0
+        self._acknowledged_segment = volume_replica.head.position.number
+        self._last_notice_s = float("-inf")
+
+    @property
+    def superseded(self) -> bool:
+        """Whether the running program's files are outdated, because the volume was changed from elsewhere.
+
+        That happens if another node wrote to the volume, or if it was restored, deleted or found corrupt,
+        after this object was created. The program's writes are then no longer accepted, and its responses are
+        not released.
+        """
+        return self._generation != self.volume_replica.generation or self.rejection is not None
+
+    def reject(self, reason: str) -> None:
+        """Release no more of the replica's output, and have it killed. `reason` is a sentence fragment."""
+        self.rejection = reason
+        self.barriers.fail_pending(reason)
+
+    def on_resumed(self) -> None:
+        """Note that this node has become primary. The writes that it found are not this replica's."""
+        self._acknowledged_segment = self._acknowledged_segment or self.volume_replica.head.position.number
+
+    def on_replica_ready(self) -> None:
+        """Note that the program has finished starting, and ask for its writes so far to be captured.
+
+        The node counts the writes that were acknowledged to clients, to report what a failover may have lost.
+        These startup writes are excluded from that count. Nothing happens if a response has already requested
+        a capture.
+        """
+        self.liveness.expects_heartbeats = True
+        self.allowance.close_reserve(self)
+        if not self.barriers.requested:
+            self._startup_barrier = self.barriers.request()
+
+    def on_barrier_ack(self, number: int, problem: str = "") -> None:
+        """Take the answer to a barrier like `FlushBarriers.on_ack`, and wake those who wait for it."""
+        self.barriers.on_ack(number, problem)
+        if not problem:
+            self.volume_replica.room.end_refusal()
+            if number == self._startup_barrier:
+                self._acknowledged_segment = self.barriers.segment
+        self.volume_replica.notify_waiters()
+
+    def on_status(self, status: CaptureStatus) -> None:
+        """Take a report on the capture, and tell the node's owner of a new error."""
+        if status.error and (self.capture_status is None or status.error != self.capture_status.error):
+            self.notify_owner(status.error)
+        self.capture_status = status
+
+    def notify_owner(self, text: str) -> None:
+        """Publish a problem of the capture, at most once in `NOTICE_INTERVAL_S`."""
+        context = self.volume_replica.context
+        if context.boot_s() - self._last_notice_s >= NOTICE_INTERVAL_S:
+            self._last_notice_s = context.boot_s()
+            context.notify(LocalEvent("volume_capture_failed", text, self.volume_replica.service))
+
+    async def commit_trial(self, marker: ReleaseMarker) -> None:
+        """Store all changes of the trial together with `marker`, and wait until a quorum has them.
+
+        Raises:
+            CollaError: `volume_unavailable`, like `wait_replicated`. The changes may then have been stored.
+        """
+        assert self.trial is not None
+        await self.wait_captured()  # No earlier consistency point may get the marker.
+        self.trial.marker = marker
+        self.volume_replica.notify_waiters()
+        await wait_at_gate(
+            self.volume_replica,
+            self._generation,
+            lambda: not self.is_withholding or self.barriers.has_exited or self.finished,
+        )
+        await self.wait_for_release()
+        if await read_marker(self.volume_replica) != marker:
+            raise CollaError("volume_unavailable", "the service exited before its writes were stored")
+        self.trial = None
+        self.volume_replica.notify_waiters()
+
+    # -- output gate ----------------------------------------------------------------------------------------
+
+    async def wait_for_trial(self) -> None:
+        """Wait until the program's trial is committed, if it has one that holds its output.
+
+        Raises:
+            CollaError: `volume_unavailable` if the trial ends in another way.
+        """
+        if self.trial is not None and self.trial.holds_output:
+            await wait_at_gate(self.volume_replica, self._generation, lambda: not self.trial or self.finished)
+            if self.trial:
+                raise CollaError("volume_unavailable", "the new version did not pass its release")
+
+    def find_gate_blocker(self) -> VolumeBlocker | None:
+        """Return why the running program must not get requests or send responses now, or None if it may.
+
+        Traffic is blocked while this node has no valid lease as the volume's primary, or after the volume was
+        changed from elsewhere, because the program could then answer from outdated data.
+        """
+        return self.volume_replica.gate.find_blocker(self.volume_replica.context.boot_s()) or (
+            SUPERSEDED if self.superseded else None
+        )
+
+    @property
+    def barrier_age_s(self) -> float:
+        """How long the oldest pending flush barrier has been waiting, in seconds, or 0 if there is none."""
+        return self.barriers.age_s
+
+    @property
+    def lacks_room(self) -> bool:
+        """Whether the program has written more than this node or a quorum could store."""
+        return self.volume_replica.room.has_refused or self.volume_replica.room.is_quorum_full
+
+    @property
+    def is_over_limit(self) -> bool:
+        """Whether the program's files exceed the volume's size or its nodes' room, so no write is saved."""
+        return self.lacks_room or bool(self.capture_status and self.capture_status.code == "over_limit")
+
+    @property
+    def lag_since_s(self) -> float:
+        """When the current lag began, in seconds of `time.monotonic()`, or infinity if there is none.
+
+        A volume that is over its limit lags until it fits again, and counts as having always lagged, because
+        a read that waited for it would fail.
+        """
+        return -math.inf if self.is_over_limit else self.lag.since_s
+
+    def on_large_body(self) -> None:
+        """Note that the program is receiving a large request body right now."""
+        self.lag.on_large_body()
+
+    async def prepare_write(self, size_bytes: int, deletion: object | None = None) -> None:
+        """Renew a short allowance before a request reaches the program. A `deletion` opens the reserve."""
+        admitted_bytes = sum(spool.reserved_bytes for spool in self.volume_replica.spools)
+        if self.allowance.is_short_of(max(size_bytes, admitted_bytes)):
+            if deletion is not None:
+                self.allowance.open_reserve(deletion)
+            with contextlib.suppress(CollaError):  # The output gate reports the same to the client.
+                await self.volume_replica.room.measure_room()
+                self.allowance.update()
+                await self.wait_captured()  # The allowance reaches the server before this barrier.
+
+    async def wait_for_release(self, *, exempt_before_s: float = -math.inf) -> None:
+        """Call `wait_replicated`, and halt the volume replica if it returns early. All output passes here."""
+        volume_replica = self.volume_replica
+        with self.barriers.ledger.hold(volume_replica.context.boot_s()) as output:
+            await self.wait_replicated(exempt_before_s=exempt_before_s)
+        with volume_replica.halt_on_violation():
+            synced = volume_replica.synced.position
+            invariants.check_release(
+                output, volume_replica.gate, synced, is_relaxed_read=exempt_before_s > -math.inf
+            )
+
+    async def wait_replicated(self, *, exempt_before_s: float = -math.inf) -> None:
+        """Wait until a quorum of the volume's nodes stores all file changes that the program has made.
+
+        The caller holds back a response of the program until then, so that a failover cannot lose data that a
+        client has seen.
+
+        Args:
+            exempt_before_s: A valid lease is enough during a lag that began before this time of
+                `time.monotonic()`. This is only for reads (`relaxed_reads.py`).
+
+        Raises:
+            CollaError: `volume_unavailable` if this node stops being primary or the writes cannot be stored.
+        """
+        volume_replica = self.volume_replica
+
+        def may_skip() -> bool:
+            is_exempt = exempt_before_s > -math.inf and self.lag_since_s < exempt_before_s
+            return is_exempt and not volume_replica.gate.lost and not self.find_gate_blocker()
+
+        if may_skip() or not await self.wait_captured(may_skip):
+            return
+        number = self.barriers.segment
+
+        def is_committed() -> bool:
+            return volume_replica.gate.confirmed >= number and not self.find_gate_blocker()
+
+        while not is_committed() or volume_replica.gate.lost:
+            if may_skip():
+                return
+            if self.rejection is not None:
+                raise CollaError("volume_unavailable", self.rejection)
+            await wait_at_gate(
+                volume_replica, self._generation, lambda: is_committed() or may_skip() or bool(self.rejection)
+            )
+        if number > self._acknowledged_segment:
+            self._acknowledged_segment = number
+            volume_replica.context.post(WriteAcknowledged(volume_replica.service))
+
+    async def wait_captured(self, may_skip: Callable[[], bool] = lambda: False) -> bool:
+        """Wait until this node's store has all file changes that the program has made, and return True.
+
+        Return False as soon as `may_skip` is true. Raises `CollaError` like `wait_replicated`.
+        """
+        barrier = self.barriers.request()
+        if self.rejection is not None:
+            self.barriers.fail_pending(self.rejection)
+
+        def is_answered() -> bool:
+            return self.barriers.is_answered(barrier) or self.finished
+
+        while not is_answered():
+            if may_skip():
+                return False
+            await wait_at_gate(
+                self.volume_replica, self._generation, lambda: is_answered() or may_skip(), needs_quorum=False
+            )
+        if self.barriers.completed < barrier and not self.barriers.has_exited:
+            if self.is_over_limit and may_skip():
+                return False
+            if self.barriers.failed < barrier:
+                raise CollaError("volume_unavailable", "the service exited before its writes were stored")
+            error_type = VolumeOverLimitError if self.is_over_limit else CollaError
+            raise error_type("volume_unavailable", self.barriers.problem)
+        return True
+
+
+async def wait_at_gate(
+    volume_replica: VolumeReplica,
+    generation: int,
+    predicate: Callable[[], bool],
+    *,
+    needs_quorum: bool = True,
+) -> None:
+    """Wait until `predicate` is true, but fail if this node may no longer answer as the volume's primary.
+
+    It is used to wait for writes to be captured or replicated before they are acknowledged.
+
+    Args:
+        volume_replica: This node's stored copy of the volume.
+        generation: The value of `volume_replica.generation` when the caller began. That counter changes when
+            the data is replaced by a state that was not written here.
+        needs_quorum: Whether `predicate` depends on the standbys.
+
+    Raises:
+        VolumeOverLimitError: The standbys that are needed have no room for the newest state.
+        CollaError: `volume_unavailable` if the primary lease is lost, the data is replaced, or this node has
+            been forbidden to send responses for 15 seconds, for example for lack of a quorum.
+    """
+    reason: VolumeBlocker | None = None
+    closed_s = 0.0
+
+    def decided() -> bool:
+        nonlocal reason
+        if volume_replica.generation != generation or volume_replica.gate.lost:
+            reason = volume_replica.gate.blocker or SUPERSEDED
+        return bool(reason) or predicate()
+
+    while not reason and not await volume_replica.wait_until(decided, GATE_POLL_S):
+        size_bytes = volume_replica.head.totals.size_bytes
+        is_refused = volume_replica.room.quorum_room.is_refusing(volume_replica.authorized_peers, size_bytes)
+        if needs_quorum and is_refused and volume_replica.room.is_quorum_full and not predicate():
+            raise VolumeOverLimitError("volume_unavailable", NO_ROOM)
+        blocker = volume_replica.gate.find_blocker(volume_replica.context.boot_s())
+        closed_s = closed_s + GATE_POLL_S if blocker else 0
+        if closed_s >= GATE_CLOSED_S_MAX:
+            reason = blocker
+    if reason:
+        raise CollaError("volume_unavailable", reason.describe())

@@ -1,0 +1,494 @@
+"""One volume replica as seen from the event loop: its role, its versions and the tasks that use them.
+
+Store operations run in order on one thread. Syncing runs on a second thread, so that one fsync covers all
+writes made during the previous one (group commit) and replication does not wait for it.
+
+Invariants:
+- Everything that changes the volume on behalf of a peer or a replica runs in `fenceable_tasks`, and `fence`
+  cancels these before anything else happens.
+- A version is read only while it is `pinned`.
+- A position is reported only after it is `synced`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+
+from colla.capture.protocol import MalformedMessageError
+from colla.core.contract.effects import LocalEvent
+from colla.core.contract.events import (
+    SegmentStored,
+    VolumeContentsChanged,
+    VolumeDiskStallChanged,
+    VolumeInvariantViolated,
+    VolumeReplicaFailed,
+)
+from colla.core.volumes.invariants import VolumeInvariantError
+from colla.model.errors import CollaError
+from colla.model.ids import NodeId, ServiceId, short_id
+from colla.model.volume import (
+    BRANCHES_REPORTED_MAX,
+    NO_VOLUME_BALLOT,
+    GateState,
+    VolumeBlocker,
+    VolumeBranch,
+    VolumeContents,
+)
+from colla.node.storage.durable_files import path_exists
+from colla.node.volumes.replica import invariants
+from colla.node.volumes.replica.budget import NO_SPACE, NodeBudget
+from colla.node.volumes.replica.context import StorageRole as StorageRole
+from colla.node.volumes.replica.context import VolumeContext as VolumeContext
+from colla.node.volumes.replica.maintenance import ReplicaMaintenance
+from colla.node.volumes.replica.retained_versions import RetainedVersions
+from colla.node.volumes.replica.room import ReplicaRoom
+from colla.node.volumes.replica.scrubber import StoreScrubber
+from colla.node.volumes.replica.snapshot_entries import HistoryRecord
+from colla.node.volumes.replica.spools import Spool
+from colla.node.volumes.storage.store import (
+    EMPTY_VERSION,
+    CorruptPageError,
+    CorruptStoreError,
+    NoRoomError,
+    OldContent,
+    PageKey,
+    VolumeStore,
+    VolumeVersion,
+    translate_store_errors,
+)
+from colla.node.watchdog import ROUND_S, WatchedThread, probe_disk
+from colla.tasks import BackgroundTasks, spawn_awaited
+from colla.volume_fs.rows import STORE_FILE as STORE_FILE
+
+log = logging.getLogger(__name__)
+
+CORRUPT_STORE_FILE = "corrupt.db"
+LAST_COPY_FILES = "damaged-*.db"
+"""Corrupt stores that no other node could replace. Unlike `CORRUPT_STORE_FILE`, they never give way."""
+LIVE_DIRECTORY = "live"
+"""Holds the plain files of the fallback. With a mount, it is empty, and the running replica locks it."""
+RECENT_S = 20.0
+"""How long a recent version is retained."""
+GIVE_WAY_S = 1.0
+"""How long a message of low priority waits for writes. The limit lets a move end under constant load."""
+HALTED = VolumeBlocker("halted")
+
+T = TypeVar("T")
+SESSION_ERRORS = (OSError, MalformedMessageError, CollaError)
+"""The errors that end a session: network failures, timeouts, protocol violations and disk failures."""
+
+
+def rename_store(path: Path, target: Path) -> None:
+    """Rename a closed store with its log and the log's index, which a server may still have mapped."""
+    # The file goes first, because without its log it could pass for an intact store of an earlier time.
+    for suffix in ("", "-wal", "-shm"):
+        with contextlib.suppress(FileNotFoundError):
+            path.with_name(path.name + suffix).replace(target.with_name(target.name + suffix))
+
+
+class VolumeReplica(RetainedVersions):
+    """This node's stored copy of one service's volume.
+
+    Methods that access the disk raise `CollaError`.
+    """
+
+    def __init__(
+        self, service: ServiceId, directory: Path, context: VolumeContext, budget: NodeBudget
+    ) -> None:
+        """Create the object without touching the disk."""
+        super().__init__()
+        self.service = service
+        self.directory = directory
+        self.context = context
+        self.role = StorageRole.FENCED
+        self.ballot = NO_VOLUME_BALLOT
+        self.low_priority: NodeId | None = None
+        self.authorized_peers: tuple[NodeId, ...] = ()
+        """The nodes that the core last authorized. No other node receives any data."""
+        self.gate = GateState()
+        self.violation: VolumeInvariantViolated | None = None
+        """The report of a violated invariant, after which it stays fenced and its gate stays closed."""
+        self.generation = 0
+        """How many times the volume has changed to a state that no local replica wrote."""
+        self.unrepaired = 0
+        """How many times a corrupt page could not be fetched from any other node."""
+        self.needs_comparison = False
+        """Whether a segment failed to apply. The fault may be local, and a full comparison would find it."""
+        self.fenceable_tasks = BackgroundTasks()
+        self.write_lock = asyncio.Lock()
+        """Held by the one task that may use the store's open version."""
+        self.before_advance: Callable[[VolumeVersion], None] = lambda successor: None
+        """Is called with each committed version, while `head` is still the one before."""
+        self.on_commit: Callable[[VolumeVersion, VolumeVersion], None] = lambda before, head: None
+        """Is called on the store's thread when the program's writes have become a version."""
+        self.repair_page: Callable[[PageKey], Awaitable[bool]] = lambda page: asyncio.sleep(0, False)
+        """Replaces a corrupt page with another node's copy, and returns whether it could."""
+        self.budget = budget
+        self.room = ReplicaRoom(self)
+        self.scrubber = StoreScrubber(self)
+        self.spools: list[Spool] = []
+        self.staged_s = -math.inf
+        """When chunks were last staged, in seconds of `time.monotonic()`."""
+        self._store: VolumeStore | None = None
+        self._thread = WatchedThread("volume")
+        self._sync_thread = WatchedThread("volume-sync")
+        self._maintenance = ReplicaMaintenance(self)
+        self._open_lock = asyncio.Lock()
+        self._history_lock = asyncio.Lock()
+        self._collection_lock = asyncio.Lock()
+        self._corrupt = False
+
+    async def give_way_to_writes(self, node: NodeId) -> None:
+        """If the transfer to `node` has low priority, wait briefly until all writes are replicated."""
+        if node == self.low_priority and self.role is StorageRole.PRIMARY:
+            await self.wait_until(lambda: self.gate.confirmed >= self.head.position.number, GIVE_WAY_S)
+
+    # -- the disk -------------------------------------------------------------------------------------------
+
+    @property
+    def exists(self) -> bool:
+        """Whether this node's database file for the volume is open and not known to be corrupt.
+
+        It is False before `open` is called, even if the file is on disk.
+        """
+        return self._store is not None and not self._corrupt
+
+    @property
+    def store(self) -> VolumeStore:
+        """The open store, for use inside `run`. Raises `CollaError` (`no_data`) if there is none."""
+        if self._store is None:
+            raise CollaError(
+                "no_data",
+                "This node has no replica of the volume.",
+                "Run `colla volume inspect` to see which nodes have one.",
+            )
+        return self._store
+
+    @property
+    def disk_bytes(self) -> int:
+        """The disk space that the store file uses."""
+        return store.used_bytes if (store := self._store) else 0
+
+    @property
+    def contents(self) -> VolumeContents:
+        """A summary of this copy of the volume, which the node uses in elections and status reports.
+
+        It gives the last batch of writes that is flushed to disk, the sizes of the data and of the database,
+        and the most recent branches that are on disk.
+        """
+        reported = self.branches[-BRANCHES_REPORTED_MAX:]
+        synced = self.synced
+        space = self.budget.usage.volumes.get(self.service, NO_SPACE)
+        return VolumeContents(
+            synced.position,
+            synced.totals.size_bytes,
+            self.disk_bytes,
+            synced.written_ms,
+            reported,
+            reclaimable_bytes=space.reclaimable_bytes + space.staged_bytes,
+            plain_bytes=space.plain_bytes,
+            space=self.room.classify_space(),
+        )
+
+    async def run(self, work: Callable[[], T]) -> T:
+        """Run the blocking function `work` on the thread of the volume's database, and return its result.
+
+        If it hits a corrupt page, that page is fetched from another node and `work` is run again. If the
+        database's structure is corrupt, this copy is taken out of service and reported to the node's state
+        machine.
+
+        Raises:
+            CollaError: The corruption could not be repaired, or the disk failed.
+        """
+        repaired = None
+        while True:
+            try:
+                return await self._run_on(self._thread, work)
+            except CorruptPageError as corruption:
+                if corruption.page == repaired or not await self.repair_page(corruption.page):
+                    self.report_unrepaired(corruption)
+                    raise
+                repaired = corruption.page
+            except CorruptStoreError as error:
+                if not self._corrupt:
+                    self._corrupt = True
+                    self.fence()
+                    self._reset_versions(EMPTY_VERSION)
+                    self.generation += 1
+                    self.context.post(VolumeReplicaFailed(self.service, error.message, corrupted=True))
+                raise
+
+    def report_unrepaired(self, corruption: CorruptPageError) -> None:
+        """Count a page that no other node could supply, and tell the node's owner of the first one."""
+        if not self.unrepaired:
+            self.context.notify(LocalEvent("volume_corrupt", str(corruption), self.service))
+        self.unrepaired += 1
+        self.notify_waiters()
+
+    async def write(self, work: Callable[[int], T]) -> T:
+        """Like `run`, within the node's budget. See `ReplicaRoom.write`."""
+        return await self.room.write(work)
+
+    async def _run_on(self, thread: WatchedThread, work: Callable[[], T]) -> T:
+        with translate_store_errors(self.directory):
+            return await thread.run(work)
+
+    async def wait_for_disk(self) -> None:
+        """Wait until the volume's disk has completed a new sync, or has refused it."""
+        await self._sync_thread.run(partial(probe_disk, self.directory))
+
+    async def watch_disk(self) -> None:
+        """Tell the core whenever the store's disk or one of its threads stalls or recovers. Never returns."""
+        was_stalled = False
+        while True:
+            await asyncio.sleep(ROUND_S)
+            self._thread.sample()
+            self._sync_thread.sample()
+            is_stalled = self._thread.is_stalled or self._sync_thread.is_stalled
+            # A stall is reported in every round, because the core forgets it when it restarts.
+            if is_stalled or was_stalled:
+                self.context.post(VolumeDiskStallChanged(self.service, is_stalled))
+            was_stalled = is_stalled
+
+    async def open(self, *, create: bool) -> None:
+        """Open the volume's database file and start its background syncing, cleanup and verification.
+
+        This does nothing if that has already happened. A corrupt file is renamed and reported to the node's
+        state machine, and then counts as missing. A missing file is created only if `create` is set.
+        Otherwise `exists` stays False.
+        """
+
+        def open_store() -> None:
+            # A crash may have interrupted the renaming.
+            if self._corrupt or not path_exists(self.directory / STORE_FILE):
+                rename_store(self.directory / STORE_FILE, self.directory / CORRUPT_STORE_FILE)
+                self._corrupt = False
+            if create or path_exists(self.directory / STORE_FILE):
+                self._store = self._open_store()
+
+        async with self._open_lock:
+            if self.exists and self._maintenance.is_running:
+                return
+            await self.close()
+            try:
+                await self.run(open_store)
+            except CorruptStoreError:
+                await self.run(open_store)
+            if self.exists:
+                self._reset_versions(self.store.metadata.head)
+                self._maintenance.start(self.scrubber)
+
+    def _open_store(self) -> VolumeStore:
+        """Open the store and read its history, which must be known before anything can collect garbage."""
+        store = VolumeStore(self.directory / STORE_FILE)
+        try:
+            self.history = store.load_history(HistoryRecord())
+        except BaseException:
+            store.close()
+            raise
+        self.synced_history = self.history
+        self._written_history = self.history
+        return store
+
+    async def close(self) -> None:
+        """Stop background maintenance and close the store file."""
+
+        def close_store() -> None:
+            store = self._store
+            self._store = None
+            if store is not None:
+                store.close()
+
+        self._maintenance.is_running = False
+        await self._maintenance.tasks.cancel_and_wait()
+        await self._run_on(self._sync_thread, lambda: None)
+        await self.run(close_store)
+        self._reset_versions(EMPTY_VERSION)
+
+    # -- fencing --------------------------------------------------------------------------------------------
+
+    def fence(self) -> None:
+        """Immediately stop this copy of the volume from acting as a primary or a standby.
+
+        The tasks that accept writes or replicate are canceled, and no peer is authorized anymore. The stored
+        data is kept. The copy stays inactive until the node's state machine gives it a new role.
+        """
+        self.role = StorageRole.FENCED
+        self.ballot = NO_VOLUME_BALLOT
+        self.authorized_peers = ()
+        self.room.end_refusal()
+        self.fenceable_tasks.cancel()
+        self.notify_waiters()
+
+    @contextlib.contextmanager
+    def halt_on_violation(self) -> Iterator[None]:
+        """Stop this volume replica until the node restarts if a check in the context fails.
+
+        Raises:
+            CollaError: `volume_unavailable` in that case, so that the caller acknowledges nothing.
+        """
+        try:
+            yield
+        except VolumeInvariantError as error:
+            if self.violation is None:
+                log.error(
+                    "volume of %s: invariant violated: %s", short_id(self.service), error, stack_info=True
+                )
+                self.violation = VolumeInvariantViolated(self.service, str(error))
+                self.gate = GateState(blocker=HALTED, lost=True)
+                self.fence()
+                self.context.post(self.violation)
+            raise CollaError("volume_unavailable", HALTED.describe()) from error
+
+    async def refresh_and_sync(self) -> None:
+        """Reload `head`, the newest version, from the volume's database, and flush that version to disk.
+
+        `head` can be out of date if a task was canceled while the database thread was committing for it. This
+        does nothing if the database is not open.
+        """
+        if self.exists:
+            self.advance(await self.run(lambda: self.store.metadata.head))
+            await self.sync()
+
+    def on_session_failed(self, error: Exception) -> None:
+        """Handle the error that ended a replication or change capture connection.
+
+        After a disk error, this stops all writes and replication, reports the failure and discards
+        uncommitted changes. Other errors are ignored, and so is a lack of room.
+        """
+        if isinstance(error, NoRoomError):
+            return
+        if isinstance(error, CollaError) and error.code in ("disk_full", "disk_failed", "unreadable"):
+            if self.role is not StorageRole.FENCED:
+                self.context.post(VolumeReplicaFailed(self.service, str(error)))
+            self.fence()
+            if self.exists:
+                # Submit this now, so that it runs before any later store operation.
+                spawn_awaited(self._thread.run(partial(self._discard_uncommitted, self.store)))
+
+    def _discard_uncommitted(self, store: VolumeStore) -> None:
+        try:
+            with translate_store_errors(self.directory):
+                store.discard()
+        except CollaError as error:
+            log.warning("volume of %s: cannot discard uncommitted changes: %s", short_id(self.service), error)
+
+    # -- versions -------------------------------------------------------------------------------------------
+
+    def advance(self, head: VolumeVersion, *, is_synced: bool = False) -> None:
+        """Record that the volume's database has committed `head` as its newest version, and wake waiters.
+
+        The previous version stays readable for a short time, for peers that lag behind. If the contents
+        changed and were not written here as primary, `generation` is incremented, which marks a program that
+        runs here as out of date. Nothing happens if `head` is already the newest version. `is_synced` says
+        that the store has been synced since that commit.
+        """
+        if head.position != self.head.position and self.role is not StorageRole.FENCED:
+            with self.halt_on_violation():
+                invariants.check_new_head(self.head.position, head.position, self.ballot)
+        if head != self.head:
+            self.before_advance(head)
+            ballot = self.head.position.ballot
+            written_here = ballot == head.position.ballot and ballot.node == self.context.node
+            if head.totals != self.head.totals and not written_here:
+                self.generation += 1
+            self._recent.append((time.monotonic(), self.head))
+            self.head = head
+            if is_synced:
+                self.synced = head
+            self.notify_waiters()
+
+    async def sync(self) -> None:
+        """Flush the volume's newest version to disk, unless that has already happened.
+
+        If this node wrote it as the current primary, the node's state machine is told, so that this copy
+        counts toward the quorum.
+        """
+        head = self.head
+        if head != self.synced:
+            await self._sync_store()
+            self.synced = head if self.exists else EMPTY_VERSION
+            if self.role is StorageRole.PRIMARY and head.position.ballot == self.ballot:
+                self.context.post(SegmentStored(self.service, self.context.node, head.position))
+            self.notify_waiters()
+
+    async def _sync_store(self) -> None:
+        sync = self.store.sync
+        try:
+            await self._run_on(self._sync_thread, sync)
+        except CollaError as error:
+            self.on_session_failed(error)
+            self._maintenance.stop()  # The next effect then opens the store again.
+            raise
+
+    # -- snapshots -----------------------------------------------------------------------------------------
+
+    @property
+    def branches(self) -> tuple[VolumeBranch, ...]:
+        """The branches that are durably stored, oldest first."""
+        entries = self.synced_history.entries if self.exists else ()
+        return tuple(entry.branch for entry in entries if entry.branch)
+
+    async def save_history(self, clock_s: float) -> None:
+        """Durably store `history` and the volume's clock, and tell the core if the branches have changed."""
+
+        def write() -> HistoryRecord:
+            history = self.history
+            self.store.set_history(None if history is self._written_history else history, clock_s)
+            self._written_history = history
+            return history
+
+        async with self._history_lock:
+            branches = self.branches
+            written = await self.run(write)
+            await self._sync_store()
+            if written is self._written_history:  # The store may have been reopened meanwhile.
+                self.synced_history = written
+            if branches != self.branches:
+                self.context.post(VolumeContentsChanged(self.service, self.contents))
+
+    # -- garbage collection ---------------------------------------------------------------------------------
+
+    async def collect_garbage(self, *, including_staged: bool = False) -> None:
+        """Free the disk space of versions that are no longer in use, and optionally of all staged chunks."""
+
+        def collect(wanted: set[int]) -> bool:
+            newest = max(wanted)
+            # A list that was being written just now may name a version that `history` has already lost.
+            written = {min(entry.version.number, newest) for entry in self._written_history.entries}
+            return self.store.collect_garbage(wanted | written, including_staged=including_staged)
+
+        has_more = True
+        while has_more:
+            # Callers with different sets of versions would keep undoing each other's progress.
+            async with self._collection_lock:
+                has_more = await self.run(partial(collect, self.versions_in_use))
+
+    async def measure_old_content(self, numbers: set[int]) -> OldContent:
+        """Estimate the space of what the head lacks, by its holders among `numbers`, in short steps."""
+        async with self._collection_lock:
+            store = self.store
+            meter = await self.run(partial(store.begin_measurement, numbers))
+            while (sizes := await self.run(lambda: meter.step() if store is self._store else {})) is None:
+                pass
+            return sizes
+
+    def expire_recent_versions(self) -> None:
+        """Stop keeping versions for peers that lag by more than `RECENT_S`."""
+        if self.committed.position not in (self.head.position, EMPTY_VERSION.position):
+            return  # The primary may have failed, and the others need a common base after any election.
+        while self._recent and self._recent[0][0] < time.monotonic() - RECENT_S:
+            self._recent.popleft()
+
+    async def drop_recent_versions(self) -> None:
+        """Collect garbage, including the versions that are only kept for peers that lag behind."""
+        self._recent.clear()
+        await self.collect_garbage()

@@ -1,0 +1,428 @@
+"""Replicates a volume between nodes: the primary streams to standbys, and a candidate fetches a state.
+
+This resembles log shipping, but a segment is the difference between any two states. `wire.py` defines the
+messages.
+
+Every session starts from what the receiver actually has (see `receiving.py`), and never from a remembered
+position. Each standby is served at its own pace, so a slow standby gets fewer, larger segments and does not
+delay the others. A version that changes only local rows keeps its position, and is not sent.
+
+A standby without room for a segment discards it and stays a standby. The primary sends again only once that
+node has more room or the volume has shrunk, and keeps no version for it meanwhile.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections import deque
+from collections.abc import AsyncIterator
+from functools import partial
+
+from colla.capture.protocol import MalformedMessageError
+from colla.core.contract.events import CatchUpProgressed, SegmentStored, VolumeTransferProgressed
+from colla.model.ids import NodeId, short_id
+from colla.model.volume import VolumeBallot, VolumePosition
+from colla.node.volumes.replica import invariants
+from colla.node.volumes.replica.progress_meter import ByteCounter, ProgressMeter
+from colla.node.volumes.replica.standby_room import StandbyRoom
+from colla.node.volumes.replica.volume_replica import SESSION_ERRORS, VolumeReplica
+from colla.node.volumes.replication import wire
+from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
+from colla.node.volumes.replication.receiving import SegmentReceiver, free_local_files
+from colla.node.volumes.replication.sending import (
+    SegmentSender,
+    find_base,
+    get_committed_segment,
+    receive_state,
+    send_version,
+)
+from colla.node.volumes.replication.wire import ReplicationChannel
+from colla.node.volumes.storage.store import (
+    NoRoomError,
+    VolumeStore,
+    VolumeVersion,
+)
+from colla.tasks import race
+
+log = logging.getLogger(__name__)
+
+IN_FLIGHT_MAX = 16
+"""The limit on unacknowledged segments per standby. Later writes are merged into one segment."""
+IN_FLIGHT_DIVISOR = 16
+"""The same happens once those segments take this part of the primary's room, which keeps their versions."""
+RETRY_FIRST_S = 0.05
+RETRY_MAX_S = 2.0
+COMMIT_NOTICE_DELAY_S = 0.2
+"""The commit position is sent with the next segment, or on its own after this delay."""
+ROOM_QUERY_INTERVAL_S = 2.0
+REFUSAL_PAUSE_FACTOR = 4
+"""A full standby that no commit needs is left alone for this many times as long as its segment took."""
+REFUSAL_EXPIRY_S = 3600.0
+"""A full standby is tried again after this long in any case, because the changes may have become smaller."""
+SEGMENT_HONEST_MAX = 2**40
+"""A peer's segment number may exceed this by the Unix time in microseconds.
+
+As for terms (`core/volumes/ballots.py`), the limit rises, so that the next primary can always count on.
+"""
+
+
+def _make_meter(volume_replica: VolumeReplica, node: NodeId) -> ProgressMeter:
+    event = VolumeTransferProgressed(volume_replica.service, node)
+    return ProgressMeter(lambda: volume_replica.context.post(event))
+
+
+# -- sending -------------------------------------------------------------------------------------------------
+
+
+class ReplicationSender:
+    """Streams a volume's writes from the primary, which is this node, to one standby node.
+
+    It tells this node's state machine which writes the standby has stored, so that a quorum can be counted.
+    """
+
+    def __init__(self, transfer: ChunkTransfer, node: NodeId) -> None:
+        self._transfer = transfer
+        volume_replica = transfer.volume_replica
+        self._volume_replica = volume_replica
+        self._node = node
+        self._ballot = volume_replica.ballot
+        self._sent: deque[VolumeVersion] = deque()
+        """The last acknowledged version and all versions sent since. They are pinned."""
+        self._meter = _make_meter(volume_replica, node)
+        self._catch_up = ByteCounter(self._report_catch_up)
+        self._pause_s = RETRY_FIRST_S
+        self._room = volume_replica.room.quorum_room
+        self._sent_added_bytes = 0
+        """The value of `QuorumRoom.added_bytes` for the last version that was sent."""
+        self._pinned_added_bytes: deque[int] = deque()
+        """The same for each version in `_sent`."""
+        self._query: tuple[int, int] | None = None
+        """`QuorumRoom.measurement` and `_sent_added_bytes` for the `RoomQuery` that is not answered yet."""
+        self._attempted_bytes: int | None = None
+        """The largest size of the volume that the last session sent, or None if it sent nothing."""
+        self._attempted_s = 0.0
+        self._retry_s = 0.0
+
+    def _report_catch_up(self, done_bytes: int, total_bytes: int) -> None:
+        service = self._volume_replica.service
+        self._volume_replica.context.post(CatchUpProgressed(service, self._node, done_bytes, total_bytes))
+
+    def _on_chunks_served(self, size_bytes: int) -> None:
+        self._meter.advance()
+        self._catch_up.add(size_bytes)
+
+    async def run(self) -> None:
+        """Bring the standby's copy of the volume up to date, and keep sending it new writes.
+
+        After a failure, this reconnects with backoff. It ends when it is canceled or when this node's term as
+        primary ends, which a local disk failure also causes.
+        """
+        volume_replica = self._volume_replica
+        self._transfer.on_served[self._node] = self._on_chunks_served
+        try:
+            while volume_replica.ballot == self._ballot:
+                try:
+                    async with wire.connect(
+                        volume_replica.context,
+                        self._node,
+                        wire.StartReplication(volume_replica.service, self._ballot),
+                    ) as channel:
+                        await self._replicate(channel)
+                except SESSION_ERRORS as error:
+                    if self._pause_s == RETRY_FIRST_S:
+                        log.info(
+                            "volume of %s: replication to %s failed: %r",
+                            short_id(volume_replica.service),
+                            short_id(self._node),
+                            error,
+                        )
+                    volume_replica.on_session_failed(error)
+                await asyncio.sleep(self._pause_s)
+                self._pause_s = min(2 * self._pause_s, RETRY_MAX_S)
+        finally:
+            if self._transfer.on_served.get(self._node) == self._on_chunks_served:
+                del self._transfer.on_served[self._node]
+            self._unpin(len(self._sent))
+            self._room.reports.pop(self._node, None)
+            self._room.refused_bytes.pop(self._node, None)
+
+    def _pin_head(self) -> VolumeVersion:
+        head = self._volume_replica.head
+        self._sent_added_bytes = self._room.added_bytes
+        self._attempted_bytes = max(self._attempted_bytes or 0, head.totals.size_bytes)
+        self._attempted_s = time.monotonic()
+        return self._pin(head)
+
+    def _pin(self, version: VolumeVersion) -> VolumeVersion:
+        self._volume_replica.pins[version.number] += 1
+        self._sent.append(version)
+        self._pinned_added_bytes.append(self._sent_added_bytes)
+        return version
+
+    def _unpin(self, count: int) -> None:
+        for _ in range(count):
+            self._volume_replica.pins[self._sent.popleft().number] -= 1
+            self._pinned_added_bytes.popleft()
+
+    def _note_refusal(self, size_bytes: int) -> None:
+        now_s = time.monotonic()
+        self._retry_s = now_s + REFUSAL_PAUSE_FACTOR * (now_s - self._attempted_s)
+        self._room.refused_bytes[self._node] = size_bytes
+        self._room.reports.pop(self._node, None)
+        self._unpin(len(self._sent))
+        self._volume_replica.notify_waiters()
+
+    def _is_worth_sending(self, receiver: wire.ReceiverState) -> bool:
+        refused_bytes = self._room.refused_bytes.get(self._node)
+        if refused_bytes is None:
+            return True
+        overdue_s = time.monotonic() - self._retry_s
+        if overdue_s < 0 and not self._volume_replica.room.is_quorum_full:
+            return False
+        has_shrunk = self._volume_replica.head.totals.size_bytes < refused_bytes
+        return has_shrunk or not receiver.is_full or overdue_s > REFUSAL_EXPIRY_S
+
+    async def _replicate(self, channel: ReplicationChannel) -> None:
+        receiver = await receive_state(channel)
+        if receiver.is_full and self._attempted_bytes is not None:
+            self._note_refusal(self._attempted_bytes)
+        self._attempted_bytes = None
+        self._query = None
+        if not self._is_worth_sending(receiver):
+            return
+        caught_up = asyncio.Event()
+        base = find_base(self._volume_replica, receiver, *self._sent)
+        self._unpin(len(self._sent))
+        self._meter.begin_attempt()
+        channel.wait_for_turn = partial(self._volume_replica.give_way_to_writes, self._node)
+        if base is not None:
+            self._pin(base)
+        head = self._pin_head()
+        sender = SegmentSender(self._volume_replica, channel, head, self._meter.advance, self._catch_up)
+        await sender.send_first(receiver, base)
+
+        async def precopy() -> None:
+            await caught_up.wait()
+            await self._transfer.announce_to(self._node)
+
+        await race(self._receive_acks(channel, caught_up), self._send(channel), precopy())
+
+    async def _send(self, channel: ReplicationChannel) -> None:
+        volume_replica = self._volume_replica
+        sent = self._sent
+        announced = -1
+        measurement = self._room.measurement
+        query_due_s = 0.0
+        room_bytes = 0
+
+        def must_query() -> bool:
+            is_due = measurement != self._room.measurement or time.monotonic() >= query_due_s
+            return is_due and self._query is None
+
+        def has_work() -> bool:
+            return can_send() or must_query()
+
+        def can_send() -> bool:
+            in_flight_bytes = self._sent_added_bytes - self._pinned_added_bytes[0]
+            has_window = len(sent) <= IN_FLIGHT_MAX and in_flight_bytes <= room_bytes // IN_FLIGHT_DIVISOR
+            return volume_replica.head.position != sent[-1].position and has_window
+
+        while True:
+            await volume_replica.wait_until(has_work, COMMIT_NOTICE_DELAY_S)
+            if must_query():
+                query = wire.RoomQuery(must_measure=measurement != self._room.measurement)
+                measurement = self._room.measurement
+                query_due_s = time.monotonic() + ROOM_QUERY_INTERVAL_S
+                room_bytes = volume_replica.budget.get_room(volume_replica.service).write_bytes
+                self._query = (measurement, self._sent_added_bytes)
+                if query.must_measure:  # The standby holds the state before a write until it is committed.
+                    await channel.send(wire.CommitNotice(announced := get_committed_segment(volume_replica)))
+                await channel.send(query)
+            elif can_send():
+                announced = get_committed_segment(volume_replica)
+                await self._send_segment(channel)
+            elif announced != get_committed_segment(volume_replica):
+                await channel.send(wire.CommitNotice(announced := get_committed_segment(volume_replica)))
+            else:
+                await volume_replica.wait_until(
+                    partial(
+                        lambda known: has_work() or known != get_committed_segment(volume_replica), announced
+                    ),
+                    ROOM_QUERY_INTERVAL_S,
+                )
+
+    async def _send_segment(self, channel: ReplicationChannel) -> None:
+        volume_replica = self._volume_replica
+        is_alone = len(self._sent) == 1
+        with volume_replica.pinned(self._sent[-1]) as base:
+            head = self._pin_head()
+            sender = SegmentSender(volume_replica, channel, head, self._meter.advance, is_alone=is_alone)
+            await sender.send_next(base, self._transfer.prepared.find(base, head))
+
+    def _on_room_reply(self, reply: wire.RoomReply) -> None:
+        if self._query is None:
+            raise MalformedMessageError("the standby answered a query that was not sent")
+        self._room.reports[self._node] = StandbyRoom(*self._query, reply.write_bytes, reply.reserve_bytes)
+        self._query = None
+        self._volume_replica.notify_waiters()
+
+    async def _receive_acks(self, channel: ReplicationChannel, caught_up: asyncio.Event) -> None:
+        volume_replica = self._volume_replica
+        while True:
+            message = await channel.receive(wire.ReplicationMessage, None)
+            if isinstance(message, wire.RoomReply):
+                self._on_room_reply(message)
+                continue
+            if not isinstance(message, wire.SegmentAck):
+                raise MalformedMessageError(f"unexpected {type(message).__name__} message from a standby")
+            position = VolumePosition(self._ballot, message.number)
+            indexes = [index for index, version in enumerate(self._sent) if version.position == position]
+            if not indexes:
+                raise MalformedMessageError("the standby acknowledged a segment that was not sent")
+            self._unpin(indexes[-1])
+            self._room.refused_bytes.pop(self._node, None)
+            caught_up.set()
+            self._meter.reset()
+            self._catch_up.begin(0)
+            self._pause_s = RETRY_FIRST_S
+            volume_replica.context.post(SegmentStored(volume_replica.service, self._node, position))
+            volume_replica.notify_waiters()
+
+
+async def serve_fetch(volume_replica: VolumeReplica, channel: ReplicationChannel) -> None:
+    """Send this node's newest state to a peer that is catching up, for example to become primary."""
+    await send_version(volume_replica, channel, volume_replica.head)
+
+
+# -- receiving -----------------------------------------------------------------------------------------------
+
+
+class StandbySession:
+    """Applies the segments that a primary sends on one stream, and acknowledges each once it is on disk."""
+
+    def __init__(self, transfer: ChunkTransfer, channel: ReplicationChannel) -> None:
+        self._volume_replica = transfer.volume_replica
+        self._channel = channel
+        self._ballot = self._volume_replica.ballot
+        meter = _make_meter(self._volume_replica, self._ballot.node)
+        self._receiver = SegmentReceiver(transfer, channel, self._ballot.node, meter.advance)
+        self._send_lock = asyncio.Lock()
+
+    async def run(self) -> None:
+        """Follow the primary until the channel closes."""
+        async with _receive_within_budget(self._volume_replica):
+            await self._receiver.receive_first(self._commit, timeout_s=None)
+            self._receiver.on_progress = lambda: None  # The core only waits for the first segment.
+            self._advance(is_synced=False)
+            await race(self._receive(), self._acknowledge())
+
+    def _commit(self, end: wire.SegmentEnd) -> None:
+        store = self._volume_replica.store
+        position = store.metadata.head.position
+        if position.ballot == self._ballot and end.number < position.number:
+            raise MalformedMessageError("the segment is older than the current state")
+        _commit_segment(store, self._ballot, end)
+
+    def _advance(self, *, is_synced: bool) -> None:
+        volume_replica = self._volume_replica
+        volume_replica.advance(volume_replica.store.metadata.head, is_synced=is_synced)
+        volume_replica.room.end_refusal()
+        volume_replica.mark_committed(VolumePosition(self._ballot, self._receiver.committed))
+
+    async def _receive(self) -> None:
+        volume_replica = self._volume_replica
+        while True:
+            message = await self._channel.receive(wire.ReplicationMessage, None)
+            if isinstance(message, wire.SegmentPart):
+                await self._apply(message)
+            elif isinstance(message, wire.CommitNotice):
+                volume_replica.mark_committed(VolumePosition(self._ballot, message.number))
+            elif isinstance(message, wire.RoomQuery):
+                if message.must_measure:
+                    await volume_replica.budget.measure_usage()
+                room = volume_replica.budget.get_room(volume_replica.service)
+                async with self._send_lock:
+                    await self._channel.send(wire.RoomReply(room.write_bytes, room.reserve_bytes))
+            else:
+                raise MalformedMessageError(f"unexpected {type(message).__name__} message between segments")
+
+    async def _apply(self, part: wire.SegmentPart) -> None:
+        """Apply a part. A lone segment is synced in the same visit, and the others share a later sync."""
+        volume_replica = self._volume_replica
+        is_alone = part.end is not None and part.end.is_alone and volume_replica.synced == volume_replica.head
+        is_synced = False
+
+        def sync() -> None:
+            nonlocal is_synced
+            if is_alone:
+                # The store raises the error again in the usual sync, which takes it out of service.
+                with contextlib.suppress(OSError):
+                    volume_replica.store.sync()
+                    is_synced = True
+
+        await self._receiver.apply(part, volume_replica.head, self._commit, sync)
+        if part.end is not None:
+            self._advance(is_synced=is_synced)
+
+    async def _acknowledge(self) -> None:
+        volume_replica = self._volume_replica
+        next_position = volume_replica.head.position
+
+        def is_synced() -> bool:
+            position = volume_replica.synced.position
+            return position.ballot == self._ballot and position >= next_position
+
+        while await volume_replica.wait_until(is_synced):
+            if volume_replica.ballot != self._ballot:
+                return  # A fence has come first, and its cancellation has not reached this task yet.
+            ack = wire.SegmentAck(volume_replica.synced.position.number)
+            next_position = VolumePosition(self._ballot, ack.number + 1)
+            with volume_replica.halt_on_violation():
+                invariants.check_segment_ack(
+                    VolumePosition(self._ballot, ack.number), volume_replica.synced.position
+                )
+            async with self._send_lock:
+                await self._channel.send(ack)
+
+
+async def fetch(transfer: ChunkTransfer, source: NodeId, position: VolumePosition) -> None:
+    """Make the local copy of a volume identical to the one on `source`, by downloading the differences.
+
+    `position` identifies the wanted state by the primary's term and the sequence number of the last batch of
+    writes. The call fails if `source` is not at exactly that state.
+    """
+    volume_replica = transfer.volume_replica
+
+    def commit(end: wire.SegmentEnd) -> None:
+        if end.number != position.number:
+            raise MalformedMessageError("the peer sent a different state than the requested one")
+        _commit_segment(volume_replica.store, position.ballot, end)
+
+    request = wire.FetchStateRequest(volume_replica.service, position)
+    async with (
+        wire.connect(volume_replica.context, source, request) as channel,
+        _receive_within_budget(volume_replica),
+    ):
+        meter = _make_meter(volume_replica, source)
+        await SegmentReceiver(transfer, channel, source, meter.advance).receive_first(commit)
+        volume_replica.advance(volume_replica.store.metadata.head)
+        volume_replica.room.end_refusal()
+
+
+def _commit_segment(store: VolumeStore, ballot: VolumeBallot, end: wire.SegmentEnd) -> None:
+    if end.number > SEGMENT_HONEST_MAX + max(0, time.time_ns() // 1000):
+        raise MalformedMessageError("the segment's number is excessive")
+    store.commit(VolumePosition(ballot, end.number), end.last_inode)
+
+
+@contextlib.asynccontextmanager
+async def _receive_within_budget(volume_replica: VolumeReplica) -> AsyncIterator[None]:
+    await free_local_files(volume_replica)
+    try:
+        yield
+    except NoRoomError:
+        await volume_replica.room.refuse_batch()
+        raise

@@ -1,0 +1,365 @@
+"""The wire protocol for volume replication: length-prefixed MessagePack frames from an untrusted peer.
+
+1. The initiator sends `StartReplication` (it will send) or `FetchStateRequest` (it will receive).
+   Alternatively it sends `PageRequest`, which is answered by one `PageResponse`, or it opens one of the
+   streams that `chunk_transfer.py` describes.
+2. The receiver sends `ReceiverState`, and the sender answers with `TransferStart`. If they have no state in
+   common, the parts of the first segment alternate with `RangeQuery` and `RangeReply`.
+3. The sender streams `SegmentPart`s and `CommitNotice`s. The last part of a segment has a `SegmentEnd`.
+4. The receiver sends `SegmentAck` once a segment is synced, and answers each `RoomQuery`. If it has no room
+   for a segment, it closes the stream and says so in its next `ReceiverState`.
+
+A segment leads from the receiver's state to any other state. `encoding.py` defines the contents of its parts.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import TYPE_CHECKING, Annotated, TypeVar
+
+import msgspec
+from msgspec import Meta
+
+from colla.capture import protocol
+from colla.capture.protocol import (
+    MalformedMessageError,
+)
+from colla.model.ids import NodeId, ServiceId
+from colla.model.volume import Count, VolumeBallot, VolumePosition
+from colla.node.links import LinkError, LinkStream
+from colla.node.links.framing import FrameError, FrameReader, TruncatedStreamError, encode_frame
+from colla.node.volumes.replica.context import VolumeContext
+from colla.node.volumes.replica.upload_limiter import IDLE_TIMEOUT_S, UploadLimiter
+from colla.node.volumes.storage.comparison import PARTS_MAX, RANGES_MAX, RangeSum, RowRange
+from colla.node.volumes.storage.diff import BATCH_BYTES
+from colla.volume_fs.rows import INODE_MAX
+
+if TYPE_CHECKING:
+    from zstandard import ZstdCompressionDict
+
+VOLUME_STREAM = "data"
+PART_BYTES = BATCH_BYTES
+"""The target size of a segment part before compression."""
+PART_BYTES_MAX = 2 * PART_BYTES
+BASES_MAX = 128
+FRAME_BYTES_MAX = 2 << 20
+REQUEST_BYTES_MAX = 4096
+READ_AHEAD_BYTES = 16384
+CHUNKS_PER_MESSAGE_MAX = PART_BYTES_MAX // protocol.PAGE_BYTES
+
+HashBytes = Annotated[bytes, Meta(max_length=protocol.HASH_BYTES)]
+InodeNumber = Annotated[int, Meta(ge=0, le=INODE_MAX)]
+ChunkNames = Annotated[tuple[HashBytes, ...], Meta(max_length=CHUNKS_PER_MESSAGE_MAX)]
+
+
+class ReplicationMessage(msgspec.Struct, frozen=True, array_like=True):
+    """The base class of all messages on a volume replication stream."""
+
+
+class StartReplication(ReplicationMessage, frozen=True, tag=0):
+    """The first message of a stream on which a volume's primary sends its writes to a standby.
+
+    `ballot` identifies the election that the primary won, like a Raft term. The standby closes the stream
+    unless it is following the primary of that ballot.
+    """
+
+    service: ServiceId
+    ballot: VolumeBallot
+
+
+class FetchStateRequest(ReplicationMessage, frozen=True, tag=1):
+    """The first message of a stream on which a node downloads a peer's copy of a volume to catch up.
+
+    `position` identifies the wanted state by the primary's term and the sequence number of its last batch of
+    writes. The peer closes the stream unless it is at exactly that state and has stopped accepting writes.
+    """
+
+    service: ServiceId
+    position: VolumePosition
+
+
+class PageRequest(ReplicationMessage, frozen=True, tag=2):
+    """Requests one page, identified by inode, page number and hash, to repair a corrupt copy."""
+
+    service: ServiceId
+    page: tuple[InodeNumber, Count, HashBytes]
+
+
+class PageResponse(ReplicationMessage, frozen=True, tag=3):
+    """The data of the requested page, or empty bytes if the peer does not have it."""
+
+    data: Annotated[bytes, Meta(max_length=protocol.PAGE_BYTES)]
+
+
+class ReceiverState(ReplicationMessage, frozen=True, tag=4):
+    """Tells the sender of a volume from which states the receiver can continue.
+
+    Attributes:
+        digests: Those of its newest state, and then of earlier ones. Without any, it asks for a comparison.
+        size_bytes: About how much content it has. This only serves to report progress.
+        inline_first: Whether the first segment must carry all of its content instead of naming chunks.
+        is_full: Whether the last segment did not fit, and the receiver has gained no room since.
+    """
+
+    digests: Annotated[tuple[HashBytes, ...], Meta(max_length=BASES_MAX)]
+    size_bytes: Count = 0
+    inline_first: bool = False
+    is_full: bool = False
+
+
+class TransferStart(ReplicationMessage, frozen=True, tag=5):
+    """Names the digest in `ReceiverState` from which the first segment starts, or None for a comparison."""
+
+    base: HashBytes | None
+
+
+class RangeQuery(ReplicationMessage, frozen=True, tag=6):
+    """Asks for sums over the receiver's rows, with all parts so far applied. See `storage/comparison.py`."""
+
+    ranges: Annotated[list[RowRange], Meta(max_length=RANGES_MAX)]
+
+
+class RangeReply(ReplicationMessage, frozen=True, tag=18):
+    """The parts of each range of a `RangeQuery`. Without any answers, it says that the work goes on."""
+
+    answers: Annotated[
+        list[Annotated[list[RangeSum], Meta(max_length=PARTS_MAX)]], Meta(max_length=RANGES_MAX)
+    ]
+
+
+class SegmentEnd(msgspec.Struct, frozen=True, array_like=True):
+    """Marks the end of a segment, which is a batch of volume writes that a receiver applies atomically.
+
+    Attributes:
+        number: The segment's sequence number.
+        digest: The content hash that the whole volume must have afterward. The receiver rejects the segment
+            otherwise.
+        last_inode: The highest inode number that has been used.
+        is_alone: Whether no other segment is in flight, so that a sync would probably cover only this one.
+    """
+
+    number: Count
+    digest: HashBytes
+    last_inode: InodeNumber = 0
+    is_alone: bool = False
+
+
+class SegmentPart(ReplicationMessage, frozen=True, tag=7):
+    """One part of a segment, which is an atomic batch of volume writes sent to another node.
+
+    Attributes:
+        plan: The compressed list of changed rows and page ranges.
+        pages: The compressed data of those ranges.
+        end: The segment's number and resulting digest on its last part, otherwise None.
+        committed: The newest committed segment number, or -1 if it is unknown.
+    """
+
+    plan: bytes
+    pages: bytes
+    end: SegmentEnd | None = None
+    committed: int = -1
+
+
+class CommitNotice(ReplicationMessage, frozen=True, tag=8):
+    """Tells a standby that a quorum stores the primary's batches of writes up to sequence number `number`.
+
+    It is sent only if no new batch is there to carry this information. The number is -1 if it is not known
+    yet.
+    """
+
+    number: int
+
+
+class SegmentAck(ReplicationMessage, frozen=True, tag=9):
+    """Tells the primary that the standby has synced the batches of writes up to `number` to disk."""
+
+    number: Count
+
+
+class VolumeChunkRequest(ReplicationMessage, frozen=True, tag=10):
+    """The first message of a stream on which a node fetches chunks of a volume by their hashes."""
+
+    service: ServiceId
+    chunks: ChunkNames
+
+
+class ChunkResponse(ReplicationMessage, frozen=True, tag=11):
+    """The next requested chunks, in order. Without any, it says that the sender still expects them.
+
+    Attributes:
+        sizes: The length of each chunk in bytes, or 0 for one that the sender does not have.
+        data: The compressed concatenation of the chunks.
+    """
+
+    sizes: Annotated[
+        tuple[Annotated[int, Meta(ge=0, le=protocol.BLOCK_BYTES)], ...],
+        Meta(max_length=CHUNKS_PER_MESSAGE_MAX),
+    ]
+    data: bytes
+
+
+class StartPrecopy(ReplicationMessage, frozen=True, tag=12):
+    """The first message of a stream on which the primary of `ballot` announces chunks ahead of the log."""
+
+    service: ServiceId
+    ballot: VolumeBallot
+
+
+class PrecopyNotice(ReplicationMessage, frozen=True, tag=13):
+    """Asks a standby to fetch and stage chunks that a later segment will probably name."""
+
+    chunks: ChunkNames
+
+
+class PrecopyAck(ReplicationMessage, frozen=True, tag=14):
+    """Tells the primary that the standby has finished with `count` more announced chunks.
+
+    It only paces the transfer and promises nothing.
+    """
+
+    count: Count
+
+
+class CascadeNotice(ReplicationMessage, frozen=True, tag=15):
+    """Tells a standby which standby to fetch chunks from, and which nodes may fetch chunks from it.
+
+    Attributes:
+        upstream: The standby that fetches from the primary, or empty bytes if every standby does.
+    """
+
+    upstream: Annotated[NodeId, Meta(max_length=32)]
+    standbys: Annotated[tuple[Annotated[NodeId, Meta(max_length=32)], ...], Meta(max_length=64)]
+
+
+class RoomQuery(ReplicationMessage, frozen=True, tag=16):
+    """Asks a standby, between two segments, for its room. `must_measure` rules out a cached figure."""
+
+    must_measure: bool
+
+
+class RoomReply(ReplicationMessage, frozen=True, tag=17):
+    """How much more content a standby has room for, and how much beyond that for the sake of deletions."""
+
+    write_bytes: Count
+    reserve_bytes: Count
+
+
+StreamRequest = StartReplication | FetchStateRequest | PageRequest | VolumeChunkRequest | StartPrecopy
+"""The messages that may start a stream."""
+
+_MESSAGE_DECODER: msgspec.msgpack.Decoder[ReplicationMessage] = msgspec.msgpack.Decoder(
+    StartReplication
+    | FetchStateRequest
+    | PageRequest
+    | PageResponse
+    | ReceiverState
+    | TransferStart
+    | RangeQuery
+    | RangeReply
+    | SegmentPart
+    | CommitNotice
+    | SegmentAck
+    | VolumeChunkRequest
+    | ChunkResponse
+    | StartPrecopy
+    | PrecopyNotice
+    | PrecopyAck
+    | CascadeNotice
+    | RoomQuery
+    | RoomReply
+)
+W = TypeVar("W", bound=ReplicationMessage)
+
+
+class ReplicationChannel:
+    """Sends and receives volume replication messages on one stream.
+
+    Methods raise `LinkError`, `TimeoutError` or `MalformedMessageError`.
+    """
+
+    def __init__(self, stream: LinkStream, upload: UploadLimiter) -> None:
+        self._stream = stream
+        self._upload = upload
+        self._reader = FrameReader(stream, IDLE_TIMEOUT_S, READ_AHEAD_BYTES)
+        self.accept_timeout_s: float | None = IDLE_TIMEOUT_S
+        """How long the peer may take to accept what is sent to it, or None for as long as the link lives."""
+        self.wait_for_turn: Callable[[], Awaitable[None]] | None = None
+        """What `send` awaits before each message."""
+
+    async def aclose(self) -> None:
+        """Abort the stream."""
+        await self._stream.abort()
+
+    async def send(self, message: ReplicationMessage) -> None:
+        """Send one message, within the node's upload rate limit."""
+        if self.wait_for_turn is not None:
+            await self.wait_for_turn()
+        await self._upload.send(self._stream, encode_frame(message), self.accept_timeout_s)
+
+    async def receive(
+        self, kind: type[W], timeout_s: float | None = IDLE_TIMEOUT_S, bytes_max: int = FRAME_BYTES_MAX
+    ) -> W:
+        """Return the next message, which must be of type `kind` and at most `bytes_max` bytes long."""
+        if not await self._reader.has_more(timeout_s):
+            raise LinkError("the stream has ended")
+        try:
+            message = await self._reader.read_frame(_MESSAGE_DECODER, bytes_max)
+        except TruncatedStreamError as error:
+            raise LinkError(str(error)) from None
+        except FrameError as error:
+            raise MalformedMessageError(str(error)) from error
+        if not isinstance(message, kind):
+            raise MalformedMessageError(
+                f"expected a {kind.__name__} message but received {type(message).__name__}"
+            )
+        return message
+
+    async def wait_closed(self) -> None:
+        """Wait for the peer to close the stream, because closing it first would lose data in flight."""
+        with contextlib.suppress(LinkError):
+            await self._reader.has_more(self.accept_timeout_s)
+
+
+@contextlib.asynccontextmanager
+async def connect(
+    context: VolumeContext, node: NodeId, request: ReplicationMessage
+) -> AsyncIterator[ReplicationChannel]:
+    """Open a replication channel to `node`, send `request` and yield the channel."""
+    stream = await context.open_stream(node)
+    async with contextlib.aclosing(ReplicationChannel(stream, context.upload)) as channel:
+        await channel.send(request)
+        yield channel
+
+
+def compress(data: bytes, reference: bytes = b"") -> bytes:
+    """Compress `data` with zstd, using `reference`, which the receiver must also have, as the dictionary."""
+    import zstandard
+
+    return zstandard.ZstdCompressor(dict_data=_dictionary(reference)).compress(data)
+
+
+def decompress(data: bytes, reference: bytes = b"") -> bytes:
+    """Decompress zstd `data` from a peer, given the `reference` bytes that it used as the dictionary.
+
+    Raises:
+        MalformedMessageError: The data is invalid or would expand to more than 2 MiB.
+    """
+    import zstandard
+
+    try:
+        if not 0 <= zstandard.frame_content_size(data) <= FRAME_BYTES_MAX:
+            raise MalformedMessageError("the part is too large")
+        return zstandard.ZstdDecompressor(dict_data=_dictionary(reference)).decompress(data)
+    except zstandard.ZstdError as error:
+        raise MalformedMessageError("the part cannot be decompressed") from error
+
+
+def _dictionary(reference: bytes) -> ZstdCompressionDict | None:
+    import zstandard
+
+    return (
+        zstandard.ZstdCompressionDict(reference, dict_type=zstandard.DICT_TYPE_RAWCONTENT)
+        if reference
+        else None
+    )

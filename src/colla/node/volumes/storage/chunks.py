@@ -1,0 +1,172 @@
+"""The content-addressed chunks in a volume replica's store.
+
+A chunk is one 64 KiB block of a file, without its trailing zeros, named by the block's hash. Files,
+versions and snapshots that contain the same block share one chunk. A chunk can also be *staged*: stored ahead
+of the version that will need it. Chunks live in the store's SQLite file, so a synced version implies that its
+chunks are synced too (decision 0049).
+
+Invariants:
+- `refs` is the number of rows in `blocks` that name the chunk, and both change in the same transaction.
+- Only a chunk without references is ever deleted.
+"""
+
+from __future__ import annotations
+
+import math
+import sqlite3
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from colla.capture.protocol import (
+    BLOCK_BYTES,
+    HASH_BYTES,
+    PAGE_BYTES,
+    combine_page_hashes,
+    hash_bytes,
+    hash_page,
+    trim_page_hashes,
+)
+from colla.volume_fs.rows import split_hashes
+
+DELETE_BATCH = 256
+"""How many chunks one step of garbage collection deletes, so that writes can run in between."""
+
+
+class VolumeChunk(NamedTuple):
+    """Up to 64 KiB of a file, with the hashes of its 4 KiB pages."""
+
+    data: bytes
+    page_hashes: list[bytes]
+
+    @classmethod
+    def from_data(cls, data: bytes) -> VolumeChunk:
+        """Hash the pages of `data`."""
+        view = memoryview(data)
+        return cls(data, [hash_page(view[at : at + PAGE_BYTES]) for at in range(0, len(data), PAGE_BYTES)])
+
+    @property
+    def hash(self) -> bytes:
+        """The 16-byte name of the chunk, which equals `protocol.hash_block(data)`."""
+        return combine_page_hashes(self.page_hashes)
+
+    def get_page(self, index: int) -> bytes:
+        """Return the data of the page with this index within the chunk, without verifying it."""
+        return self.data[index * PAGE_BYTES : (index + 1) * PAGE_BYTES]
+
+
+class ChunkTable:
+    """The `chunks` table of one store. Methods block, and those that write need an open transaction."""
+
+    def __init__(self, database: sqlite3.Connection) -> None:
+        self._db = database
+        self._staged_since_count = 0
+        self.unreferenced_bytes = 0
+        """The last result of `measure_unreferenced_bytes`, with an estimate of the changes since."""
+
+    def __contains__(self, name: bytes) -> bool:
+        return bool(self._db.execute("SELECT 1 FROM chunks WHERE hash = ?", (name,)).fetchone())
+
+    def get_page_hashes(self, name: bytes) -> list[bytes] | None:
+        """Return the hashes of a chunk's pages, or None if the chunk is missing or its row is corrupt."""
+        query = "SELECT CAST(page_hashes AS BLOB) FROM chunks WHERE hash = ?"
+        row = self._db.execute(query, (name,)).fetchone()
+        return _split_verified_hashes(name, row[0]) if row else None
+
+    def get(self, name: bytes) -> VolumeChunk | None:
+        """Return a chunk, or None if it is missing or its row is corrupt. The caller verifies the data."""
+        row = self._db.execute(
+            "SELECT CAST(page_hashes AS BLOB), CAST(data AS BLOB) FROM chunks "
+            "LEFT JOIN contents ON id = content WHERE hash = ?",
+            (name,),
+        ).fetchone()
+        page_hashes = _split_verified_hashes(name, row[0]) if row else None
+        return VolumeChunk(row[1] or b"", page_hashes) if page_hashes is not None else None
+
+    def locate(self, name: bytes) -> tuple[int, int] | None:
+        """Return a chunk's ID in `contents` and length, or None if it is missing or its row is corrupt."""
+        row = self._db.execute(
+            "SELECT CAST(page_hashes AS BLOB), content, length(data) FROM chunks "
+            "LEFT JOIN contents ON id = content WHERE hash = ?",
+            (name,),
+        ).fetchone()
+        return (row[1], row[2] or 0) if row and hash_bytes(row[0] or b"") == name else None
+
+    def put(self, chunk: VolumeChunk, expires_s: int = 0, *, is_referenced: bool = False) -> int:
+        """Store a chunk, and return its ID in `contents`. A stored copy that is corrupt is overwritten.
+
+        Args:
+            expires_s: The Unix time until which the chunk is kept without a reference.
+            is_referenced: Whether to count a reference too.
+        """
+        page_hashes = trim_page_hashes(chunk.page_hashes)
+        data = chunk.data[: len(page_hashes) * PAGE_BYTES].rstrip(b"\0")
+        joined = b"".join(page_hashes)
+        name = hash_bytes(joined)
+        execute = self._db.execute
+        row = execute("SELECT content FROM chunks WHERE hash = ?", (name,)).fetchone()
+        if row is None:
+            content = execute("INSERT INTO contents VALUES (NULL, ?)", (data,)).lastrowid or 0
+            execute(
+                "INSERT INTO chunks VALUES (?, ?, ?, ?, ?)", (content, name, joined, is_referenced, expires_s)
+            )
+            if expires_s:
+                self.unreferenced_bytes += len(chunk.data)
+            return content
+        content = int(row[0])
+        if self.get(name) != (data, page_hashes):
+            execute("REPLACE INTO contents VALUES (?, ?)", (content, data))
+            execute("UPDATE chunks SET page_hashes = ? WHERE content = ?", (joined, content))
+        if expires_s:
+            execute("UPDATE chunks SET expires_s = ? WHERE content = ?", (expires_s, content))
+        if is_referenced:
+            self.add_reference(content)
+        return content
+
+    def stage(self, staged: Sequence[VolumeChunk], expires_s: int, staged_bytes_max: int) -> None:
+        """Store chunks without a reference. Above `staged_bytes_max` of those, the oldest ones make room."""
+        for chunk in staged:
+            self.put(chunk, expires_s)
+        # Counting takes time in proportion to the staged chunks, so it is done once per step of growth.
+        self._staged_since_count += len(staged) * BLOCK_BYTES
+        if self._staged_since_count > staged_bytes_max // 64:
+            self._staged_since_count = 0
+            excess = (self.measure_unreferenced_bytes() - staged_bytes_max) // BLOCK_BYTES
+            self.delete_unreferenced(math.inf, max(0, excess))
+
+    def add_reference(self, content: int) -> None:
+        """Count a new row in `blocks` that names this chunk. A trigger counts the row's deletion."""
+        self._db.execute("UPDATE chunks SET refs = refs + 1 WHERE content = ?", (content,))
+        self.unreferenced_bytes = max(0, self.unreferenced_bytes - BLOCK_BYTES)
+
+    def is_shared(self, name: bytes) -> bool:
+        """Return whether other nodes probably have the chunk: it was staged, or several rows name it."""
+        query = "SELECT 1 FROM chunks WHERE hash = ? AND (refs > 1 OR expires_s)"
+        return bool(self._db.execute(query, (name,)).fetchone())
+
+    def find_missing(self, names: Sequence[bytes]) -> list[bytes]:
+        """Return those of `names` that are not stored, without duplicates."""
+        return [name for name in dict.fromkeys(names) if name not in self]
+
+    def measure_unreferenced_bytes(self) -> int:
+        """Return the size of the chunks that no version needs, in whole pages."""
+        query = "SELECT total(length(page_hashes)) FROM chunks WHERE refs = 0"
+        self.unreferenced_bytes = int(self._db.execute(query).fetchone()[0]) // HASH_BYTES * PAGE_BYTES
+        return self.unreferenced_bytes
+
+    def delete_unreferenced(self, until_s: float, count: int = DELETE_BATCH) -> bool:
+        """Delete up to `count` unreferenced chunks that expire by Unix time `until_s`, oldest first.
+
+        Returns:
+            Whether more may be left.
+        """
+        deleted = self._db.execute(
+            "DELETE FROM chunks WHERE rowid IN "
+            "(SELECT rowid FROM chunks WHERE refs = 0 AND expires_s <= ? ORDER BY expires_s LIMIT ?)",
+            (until_s, count),
+        )
+        self.unreferenced_bytes = max(0, self.unreferenced_bytes - deleted.rowcount * BLOCK_BYTES)
+        return deleted.rowcount == count
+
+
+def _split_verified_hashes(name: bytes, joined: bytes | None) -> list[bytes] | None:
+    return split_hashes(joined) if joined is not None and hash_bytes(joined) == name else None

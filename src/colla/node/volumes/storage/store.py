@@ -1,0 +1,478 @@
+"""The on-disk store of one volume replica: a multi-version (MVCC) file tree in a SQLite database.
+
+Nothing is overwritten, so versions share unchanged rows and a state is identified by a number. The
+replication log is the newest versions, and a snapshot is a retained one. Changes of any size accumulate in
+the *open* version, until one small write commits it. Rows that no retained version can see are garbage
+collected. File names, links, modes and owners are only database values here.
+
+A mount's server reads the newest rows, and sends its changes as *epochs*. The *generation* is its fencing
+token (Kleppmann, "How to do distributed locking", 2016).
+
+Invariants:
+- The shared rows of every committed version are a valid tree.
+- A transaction that changes the newest rows is an epoch, sets an annotation, or changes the generation.
+- The open version never has both epochs and other writes.
+- No metadata are stored that could not be decoded again, because that would lose all versions.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import secrets
+import sys
+import time
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from functools import partial
+from itertools import chain
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from colla.capture.protocol import PAGE_BYTES, ZERO_BLOCK_HASH, MalformedMessageError, hash_page
+from colla.model.errors import CollaError
+from colla.model.volume import NO_POSITION, VolumePosition
+from colla.node.volumes.storage.bulk_changes import end_rows, revert_rows
+from colla.node.volumes.storage.chunks import ChunkTable, VolumeChunk
+from colla.node.volumes.storage.collection import OldContent, OldContentMeter, RowCollector
+from colla.node.volumes.storage.database import RESERVE_BYTES, StoreDatabase
+from colla.node.volumes.storage.errors import (
+    CorruptPageError,
+    CorruptStoreError,
+    NoRoomError,
+    StaleEpochError,
+    translate_store_errors,
+)
+from colla.node.volumes.storage.page_repair import find_intact_page, plan_repair
+from colla.node.volumes.storage.row_writer import RowWriter
+from colla.node.volumes.storage.validation import validate_open_version
+from colla.node.volumes.storage.versions import (
+    EMPTY_VERSION,
+    LocalTotals,
+    OpenChanges,
+    StoreMetadata,
+    VolumeTotals,
+    VolumeVersion,
+)
+from colla.volume_fs.changes import ChunkChange, PageChange, RowChange, annotate, is_local_change
+from colla.volume_fs.reader import JOINED_TRANSACTION, CorruptRowError, StoreReader
+from colla.volume_fs.rows import (
+    BLOCK_PAGES,
+    CLOCK_RECORD,
+    HEAD_RECORD,
+    HISTORY_RECORD,
+    INODE_MAX,
+    MARKER_INODE,
+    MOUNT_FORMAT,
+    MOUNT_RECORD,
+    STORE_VERSION,
+    MountState,
+    PageKey,
+    StoreUsage,
+)
+
+__all__ = [
+    "EMPTY_VERSION",
+    "RESERVE_BYTES",
+    "STORE_VERSION",
+    "CorruptPageError",
+    "CorruptStoreError",
+    "NoRoomError",
+    "OldContent",
+    "PageKey",
+    "StaleEpochError",
+    "StoreMetadata",
+    "VolumeStore",
+    "VolumeTotals",
+    "VolumeVersion",
+    "translate_store_errors",
+]
+
+CORRUPT_PAGES_MAX = 4096
+STAGED_S = 86400
+"""How long a staged chunk is kept if no version comes to need it."""
+
+RecordT = TypeVar("RecordT", bound=msgspec.Struct | float)
+
+
+class VolumeStore:
+    """The SQLite file that holds this node's copy of a volume, as several numbered versions of its file tree.
+
+    Methods block and raise raw SQLite and OS errors, so call them inside `translate_store_errors`. All but
+    `sync` must be called from one thread.
+
+    Attributes:
+        reader: Reads any version. It raises `CorruptStoreError` and `CorruptPageError`.
+        corrupt_pages: The pages that have failed a read, and have not been repaired since.
+        clock_s: The volume's clock when its history was last stored.
+    """
+
+    def __init__(self, path: Path) -> None:
+        """Open or create the file at `path` and sync its contents to disk. The open version is kept."""
+        self.path = path
+        self.corrupt_pages: dict[PageKey, None] = {}
+        with contextlib.ExitStack() as stack:
+            self._database = stack.enter_context(contextlib.closing(StoreDatabase(path)))
+            self._db = self._database.connection
+            self._collector = RowCollector(self._db)
+            self.reader = StoreReader(self._db, self._report_corruption)
+            self.chunks = ChunkTable(self._db)
+            self.metadata = self._load_record(HEAD_RECORD, StoreMetadata())
+            self.clock_s = self._load_record(CLOCK_RECORD, 0.0)
+            if not self.mount_state.generation:
+                if self.reader.read_record(MOUNT_RECORD) or self.reader.query("SELECT 1 FROM inodes LIMIT 1"):
+                    raise CorruptStoreError("its metadata is missing")
+                with self.transaction():
+                    self.metadata = StoreMetadata(mount=MountState(1 + secrets.randbits(62)))
+            stack.pop_all()
+
+    def _load_record(self, record: int, default: RecordT) -> RecordT:
+        value = self.reader.read_record(record)
+        return default if value is None else msgspec.msgpack.decode(value, type=type(default))
+
+    def close(self) -> None:
+        """Close the database file."""
+        self._database.close()
+
+    def sync(self) -> None:
+        """Make all completed transactions durable. Any thread may call this, while writes continue."""
+        self._database.sync()
+
+    @property
+    def open_version(self) -> VolumeVersion:
+        """The version being written: the newest committed version plus the uncommitted changes."""
+        metadata = self.metadata
+        totals = metadata.uncommitted or metadata.head.totals
+        return VolumeVersion(metadata.head.number + 1, NO_POSITION, totals, 0, metadata.last_inode)
+
+    @property
+    def has_shared_changes(self) -> bool:
+        """Whether the open version differs from the head in what other nodes have."""
+        return self.metadata.uncommitted not in (None, self.metadata.head.totals)
+
+    @property
+    def mount_state(self) -> MountState:
+        """The generation of the server that may send epochs, and the last one that is stored."""
+        return self.metadata.mount
+
+    @property
+    def local_bytes(self) -> int:
+        """The size of the open version's local files, which its totals leave out."""
+        return self.metadata.local.size_bytes
+
+    @property
+    def used_bytes(self) -> int:
+        """The disk space of all rows, including local ones."""
+        return self._database.used_bytes
+
+    @property
+    def overhead_bytes(self) -> int:
+        """The further disk space that `shrink` can free."""
+        return self._database.overhead_bytes
+
+    def transaction(self) -> contextlib.AbstractContextManager[None]:
+        """Make all writes inside the context atomic. A nested call joins it, so its errors must end both."""
+        return JOINED_TRANSACTION if self._db.in_transaction else self._run_transaction()
+
+    @contextlib.contextmanager
+    def _run_transaction(self) -> Iterator[None]:
+        before = self.metadata
+        corrupt_pages = dict(self.corrupt_pages)
+        self._database.begin()
+        try:
+            yield
+            if self.metadata != before:
+                self._database.save_record(HEAD_RECORD, _encode_record(self.metadata))
+                self._database.save_record(MOUNT_RECORD, _encode_mount_record(self.metadata))
+            self._database.commit()
+        except BaseException:
+            self.metadata = before
+            self.corrupt_pages.update(corrupt_pages)
+            self._db.rollback()
+            raise
+
+    def write(
+        self, changes: Iterable[RowChange], capacity_bytes: int, supplied: Sequence[VolumeChunk] = ()
+    ) -> None:
+        """Apply all or none of `changes` to the open version. If there are any, `drop_local` comes first.
+
+        Args:
+            changes: Changes of shared rows. `reader` is sure to see them only after this call.
+            supplied: The chunks that `changes` name and that are not stored yet.
+
+        Raises:
+            MalformedMessageError: A change is invalid or local, or content does not fit its file.
+            NoRoomError: The database would outgrow `capacity_bytes`, or the disk is nearly full.
+        """
+        with self.transaction():
+            remaining = iter(changes)
+            if (first := next(remaining, None)) is not None:
+                self.drop_local()
+                remaining = chain([first], remaining)
+            writer = self._start_write(capacity_bytes)
+            for chunk in supplied:
+                self.chunks.put(chunk)
+                self._repair_from(chunk.data)
+                writer.count_growth(len(chunk.data))
+            for change in remaining:
+                if is_local_change(change):
+                    raise MalformedMessageError("only a mount may have local rows")
+                self._apply(writer, change)
+            self._finish_own_write(writer)
+
+    def drop_local(self) -> None:
+        """Discard a mount's open version, and delete the local rows in the open version."""
+        while self.drop_some_local():
+            pass
+
+    def drop_some_local(self) -> bool:
+        """Do one step of `drop_local`, and return whether more remain. A write or commit does the rest."""
+        with self.transaction():
+            if self.metadata.changes.author in ("mount", "abandoned"):
+                self.discard()
+            before = self.metadata.local
+            if before != LocalTotals():
+                writer = self._start_write(sys.maxsize)
+                writer.drop_some_local()
+                self._finish_own_write(writer)
+        return self.metadata.local not in (before, LocalTotals())
+
+    def begin_mount(self) -> MountState:
+        """Fence all earlier servers. The open version is kept only if it is a mount's."""
+        with self.transaction():
+            if self.metadata.changes.author != "mount":
+                self.discard()
+            self._advance_generation()
+        return self.mount_state
+
+    def write_epoch(self, state: MountState, changes: Iterable[RowChange], capacity_bytes: int) -> None:
+        """Apply a server's epoch like `write`, but with local rows, and make `state` the `mount_state`.
+
+        Raises:
+            StaleEpochError: `state` is not the next epoch of the current generation.
+        """
+        generation, epoch = self.mount_state
+        if state != (generation, epoch + 1) or self.metadata.changes.author not in (None, "mount"):
+            raise StaleEpochError("the epoch does not follow the stored state")
+        with self.transaction():
+            writer = self._start_write(capacity_bytes)
+            for change in changes:
+                if change[0] == MARKER_INODE:
+                    raise MalformedMessageError("a mount may not change the marker of a trial")
+                self._apply(writer, change)
+            if (written := writer.finish()) is not self.metadata:
+                written = replace(written, changes=replace(written.changes, author="mount"))
+            self.metadata = replace(written, mount=state)
+
+    def set_annotation(self, inode: int, value: bytes) -> None:
+        """Set one of `ANNOTATION_INODES` in the open version, or delete it for b"". A mount stays valid."""
+        self._discard_abandoned()
+        with self.transaction():
+            writer = self._start_write(sys.maxsize)
+            writer.apply(annotate(inode, value))
+            self.metadata = writer.finish()
+
+    def _start_write(self, capacity_bytes: int) -> RowWriter:
+        return RowWriter(self._database, self.reader, self.chunks, self.metadata, capacity_bytes)
+
+    def _apply(self, writer: RowWriter, change: RowChange) -> None:
+        if isinstance(change, PageChange):
+            self._repair_from(change.data)
+        writer.apply(change)
+
+    def _finish_own_write(self, writer: RowWriter) -> None:
+        if (written := writer.finish()) is not self.metadata:
+            self.metadata = replace(written, changes=replace(written.changes, author="node"))
+            self._advance_generation()
+
+    def _advance_generation(self) -> None:
+        self.metadata = replace(self.metadata, mount=MountState(self.mount_state.generation + 1))
+
+    def stage(self, staged: Sequence[VolumeChunk], capacity_bytes: int, staged_bytes_max: int) -> None:
+        """Store chunks that no version needs yet, for a day (`ChunkTable.stage`). Raises `NoRoomError`."""
+        with self.transaction():
+            self.chunks.stage(staged, int(time.time()) + STAGED_S, staged_bytes_max)
+            for chunk in staged:
+                self._repair_from(chunk.data)
+            self._database.check_capacity(capacity_bytes)
+
+    def commit(self, position: VolumePosition, last_inode: int = 0) -> VolumeVersion:
+        """Turn the open version into the head, and return it. It is durable only after `sync`.
+
+        Args:
+            position: Its label. If there are no changes, the head only gets this label.
+            last_inode: The counter of the node that the version came from.
+
+        Raises:
+            MalformedMessageError: The open version is not a valid tree. It stays open.
+        """
+        self._discard_abandoned()
+        if self.metadata.changes.author == "node" and self.metadata.local != LocalTotals():
+            self.drop_local()
+        metadata = self.metadata
+        last_inode = max(metadata.last_inode, min(last_inode, INODE_MAX))
+        head = replace(metadata.head, position=position)
+        if self.has_shared_changes:
+            head = replace(head, written_ms=int(time.time() * 1000))
+        with self.transaction():
+            if metadata.uncommitted is not None:
+                head = replace(
+                    head, number=head.number + 1, totals=metadata.uncommitted, last_inode=last_inode
+                )
+                validate_open_version(self.reader, head.number, metadata.changes)
+            self._set_head(head, metadata.local, last_inode)
+        return head
+
+    def relabel(self, position: VolumePosition) -> VolumeVersion:
+        """Give the head another position, and return it. The open version and a mount stay valid."""
+        with self.transaction():
+            self.metadata = replace(self.metadata, head=replace(self.metadata.head, position=position))
+        return self.metadata.head
+
+    def discard(self) -> None:
+        """Discard all uncommitted changes. If there are any, this fences the mount."""
+        if self.metadata.uncommitted is not None:
+            steps = revert_rows(self._db, self.open_version.number)
+            self._change_in_bulk(steps, self.metadata.head, self.metadata.head_local)
+
+    def _discard_abandoned(self) -> None:
+        if self.metadata.changes.author == "abandoned":
+            self.discard()
+
+    def clear(self) -> VolumeVersion:
+        """Discard uncommitted changes, make an empty tree the head, and return it. Older versions stay."""
+        number = self.open_version.number
+        self.discard()
+        self.drop_local()
+        self._change_in_bulk(end_rows(self._db, number), VolumeVersion(number), LocalTotals())
+        return self.metadata.head
+
+    def _change_in_bulk(self, steps: Iterator[bool], head: VolumeVersion, local: LocalTotals) -> None:
+        """Run the steps that lead to `head`. If one fails, the open version counts as discarded."""
+        while True:
+            with self.transaction():
+                self._advance_generation()
+                if not next(steps, False):
+                    self.chunks.delete_unreferenced(0)
+                    self._set_head(head, local, self.metadata.last_inode)
+                    return
+                totals = self.metadata.head.totals
+                self.metadata = replace(self.metadata, uncommitted=totals, changes=OpenChanges("abandoned"))
+
+    def _set_head(self, head: VolumeVersion, local: LocalTotals, last_inode: int) -> None:
+        self.metadata = StoreMetadata(head, None, OpenChanges(), local, local, last_inode, self.mount_state)
+
+    def load_history(self, default: RecordT) -> RecordT:
+        """Return what `set_history` has stored, with the type of `default`, or else `default` itself."""
+        return self._load_record(HISTORY_RECORD, default)
+
+    def set_history(self, record: msgspec.Struct | None, clock_s: float) -> None:
+        """Store the volume's clock, and its snapshots unless `record` is None. A server can read both."""
+        with self.transaction():
+            if record is not None:
+                self._database.save_record(HISTORY_RECORD, _encode_record(record))
+            self._database.save_record(CLOCK_RECORD, _encode_record(clock_s))
+        self.clock_s = clock_s
+
+    def begin_measurement(self, numbers: Collection[int]) -> OldContentMeter:
+        """Return a meter for the space of what the head lacks, by its holders among `numbers`."""
+        return OldContentMeter(self._db, self.metadata.head.number, numbers)
+
+    def collect_garbage(self, wanted: Collection[int], *, including_staged: bool = False) -> bool:
+        """Do one step of freeing the disk space of old versions, and return whether to call this again.
+
+        These versions are kept: those whose numbers are in `wanted`, and all that are newer than the newest
+        of them. Staged chunks are kept until they expire, unless `including_staged` is set.
+        """
+        if self._database.limit_free_pages():
+            return True
+        delete_chunks = partial(
+            self.chunks.delete_unreferenced, math.inf if including_staged else time.time()
+        )
+        head = self.metadata.head.number
+        try:
+            with self.transaction():
+                # Unreferenced chunks go first, because the budget counts them again and again.
+                has_more = delete_chunks() or self._collector.collect(head, wanted) or delete_chunks()
+        except BaseException:
+            self._collector.reset()
+            raise
+        return has_more or self._database.vacuum_step()
+
+    def drop_cache(self) -> None:
+        """Empty SQLite's page cache, which could hide damage that another connection sees."""
+        self._db.execute("PRAGMA shrink_memory")
+
+    def shrink(self) -> None:
+        """Return the free pages and the write-ahead log to the file system."""
+        self._database.shrink()
+
+    def _report_corruption(self, error: CorruptRowError) -> CollaError:
+        if error.page is None:
+            return CorruptStoreError(error.strerror)
+        if len(self.corrupt_pages) < CORRUPT_PAGES_MAX:
+            self.corrupt_pages[error.page] = None
+        return CorruptPageError(error.page, self.reader.find_path(error.page[0]))
+
+    def find_missing_chunks(self, changes: Iterable[object]) -> list[bytes]:
+        """Return the hashes of the chunks that must be supplied with `changes`: missing or corrupt ones."""
+        corrupt = {(inode, page // BLOCK_PAGES) for inode, page, _ in self.corrupt_pages}
+        missing: dict[bytes, None] = {}
+        for change in changes:
+            if not isinstance(change, ChunkChange) or change.hash == ZERO_BLOCK_HASH:
+                continue
+            if (change.inode, change.block) in corrupt or self.chunks.get_page_hashes(change.hash) is None:
+                missing[change.hash] = None
+        return list(missing)
+
+    def find_page(self, name: PageKey) -> bytes:
+        """Return an intact page from any version, for a peer's repair, or else b"". Zeros may be cut off."""
+        return find_intact_page(self.reader, name)
+
+    def repair_page(self, name: PageKey, data: bytes) -> bool:
+        """Overwrite a corrupt page with `data` if that matches the page's hash, and return whether it did."""
+        if len(data) > PAGE_BYTES or hash_page(data) != name[2]:
+            return False
+        with self.transaction():
+            for row in plan_repair(self.reader, name, data):
+                self._db.execute("REPLACE INTO contents VALUES (?, ?)", row)
+            self.corrupt_pages.pop(name, None)
+        return True
+
+    def _repair_from(self, data: bytes) -> None:
+        """Repair the corrupt pages that are among those of `data`, because an equal write is skipped."""
+        if self.corrupt_pages:
+            pages = VolumeChunk.from_data(data)
+            indexes = {page_hash: index for index, page_hash in enumerate(pages.page_hashes)}
+            for name in [name for name in self.corrupt_pages if name[2] in indexes]:
+                self.repair_page(name, pages.get_page(indexes[name[2]]))
+
+
+def _encode_record(content: RecordT) -> bytes:
+    # Peers supply some of the values, and msgspec checks their limits only when it decodes them.
+    try:
+        value = msgspec.msgpack.encode(content)
+        msgspec.msgpack.decode(value, type=type(content))
+    except (msgspec.ValidationError, OverflowError) as error:
+        text = f"The volume replica refused a value with which it could not be opened again ({error})."
+        hint = "Run `colla snapshot ls` to find a state to restore."
+        raise CollaError("bad_volume_data", text, hint) from error
+    return value
+
+
+def _encode_mount_record(metadata: StoreMetadata) -> bytes:
+    totals = metadata.uncommitted or metadata.head.totals
+    local = metadata.local
+    usage = StoreUsage(
+        totals.size_bytes,
+        totals.entries,
+        local.size_bytes,
+        local.entries,
+        local.pending_bytes,
+        metadata.last_inode,
+    )
+    if min(usage) < 0:
+        raise CorruptStoreError("its rows do not match their totals")
+    return MOUNT_FORMAT.pack(*metadata.mount, *usage)

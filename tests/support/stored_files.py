@@ -1,0 +1,53 @@
+"""Finds and renames files in stores, since a node has no plain copy of a mounted volume."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+from typing import NamedTuple
+
+from colla.api.paths import VOLUMES_NAME
+from colla.node.volumes.storage.path_reader import PathReader
+from colla.node.volumes.storage.store import VolumeStore
+from colla.volume_fs.changes import InodeChange, NameChange, RowChange
+from colla.volume_fs.reader import StoreReader, connect_read_only
+from colla.volume_fs.rows import ROOT, STORE_FILE
+
+
+class StoredFile(NamedTuple):
+    """The newest state of a file. `uid` is its owner as a container sees it."""
+
+    uid: int
+    content: bytes
+
+
+def find_stored_files(home: Path, name: str) -> list[StoredFile]:
+    """Return the replicated files called `name` in all volumes of the node at `home`, which may be dead."""
+    found = []
+    query = "SELECT inode FROM names WHERE name = ? AND died IS NULL AND NOT state"
+    for store in home.glob(f"*/{VOLUMES_NAME}/*/{STORE_FILE}"):
+        with closing(connect_read_only(store)) as connection:
+            reader = StoreReader(connection)
+            with reader.transaction():
+                for (inode,) in reader.query(query, name.encode()):
+                    record = reader.read_inode(inode).record
+                    found.append(StoredFile(record.uid, reader.read(inode, 0, record.size)))
+    return found
+
+
+def plan_rename(store: VolumeStore, source: bytes, target: bytes) -> list[RowChange]:
+    """Return the changes with which a mount would move a committed path to a vacant one."""
+    reader = PathReader(store, store.metadata.head)
+
+    def locate(path: bytes) -> tuple[int, bytes]:
+        directory, _, name = path.rpartition(b"/")
+        return reader.find(directory).inode if directory else ROOT, name
+
+    moved = reader.find(source)
+    parent, name = locate(target)
+    record = moved.record._replace(parent=parent if moved.record.parent else 0)
+    return [
+        InodeChange(moved.inode, record),
+        NameChange(*locate(source), 0),
+        NameChange(parent, name, moved.inode),
+    ]
