@@ -314,7 +314,7 @@ async def test_the_schedule_survives_a_restart_another_member_and_the_loss_of_a_
     assert [(finding.service, finding.code) for finding in findings if "backup" in str(finding)] == [
         ("wiki-old", "no_backup")
     ]
-    await eventually(lambda: not list((desk.directory / "backups").glob("*/files")))
+    await eventually(lambda: not list((desk.directory / "backups").glob("*/*/volume")))
 
 
 async def test_both_owners_learn_that_a_transfer_has_stopped_the_backups(cluster: BackupCluster) -> None:

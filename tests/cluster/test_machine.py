@@ -54,6 +54,7 @@ SHOP = """
 trap 'exit 0' TERM
 [ -d /data/private ] || { busybox mkdir -m 700 /data/private; echo kept >/data/private/index.html; }
 busybox chown -R 1000:1000 /data/private
+busybox stat -c %u:%g /data/private >/data/private/owner
 httpd -f -p 8080 -h /data/private & wait
 """
 LEDGER = """
@@ -177,7 +178,8 @@ async def test_rootless_podman_runs_a_container_with_a_volume(group: MachineGrou
     await group.shell("colla node contribute --environments +container")
     await attic.run_colla("deploy", archive, "--volume", "/data", "--runs-on", "any", "--timeout", "600")
     assert (await group.get_until_ok(attic, "/", "shop")).text == "kept\n"
-    assert await group.shell(f"find {DIRECTORY} -name private ! -user {USER}", user="root")
+    assert (await group.get_until_ok(attic, "/owner", "shop")).text == "1000:1000\n"
+    await group.wait_for_volume(attic, lambda report: report.capture_mode == "tracking", "shop")
     rows = {(row["kind"], row["name"]): row["size_bytes"] for row in await group.query("df")}
     assert rows["images", ""] > 1e6 and rows["volume", "shop"] > 0
     assert any(kind == "program" and "current" in name and size > 1e8 for (kind, name), size in rows.items())

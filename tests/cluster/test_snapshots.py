@@ -473,6 +473,15 @@ async def interrupt(command: asyncio.subprocess.Process, number: signal.Signals)
     return output
 
 
+def has_spool(node: RealNode) -> bool:
+    """Return whether the node has an unnamed file open beside a store, as it does during a restore."""
+    for descriptor in Path(f"/proc/{node.process.pid}/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):  # The node has closed it meanwhile.
+            if descriptor.readlink().match(f"{VOLUMES_DIRECTORY}/*/* (deleted)"):
+                return True
+    return False
+
+
 @pytest.mark.nightly
 async def test_interrupted_restore_leaves_the_volume_unchanged(
     cluster: SnapshotCluster, tmp_path: Path
@@ -486,7 +495,7 @@ async def test_interrupted_restore_leaves_the_volume_unchanged(
         tar.add(large, "data/large")
 
     def is_staging() -> bool:
-        return any((cluster.attic.directory / VOLUMES_DIRECTORY).glob("*/staged.db"))
+        return has_spool(cluster.attic)
 
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGKILL):
         command = await start_command(cluster, f"restore wiki --from {archive} --yes")

@@ -126,8 +126,9 @@ async def test_on_small_disks_the_advice_is_to_delete(tmp_path: Path) -> None:
             assert await group.request("DELETE", "database", table) == (200, "deleted")
         await rewrite_tables(group, TABLES[count:])
 
-        # Now only protected snapshots are left to make room for a large upload.
-        upload = os.urandom(60 * MIB)
+        # Now only protected snapshots are left to make room for a large upload. The standbys have room for
+        # about 50 MiB, and the primary, which also spools it, for about 27 MiB.
+        upload = os.urandom(36 * MIB)
         assert (await group.request("PUT", "database", "upload", upload)).status == 507
         await run_advice(group, await wait_for_status(group.owner, "An attack"), "snapshot rm")
         await group.upload("database", "upload", upload)
