@@ -10,7 +10,7 @@ from colla.cli.context import CommandContext
 from colla.cli.output import format_count, format_size, format_time
 from colla.model.errors import CollaError, ErrorDetail
 from colla.node.volumes.snapshots.files import format_path
-from colla.node.volumes.transfer.offline_export import StoredVolume, choose_volume, export_store, find_volumes
+from colla.node.volumes.transfer.offline_export import StoreSummary, choose_volume, export_store, find_volumes
 
 
 async def list_stored_volumes(context: CommandContext, source: Path) -> None:
@@ -19,7 +19,7 @@ async def list_stored_volumes(context: CommandContext, source: Path) -> None:
     context.out.print_rows(volumes, ("SERVICE", "SIZE", "WRITTEN", "STORE"), _format_row)
 
 
-def _format_row(volume: StoredVolume) -> tuple[str, ...]:
+def _format_row(volume: StoreSummary) -> tuple[str, ...]:
     size = "–" if volume.size_bytes is None else format_size(volume.size_bytes)
     return volume.service, size, format_time(volume.written_at_s) if volume.written_at_s else "–", volume.path
 

@@ -27,7 +27,7 @@ _PLACES: Final = ("", "*/", "volumes/*/", "*/volumes/*/", "left/*/volumes/*/")
 _SERVICE_ID: Final = re.compile(r"[0-9a-f]{12,64}")
 
 
-class StoredVolume(msgspec.Struct, frozen=True):
+class StoreSummary(msgspec.Struct, frozen=True):
     """A store's file, and what it says about itself.
 
     Attributes:
@@ -44,7 +44,7 @@ class StoredVolume(msgspec.Struct, frozen=True):
     written_at_s: float = 0
 
 
-def find_volumes(source: Path) -> list[StoredVolume]:
+def find_volumes(source: Path) -> list[StoreSummary]:
     """List the stores in a directory, or the file `source`. Raises `not_found` or a disk error."""
     patterns = [
         place + name for place in _PLACES for name in (STORE_FILE, CORRUPT_STORE_FILE, LAST_COPY_FILES)
@@ -59,18 +59,18 @@ def find_volumes(source: Path) -> list[StoredVolume]:
     return [_describe_store(path) for path in sorted({path.resolve() for path in paths})]
 
 
-def _describe_store(path: Path) -> StoredVolume:
+def _describe_store(path: Path) -> StoreSummary:
     service = path.parent.name[:12] if _SERVICE_ID.fullmatch(path.parent.name) else path.stem
     try:
         file = StoreFile(path)
     except OSError:  # It must not hide the other volumes, and its own export gives the reason.
-        return StoredVolume(service, str(path))
+        return StoreSummary(service, str(path))
     with contextlib.closing(file):
         metadata = file.read_record(HEAD_RECORD, StoreMetadata)
         history = file.read_record(HISTORY_RECORD, HistoryRecord) or HistoryRecord()
     definition = history.definition or (history.entries[-1].definition if history.entries else None)
     volume = definition.specification.volume if definition else None
-    return StoredVolume(
+    return StoreSummary(
         definition.specification.name if definition else service,
         str(path),
         volume.paths if volume else (),
@@ -79,7 +79,7 @@ def _describe_store(path: Path) -> StoredVolume:
     )
 
 
-def choose_volume(source: Path, service: str) -> StoredVolume:
+def choose_volume(source: Path, service: str) -> StoreSummary:
     """Return the only store of `service` in `source`. Raises `not_found`, `ambiguous` or a disk error."""
     volumes = find_volumes(source)
     if source.is_file() and not volumes[0].directories:
@@ -95,7 +95,7 @@ def choose_volume(source: Path, service: str) -> StoredVolume:
     return matches[0]
 
 
-async def export_store(volume: StoredVolume, target: Path, report: LossReporter) -> tuple[int, int]:
+async def export_store(volume: StoreSummary, target: Path, report: LossReporter) -> tuple[int, int]:
     """Write what can be read of a volume to a tar archive. It returns and raises like `write_archive`.
 
     Args:
