@@ -22,6 +22,7 @@ from colla.volume_fs.zones import NO_PATTERNS, Zone, hash_rules, make_root_zone
 SHADOW_PREFIX: Final = LOCAL_PREFIX + b"shadow-"
 """A shadow directory has this name in the root, followed by the hash of the rules and an inode number."""
 DIRECTORY_MODE: Final = stat.S_IFDIR | 0o755
+PRIVATE_DIRECTORY_MODE: Final = stat.S_IFDIR | 0o700
 
 
 def open_fixed_tree(reader: StoreReader, version: int) -> VolumeTree:
@@ -51,9 +52,11 @@ def _prepare_tree(buffer: WriteBuffer, config: VolumeServerConfig) -> VolumeTree
         _delete(tree, link, inode)
         buffer.settle()
     _add_shadow(tree, ROOT, rules)
-    folders = [_make_directories(tree, folder, rules) for folder in config["folders"]]
+    # A container's users must pass through. Programs such as PostgreSQL insist on a private directory.
+    mode = DIRECTORY_MODE if config["owners"] else PRIVATE_DIRECTORY_MODE
+    folders = [_make_directories(tree, folder, mode, rules) for folder in config["folders"]]
     for folder in config["local_folders"]:
-        _make_directories(tree, folder, rules)
+        _make_directories(tree, folder, mode, rules)
     if buffer.read_store().read_annotation(RULES_INODE) != rules:
         buffer.put_row(annotate(RULES_INODE, rules))
         tree.walks.append(_apply_new_rules(tree, folders))
@@ -88,7 +91,7 @@ def _add_shadow(tree: VolumeTree, directory: int, rules: bytes) -> None:
     tree.index.shadows[directory] = shadow.number
 
 
-def _make_directories(tree: VolumeTree, folder: str, rules: bytes) -> int:
+def _make_directories(tree: VolumeTree, folder: str, mode: int, rules: bytes) -> int:
     """Create a directory with its ancestors, in place of any local file, and return its number."""
     directory = ROOT
     for name in os.fsencode(folder).split(b"/"):
@@ -98,7 +101,7 @@ def _make_directories(tree: VolumeTree, folder: str, rules: bytes) -> int:
                 raise SystemExit(f"/{folder} is not a directory in the volume; persist its parent instead")
             _delete(tree, link, inode)
             inode = None
-        directory = (inode or tree.create(link, DIRECTORY_MODE)).number
+        directory = (inode or tree.create(link, mode)).number
         if tree.index.get_place(directory).zone.is_above_folders:
             _add_shadow(tree, directory, rules)
     return directory

@@ -64,7 +64,8 @@ class ServedStore:
         self.store.discard()
         self.store.begin_mount()
         rules = {"folders": ["data"], "local_folders": [], "ignore": IGNORE, "background": ["up"]}
-        self.tree = open_tree(self.reader, {"bytes_max": 1 << 40, "spare_bytes": 0} | rules | settings)
+        limits = {"bytes_max": 1 << 40, "spare_bytes": 0}
+        self.tree = open_tree(self.reader, {"owners": False} | limits | rules | settings)
         self.buffer = self.tree.buffer
         self.contents = FileContents(self.tree)
         self.tree.walks.append(free_leftovers(self.tree))
@@ -348,6 +349,12 @@ def test_thread_that_fills_the_buffer_with_small_entries_waits_before_another(se
         served.make_directory(f"data/{number}")
     parked = next(number for number in range(10_000) if make_directory(number, thread=1) is None)
     assert make_directory(parked, thread=2)[0] == 0
+
+
+@pytest.mark.parametrize(("owners", "mode"), [(False, 0o700), (True, 0o755)])
+def test_new_persistent_directory_is_private_except_in_a_container(served, owners, mode):
+    served.restart(folders=["data", "database"], owners=owners)
+    assert stat.S_IMODE(served.get("database").mode) == mode
 
 
 def test_container_ids_are_stored_as_the_container_sees_them():
