@@ -6,8 +6,13 @@ once it is released.
 
 from __future__ import annotations
 
+import errno
+import gc
 import itertools
 import secrets
+import socket
+
+from waiting import eventually
 
 from colla.environments.shim.port_finder import ASSIGNABLE_PORTS, choose_free_port
 
@@ -18,3 +23,30 @@ _SEEDS = itertools.count(secrets.randbelow(len(ASSIGNABLE_PORTS)))
 def pick_port() -> int:
     """Return a free TCP port that is not ephemeral and that differs from those of recent calls."""
     return choose_free_port(next(_SEEDS))
+
+
+async def wait_for_released_port(port: int) -> None:
+    """Wait until a node that has stopped in this process no longer holds its UDP port.
+
+    iroh closes its sockets on another thread, after the garbage collector has freed its last handle.
+    """
+
+    def is_released() -> bool:
+        if not _is_udp_port_bound(socket.AF_INET, port) and not _is_udp_port_bound(socket.AF_INET6, port):
+            return True
+        gc.unfreeze()  # A node exempts all objects that exist at its start.
+        gc.collect()
+        return False
+
+    await eventually(is_released, f"UDP port {port} is released")
+
+
+def _is_udp_port_bound(family: socket.AddressFamily, port: int) -> bool:
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.bind(("", port))
+    except OSError as error:
+        if error.errno not in (errno.EADDRINUSE, errno.EAFNOSUPPORT):
+            raise
+        return error.errno == errno.EADDRINUSE
+    return False

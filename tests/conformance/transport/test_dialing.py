@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from free_ports import wait_for_released_port
 
 DEAD = "127.0.0.1:9"
 
@@ -53,6 +54,7 @@ async def test_a_peer_that_restarted_on_its_port_is_linked_again(bind, befriend,
     assert await stays.links.dial(leaves.id, leaves.address)
     port = leaves.links.port
     await leaves.links.close()
+    await wait_for_released_port(port)
     again = await bind(restarted, port)
     befriend(stays, again)
     assert again.links.port == port

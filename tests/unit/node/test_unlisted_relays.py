@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from free_ports import pick_port
+from free_ports import pick_port, wait_for_released_port
 from msgspec.structs import replace
 from real_nodes import everything
 from waiting import eventually
@@ -42,6 +42,7 @@ async def relay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
 @asynccontextmanager
 async def run_node(directory: Path, *lies: str) -> AsyncIterator[NodeDaemon]:
     """Run a node that adds `lies` to the addresses that it announces."""
+    await wait_for_released_port(read_settings(directory).port)
     node = await NodeDaemon.open(directory)
     list_addresses = node.links.my_addresses
     node.links.my_addresses = lambda: (*list_addresses(), *lies)

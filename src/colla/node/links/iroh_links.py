@@ -766,9 +766,9 @@ class IrohLinks:
             self.close_link(peer, reason)
 
     async def close(self) -> None:
-        """Try briefly to send the queued messages, close all connections and release the UDP port.
+        """Try briefly to send the queued messages, and close all connections. Idempotent.
 
-        Idempotent.
+        The UDP port may stay bound until the garbage collector has run, or the process has ended.
         """
         endpoint = self._endpoint
         self._endpoint = None
