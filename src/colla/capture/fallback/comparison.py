@@ -42,6 +42,7 @@ from .inotify import METADATA, OPEN, SUSPECT, WRITTEN, InotifyWatcher
 from .inventory import (
     ENTRIES_MAX,
     LISTED_BYTES_MAX,
+    UNKNOWN_HASH,
     find_differing_blocks,
     locate_hash,
     measure_inode_bytes,
@@ -351,6 +352,16 @@ class PathComparison:
 def _is_same_type(entry: FileEntry, other: FileEntry) -> bool:
     """Return whether two entries agree in what never changes in an inode."""
     return (entry.kind, entry.target) == (other.kind, other.target)
+
+
+def read_block_hash(file: int, block: int) -> bytes:
+    """Return the hash of a block of an open file, or `UNKNOWN_HASH` if the disk reports it as corrupt."""
+    try:
+        return hash_block(os.pread(file, BLOCK_BYTES, block * BLOCK_BYTES))
+    except OSError as error:
+        if error.errno != errno.EIO:
+            raise
+        return UNKNOWN_HASH
 
 
 def compare_blocks(

@@ -6,15 +6,23 @@ a crash or a failing disk has left behind.
 
 from __future__ import annotations
 
+import itertools
 import os
 import stat
 import time
-from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 
 from ..deployed_files import APP_PREFIX
-from ..file_tree import KINDS, FileTree, VolumeScope, format_path, make_stamp, strip_sqlite_suffix
+from ..file_tree import (
+    KINDS,
+    FileTree,
+    VolumeScope,
+    find_data_blocks,
+    format_path,
+    make_stamp,
+    strip_sqlite_suffix,
+)
 from ..protocol import (
     BLOCK_BYTES,
     DIRECTORY,
@@ -34,7 +42,7 @@ from ..protocol import (
     hash_block,
     is_valid_path,
 )
-from .comparison import compare_blocks
+from .comparison import compare_blocks, read_block_hash
 from .inventory import list_with_hashes, locate_hash, resize_hashes
 from .ledger import RACY_WINDOW_NS, CaptureLedger, LedgerEntry, is_racy
 from .metadata import REFUSALS, apply_metadata, ignore_errors, inspect_path
@@ -95,7 +103,9 @@ class VolumeMaterializer:
         if entry.size:
             known.hashes = resize_hashes(b"", entry.size)
             with self._tree.open(path) as file:
-                deque(compare_blocks(known.hashes, file, entry.size, on_progress), maxlen=0)
+                for block in itertools.chain.from_iterable(find_data_blocks(file, entry.size)):
+                    on_progress()
+                    known.hashes[locate_hash(block)] = read_block_hash(file, block)
         return known
 
     def apply(self, change: FileChange) -> None:

@@ -41,6 +41,7 @@ from .engine import MODE, FreezingEngine
 from .inventory import VolumeInventory
 from .ledger import CaptureLedger
 from .materialize import VolumeMaterializer
+from .scrub import AFTER_CRASH_S, INTERVAL_S, PlainFileScrubber
 from .stamp_log import restore_stamps
 
 REST_S: Final = 1.0
@@ -76,6 +77,8 @@ class FallbackSidecar:
         self._remark = ""
         self._ledger = CaptureLedger()
         """It outlasts a connection, so that the next one need not read all files."""
+        delay_s = AFTER_CRASH_S if materialized else INTERVAL_S
+        self._scrubber = PlainFileScrubber(self._tree, lambda: self._ledger, delay_s)
 
     def run(self) -> None:
         """Write the volume's files to disk, and then report their changes to the node until the service
@@ -186,7 +189,7 @@ class FallbackSidecar:
         with contextlib.closing(capture), contextlib.closing(importer):
             connection.send(SizeLimit(capture.bytes_max))
             connection.flush()
-            scheduler = CaptureScheduler(capture, connection, self._remark, importer)
+            scheduler = CaptureScheduler(capture, connection, self._remark, importer, self._scrubber)
             probe_due_s = 0.0
             while not has_workload_exited():
                 connection.begin_work()
@@ -225,7 +228,9 @@ class CaptureScheduler:
         connection: SidecarConnection,
         remark: str,
         importer: FileImporter,
+        scrubber: PlainFileScrubber,
     ) -> None:
+        self._scrubber = scrubber
         self._importer = importer
         self._capture = capture
         self._connection = connection
@@ -265,7 +270,8 @@ class CaptureScheduler:
             capture.poll()
         connection.flush()  # The acknowledgment of a barrier must not wait for background work.
         capture.background.step()
-        background_s = capture.background.next_step_in_s
+        self._scrubber.step(capture.background.is_pending)
+        background_s = min(capture.background.next_step_in_s, self._scrubber.next_step_in_s)
         poll_s = min(ACTIVE_POLL_S, background_s) if self._barrier is None else 0.0
         if connection.wait(poll_s, WORKLOAD_EXIT_FD) or self._barrier is not None:
             return
@@ -280,7 +286,8 @@ class CaptureScheduler:
     def _capture_batch(self) -> None:
         capture = self._capture
         began_s = time.process_time()
-        complete = capture.capture_batch()
+        if complete := capture.capture_batch():
+            self._scrubber.point_count += 1
         self.send_status()
         if self._barrier is not None and (complete or capture.error):
             self._connection.send(FlushBarrierAck(self._barrier, capture.error))
@@ -291,6 +298,13 @@ class CaptureScheduler:
     def send_status(self) -> None:
         """Tell the node how file changes are being captured and of any error, unless it already knows."""
         status = self._capture.status
+        if self._scrubber.corrupt_path and not self._capture.error:
+            text = (
+                f"{format_path(self._scrubber.corrupt_path)} is corrupt on the primary's disk, and the "
+                "service may have read wrong data. It will be restarted with the stored copy of the file, if "
+                "that is intact. Check that disk."
+            )
+            status = CaptureStatus(status.mode, status.reason, text, "file_corrupt")
         status = CaptureStatus(status.mode, status.reason + self._remark, status.error, status.code)
         if status != self._last_status:
             self._last_status = status

@@ -250,10 +250,27 @@ class VolumeManager:
                 del self._connectors[old]
             volume = self._ensure_volume(service)
             ingest = ChangeIngest(volume.transfer, replica, trial)
-            volume.connector = SidecarConnector(ingest, get_socket_path, _choose_session)
+            volume.connector = SidecarConnector(ingest, get_socket_path, self._choose_session)
             self._connectors[replica] = volume.connector
             volume.connector.resume()
         return self._connectors[replica].ingest
+
+    def _choose_session(self, hello: SidecarHello) -> SessionFactory:
+        if hello.mounted:
+            return MountSession
+        return partial(
+            FallbackSession, restart_program=lambda ingest: self._background.spawn(self._restart(ingest))
+        )
+
+    async def _restart(self, ingest: ChangeIngest) -> None:
+        service = ingest.volume_replica.service
+        if ingest.finished or self._suspension_locks[service].locked():
+            return  # The program starts again anyway.
+        try:
+            async with self.suspend_program(service):
+                pass
+        except CollaError as error:
+            log.warning("volume of %s: cannot restart its program: %s", short_id(service), error)
 
     def on_replica_ready(self, replica: ReplicaId) -> None:
         """Note that a service instance has started, so that its writes so far count as unacknowledged.
@@ -406,7 +423,3 @@ class VolumeManager:
                 volume_replica.committed if knows_committed and not is_committed else version
             ) as chosen:
                 yield ReadView(volume_replica, chosen)
-
-
-def _choose_session(hello: SidecarHello) -> SessionFactory:
-    return MountSession if hello.mounted else FallbackSession

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+import logging
 import os
-from collections.abc import AsyncIterator, Awaitable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 
 from colla.capture import protocol
@@ -19,19 +21,25 @@ from colla.capture.protocol import (
     MalformedMessageError,
     encode,
 )
+from colla.model.errors import CollaError
+from colla.model.ids import short_id
 from colla.model.volume import VolumeBallot, VolumePosition, add_reserve
 from colla.node.volumes.fallback.listing import VolumeListing
 from colla.node.volumes.fallback.size_limit import send_size_limits
 from colla.node.volumes.ingest.change_ingest import NO_ROOM, ChangeIngest
 from colla.node.volumes.ingest.session import CaptureSession
 from colla.node.volumes.ingest.sidecar_socket import SidecarSocket
+from colla.node.volumes.replica.read_view import ReadView
 from colla.node.volumes.storage.path_reader import PathTooLongError
 from colla.node.volumes.storage.path_writer import write_paths
 from colla.node.volumes.storage.store import NoRoomError, VolumeVersion
 from colla.tasks import race
 from colla.volume_fs.rows import MARKER_INODE
 
+log = logging.getLogger(__name__)
+
 LONG_FILES_MAX = 4096
+REPAIR_RETRY_S = 3600.0
 BEYOND_LIMITS = (
     f"this node cannot mount volumes, and as plain files a volume may have at most {ENTRIES_MAX:,} entries, "
     f"about 1 TB, and paths of {protocol.PATH_BYTES_MAX:,} bytes. Its data is intact. Run the service on a "
@@ -42,8 +50,16 @@ BEYOND_LIMITS = (
 class FallbackSession(CaptureSession):
     """Writes the volume into the live directories, and stores the batches that the sidecar sends."""
 
-    def __init__(self, ingest: ChangeIngest, connection: SidecarSocket, ballot: VolumeBallot) -> None:
+    def __init__(
+        self,
+        ingest: ChangeIngest,
+        connection: SidecarSocket,
+        ballot: VolumeBallot,
+        restart_program: Callable[[ChangeIngest], object],
+    ) -> None:
+        """`restart_program` begins a planned restart of a replica, which outlasts this session."""
         super().__init__(ingest, connection, ballot)
+        self._restart_program = restart_program
         self._precopy_request: bytes | None = None
         self._last_entry_bytes = 0
         self._listed_bytes = 0
@@ -87,6 +103,7 @@ class FallbackSession(CaptureSession):
         listed = set(corrupt)
         return [
             self._precopy_background(self.connection),
+            self._repair_files(),
             send_size_limits(
                 volume_replica,
                 lambda: ingest.sidecar_bytes_max,
@@ -111,6 +128,30 @@ class FallbackSession(CaptureSession):
             self.volume_replica.notify_waiters()
         else:
             super().on_message(message)
+
+    async def _repair_files(self) -> None:
+        """Restart the program once the sidecar's scrub has found a corrupt file, which a start repairs."""
+        ingest = self.ingest
+        volume_replica = self.volume_replica
+        name = short_id(volume_replica.service)
+
+        def is_due() -> bool:
+            status = ingest.capture_status
+            return status is not None and status.code == "file_corrupt" and ingest.trial is None
+
+        while await volume_replica.wait_until(is_due):
+            try:
+                # The program would not start again if the store were corrupt too.
+                with volume_replica.pinned(volume_replica.head) as head:
+                    async for _ in ReadView(volume_replica, head).changes():
+                        pass
+                await ingest.wait_captured()  # A restart would discard writes that cannot be stored.
+            except CollaError as error:
+                log.warning("volume of %s: cannot repair a plain file: %s", name, error)
+            else:
+                log.warning("volume of %s: restarting its program to repair a plain file", name)
+                self._restart_program(ingest)
+            await asyncio.sleep(REPAIR_RETRY_S)
 
     async def _precopy_background(self, connection: SidecarSocket) -> None:
         while await self.volume_replica.wait_until(lambda: self._precopy_request is not None):
