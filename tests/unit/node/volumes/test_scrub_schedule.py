@@ -1,14 +1,17 @@
-"""A restart of the node does not repeat the store's scrub."""
+"""The store's scrub finds damage that no read meets, and a restart of the node does not repeat it."""
 
 from __future__ import annotations
 
 import asyncio
 
 import pytest
-from volume_replicas import three_hosts
+from hardware_faults import flip_bit
+from volume_replicas import file, three_hosts
 from waiting import eventually
 
+from colla.capture.protocol import BLOCK_BYTES, PAGE_BYTES
 from colla.node.volumes.replica import scrubber
+from colla.node.volumes.storage.errors import CorruptStoreError
 from colla.node.volumes.storage.scrub_schedule import SCRUB_INTERVAL_S
 
 
@@ -29,3 +32,31 @@ async def test_scrub_keeps_its_schedule_across_restarts(tmp_path, monkeypatch) -
         host.start()
         await host.become_primary()
         await eventually(lambda: max(delays) > SCRUB_INTERVAL_S / 2)
+
+
+@pytest.mark.parametrize(
+    "part",
+    ["names_died", "inode_names", "blocks_born", "pages_born", "sqlite_autoindex_chunks_1", "free pages"],
+)
+async def test_scrub_finds_a_flipped_bit_outside_the_tables(tmp_path, part) -> None:
+    def damage() -> None:
+        database = host.volume_replica.store._db
+        path = host.volume_replica.directory / "store.db"
+        database.executescript(
+            "INSERT INTO contents VALUES (999, zeroblob(50000)); DELETE FROM contents WHERE id = 999;"
+            "PRAGMA wal_checkpoint(TRUNCATE)"
+        )
+        if index := database.execute("SELECT rootpage FROM sqlite_master WHERE name = ?", (part,)).fetchone():
+            # The first entry ends its page.
+            flip_bit(path, index[0] * PAGE_BYTES - 1)
+        else:
+            trunk = int.from_bytes(path.read_bytes()[32:36])
+            flip_bit(path, (trunk - 1) * PAGE_BYTES + 11)
+
+    async with three_hosts(tmp_path) as (host, standby, _):
+        await host.become_primary(standby)
+        await (await host.launch()).commit(*file(b"photo", b"p" * (BLOCK_BYTES + 1)))
+        await host.volume_replica.scrubber.verify()
+        await host.volume_replica.run(damage)
+        with pytest.raises(CorruptStoreError):
+            await host.volume_replica.scrubber.verify()

@@ -11,6 +11,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from random import Random
 
@@ -29,7 +30,7 @@ from colla.model.errors import CollaError
 from colla.model.volume import NO_POSITION
 from colla.node.volumes.storage import collection, database, row_writer
 from colla.node.volumes.storage.chunks import VolumeChunk
-from colla.node.volumes.storage.scrub import scrub_content, verify_version
+from colla.node.volumes.storage.scrub import scrub_content, verify_indexes, verify_version
 from colla.node.volumes.storage.store import (
     EMPTY_VERSION,
     CorruptPageError,
@@ -226,6 +227,7 @@ def test_retained_versions_match_a_model_whatever_the_form_of_their_rows(
         version = rng.choice(list(retained))
         compare_content(store, version.number, retained[version])
         list(verify_version(store, version))
+        list(verify_indexes(store))
     scrub(store)
     assert not store.corrupt_pages
     with closing(VolumeStore(tmp_path / "pages" / "store.db")) as pages:
@@ -517,6 +519,20 @@ def test_scrub_detects_lost_rows_that_no_read_can_miss(store: VolumeStore, table
     store._db.execute(f"DELETE FROM {table}")
     with pytest.raises(CorruptStoreError):
         list(verify_version(store, version))
+
+
+def test_check_of_the_indexes_takes_the_same_work_for_each_row(store: VolumeStore) -> None:
+    counts = []
+    for inodes in (range(2, 302, 2), range(302, 902, 2)):
+        for inode in inodes:
+            write_epoch(store, file(inode, b"%d" % inode) + exclude(inode + 1, b"x"))
+        store.commit(NO_POSITION)
+        write_epoch(store, [change for inode in inodes[::2] for change in delete(inode) + delete(inode + 1)])
+        store.commit(NO_POSITION)
+        store._db.set_progress_handler(partial((steps := []).append, None), 100)
+        list(verify_indexes(store))
+        counts.append(len(steps))
+    assert 2 * counts[0] < counts[1] < 3.3 * counts[0]
 
 
 @pytest.mark.parametrize("damage", ["DELETE FROM contents", "UPDATE contents SET data = x'07'"])

@@ -17,7 +17,7 @@ from typing import TypeVar
 from colla.model.errors import CollaError
 from colla.model.ids import short_id
 from colla.node.volumes.replica.interface import StoredVolume
-from colla.node.volumes.storage.scrub import ScrubCursor, scrub_content, verify_version
+from colla.node.volumes.storage.scrub import ScrubCursor, scrub_content, verify_indexes, verify_version
 from colla.node.volumes.storage.scrub_schedule import SCRUB_INTERVAL_S, compute_scrub_delay_s
 from colla.node.volumes.storage.store import CorruptPageError, PageKey
 
@@ -69,7 +69,7 @@ class StoreScrubber:
                 retry_s = min(2 * retry_s, SCRUB_INTERVAL_S)
 
     async def verify(self) -> None:
-        """Check the newest version's rows and the content of all versions, and repair pages from other nodes.
+        """Check the newest rows, the indexes and all versions' content, and repair pages from other nodes.
 
         Raises:
             CollaError: `volume_corrupt` if corruption is found that cannot be repaired.
@@ -92,6 +92,9 @@ class StoreScrubber:
             steps = verify_version(store, head)
             while await self._run_paced(partial(next, steps, False)):
                 pass
+        steps = verify_indexes(store)
+        while await self._run_paced(partial(next, steps, False)):
+            pass
 
     async def _scrub_content(self) -> set[PageKey]:
         """Read all content after the saved cursor, and return the pages that are still corrupt."""

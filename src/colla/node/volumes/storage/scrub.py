@@ -2,16 +2,30 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
+import sqlite3
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from colla.node.volumes.storage.errors import CorruptPageError, CorruptStoreError
+from colla.node.volumes.storage.errors import CorruptPageError, CorruptStoreError, check_ascending
 from colla.node.volumes.storage.store import VolumeStore
 from colla.node.volumes.storage.versions import VolumeVersion
 from colla.volume_fs.reader import BATCH_ROWS, BLOCK_COLUMNS
-from colla.volume_fs.rows import BLOCK_PAGES, BlockRow, encode_sum, weigh_inode, weigh_name
+from colla.volume_fs.rows import (
+    BLOCK_PAGES,
+    SCHEMA,
+    TABLE_KEYS,
+    BlockRow,
+    encode_sum,
+    weigh_inode,
+    weigh_name,
+)
 
 STEP_BLOCKS: Final = 32
+INDEXED_TABLES: Final = {**TABLE_KEYS, "chunks": "content"}
+PARTIAL_CHECK_SINCE: Final = (3, 33)
+"""An older SQLite can check only the whole file."""
 
 
 class ScrubCursor(NamedTuple):
@@ -85,3 +99,46 @@ def _weigh_rows(store: VolumeStore, version: int) -> Iterator[int]:
     while names := store.reader.list_all_names(after, BATCH_ROWS, version):
         yield from map(weigh_name, names)
         after = names[-1][:2]
+
+
+def verify_indexes(store: VolumeStore) -> Iterator[bool]:
+    """Check the list of free pages and look up every row in its indexes. Yield True after each step.
+
+    SQLite's `integrity_check` does that in one transaction, which would hold up the log for hours.
+
+    Raises:
+        CorruptStoreError, sqlite3.DatabaseError: One of them is damaged.
+    """
+    query = store.reader.query
+    # The check of the schema table includes the free pages.
+    can_check = sqlite3.sqlite_version_info >= PARTIAL_CHECK_SINCE
+    if can_check and query("PRAGMA quick_check(sqlite_master)") != [(b"ok",)]:
+        raise CorruptStoreError("its list of free pages is damaged")
+    for table, key in INDEXED_TABLES.items():
+        after = (-1,) * len(key.split(", "))
+        statement = (
+            f"SELECT {_build_index_check(table)}, {key} FROM {table} AS stored "
+            f"WHERE ({key}) > ({', '.join('?' * len(after))}) ORDER BY {key} LIMIT ?"
+        )
+        while rows := query(statement, *after, BATCH_ROWS):
+            if not all(row[0] for row in rows):
+                raise CorruptStoreError(f"an index does not match its {table}")
+            check_ascending(after, rows[-1][1:])
+            after = rows[-1][1:]
+            yield True
+
+
+@functools.cache
+def _build_index_check(table: str) -> str:
+    """Return an SQL condition that the row `stored` is in exactly those indexes that should have it."""
+    checks = []
+    with contextlib.closing(sqlite3.connect(":memory:")) as empty:
+        empty.executescript(SCHEMA)
+        indexes = "SELECT name, coalesce(sql, '') FROM sqlite_master WHERE type = 'index' AND tbl_name = ?"
+        for index, definition in empty.execute(indexes, (table,)).fetchall():
+            columns = [row[2] or "rowid" for row in empty.execute(f"PRAGMA index_xinfo({index})")]
+            is_same = " AND ".join(f"{column} IS stored.{column}" for column in columns)
+            belongs = definition.partition(" WHERE ")[2] or "1"
+            lookup = f"SELECT 1 FROM {table} INDEXED BY {index} WHERE {is_same} AND {belongs}"
+            checks.append(f"EXISTS ({lookup}) = coalesce({belongs}, 0)")
+    return " AND ".join(checks)
