@@ -7,6 +7,7 @@ import stat
 from collections.abc import Iterator
 from typing import Final
 
+from colla.capture.file_tree import KINDS
 from colla.capture.protocol import LOCAL_PREFIX
 from colla.volume_fs.changes import annotate
 from colla.volume_fs.config import VolumeServerConfig
@@ -133,11 +134,17 @@ def _delete_subtree(tree: VolumeTree, top: Link) -> Iterator[None]:
 
 
 def free_leftovers(tree: VolumeTree) -> Iterator[None]:
-    """Free the drafts and deleted files of earlier programs, in small steps that each leave a valid tree."""
+    """Free the drafts and deleted files of earlier programs, in small steps that each leave a valid tree.
+
+    Their pipes and partly excluded hard links stay, and are noted again, because a failover would lose them.
+    """
     buffer = tree.buffer
     number = 0
     while rows := buffer.read_store().list_local_inodes(number, WALK_NAMES):
         for number, row in rows:
+            may_be_lost = row.record.links or stat.S_IFMT(row.record.mode) not in KINDS
+            if may_be_lost and (inode := buffer.find_inode(number)):
+                tree.update_noted(inode)
             is_in_use = number in buffer.own_inodes or number in tree.inodes.deleted
             if is_in_use or (row.local and not row.local.draft) or not (inode := buffer.find_inode(number)):
                 continue

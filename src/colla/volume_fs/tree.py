@@ -260,6 +260,10 @@ class VolumeTree:
         """Update what depends on all names of an inode, once those are final."""
         if inode.draft and not self.is_published(inode):
             self.inodes.end_draft(inode)
+        self.update_noted(inode)
+
+    def update_noted(self, inode: Inode) -> None:
+        """Record whether an inode belongs in `noted`."""
         self.noted.discard(inode.number)
         is_lost = bool(inode.links and inode.excluded_links)
         if inode.name_count and stat.S_IFMT(inode.mode) not in KINDS:

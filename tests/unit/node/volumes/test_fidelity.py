@@ -273,6 +273,17 @@ def test_what_is_not_replicated_is_reported_until_it_is_deleted(service, make, t
 
 @pytest.mark.extended
 @only_tracking
+@pytest.mark.parametrize(("make", "text"), UNREPLICATED)
+def test_what_outlasts_a_restart_but_no_failover_is_still_reported(service, make, text):
+    make(service.data / "odd")
+    os.mkfifo(service.data / "excluded.tmp")
+    assert text in (before := service.report())
+    service.restart()
+    assert (service.data / "odd").exists() and service.report() == before
+
+
+@pytest.mark.extended
+@only_tracking
 def test_a_mount_keeps_a_setuid_bit_without_honoring_it(service):
     make_file(lambda path: path.chmod(0o4755))(service.data / "tool")
     service.fail_over()
