@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
@@ -33,6 +34,19 @@ def find_stored_files(home: Path, name: str) -> list[StoredFile]:
                     record = reader.read_inode(inode).record
                     found.append(StoredFile(record.uid, reader.read(inode, 0, record.size)))
     return found
+
+
+def plan_long_paths(store: VolumeStore, top: bytes) -> list[RowChange]:
+    """Return changes that nest directories below `top` beyond Linux's limit, as moves can. Eight fit."""
+    parent = PathReader(store, store.metadata.head).find(top)
+    first = store.reader.find_next_inode()
+    changes = []
+    for above, inode in itertools.pairwise([parent.inode, *range(first, first + 20)]):
+        changes += [
+            InodeChange(inode, parent.record._replace(parent=above)),
+            NameChange(above, b"d" * 250, inode),
+        ]
+    return changes
 
 
 def plan_rename(store: VolumeStore, source: bytes, target: bytes) -> list[RowChange]:

@@ -15,14 +15,16 @@ import stat
 import struct
 from typing import Final
 
-from colla.capture.protocol import HASH_BYTES
+from colla.capture.protocol import HASH_BYTES, PATH_BYTES_MAX
 from colla.volume_fs.config import VolumeServerConfig
 from colla.volume_fs.device import FuseDevice
+from colla.volume_fs.epochs import NameTarget
 from colla.volume_fs.owners import FileOwners
 from colla.volume_fs.reader import CorruptRowError, StoreReader, connect_read_only
 from colla.volume_fs.requests import StoreFileSystem
-from colla.volume_fs.rows import NEWEST, InodeRow, PageKey
+from colla.volume_fs.rows import NEWEST, ROOT, InodeRow, PageKey
 from colla.volume_fs.startup import open_fixed_tree
+from colla.volume_fs.tree import DirectoryIndex
 
 READY: Final = b"\1"
 PAGE_KEY: Final = struct.Struct(f"<QQ{HASH_BYTES}s")
@@ -52,6 +54,18 @@ class _BackupReader(StoreReader):
         return row._replace(record=row.record._replace(mode=mode, ctime_ns=ctime_ns))
 
 
+class _BackupIndex(DirectoryIndex):
+    """Lists no path that is too long for a backup's entries, because restic could fail on it."""
+
+    def list_visible(self, directory: int, after: bytes, count: int) -> list[tuple[bytes, NameTarget]]:
+        name_bytes_max = PATH_BYTES_MAX - self.get_place(directory).prefix_bytes
+        while names := super().list_visible(directory, after, count):
+            if short := [(name, target) for name, target in names if len(name) <= name_bytes_max]:
+                return short
+            after = names[-1][0]
+        return []
+
+
 def serve_version(
     config: VolumeServerConfig, store_path: str, version: int, device: int, control: socket.socket
 ) -> None:
@@ -65,6 +79,7 @@ def serve_version(
     try:
         with contextlib.closing(connect_read_only(store_path)) as connection:
             tree = open_fixed_tree(_BackupReader(connection), version)
+            tree.index = _BackupIndex(tree.inodes, tree.index.get_place(ROOT).zone)
             _answer_requests(
                 FuseDevice(StoreFileSystem(tree, owners), device, request_repair), device, control
             )

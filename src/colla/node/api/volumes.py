@@ -359,6 +359,14 @@ async def _import_archive(call: ApiCall[VolumeImportRequest]) -> VolumeRestoreRe
         check = SnapshotRequest(service.id, "check", size_bytes=archive.size_bytes)
         await call.node.snapshot_service.call(await wait_for_primary(call, service), check)
         outcome = await restore_from(call, service, archive.read_tree(), archive.size_bytes, archive.secrets)
+    if archive.loss_count:
+        more = f" and {archive.loss_count - 1:,} more" if archive.loss_count > 1 else ""
+        text = (
+            "A volume stores no pipes, devices, ACLs or extended attributes outside `user.*`, so those were "
+            f"not restored. This affects {archive.first_loss[:200].decode(errors='replace')!r}{more}."
+        )
+        warning = warn_about_service(outcome.service, "metadata_not_restored", text)
+        outcome = replace(outcome, findings=(*outcome.findings, warning))
     return replace(outcome, archive_bytes=archive.size_bytes, archive_written_at_s=archive.written_at_s)
 
 

@@ -29,6 +29,7 @@ from colla.node.volumes.replica.budget import NodeBudget
 from colla.node.volumes.replica.read_view import ReadView
 from colla.node.volumes.replica.volume_replica import StorageRole
 from colla.node.volumes.snapshots.rpc import CHUNK_BYTES_MAX, VOLUME_HINT
+from colla.node.volumes.storage.path_reader import LongPaths
 from colla.node.volumes.transfer.access import IDLE_TIMEOUT_S, RPCS_MAX, VolumeRequest, authorize_request
 from colla.node.volumes.transfer.tree_stream import BATCH_BYTES
 
@@ -162,7 +163,8 @@ class CommittedStateReader:
 
 
 async def _encode_changes(view: ReadView, existing: VolumeInventory) -> AsyncGenerator[bytes, None]:
-    listing = VolumeListing(view.volume_replica, view.version)
+    omitted = LongPaths()
+    listing = VolumeListing(view.volume_replica, view.version, omitted)
     try:
         await listing.fill(lambda _: True, lambda: None, hides_corrupt=False)
     except InventoryTooLargeError:
@@ -172,6 +174,7 @@ async def _encode_changes(view: ReadView, existing: VolumeInventory) -> AsyncGen
     async for frames in listing.encode_changes(existing):
         for at in range(0, len(frames), BATCH_BYTES):
             yield frames[at : at + BATCH_BYTES]
+    await view.check_omitted(omitted)
 
 
 async def _receive_inventory(chunks: AsyncIterator[bytes]) -> VolumeInventory:

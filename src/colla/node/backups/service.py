@@ -597,7 +597,8 @@ class BackupService:
         """Store the service's files. Return restic's summary, and what the backup lacks."""
         status = await self.reader.wait_for_primary(service)
         volume = service.specification.volume
-        async with self._sources.open(status, volume.max_size_bytes if volume else 0) as (tree, lock, mount):
+        async with self._sources.open(status, volume.max_size_bytes if volume else 0) as source:
+            tree, lock, mount, omissions = source
             # The program is read after the data, because an older program may not understand newer data.
             core = self._core()
             service = core.catalog.service(service.id) or service
@@ -613,11 +614,13 @@ class BackupService:
             summary = await repository.back_up(
                 service.id, service.name, tree.files, MEMBERS, lock, service.origin.epoch, mount
             )
-        problem = (
-            f"It lacks the secrets {', '.join(missing)}, which were set before this node joined. Set them "
-            f"again with `colla secret set {service.name} {' '.join(missing)}`."
-        )
-        return summary, problem if missing else ""
+        problems = [f"It lacks the files whose paths are too long. {error}" for error in omissions]
+        if missing:
+            problems.append(
+                f"It lacks the secrets {', '.join(missing)}, which were set before this node joined. Set "
+                f"them again with `colla secret set {service.name} {' '.join(missing)}`."
+            )
+        return summary, " ".join(problems)
 
     def _flag_other_services(self, repository: str, health: RepositoryHealth) -> None:
         """Record a problem for each idle service in the same repository whose newest backup is damaged."""

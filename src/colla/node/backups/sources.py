@@ -26,7 +26,8 @@ from colla.node.storage.durable_files import translate_disk_errors
 from colla.node.volumes.fallback.listing import LISTED_PER_STEP, take_in_steps
 from colla.node.volumes.replica.budget import PlainCopy, estimate_plain_bytes
 from colla.node.volumes.replica.read_view import ReadView
-from colla.node.volumes.storage.path_reader import PathReader
+from colla.node.volumes.storage.path_reader import LongPaths, PathReader
+from colla.node.volumes.transfer.tree_stream import tolerate_long_paths
 from colla.platforms import IS_LINUX, require_linux
 from colla.platforms.files import lock_exclusively
 
@@ -43,7 +44,9 @@ class BackupSource(NamedTuple):
 
     tree: BackupTree
     lock: int
-    mount: VersionMount | None = None
+    mount: VersionMount | None
+    omissions: list[CollaError]
+    """Names the paths that the tree lacks because they are too long."""
 
 
 @contextlib.contextmanager
@@ -86,6 +89,7 @@ class BackupSources:
         """Provide a state with every write that `status` confirms. `size_bytes_max` is the volume's limit."""
         service = status.service
         mounted = self._get_tree(service, MOUNTED)
+        omissions: list[CollaError] = []
         async with self._locked(service) as lock, contextlib.AsyncExitStack() as stack:
             async with self._reader.pin_local(status) as view:
                 if view is not None:
@@ -93,13 +97,14 @@ class BackupSources:
                     async with mount_version(view, mounted.files / VOLUME) as mount:
                         if mount is not None:
                             await self._remove_copy(service)
-                            await mounted.update_entries(_list_entries(view, mount))
-                            yield BackupSource(mounted, lock, mount)
+                            entries = tolerate_long_paths(_list_entries(view, mount), omissions)
+                            await mounted.update_entries(entries)
+                            yield BackupSource(mounted, lock, mount, omissions)
                             return
                 await mounted.remove_files()
                 copy = await stack.enter_async_context(self._using_copy(service))
-                await self._update_copy(copy, status, view, size_bytes_max)
-            yield BackupSource(self._get_tree(service, COPIED), lock)
+                await self._update_copy(copy, status, view, size_bytes_max, omissions)
+            yield BackupSource(self._get_tree(service, COPIED), lock, None, omissions)
 
     @contextlib.asynccontextmanager
     async def _using_copy(self, service: ServiceId) -> AsyncIterator[PlainCopy]:
@@ -115,7 +120,12 @@ class BackupSources:
             copy.is_in_use = False
 
     async def _update_copy(
-        self, copy: PlainCopy, status: VolumeStatus, view: ReadView | None, size_bytes_max: int
+        self,
+        copy: PlainCopy,
+        status: VolumeStatus,
+        view: ReadView | None,
+        size_bytes_max: int,
+        omissions: list[CollaError],
     ) -> None:
         if view is not None and (growth := estimate_plain_bytes(view.version.totals) - copy.size_bytes) > 0:
             if not await self._reader.budget.free_space(status.service, growth):
@@ -129,7 +139,7 @@ class BackupSources:
         ]
         size_bytes = max((contents.size_bytes for contents in stored), default=0)
         await PlainCopyWriter(self._get_tree(status.service, COPIED)).update(
-            partial(self._reader.read_changes, status, view),
+            lambda files: tolerate_long_paths(self._reader.read_changes(status, view, files), omissions),
             min((size_bytes, *(contents.disk_bytes for contents in stored))),
             2 * max(size_bytes, size_bytes_max) + HEADROOM_BYTES,
         )
@@ -171,7 +181,8 @@ class BackupSources:
 
 async def _list_entries(view: ReadView, mount: VersionMount) -> AsyncIterator[list[FileEntry]]:
     """Yield the entries that a mount shows, and count its files. This also proves that no row is missing."""
-    plan = PathReader(view.volume_replica.store, view.version).plan()
+    omitted = LongPaths()
+    plan = PathReader(view.volume_replica.store, view.version, omitted).plan()
     async for step in take_in_steps(view.volume_replica, plan, LISTED_PER_STEP):
         entries = [
             planned
@@ -180,3 +191,4 @@ async def _list_entries(view: ReadView, mount: VersionMount) -> AsyncIterator[li
         ]
         mount.file_count += sum(entry.kind == FILE for entry in entries)
         yield entries
+    await view.check_omitted(omitted)

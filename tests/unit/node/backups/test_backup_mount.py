@@ -19,6 +19,7 @@ import psutil
 import pytest
 from capture_methods import CAN_MOUNT
 from restic_repositories import KEY, create_fast_repository
+from stored_files import plan_long_paths
 from volume_replicas import DEFINITION, SERVICE, VolumeHost, apply_changes, file, three_hosts
 from waiting import eventually
 
@@ -78,7 +79,7 @@ class BackupGroup:
         return BackupSources(self.base / "backups" / host.directory.name, reader).open(status, 1 << 30)
 
     async def store(self, source: BackupSource) -> ResticSummary:
-        tree, lock, mount = source
+        tree, lock, mount, _ = source
         return await self.repository.back_up(SERVICE, "wiki", tree.files, (VOLUME, ENTRIES), lock, 0, mount)
 
     async def back_up(self, host: VolumeHost) -> ResticSummary:
@@ -271,3 +272,19 @@ async def run_node(base: Path, method: str) -> None:
 
 if __name__ == "__main__":
     asyncio.run(run_node(Path(sys.argv[1]), sys.argv[2]))
+
+
+@pytest.mark.parametrize("methods", [(), (NAMESPACE,)])
+async def test_only_paths_that_are_too_long_are_left_out(
+    group: BackupGroup, methods: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(version_mount, "METHODS", methods)
+    local = group.primary.volume_replica
+    await local.run(lambda: local.store.write(plan_long_paths(local.store, b""), 1 << 30))
+    await group.commit()
+    async with group.open(group.primary) as source:
+        summary = await group.store(source)
+    assert [error.code for error in source.omissions] == ["path_too_long"]
+    await group.repository.restore(summary.snapshot_id, files := group.base / "restored")
+    tree = apply_changes({}, [change async for change in read_restored_volume(files)])
+    assert tree[b"photo"][1] == PHOTO and len(tree) == 2 + 8

@@ -11,9 +11,11 @@ import zipfile
 from dataclasses import replace
 from functools import partial
 from random import Random
+from unittest.mock import AsyncMock, Mock
 
 import pytest
-from stored_files import plan_rename
+from stored_files import plan_long_paths, plan_rename
+from volume_replicas import file
 
 from colla.capture.protocol import (
     BLOCK_BYTES,
@@ -30,6 +32,8 @@ from colla.capture.protocol import (
 )
 from colla.model.errors import CollaError
 from colla.model.volume import NO_POSITION
+from colla.node.volumes.replica.read_view import ReadView
+from colla.node.volumes.snapshots.rpc import decode_tree, encode_tree
 from colla.node.volumes.storage import path_reader, path_writer
 from colla.node.volumes.storage.path_reader import PathReader, PathTooLongError
 from colla.node.volumes.storage.path_writer import TreeReplacement, write_paths
@@ -190,6 +194,31 @@ def test_a_deep_tree_is_read_until_a_rename_makes_it_too_long_and_can_be_replace
     with pytest.raises(PathTooLongError):
         list(commit(store).walk())
     assert not list(replace_tree(store, []).walk())
+
+
+async def test_export_has_everything_but_a_path_that_is_too_long(store, tmp_path):
+    commit(store, FileEntry(b"data", DIRECTORY), *file(b"data/a", b"before"), *file(b"data/z", b"after"))
+    store.write(plan_long_paths(store, b"data"), CAPACITY_BYTES)
+    volume_replica = Mock(store=store, run=AsyncMock(side_effect=lambda work: work()))
+    view = ReadView(volume_replica, store.commit(NO_POSITION))
+    with pytest.raises(CollaError, match=r"incomplete.*data/ddd.*has everything else"):
+        await write_archive(tmp_path / "a.tar", decode_tree(encode_tree(view.changes())), {}, ["/data"])
+    with tarfile.open(tmp_path / "a.tar") as archive:
+        assert archive.extractfile("data/z").read() == b"after" and len(archive.getnames()) == 3 + 8
+    store._db.execute("DELETE FROM names WHERE name = ?", (b"a",))
+    with pytest.raises(CorruptStoreError):
+        await write_archive(tmp_path / "b.tar", view.changes(), {}, ["/data"])
+
+
+def test_archive_counts_what_a_volume_does_not_store(tmp_path):
+    plain, pipe, shared = (tarfile.TarInfo(f"data/{name}") for name in ("plain", "pipe", "shared"))
+    pipe.type = tarfile.FIFOTYPE
+    shared.pax_headers = {"SCHILY.acl.access": "user:7:r--,mask::r--"}
+    with tarfile.open(tmp_path / "a.tar", "w") as packed:
+        for member in (plain, pipe, shared):
+            packed.addfile(member)
+    with contextlib.closing(VolumeArchive(tmp_path / "a.tar", ["/data"], keep_owners=False)) as archive:
+        assert (archive.loss_count, archive.first_loss) == (2, b"data/pipe")
 
 
 def test_local_rows_are_skipped_and_give_way(store):

@@ -24,7 +24,7 @@ from colla.capture.protocol import (
     encode,
 )
 from colla.node.volumes.replica.volume_replica import VolumeReplica
-from colla.node.volumes.storage.path_reader import PathReader
+from colla.node.volumes.storage.path_reader import LongPaths, PathReader
 from colla.node.volumes.storage.store import VolumeVersion
 
 LISTED_PER_STEP: Final = 1024
@@ -45,9 +45,14 @@ async def take_in_steps(
 class VolumeListing:
     """The inventory of a version, by default the newest, which must stay. Methods raise `CollaError`."""
 
-    def __init__(self, volume_replica: VolumeReplica, version: VolumeVersion | None = None) -> None:
+    def __init__(
+        self,
+        volume_replica: VolumeReplica,
+        version: VolumeVersion | None = None,
+        omitted: LongPaths | None = None,
+    ) -> None:
         self._volume_replica = volume_replica
-        self._reader = PathReader(volume_replica.store, version or volume_replica.head)
+        self._reader = PathReader(volume_replica.store, version or volume_replica.head, omitted)
         self.inventory = VolumeInventory()
 
     async def fill(

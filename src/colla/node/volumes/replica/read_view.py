@@ -8,7 +8,8 @@ from typing import Final
 
 from colla.capture.protocol import PAGE_BYTES, FileChange, FileEntry
 from colla.node.volumes.replica.volume_replica import VolumeReplica
-from colla.node.volumes.storage.path_reader import PathReader, PathSpan
+from colla.node.volumes.storage.path_reader import LongPaths, PathReader, PathSpan, PathTooLongError
+from colla.node.volumes.storage.scrub import verify_version
 from colla.node.volumes.storage.store import VolumeVersion
 
 READ_BYTES: Final = 1 << 20
@@ -20,7 +21,8 @@ class ReadView:
 
     def __init__(self, volume_replica: VolumeReplica, version: VolumeVersion) -> None:
         self.volume_replica = volume_replica
-        self._reader = PathReader(volume_replica.store, version)
+        self._store = volume_replica.store
+        self._reader = PathReader(self._store, version)
         self.position = version.position
         self.size_bytes = version.totals.size_bytes
         self.version = version
@@ -29,9 +31,10 @@ class ReadView:
         """Yield the volume's full contents as the changes that would recreate it in an empty directory.
 
         The entries come depth first. A file's data follows its entry, without the blocks that are all zeros.
-        Only the regular end of the stream shows that nothing is missing.
+        Only the regular end of the stream shows that nothing is missing. `PathTooLongError` is raised only
+        after everything else.
         """
-        return self._read(self._reader.plan())
+        return self._read(b"", with_links=True)
 
     async def get_entry(self, path: bytes) -> FileEntry | None:
         """Return the metadata of `path`, or None if it does not exist."""
@@ -43,12 +46,23 @@ class ReadView:
 
     def read_path(self, path: bytes) -> AsyncIterator[FileChange]:
         """Yield `path` and everything below it as `changes` would, but with hard links as separate files."""
-        return self._read(self._reader.plan(path, with_links=False))
+        return self._read(path, with_links=False)
 
-    async def _read(self, plan: Iterator[FileEntry | PathSpan]) -> AsyncIterator[FileChange]:
+    async def _read(self, top: bytes, *, with_links: bool) -> AsyncIterator[FileChange]:
+        omitted = LongPaths()
+        plan = PathReader(self._store, self.version, omitted).plan(top, with_links=with_links)
         while batch := await self.volume_replica.run(partial(_take_batch, plan)):
             for change in await self.volume_replica.run(partial(self._reader.load, batch)):
                 yield change
+        await self.check_omitted(omitted)
+
+    async def check_omitted(self, omitted: LongPaths) -> None:
+        """If a walk has left out paths, verify that it lacks nothing else, and raise `PathTooLongError`."""
+        if omitted.count:
+            steps = verify_version(self._store, self.version)
+            while await self.volume_replica.run(partial(next, steps, False)):
+                pass
+            raise PathTooLongError(omitted.first, omitted.count)
 
 
 def _take_batch(plan: Iterator[FileEntry | PathSpan]) -> list[FileEntry | PathSpan]:

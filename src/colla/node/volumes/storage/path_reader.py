@@ -47,13 +47,22 @@ ENTRY_KINDS: Final = {stat.S_IFREG: FILE, stat.S_IFDIR: DIRECTORY, stat.S_IFLNK:
 class PathTooLongError(CollaError):
     """Renames have given a file a longer path than an entry can have."""
 
-    def __init__(self, path: bytes) -> None:
+    def __init__(self, path: bytes, count: int = 1) -> None:
         start = path[:200].decode(errors="replace")
+        more = f" It has {count - 1:,} more of them." if count > 1 else ""
         super().__init__(
             "path_too_long",
-            f"The volume has a path of more than {PATH_BYTES_MAX:,} bytes, which begins with {start!r}.",
+            f"The volume has a path of over {PATH_BYTES_MAX:,} bytes, which begins with {start!r}.{more}",
             "Have the program shorten or delete that path.",
         )
+
+
+@dataclasses.dataclass
+class LongPaths:
+    """The paths that a walk has left out with everything below them, because they are too long."""
+
+    first: bytes = b""
+    count: int = 0
 
 
 class StoredPath(NamedTuple):
@@ -115,10 +124,12 @@ def iterate_shared_names(
 class PathReader:
     """The files of a version that stays retained and unchanged meanwhile.
 
-    Methods block, and raise the store's errors and `PathTooLongError`.
+    Methods block, and raise the store's errors and `PathTooLongError`. If `omitted` is given, a walk counts
+    such a path there instead, and then cannot verify the digest.
     """
 
-    def __init__(self, store: VolumeStore, version: VolumeVersion) -> None:
+    def __init__(self, store: VolumeStore, version: VolumeVersion, omitted: LongPaths | None = None) -> None:
+        self._omitted = omitted
         self._reader = store.reader
         self._version = version
         self._number = version.number
@@ -178,6 +189,7 @@ class PathReader:
             weigh_inode(inode, self._reader.find_inode(inode, self._number))
             for inode in (ROOT, *ANNOTATION_INODES)
         )
+        is_whole = not top
         first_paths = ScratchTable(bytes)
         pending = [(top, iterate_shared_names(self._reader, start.inode, self._number))]
         while pending:
@@ -186,6 +198,11 @@ class PathReader:
                 pending.pop()
                 continue
             path = join_path(directory, name.name)
+            if len(path) > PATH_BYTES_MAX and self._omitted is not None:
+                self._omitted.first = self._omitted.first or path
+                self._omitted.count += 1
+                is_whole = False
+                continue
             stored = self._describe(path, name.inode)
             first = first_paths.setdefault(name.inode, path) if stored.has_other_names else path
             total += weigh_name(name)
@@ -196,7 +213,7 @@ class PathReader:
             yield stored
             if stored.entry.kind == DIRECTORY:
                 pending.append((path, iterate_shared_names(self._reader, name.inode, self._number)))
-        if not top and encode_sum(total) != self._version.totals.digest:
+        if is_whole and encode_sum(total) != self._version.totals.digest:
             raise CorruptStoreError("its rows do not match their digest")
 
     def list_block_hashes(self, stored: StoredPath) -> Iterator[tuple[int, bytes]]:

@@ -52,6 +52,7 @@ from colla.node.volumes.transfer.tree_stream import (
     TreeStream,
     fill_holes,
     read_in_thread,
+    tolerate_long_paths,
     validated_batches,
 )
 from colla.platforms.files import create_private_file, sync_directory, sync_file
@@ -170,7 +171,8 @@ async def write_archive(
         The number of files, and the size of the archive in bytes.
 
     Raises:
-        CollaError: `target_exists`, `directory_missing`, `bad_volume_data`, or a disk error.
+        CollaError: `target_exists`, `directory_missing`, `bad_volume_data`, or a disk error. After
+            `path_too_long`, the archive exists and has all other paths.
     """
     return await _write_tar(target, _add_secrets(tree, secrets), list_volume_roots(directories))
 
@@ -231,11 +233,15 @@ async def _add_secrets(tree: TreeStream, secrets: Mapping[str, str]) -> AsyncIte
 
 
 async def _write_tar(target: Path, tree: TreeStream, roots: Sequence[bytes]) -> tuple[int, int]:
+    errors: list[CollaError] = []
     async with _create_atomically(target) as file:
         writer = _TarWriter(file, roots)
-        async for batch in validated_batches(tree):
+        async for batch in tolerate_long_paths(validated_batches(tree), errors):
             await asyncio.to_thread(writer.write, batch)
         size_bytes = await asyncio.to_thread(writer.finish)
+    if errors:
+        text = f"The export is incomplete. {errors[0].message} {target} has everything else."
+        raise CollaError("path_too_long", text, errors[0].hint)
     return writer.files, size_bytes
 
 
@@ -274,6 +280,10 @@ class VolumeArchive:
 
     The constructor blocks while it lists the archive. Call `close` when done. Invalid archives raise
     `CollaError` (`bad_archive`).
+
+    Attributes:
+        loss_count: How many members are pipes or devices, or have attributes that a volume does not store.
+        first_loss: The path of one of them.
     """
 
     def __init__(self, path: Path, directories: Sequence[str], *, keep_owners: bool) -> None:
@@ -285,6 +295,8 @@ class VolumeArchive:
         """
         self._listing = TarListing(directories, keep_owners=keep_owners)
         self.secrets: dict[str, str] = {}
+        self.loss_count = 0
+        self.first_loss = b""
         self._path = path
         with self._translate_errors(), contextlib.ExitStack() as stack:
             if not path.is_file():
@@ -297,6 +309,8 @@ class VolumeArchive:
             self.size_bytes = 0
             self.written_at_s = 0.0
             for member in self._listing.list_members():
+                if member.loses_attributes:
+                    self._note_loss(member.entry.path)
                 if member.entry.kind == FILE:
                     self.size_bytes += member.entry.content_bytes
                     self.written_at_s = max(self.written_at_s, member.entry.mtime_ns / 1e9)
@@ -330,6 +344,10 @@ class VolumeArchive:
             )
             raise CollaError("bad_archive", f"{self._path} cannot be restored: {error}.", hint) from None
 
+    def _note_loss(self, path: bytes) -> None:
+        self.loss_count += 1
+        self.first_loss = self.first_loss or path
+
     def _list(self) -> None:
         for member in read_members(self._tar):
             if (comment := member.pax_headers.get("comment", "")).startswith(VERSION_COMMENT):
@@ -338,6 +356,8 @@ class VolumeArchive:
             is_secrets = member.isreg() and normalize_path(member.name) == SECRETS_FILE
             if is_secrets and (content := self._tar.extractfile(member)):
                 self.secrets = msgspec.json.decode(content.read(SECRETS_BYTES_MAX), type=dict[str, str])
+            elif member.isdev():
+                self._note_loss(normalize_path(member.name))
             else:
                 self._listing.add(member)
         # tarfile does not notice an archive that is truncated between two members.

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterable, AsyncIterator, Iterator
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, TypeVar
 
 from colla.capture.protocol import (
     DIRECTORY,
@@ -30,6 +30,7 @@ CHANGE_OVERHEAD_BYTES: Final = 256
 
 TreeStream: TypeAlias = AsyncIterable[FileChange]
 TreeBatch: TypeAlias = list[FileEntry | PageWrite]
+T = TypeVar("T")
 
 
 def bad_data_error(reason: str) -> CollaError:
@@ -39,6 +40,17 @@ def bad_data_error(reason: str) -> CollaError:
         f"The volume data cannot be used: {reason}.",
         "Choose another snapshot. Run `colla snapshot ls` to list them.",
     )
+
+
+async def tolerate_long_paths(stream: AsyncIterable[T], errors: list[CollaError]) -> AsyncIterator[T]:
+    """Yield a stream. If it ends with `path_too_long`, it had everything else, so add that to `errors`."""
+    try:
+        async for item in stream:
+            yield item
+    except CollaError as error:
+        if error.code != "path_too_long":
+            raise
+        errors.append(error)
 
 
 class _EarlierEntries:
@@ -99,7 +111,8 @@ async def validated_batches(tree: TreeStream) -> AsyncIterator[TreeBatch]:
     offset = 0
     batch: TreeBatch = []
     size = 0
-    async for change in tree:
+    errors: list[CollaError] = []
+    async for change in tolerate_long_paths(tree, errors):
         if isinstance(change, FileEntry):
             earlier.add(change)
             last = change
@@ -120,6 +133,8 @@ async def validated_batches(tree: TreeStream) -> AsyncIterator[TreeBatch]:
             size = 0
     if batch:
         yield batch
+    if errors:
+        raise errors[0]
 
 
 async def validated_changes(tree: TreeStream) -> AsyncIterator[FileChange]:
