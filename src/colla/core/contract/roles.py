@@ -51,6 +51,8 @@ class Role(enum.StrEnum):
         For a guest, that removes every function except using services, and also forwarding and HTTPS.
         For other roles, `contribution` is returned unchanged.
         """
+        if ALLOWED_AGENTS[self] == ALL_AGENTS:
+            return contribution
         agents = tuple(agent for agent in contribution.agents if self.allows_agent(agent))
         if contribution.forwarding is True and not self.allows_agent(AgentKind.GROUP):
             contribution = replace(contribution, forwarding=False)
