@@ -149,12 +149,14 @@ def send(
     return sent_bytes
 
 
-def compare(source: VolumeStore, version: VolumeVersion, target: VolumeStore) -> list[int]:
+def compare(
+    source: VolumeStore, version: VolumeVersion, target: VolumeStore, base: VolumeVersion | None = None
+) -> list[int]:
     """Make the target's head equal to `version`, and return the traffic of each round."""
     sender = RangeComparison(source, version, name_every_chunk)
     rounds = []
     while ranges := sender.take_ranges():
-        *_, answers = sum_ranges(target, target.open_version, ranges)
+        *_, answers = sum_ranges(target, base or target.open_version, ranges)
         sent_bytes = send(source, 0, version.number, sender.plan_round(answers), target)
         rounds.append(sent_bytes + len(msgspec.msgpack.encode((ranges, answers))))
     assert target.commit(NO_POSITION).totals == version.totals
@@ -203,7 +205,8 @@ def test_comparison_reconciles_divergent_and_half_received_stores(
         for _ in range(3):
             rival.commit()
             version = program.commit()
-        compare(source, version, target)
+        # A restore answers all rounds from the version with which it began.
+        compare(source, version, target, target.metadata.head if attempt % 2 else None)
         assert read_shared(target, target.metadata.head) == read_shared(source, version)
         later = program.commit()
         plan = list(diff_versions(source, version.number, later.number))

@@ -26,11 +26,11 @@ can try.
 
 **A restore.** It happens on the primary, which keeps its lease throughout, so there is no election.
 
-1. The node stages the snapshot's data while still `Serving`, and then sends its core `SuspendProgram`.
+1. The node fetches or verifies the data while still `Serving`, and then sends its core `SuspendProgram`.
 2. It is now `Suspended`. It stops the program, and answers the request when the program has exited. A program
    that the master places here again has to wait, and a candidate's request for a handover is refused.
-3. The node keeps the old contents as a branch and stores the restored ones as a new write, which the standbys
-   receive like any other. It waits until that write is replicated.
+3. The node keeps the old contents as a snapshot and stores the restored ones as a new write, which the
+   standbys receive like any other. It waits until that write is replicated.
 4. The node ends the suspension, which also expires by itself. It is `TakingOver` until it has launched the
    waiting program on the restored data, and then `Serving`.
 

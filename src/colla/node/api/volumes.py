@@ -308,7 +308,7 @@ async def check_restore_room(
     """
     primary = await wait_for_primary(call, service)
     snapshot = source.ref.id if source.node == primary or not is_chosen else None
-    is_difference = source.node != primary and source.ref.service == service.id
+    is_difference = source.node != primary
     request = SnapshotRequest(
         service.id, "check", snapshot, size_bytes=size_bytes, is_difference=is_difference
     )
@@ -329,12 +329,10 @@ async def _replace_contents(
     rpc = SnapshotRequest(service.id, "replace", version=version, size_bytes=size_bytes)
     if not isinstance(source, VolumeSource):
         reply = await snapshot_service.call(primary, rpc, source)
-    elif source.ref.service == service.id:
+    else:
         reply = await snapshot_service.restore_from(
             source.node, primary, replace(rpc, snapshot=source.ref.id)
         )
-    else:
-        reply = await snapshot_service.call(primary, rpc, call.node.snapshots.read(source.node, source.ref))
     return shorten_id(reply.name)
 
 

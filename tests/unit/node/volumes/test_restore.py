@@ -12,6 +12,7 @@ from random import randbytes
 
 import pytest
 from link_streams import MemoryStream
+from msgspec.structs import replace
 from snapshot_nodes import SnapshotNode, Wiki, start_wiki
 from volume_replicas import file
 from waiting import eventually
@@ -151,6 +152,8 @@ async def test_restoring_one_note_costs_nothing_for_the_other_files(wiki: Wiki, 
     [
         ("other proof", "offered another state"),
         ("other data", "sent another state"),
+        ("other data under the right digest", "sent another state"),
+        ("holder leaves", "^The connection failed"),
         ("holder fails", "The disk has failed"),
         ("full primary", "used up"),
         ("full standbys", "standbys lack"),
@@ -176,6 +179,8 @@ async def test_failed_restore_from_another_node_changes_nothing(
     async def fail_midway(stream: TunnelStream, data: bytes) -> None:
         written.append(len(data))
         if sum(written) > 2 * MIB:
+            if fault == "holder leaves":
+                raise CollaError("unreachable", "The connection failed.")
             raise CollaError("disk_failed", "The disk has failed.")
         await write(stream, data)
 
@@ -186,7 +191,10 @@ async def test_failed_restore_from_another_node_changes_nothing(
             patch.setattr(held, "offer_snapshot", lambda own, _, to: restore.offer_snapshot(own, other, to))
         elif fault == "other data":
             patch.setattr(restore, "send_version", lambda own, to, _: send_version(own, to, other.version))
-        elif fault == "holder fails":
+        elif fault == "other data under the right digest":
+            forged = replace(other.version, totals=wiki.eve.history.entries[-1].version.totals)
+            patch.setattr(restore, "send_version", lambda own, to, _: send_version(own, to, forged))
+        elif fault.startswith("holder"):
             patch.setattr(TunnelStream, "write", fail_midway)
         elif fault == "full primary":
             patch.setattr(wiki.ben.storage, "contributed_bytes", 5 * MIB)
@@ -197,9 +205,90 @@ async def test_failed_restore_from_another_node_changes_nothing(
 
     assert (primary.head, primary.store.local_bytes, wiki.ben.history.entries) == before
     assert primary.store.metadata.uncommitted is None
+    assert not wiki.ben.volumes.budget.get_space(wiki.service).transient_bytes
+    was_suspended = bool(wiki.ben.storage.requests)
+    assert was_suspended == (fault == "other data under the right digest")
     await restore_from(wiki, wiki.eve, snapshot)
     assert not primary.store.local_bytes
     await wiki.network.wait_until_idle()
+
+
+@pytest.mark.parametrize("has_common_state", [True, False])
+async def test_program_writes_on_while_the_snapshot_is_fetched(
+    wiki: Wiki, monkeypatch: pytest.MonkeyPatch, has_common_state: bool
+) -> None:
+    log = randbytes(300_000)
+    await wiki.sidecar.commit(*file(b"grows", log[:70_000]), *file(b"shrinks", log), *file(b"same", log))
+    await wiki.write(b"right")
+    intact = await wiki.ben.storage.tree()
+    snapshot = (await wiki.create("first")).snapshot
+    await wiki.lose(wiki.anna, wiki.ben)
+    standbys = [wiki.anna.storage, wiki.eve.storage] if has_common_state else [wiki.anna.storage]
+    await wiki.ben.storage.feed(*standbys)
+    await wiki.sidecar.commit(*file(b"grows", log), *file(b"shrinks", log[:70_000]))
+    await wiki.ben.storage.wait_replicated_to(*standbys)
+    send_version = restore.send_version
+    suspend_program = wiki.ben.volumes.suspend_program
+
+    async def write_and_send(*arguments) -> None:
+        assert not wiki.ben.storage.requests
+        await wiki.sidecar.commit(PathDeletion(b"same"), *file(b"grows", b"late"), *file(b"added", b"late"))
+        await wiki.ben.storage.volume_replica.drop_recent_versions()
+        await send_version(*arguments)
+
+    @contextlib.asynccontextmanager
+    async def stop_and_suspend(service) -> AsyncIterator[None]:
+        await stop_program(wiki)
+        async with suspend_program(service):
+            yield
+
+    monkeypatch.setattr(restore, "send_version", write_and_send)
+    monkeypatch.setattr(wiki.ben.volumes, "suspend_program", stop_and_suspend)
+    await restore_from(wiki, wiki.eve, snapshot)
+
+    await wiki.ben.storage.wait_replicated_to(*standbys)
+    assert await wiki.anna.storage.tree() == intact
+    assert await wiki.ben.storage.tree(wiki.ben.history.entries[-1].id) == wiki.sidecar.tree
+
+
+async def damage_content(node: SnapshotNode, start: bytes) -> None:
+    """Clear the stored page or chunk that begins with `start`."""
+    replica = node.storage.volume_replica
+    update = "UPDATE contents SET data = zeroblob(length(data)) WHERE instr(data, ?) = 1"
+    assert await replica.run(lambda: replica.store._db.execute(update, (start,)).rowcount)
+
+
+@pytest.mark.parametrize("has_intact_copy", [True, False])
+async def test_damaged_snapshot_is_repaired_or_not_restored(wiki: Wiki, has_intact_copy: bool) -> None:
+    photo = randbytes(10_000)
+    await wiki.write(photo)
+    snapshot = (await wiki.create("first")).snapshot
+    await wiki.write(b"healthy")
+    await stop_program(wiki)
+    for node in [wiki.ben] if has_intact_copy else wiki.nodes:
+        await damage_content(node, photo[:16])
+    with contextlib.nullcontext() if has_intact_copy else pytest.raises(CollaError, match="is corrupt"):
+        await restore_from(wiki, wiki.ben, snapshot)
+    await wiki.ben.storage.feed()
+    assert (await wiki.ben.storage.tree())[b"notes"][1] == (photo if has_intact_copy else b"healthy")
+
+
+@pytest.mark.parametrize("source", ["primary", "other node", "archive"])
+async def test_restore_replaces_a_corrupt_file_that_has_grown(wiki: Wiki, source: str) -> None:
+    await wiki.write(b"short")
+    snapshot = (await wiki.create("first")).snapshot
+    wiki.ben.storage.quorum_size = 1
+    await wiki.ben.storage.feed()
+    await wiki.sidecar.commit(*file(b"notes", b"somewhat longer"))
+    await stop_program(wiki)
+    await damage_content(wiki.ben, b"somewhat longer")
+    with pytest.raises(CollaError, match="restore a snapshot"):
+        await wiki.ben.storage.tree()
+    if source == "archive":
+        await restore_tree(wiki, file(b"notes", b"short"))
+    else:
+        await restore_from(wiki, wiki.ben if source == "primary" else wiki.eve, snapshot)
+    assert (await wiki.ben.storage.tree())[b"notes"][1] == b"short"
 
 
 async def test_a_standby_can_use_neither_end_of_the_tunnel(wiki: Wiki) -> None:

@@ -190,7 +190,7 @@ def test_offering_bases_does_not_grow_with_the_volume(store, monkeypatch):
     for inode in 2, 3:
         commit(store, create([inode], 600))
         with count_work(store) as work:
-            receiving._prepare_store(store, may_rewind=True)
+            receiving._prepare_store(store)
         counts.append(len(work))
     assert counts[1] < 1.2 * counts[0]
 
@@ -275,7 +275,7 @@ def test_discarding_and_clearing_need_no_long_log(store, operation):
         VolumeStore.begin_mount,
         lambda store: store.write(create([99]), ROOM_BYTES),
         lambda store: store.set_annotation(MARKER_INODE, b"marker"),
-        partial(receiving._prepare_store, may_rewind=True),
+        receiving._prepare_store,
     ],
 )
 def test_interrupted_discarding_or_clearing_is_never_committed(tmp_path, monkeypatch, operation, resume):

@@ -5,7 +5,7 @@ back cheaply, as `pg_rewind` does. So a standby that was ahead of a new primary 
 segment that was interrupted is kept and compared, so that its received part is not sent again.
 
 Invariants:
-- The caller holds the volume replica's `write_lock`.
+- The caller holds the volume replica's `write_lock`, except for `receive_difference`, which writes nothing.
 - Going back happens in the open version, so the newest state stays until the whole segment has arrived.
 - A segment is accepted only if it produces the sender's digest. The commit then verifies the tree.
 """
@@ -14,10 +14,10 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 
-from colla.capture.protocol import BLOCK_BYTES, MalformedMessageError
+from colla.capture.protocol import BLOCK_BYTES, PAGE_BYTES, MalformedMessageError
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, short_id
 from colla.node.volumes.replica.upload_limiter import IDLE_TIMEOUT_S
@@ -29,7 +29,7 @@ from colla.node.volumes.storage.chunks import VolumeChunk
 from colla.node.volumes.storage.comparison import sum_ranges
 from colla.node.volumes.storage.diff import PlanBatches, diff_versions, find_oldest_within, load_changes
 from colla.node.volumes.storage.store import EMPTY_VERSION, CorruptPageError, VolumeStore, VolumeVersion
-from colla.volume_fs.rows import BLOCK_PAGES
+from colla.volume_fs.changes import InodeChange, PageChange, RowChange
 
 log = logging.getLogger(__name__)
 
@@ -54,7 +54,7 @@ async def write_difference(
     def write(capacity_bytes: int) -> bool:
         if batches.current() and store.drop_some_local():
             return False
-        store.write(load_changes(store, version.number, batches.current()), capacity_bytes)
+        write_replacement(store, load_changes(store, version.number, batches.current()), capacity_bytes)
         if batches.exhausted and store.open_version.totals.digest != version.totals.digest:
             raise CollaError(
                 "volume_corrupt",
@@ -70,22 +70,70 @@ async def write_difference(
         on_progress()
 
 
-async def receive_version(
-    transfer: ChunkTransfer, channel: wire.ReplicationChannel, sender: NodeId | None
-) -> wire.SegmentEnd:
-    """Make the open version equal to what a peer sends with `send_version`. The caller commits or discards.
+def write_replacement(store: VolumeStore, changes: list[RowChange], capacity_bytes: int) -> None:
+    """Like `VolumeStore.write`, for a part of a difference whose resulting digest the caller verifies.
+
+    Truncating a file reads the page in which it then ends. If that one is corrupt, it is cleared first, and a
+    later change supplies its content.
+    """
+    cleared: list[RowChange] = []
+    for change in changes:
+        if isinstance(change, InodeChange) and change.record:
+            size = change.record.size
+            for inode, page, _ in store.list_current_corruption(change.inode):
+                if page == size // PAGE_BYTES and size < store.reader.read_inode(inode).record.size:
+                    cleared.append(PageChange(inode, page, b"\0"))
+    store.write([*cleared, *changes], capacity_bytes)
+
+
+async def receive_difference(
+    volume_replica: VolumeReplica,
+    channel: wire.ReplicationChannel,
+    base: VolumeVersion,
+    on_changes: Callable[[list[RowChange]], Awaitable[None]],
+) -> bytes:
+    """Receive the changes that lead from a pinned version to what a peer sends with `send_version`.
 
     Args:
-        sender: The node from which to fetch chunks, or None to receive all content on `channel`.
+        on_changes: Is given each batch, with its content.
+
+    Returns:
+        The digest that the peer announces for the result, which is not verified yet.
 
     Raises:
-        MalformedMessageError: The peer broke the protocol, or its rows do not have the announced digest.
+        MalformedMessageError: The peer broke the protocol.
         OSError: The link failed.
-        CollaError: The disk failed or has no room.
+        CollaError: The disk failed.
     """
-    receiver = SegmentReceiver(transfer, channel, sender)
-    # Going back and forth would rewrite rows that are equal in the end, and cost their space.
-    return await receiver.receive_first(lambda end: None, may_rewind=False)
+    store = volume_replica.store
+    # Only a comparison has corrupt pages sent again, and decodes without them.
+    digests = () if await volume_replica.run(store.list_current_corruption) else (base.totals.digest,)
+    await channel.send(wire.ReceiverState(digests, base.totals.size_bytes, inline_first=True))
+    await channel.receive(wire.TransferStart)
+    while True:
+        message = await channel.receive(wire.ReplicationMessage)
+        if isinstance(message, wire.RangeQuery):
+            await _answer_query(volume_replica, channel, base, message)
+        elif isinstance(message, wire.SegmentPart):
+            await on_changes(await volume_replica.run(partial(decode_part, store, base.number, message)))
+            if message.end is not None:
+                return message.end.digest
+        else:
+            raise MalformedMessageError(f"unexpected {type(message).__name__} message in a segment")
+
+
+async def _answer_query(
+    volume_replica: VolumeReplica,
+    channel: wire.ReplicationChannel,
+    version: VolumeVersion,
+    query: wire.RangeQuery,
+    on_progress: Callable[[], None] = lambda: None,
+) -> None:
+    steps = sum_ranges(volume_replica.store, version, query.ranges)
+    while (answers := await volume_replica.run(lambda: next(steps))) is None:
+        await channel.send(wire.RangeReply([]))
+        on_progress()
+    await channel.send(wire.RangeReply(answers))
 
 
 async def free_local_files(volume_replica: VolumeReplica) -> None:
@@ -100,16 +148,7 @@ async def free_local_files(volume_replica: VolumeReplica) -> None:
         volume_replica.advance(await volume_replica.run(lambda: store.commit(store.metadata.head.position)))
 
 
-def _has_corrupt_page(store: VolumeStore) -> bool:
-    """Return whether a known corrupt page belongs to the newest rows, and not only to a snapshot."""
-    for inode, page, page_hash in store.corrupt_pages:
-        block, index = divmod(page, BLOCK_PAGES)
-        if store.reader.read_page_hashes(store.reader.find_block(inode, block))[index] == page_hash:
-            return True
-    return False
-
-
-def _prepare_store(store: VolumeStore, *, may_rewind: bool) -> int | None:
+def _prepare_store(store: VolumeStore) -> int | None:
     """Discard what is not worth resuming. Return the oldest version to offer, or None to compare."""
     head = store.metadata.head
     rows_max = (head.totals.entries + head.totals.size_bytes // BLOCK_BYTES) // COMPARED_ROWS_PER_CHANGE
@@ -117,22 +156,28 @@ def _prepare_store(store: VolumeStore, *, may_rewind: bool) -> int | None:
     is_resumable = store.metadata.changes.author in (None, "node")
     if not is_resumable or find_oldest_within(store, rows_max) <= head.number:
         store.discard()
-    if store.has_shared_changes or _has_corrupt_page(store):
+    if store.has_shared_changes or store.list_current_corruption():
         return None
-    return find_oldest_within(store, max(rows_max, REWIND_ROWS_MIN)) if may_rewind else head.number
+    return find_oldest_within(store, max(rows_max, REWIND_ROWS_MIN))
 
 
 class SegmentReceiver:
-    """Applies the segments of one stream. Its methods raise what `receive_version` does.
+    """Applies the segments of one stream.
 
-    Their argument `finish` is called on the store's thread, in the transaction of a segment's last part.
+    The methods' argument `finish` is called on the store's thread, in the transaction of a segment's last
+    part.
+
+    Raises:
+        MalformedMessageError: The peer broke the protocol, or its rows do not have the announced digest.
+        OSError: The link failed.
+        CollaError: The disk failed or has no room.
     """
 
     def __init__(
         self,
         transfer: ChunkTransfer,
         channel: wire.ReplicationChannel,
-        sender: NodeId | None,
+        sender: NodeId,
         on_progress: Callable[[], None] = lambda: None,
     ) -> None:
         self._transfer = transfer
@@ -147,15 +192,12 @@ class SegmentReceiver:
         self,
         finish: Callable[[wire.SegmentEnd], object],
         *,
-        may_rewind: bool = True,
         timeout_s: float | None = IDLE_TIMEOUT_S,
-    ) -> wire.SegmentEnd:
+    ) -> None:
         """Tell the sender what this store has, and apply the stream's first segment."""
         volume_replica = self._volume_replica
         await volume_replica.refresh_and_sync()
-        oldest = await volume_replica.run(
-            partial(_prepare_store, volume_replica.store, may_rewind=may_rewind)
-        )
+        oldest = await volume_replica.run(partial(_prepare_store, volume_replica.store))
         base = await self._agree_on_base(oldest)
         with volume_replica.pinned(base or EMPTY_VERSION) as reference:
             if base is None:
@@ -165,14 +207,15 @@ class SegmentReceiver:
             while True:
                 message = await self._channel.receive(wire.ReplicationMessage, timeout_s)
                 if isinstance(message, wire.RangeQuery) and base is None:
-                    await self._answer(message)
+                    version = volume_replica.store.open_version
+                    await _answer_query(volume_replica, self._channel, version, message, self.on_progress)
                     continue
                 if not isinstance(message, wire.SegmentPart):
                     raise MalformedMessageError(f"unexpected {type(message).__name__} message in a segment")
                 await self.apply(message, reference, finish)
                 if message.end is not None:
                     volume_replica.needs_comparison = False
-                    return message.end
+                    return
                 self.on_progress()
 
     def _list_bases(self, oldest: int | None) -> dict[bytes, VolumeVersion]:
@@ -193,7 +236,7 @@ class SegmentReceiver:
             tuple(bases),
             # A half-received file already has its full size.
             size_bytes=min(volume_replica.store.open_version.totals.size_bytes, volume_replica.disk_bytes),
-            inline_first=self._sender is None or self._transfer.fetch_failed,
+            inline_first=self._transfer.fetch_failed,
             is_full=volume_replica.room.has_refused and not volume_replica.room.has_gained_room,
         )
         with contextlib.ExitStack() as pins:
@@ -216,14 +259,6 @@ class SegmentReceiver:
         except (CollaError, MalformedMessageError):
             volume_replica.needs_comparison = True  # That needs neither the old version nor room for it.
             raise
-
-    async def _answer(self, query: wire.RangeQuery) -> None:
-        store = self._volume_replica.store
-        steps = sum_ranges(store, store.open_version, query.ranges)
-        while (answers := await self._volume_replica.run(lambda: next(steps))) is None:
-            await self._channel.send(wire.RangeReply([]))
-            self.on_progress()
-        await self._channel.send(wire.RangeReply(answers))
 
     async def apply(
         self,
@@ -265,8 +300,6 @@ class SegmentReceiver:
                     if missing is None:
                         self.on_progress()
                         continue
-                    if self._sender is None:
-                        raise MalformedMessageError("the segment names a chunk that cannot be fetched")
                     claimed = await self._transfer.claim_missing(missing, claims)
                     fetched |= await self._transfer.fetch(self._sender, claimed, self.on_progress)
         except (MalformedMessageError, CorruptPageError):

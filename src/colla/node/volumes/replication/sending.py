@@ -21,6 +21,7 @@ from colla.node.volumes.storage.diff import (
     PlannedChange,
     diff_versions,
     name_every_chunk,
+    name_no_chunk,
 )
 from colla.node.volumes.storage.store import EMPTY_VERSION, VolumeVersion
 
@@ -31,7 +32,7 @@ MEASURED_BYTES_MAX = 8 << 20
 async def send_version(
     volume_replica: VolumeReplica, channel: wire.ReplicationChannel, version: VolumeVersion
 ) -> None:
-    """Send a retained version to a peer that runs `receive_version`, and wait until it closes the stream."""
+    """Send a retained version to a peer as one segment, and wait until it closes the stream."""
     with volume_replica.pinned(version):
         receiver = await receive_state(channel)
         base = find_base(volume_replica, receiver, version)
@@ -79,10 +80,6 @@ async def measure_plan(
         on_progress()
 
 
-def _name_no_chunk(span: PageSpan, chunk_hash: bytes) -> bool:
-    return False
-
-
 def _count_data_bytes(changes: Iterable[PlannedChange]) -> int:
     return sum(change.size_bytes for change in changes if isinstance(change, PageSpan))
 
@@ -112,7 +109,7 @@ class SegmentSender:
             self.counter.begin(await self._estimate_data_bytes(receiver, base))
         policy: ChunkPolicy
         if receiver.inline_first:
-            policy = _name_no_chunk
+            policy = name_no_chunk
         elif base is not None and base.totals.digest == receiver.digests[0]:
             policy = DeltaPolicy(store, base.number)
         else:
@@ -135,7 +132,7 @@ class SegmentSender:
     async def _estimate_data_bytes(self, receiver: wire.ReceiverState, base: VolumeVersion | None) -> int:
         if base is None or not base.totals.entries:
             return max(0, self.version.totals.size_bytes - receiver.size_bytes)
-        plan = diff_versions(self.volume_replica.store, base.number, self.version.number, _name_no_chunk)
+        plan = diff_versions(self.volume_replica.store, base.number, self.version.number, name_no_chunk)
         return await measure_plan(self.volume_replica, plan, _count_data_bytes, self.on_progress)
 
     async def _compare(self, comparison: RangeComparison) -> None:

@@ -115,7 +115,7 @@ class TransferStart(ReplicationMessage, frozen=True, tag=5):
 
 
 class RangeQuery(ReplicationMessage, frozen=True, tag=6):
-    """Asks for sums over the receiver's rows, with all parts so far applied. See `storage/comparison.py`."""
+    """Asks for sums over the receiver's rows. See `storage/comparison.py`."""
 
     ranges: Annotated[list[RowRange], Meta(max_length=RANGES_MAX)]
 

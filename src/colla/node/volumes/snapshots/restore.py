@@ -5,6 +5,7 @@ difference is written, and for a snapshot only the difference is read and sent.
 
 Invariants:
 - A restore that is refused or fails before its commit leaves the volume as it was.
+- The program runs until the source has been read completely.
 - Another node's snapshot is committed only if it has the digest that its ID covers.
 - A restore removes the release marker, so that the data get their release command again. If it changes
   anything, it also removes the excluded files, which may describe another state.
@@ -16,11 +17,12 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final
+from typing import Final, cast
 
 import msgspec
 
-from colla.capture.protocol import DENSE_BYTES, FileEntry, MalformedMessageError
+from colla.capture import protocol
+from colla.capture.protocol import DENSE_BYTES, FileChange, FileEntry, MalformedMessageError
 from colla.core.contract.events import WriteAcknowledged
 from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
@@ -38,26 +40,34 @@ from colla.node.volumes.replica.context import StorageRole
 from colla.node.volumes.replica.fencing import make_fenced_error, run_fenceable
 from colla.node.volumes.replica.snapshot_entries import SnapshotEntry, compute_snapshot_id
 from colla.node.volumes.replica.volume_replica import VolumeReplica
-from colla.node.volumes.replication.receiving import receive_version, write_difference
+from colla.node.volumes.replication.receiving import receive_difference, write_difference, write_replacement
 from colla.node.volumes.replication.sending import measure_plan, send_version
 from colla.node.volumes.replication.wire import ReplicationChannel
 from colla.node.volumes.snapshots.managed_volumes import ManagedVolumes
 from colla.node.volumes.snapshots.rpc import SnapshotProof
 from colla.node.volumes.snapshots.tree_spool import PART_DIVISOR, TreeSpool
-from colla.node.volumes.storage.diff import PageSpan, PlannedChange, diff_versions
+from colla.node.volumes.storage.diff import (
+    PageSpan,
+    PlanBatches,
+    PlannedChange,
+    diff_versions,
+    load_changes,
+    name_no_chunk,
+)
 from colla.node.volumes.storage.path_writer import TreeReplacement
 from colla.node.volumes.storage.store import VolumeTotals, VolumeVersion
 from colla.node.volumes.transfer.access import IDLE_TIMEOUT_S
 from colla.node.volumes.transfer.tree_stream import TreeStream, bad_data_error, validated_batches
+from colla.volume_fs.changes import PageChange, RowChange, decode_changes, encode_changes
 from colla.volume_fs.rows import MARKER_INODE
 
 ROW_BYTES: Final = 192
 """What a change adds to the store apart from its content."""
 PROOF_BYTES_MAX: Final = 16 << 10
 READY: Final = b"\1"
-"""Tells a snapshot's holder that the program has stopped."""
+"""Tells a snapshot's holder that its offer is accepted."""
 TRANSFER_BYTES_PER_S_MIN: Final = 16 << 10
-"""The rate that bounds how long a snapshot's holder can keep the program stopped."""
+"""The rate that bounds how long a snapshot's holder can take, during which a version stays pinned."""
 
 
 class VolumeRestore:
@@ -108,13 +118,10 @@ class VolumeRestore:
         storable_bytes = count_storable_bytes(self._volume_replica.budget.usage, self._service)
         if (lacking_bytes := int(STORE_COST * content_bytes) + further_bytes - storable_bytes) > 0:
             raise _make_no_room_error("primary lacks", lacking_bytes)
-        self._check_standbys(content_bytes)
-
-    def _check_standbys(self, content_bytes: int) -> None:
         reserve_bytes = compute_room(self._volume_replica.budget.usage, self._service).reserve_bytes
-        lacking_bytes = content_bytes - self._volume_replica.room.get_quorum_room() - reserve_bytes
-        if lacking_bytes > 0:
-            raise _make_no_room_error("standbys lack", int(STORE_COST * lacking_bytes))
+        excess_bytes = content_bytes - self._volume_replica.room.get_quorum_room() - reserve_bytes
+        if excess_bytes > 0:
+            raise _make_no_room_error("standbys lack", int(STORE_COST * excess_bytes))
 
     def _check_size_limit(self, size_bytes: int) -> None:
         if 0 < add_reserve(self._volume_replica.context.bytes_max(self._service)) < size_bytes:
@@ -128,7 +135,21 @@ class VolumeRestore:
         with self._history.read_version(version):
             self._check_size_limit(version.totals.size_bytes)
             await self.check_room_for_version(version)
+            await self._verify_content(version)
             return await self._replace(partial(write_difference, self._volume_replica, version))
+
+    async def _verify_content(self, version: VolumeVersion) -> None:
+        """Read what a snapshot would bring back, which repairs its corrupt pages or raises.
+
+        The restore itself only names chunks. One that cannot be sent would block every later commit.
+        """
+        volume_replica = self._volume_replica
+        store = volume_replica.store
+        with volume_replica.pinned(volume_replica.head) as head:
+            batches = PlanBatches(diff_versions(store, head.number, version.number, name_no_chunk))
+            while not batches.exhausted:
+                await volume_replica.run(lambda: load_changes(store, version.number, batches.current()))
+                batches.advance()
 
     async def restore_difference(self, stream: LinkStream, snapshot_id: str, size_bytes: int) -> str:
         """Restore a snapshot of `size_bytes` from a node that runs `offer_snapshot` on `stream`."""
@@ -139,23 +160,46 @@ class VolumeRestore:
             raise bad_data_error("the node has offered another state than that snapshot")
         self._check_size_limit(size_bytes)
         await self.check_room_for_difference(size_bytes)
+        async with contextlib.aclosing(TreeSpool(volume_replica)) as spool:
+            with volume_replica.pinned(volume_replica.head) as base:
+                async with asyncio.timeout(2 * IDLE_TIMEOUT_S + size_bytes / TRANSFER_BYTES_PER_S_MIN):
+                    content_bytes = await self._spool_difference(stream, base, spool, proof)
+                plain_bytes = self._count_plain_growth(VolumeTotals(size_bytes=size_bytes))
+                freed_bytes = spool.size_bytes - spool.size_bytes // PART_DIVISOR
+                await self._check_room(content_bytes, plain_bytes - freed_bytes)
+                return await self._replace(partial(self._write_spooled_difference, base, spool, proof))
 
-        async def receive() -> None:
-            before_bytes = await self._measure_charged_store()
-            channel = ReplicationChannel(stream, volume_replica.context.upload)
-            async with asyncio.timeout(2 * IDLE_TIMEOUT_S + size_bytes / TRANSFER_BYTES_PER_S_MIN):
-                await stream.write(READY)
-                await receive_version(self._volumes.get_chunk_transfer(self._service), channel, None)
-            totals = await volume_replica.run(lambda: volume_replica.store.open_version.totals)
-            if totals.digest != proof.digest:
-                raise bad_data_error("the node has sent another state than that snapshot")
-            self._check_standbys(int((await self._measure_charged_store() - before_bytes) / STORE_COST))
+    async def _spool_difference(
+        self, stream: LinkStream, base: VolumeVersion, spool: TreeSpool, proof: SnapshotProof
+    ) -> int:
+        """Receive the changes that lead from `base` to the snapshot, and return the bytes that they add."""
+        data_bytes = 0
+        row_count = 0
 
-        return await self._replace(receive)
+        async def append(changes: list[RowChange]) -> None:
+            nonlocal data_bytes, row_count
+            data_bytes += sum(len(change.data) for change in changes if isinstance(change, PageChange))
+            row_count += len(changes)
+            self._check_size_limit(data_bytes)
+            if changes:
+                await spool.append(encode_changes(changes))
 
-    async def _measure_charged_store(self) -> int:
-        space = await self._history.measure_space(at_once=True)
-        return sum(space) - space.reclaimable_bytes
+        await stream.write(READY)
+        channel = ReplicationChannel(stream, self._volume_replica.context.upload)
+        _check_digest(await receive_difference(self._volume_replica, channel, base, append), proof)
+        return data_bytes + row_count * ROW_BYTES
+
+    async def _write_spooled_difference(
+        self, base: VolumeVersion, spool: TreeSpool, proof: SnapshotProof
+    ) -> None:
+        volume_replica = self._volume_replica
+        store = volume_replica.store
+        await write_difference(volume_replica, base)  # The program may have written since.
+        while spool.size_bytes and await volume_replica.run(store.drop_some_local):
+            pass
+        async for batch in spool.drain():
+            await volume_replica.write(partial(write_replacement, store, decode_changes(batch)))
+        _check_digest(await volume_replica.run(lambda: store.open_version.totals.digest), proof)
 
     async def restore_tree(self, tree: TreeStream, size_bytes: int = 0) -> str:
         """Restore an archive, a backup or another volume's snapshot. Paths that stay keep their inodes.
@@ -177,7 +221,7 @@ class VolumeRestore:
                     else:
                         written_bytes += len(change.data)
                 self._check_size_limit(max(dense_bytes, written_bytes))
-                await spool.append(batch)
+                await spool.append(b"".join(map(protocol.encode, batch)))
             # Other writes may have taken the room meanwhile, and the announced size was only a claim.
             await self.check_room_for_tree(spool.size_bytes, spool.size_bytes)
             return await self._replace(partial(self._write_tree, spool))
@@ -186,7 +230,8 @@ class VolumeRestore:
         volume_replica = self._volume_replica
         replacement = await volume_replica.run(partial(TreeReplacement, volume_replica.store))
         async for batch in spool.drain():
-            await volume_replica.write(partial(replacement.write, batch))
+            changes = cast("list[FileChange]", protocol.CaptureFrameDecoder().feed(batch))
+            await volume_replica.write(partial(replacement.write, changes))
         while await volume_replica.write(replacement.finish):
             pass
 
@@ -242,6 +287,11 @@ async def offer_snapshot(volume_replica: VolumeReplica, entry: SnapshotEntry, st
     await stream.write(encode_frame(proof))
     if await stream.read(len(READY)) == READY:
         await send_version(volume_replica, ReplicationChannel(stream, volume_replica.context.upload), version)
+
+
+def _check_digest(digest: bytes, proof: SnapshotProof) -> None:
+    if digest != proof.digest:
+        raise bad_data_error("the node has sent another state than that snapshot")
 
 
 def _measure_changes(changes: list[PlannedChange]) -> int:

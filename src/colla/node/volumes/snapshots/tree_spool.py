@@ -1,4 +1,4 @@
-"""Holds the tree of a restore on disk, so that the program runs on until all of it is known to be valid.
+"""Holds the changes of a restore on disk, so that the program runs on until all of them have arrived.
 
 The spool consists of several unnamed files, each of which is freed once it has been read. A restore therefore
 needs room for little more than one copy.
@@ -8,19 +8,16 @@ from __future__ import annotations
 
 import tempfile
 from collections import deque
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
-from functools import partial
-from typing import IO, Final, cast
+from typing import IO, Final
 
-from colla.capture import protocol
-from colla.capture.protocol import FileChange
 from colla.node.volumes.replica.volume_replica import VolumeReplica
 from colla.node.volumes.storage.store import NoRoomError
 
 PART_DIVISOR: Final = 20
 """A file holds about this fraction of what was spooled up to its end. A terabyte then takes 230 files."""
-READ_BYTES: Final = 256 << 10
+LENGTH_BYTES: Final = 4
 
 
 @dataclass
@@ -32,18 +29,18 @@ class SpoolPart:
 
 
 class TreeSpool:
-    """Encoded file changes that count against a volume's budget. Coroutines raise `CollaError`."""
+    """Batches of encoded changes that count against a volume's budget. Coroutines raise `CollaError`."""
 
     def __init__(self, volume_replica: VolumeReplica) -> None:
         self._volume_replica = volume_replica
         self._parts: deque[SpoolPart] = deque()
         self.size_bytes = 0
 
-    async def append(self, changes: Sequence[FileChange]) -> None:
-        """Add changes. Raises `NoRoomError` if they do not fit."""
+    async def append(self, batch: bytes) -> None:
+        """Add a batch that is not empty. Raises `NoRoomError` if it does not fit."""
         volume_replica = self._volume_replica
         budget = volume_replica.budget
-        data = b"".join(map(protocol.encode, changes))
+        data = len(batch).to_bytes(LENGTH_BYTES) + batch
         if not await budget.free_space(volume_replica.service, len(data), uses_reserve=True):
             raise NoRoomError(len(data), is_disk_short=budget.usage.is_disk_short)
         self._charge(len(data))
@@ -62,17 +59,20 @@ class TreeSpool:
         self.size_bytes += size_bytes
         self._volume_replica.budget.restoring_bytes[self._volume_replica.service] += size_bytes
 
-    async def drain(self) -> AsyncIterator[list[FileChange]]:
-        """Yield the changes in batches, and free their space."""
+    async def drain(self) -> AsyncIterator[bytes]:
+        """Yield the batches, and free their space."""
         run = self._volume_replica.run
-        decoder = protocol.CaptureFrameDecoder()
         while self._parts:
             file = self._parts[0].file
             file.seek(0)
-            while data := await run(partial(file.read, READ_BYTES)):
-                yield cast("list[FileChange]", decoder.feed(data))
+            while batch := await run(self._read_batch):
+                yield batch
             await run(file.close)
             self._charge(-self._parts.popleft().size_bytes)
+
+    def _read_batch(self) -> bytes:
+        file = self._parts[0].file
+        return file.read(int.from_bytes(file.read(LENGTH_BYTES)))
 
     async def aclose(self) -> None:
         """Free what is left."""

@@ -88,7 +88,12 @@ async def serve_tunnel(
 async def relay_restore(
     rpc: PeerRpc, holder: NodeId, primary: NodeId, request: SnapshotRequest
 ) -> SnapshotResponse:
-    """Have `primary` restore `request.snapshot` from `holder`. Raises the `CollaError` of either node."""
+    """Have `primary` restore `request.snapshot` from `holder`.
+
+    Raises:
+        CollaError: The primary's error. If the holder fails, that is `bad_volume_data` with the holder's
+            reason, because a code such as `unreachable` would leave open whether the volume has changed.
+    """
     assert request.snapshot is not None
     ref = SnapshotRef(request.service, request.snapshot)
     to_holder: asyncio.Queue[bytes] = asyncio.Queue(QUEUED_MAX)
@@ -113,7 +118,7 @@ async def relay_restore(
             result = await _forward(responses, to_holder)
         except CollaError as error:
             if holder_errors and error.code == "bad_volume_data":
-                raise holder_errors[0] from error
+                raise CollaError(error.code, holder_errors[0].message, holder_errors[0].hint) from error
             raise
     if result is None:
         raise rpc.unreachable_error(primary, RESTORE_DIFFERENCE, "it sent no response")

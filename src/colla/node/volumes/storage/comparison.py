@@ -6,7 +6,7 @@ the parts whose sums it has too, and asks about the others, until a part is a si
 inodes and all names, and asks about the blocks of each file that differs. Both sides read all inodes and
 names, but hold a bounded number of them, and the traffic depends only on the difference.
 
-Invariant: the receiver applies the changes of one round before it answers the next.
+The receiver applies all changes in order. It may do so before it answers the next round, or after the last.
 
 Everything blocks, and runs on the store's thread. The generators yield None after each `STEP_ROWS` rows, so
 that writes can run in between.

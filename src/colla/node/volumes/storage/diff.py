@@ -53,6 +53,11 @@ def name_every_chunk(span: PageSpan, chunk_hash: bytes) -> bool:
     return True
 
 
+def name_no_chunk(span: PageSpan, chunk_hash: bytes) -> bool:
+    """Return False, as the `ChunkPolicy` for a plan whose spans cover all of its content."""
+    return False
+
+
 def measure_change(change: PlannedChange) -> int:
     """Return what a change counts toward a batch, in bytes. That is at least its encoded size."""
     if isinstance(change, PageSpan):

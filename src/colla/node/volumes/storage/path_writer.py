@@ -378,7 +378,7 @@ class TreeReplacement:
         self._rest = (path, start, end)
 
     def _claim(self, editor: _TreeEditor, entry: FileEntry) -> None:
-        """Note an entry, and break a stored hard link that the stream does not have."""
+        """Note an entry, and remove a stored file whose inode it cannot keep."""
         self._paths[entry.path] = True
         inode, record = editor.find(entry.path)
         if record is None or entry.link:
@@ -386,7 +386,9 @@ class TreeReplacement:
         if entry.kind == DIRECTORY:
             self._kept_directories[inode] = (entry.path, inode)
         elif record.links > 1 and self._first_paths.setdefault(inode, entry.path) != entry.path:
-            editor.apply(PathDeletion(entry.path))
+            editor.apply(PathDeletion(entry.path))  # The stream does not have this hard link.
+        elif entry.size < record.size and self._store.list_current_corruption(inode):
+            editor.apply(PathDeletion(entry.path))  # Truncating it might have to read the corrupt page.
 
     def _list_stored_paths(self) -> Iterator[bytes]:
         """Yield the names in the kept directories. One that goes comes after everything below it."""

@@ -416,6 +416,15 @@ class VolumeStore:
             self.corrupt_pages[error.page] = None
         return CorruptPageError(error.page, self.reader.find_path(error.page[0]))
 
+    def list_current_corruption(self, inode: int | None = None) -> list[PageKey]:
+        """Return the `corrupt_pages` that the newest rows have, in all files or in `inode`."""
+
+        def is_current(key: PageKey) -> bool:
+            block, index = divmod(key[1], BLOCK_PAGES)
+            return self.reader.read_page_hashes(self.reader.find_block(key[0], block))[index] == key[2]
+
+        return [key for key in self.corrupt_pages if inode in (None, key[0]) and is_current(key)]
+
     def find_missing_chunks(self, changes: Iterable[object]) -> list[bytes]:
         """Return the hashes of the chunks that must be supplied with `changes`: missing or corrupt ones."""
         corrupt = {(inode, page // BLOCK_PAGES) for inode, page, _ in self.corrupt_pages}
