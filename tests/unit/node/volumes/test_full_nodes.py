@@ -121,6 +121,21 @@ async def test_everything_before_the_refusal_is_committed(service: Service, who:
 
 @WHO_IS_FULL
 @MOUNTED
+async def test_the_first_request_after_contributing_more_has_the_room(service: Service, who: slice) -> None:
+    server, hosts = service
+    await contribute(server, hosts[who], 24 * MIB)
+    assert await asyncio.to_thread(overwrite, server.data / "old", 40 * MIB) == errno.ENOSPC
+    await server.request("POST")
+    await server.host.wait_replicated_to(*hosts)
+    await contribute(server, hosts[who], 32 * MIB)  # This leaves some room, but not enough.
+    for host in hosts[who]:
+        host.contributed_bytes = 1 << 30
+    await server.ingest.prepare_write(0)
+    assert shutil.disk_usage(server.data).free > 32 * MIB
+
+
+@WHO_IS_FULL
+@MOUNTED
 async def test_rewriting_needs_room_for_only_one_more_state(service: Service, who: slice) -> None:
     server, hosts = service
     await contribute(server, hosts[who], 22 * MIB)

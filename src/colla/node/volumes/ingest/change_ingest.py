@@ -214,7 +214,7 @@ class ChangeIngest:
     async def prepare_write(self, size_bytes: int, deletion: object | None = None) -> None:
         """Renew a short allowance before a request reaches the program. A `deletion` opens the reserve."""
         admitted_bytes = sum(spool.reserved_bytes for spool in self.volume_replica.spools)
-        if self.allowance.is_short_of(max(size_bytes, admitted_bytes)):
+        if self.allowance.needs_renewal(max(size_bytes, admitted_bytes)):
             if deletion is not None:
                 self.allowance.open_reserve(deletion)
             with contextlib.suppress(CollaError):  # The output gate reports the same to the client.

@@ -13,6 +13,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
+from colla.node.volumes.replica.budget import REFUSAL_MEMORY_S
 from colla.node.volumes.replica.room import FULL_BELOW_BYTES
 from colla.node.volumes.replica.volume_replica import VolumeReplica
 from colla.volume_fs.protocol import WriteAllowance
@@ -40,6 +41,7 @@ class AllowanceSender:
         self._updated_s = 0.0
         self._stored_bytes = 0
         self._measured_at_bytes = 0
+        self._exhausted_until_s = 0.0
         self._own_room_bytes = 0
         """This node's room when the allowance was last computed, or 0 if the standbys had less."""
         self._reserve_users: dict[object, float] = {}
@@ -53,6 +55,13 @@ class AllowanceSender:
         return (
             sent is not None and sent.written_bytes_max - self._stored_bytes < size_bytes + FULL_BELOW_BYTES
         )
+
+    def needs_renewal(self, size_bytes: int) -> bool:
+        """Return whether the room must be measured before a request of this size reaches the program."""
+        if time.monotonic() < self._exhausted_until_s:
+            # This program may write far more than it receives, and an owner may just have made room for that.
+            size_bytes = max(size_bytes, AMPLE_BYTES)
+        return self.is_short_of(size_bytes)
 
     def open_reserve(self, user: object) -> None:
         """Include the reserve in the next allowances, until `close_reserve` or for `RESERVE_OPEN_S`."""
@@ -83,6 +92,8 @@ class AllowanceSender:
         self._volume_replica.room.quorum_room.note_batch(
             added_bytes, self._volume_replica.head.totals.size_bytes
         )
+        if self.is_short_of(0):
+            self._exhausted_until_s = time.monotonic() + REFUSAL_MEMORY_S
         if self._own_room_bytes and self.is_short_of(0):
             self._volume_replica.budget.note_exhaustion(self._volume_replica.service, self._own_room_bytes)
         if self.is_short_of(MEASURE_DIVISOR * (self._stored_bytes - self._measured_at_bytes)):
