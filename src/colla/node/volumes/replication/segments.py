@@ -316,7 +316,6 @@ class StandbySession:
         async with _receive_within_budget(self._volume_replica):
             await self._receiver.receive_first(self._commit, timeout_s=None)
             self._receiver.on_progress = lambda: None  # The core only waits for the first segment.
-            self._channel.accept_timeout_s = None  # A fence or the end of the link ends the session.
             self._advance(is_synced=False)
             await race(self._receive(), self._acknowledge())
 
