@@ -135,6 +135,9 @@ class PathComparison:
     def _scan_directory(self, path: bytes) -> None:
         with self._tree.open(path, os.O_DIRECTORY) as directory:
             self._host.watcher.add(path, directory)
+            known = self._ledger.entries.get(path)
+            if known and known.stamp != make_stamp(os.fstat(directory)):
+                self._host.enqueue(path, METADATA)  # No event reports what changed before the watch.
             for child in {*self._tree.list_directory(path), *self._ledger.children.get(path, ())}:
                 if not self._is_unchanged_file(child, directory):
                     self._host.enqueue(child, SUSPECT)

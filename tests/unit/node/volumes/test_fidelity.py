@@ -128,6 +128,24 @@ def check_rounds(base: Path, rounds: list[list[Any]], events: list[str], method:
         assert describe(service.data) == before
 
 
+def test_a_new_directory_that_changes_just_before_it_is_watched_keeps_its_mtime(tmp_path, monkeypatch):
+    add_watch = engine.InotifyWatcher.add
+
+    def change_and_watch(watcher, path: bytes, directory: int) -> None:
+        if path == b"data/d":
+            os.close(os.open("late", os.O_CREAT, 0o600, dir_fd=directory))
+        add_watch(watcher, path, directory)
+
+    monkeypatch.setattr(engine.InotifyWatcher, "add", change_and_watch)
+    with open_volume(tmp_path, "freeze") as service:
+        perform(service.data, [("mkdir", Path("d")), ("utime", Path("d"), 5)])
+        service.commit()
+        before = describe(service.data)
+        assert "d/late" in before
+        service.fail_over()
+        assert describe(service.data) == before
+
+
 SLOW = {"deadline": None, "suppress_health_check": list(HealthCheck)}
 
 
