@@ -352,13 +352,23 @@ def test_node_that_returns_frees_a_sidecar_which_waits_in_a_flush(program):
         with open(data / "file", "w+b") as file:
             file.truncate(100 << 20); mapped = mmap.mmap(file.fileno(), 0)
     """)
-    program.sidecar().suspend()
-    program.do("for at in range(0, len(mapped), 4096): mapped[at] = 1")
+    sidecar = program.sidecar()
+    server = program.server()
+    # The kernel writes dirty pages whenever it likes, so the node must leave before there are any.
     program.node.leave_server()
-    program.sidecar().resume()
-    asyncio.run(eventually(lambda: program.sidecar().status() == psutil.STATUS_DISK_SLEEP))
+    program.do("""
+        if not os.fork():
+            for at in range(0, len(mapped), 4096):
+                mapped[at] = 1
+            os._exit(0)
+    """)
+
+    def waits_for_idle_server() -> bool:
+        return sidecar.status() == psutil.STATUS_DISK_SLEEP and server.status() == psutil.STATUS_SLEEPING
+
+    asyncio.run(eventually(waits_for_idle_server))
     program.reconnect()
-    program.confirm()
+    program.confirm("os.wait()")
     assert set(program.files["data/file"][::4096]) == {1}
 
 
