@@ -5,8 +5,8 @@ from __future__ import annotations
 import itertools
 import os
 import time
-from collections.abc import Iterable, Sequence
-from contextlib import ExitStack, closing
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 import msgspec
@@ -110,6 +110,11 @@ class PlainVolume(CapturedVolume):
     def reconnect(self) -> None:
         self._capture(CaptureLedger.from_inventory(self.node.make_inventory(), self.ledger))
 
+    @contextmanager
+    def hold_points(self) -> Iterator[None]:
+        """Do nothing, because only `commit` takes a consistency point."""
+        yield
+
     def replace_sidecar(self) -> None:
         ledger = CaptureLedger.from_inventory(self.node.make_inventory(), CaptureLedger())
         restore_stamps(self._tree, ledger, lambda: None)
@@ -200,6 +205,14 @@ class MountedVolume(CapturedVolume):
         self.node.close()
         self.node.connect(self.node.address)
         self.commit()
+
+    @contextmanager
+    def hold_points(self) -> Iterator[None]:
+        """Keep timers from taking a consistency point in the block. No server takes one without a node."""
+        self.disconnect()
+        os.statvfs(self.data)  # The server notices the disconnection before the request after this one.
+        yield
+        self.reconnect()
 
     def commit(self) -> dict[str, bytes]:
         assert not (error := self.node.flush()), error

@@ -367,7 +367,8 @@ def test_wal_commits_are_streamed_without_freezing(followed):
         assert followed.confirm("answer = note(db)") == followed.notes()
     assert followed.node.pages_bytes - sent < 65536
     followed.do("note(db)")
-    followed.node.receive_until(ConsistencyPoint)
+    while followed.notes() == 6:  # A heartbeat may take a point in the middle of the transaction.
+        followed.node.receive_until(ConsistencyPoint)
     assert followed.notes() == 7
     for _ in range(12):
         followed.confirm("db.execute('update notes set body = randomblob(1 << 20) where id = 1')")

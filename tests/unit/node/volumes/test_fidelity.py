@@ -321,8 +321,9 @@ def test_sqlite_journals_cause_no_batch(service, method):
             (service.data / name).unlink()
         service.commit()
         assert service.point_count == batches
-        db.execute("insert into a values (1)")
-        (service.data / "db").chmod(0o640)
+        with service.hold_points():
+            db.execute("insert into a values (1)")
+            (service.data / "db").chmod(0o640)
         service.commit()
         assert service.point_count == batches + 1
         os.setxattr(service.data / "db", "user.id", b"7")
