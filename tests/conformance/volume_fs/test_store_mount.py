@@ -287,7 +287,8 @@ def test_mapping_larger_than_the_buffer_is_flushed(node, data):
     with (data / "file").open("w+b") as file:
         file.truncate(len(content))
         with mmap.mmap(file.fileno(), 0) as mapping:
-            mapping[:] = content
+            # A page fault may wait for write-back, and so for the node's threads. ctypes releases the GIL.
+            ctypes.memmove(ctypes.addressof(ctypes.c_char.from_buffer(mapping)), content, len(content))
             assert read_copy(node) == {"file": content}
 
 

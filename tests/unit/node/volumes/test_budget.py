@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import shutil
@@ -241,7 +242,8 @@ async def test_excluded_files_count(pair: Pair, method: str) -> None:
     volume = replace(specification.volume, exclude=("*.tmp",))
     primary.definition = replace(DEFINITION, specification=replace(specification, volume=volume))
     async with real_capture(primary, exclude=volume.exclude, method=method) as (data, wait_replicated):
-        (data / "thumbnails.tmp").write_bytes(randbytes(8 * MIB))
+        # A mount makes a bulk writer wait for the node, which runs on this event loop.
+        await asyncio.to_thread((data / "thumbnails.tmp").write_bytes, randbytes(8 * MIB))
         (data / "note").write_bytes(b"text")
         await wait_replicated()
         await eventually(lambda: primary.volume_replica.contents.charged_bytes > 8 * MIB)
