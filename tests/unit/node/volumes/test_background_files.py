@@ -50,6 +50,7 @@ async def test_no_write_waits_for_a_background_file_which_is_whole_or_absent(
         await eventually(lambda: a.data.get_chunk_transfer(SERVICE)._queues)
         a.on_write = hold_bulk
         async with real_capture(a, ["encoded"], method=method) as (root, replicated):
+            await replicated()  # A mount takes the files from before its first point for seeds.
             (root / "encoded/2026").mkdir(parents=True)
             (root / "encoded/2026/done").write_bytes(VIDEO)
             unfinished = (root / "encoded/unfinished").open("wb", buffering=0)
@@ -183,6 +184,7 @@ async def test_planned_stop_saves_files_in_a_new_directory_behind_a_slow_precopy
         volume.engine.background.step()
     else:
         await asyncio.sleep(2 * QUIET_S)  # The program must outlive the close by this much.
+        volume.commit()  # The server now asks whether it has, and the next commit waits for the answer.
     volume.commit()
     volume.stop()
     assert volume.files["album.jpg/small"] == b"closed long ago"

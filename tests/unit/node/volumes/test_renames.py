@@ -184,6 +184,8 @@ async def test_rename_moves_no_content(hosts, monkeypatch, method, source, targe
         await eventually(lambda: standby.volume_replica.head.totals.size_bytes >= sum(sizes.values()))
         await replicate()
         await primary.wait_replicated_to(*hosts)
+        # Publishing leaves dead local rows, whose periodic collection would count toward the rename.
+        await primary.volume_replica.collect_garbage()
         databases = [host.volume_replica.store._db for host in hosts]
         rows_before = [database.total_changes for database in databases]
         sent_before = primary.sent_bytes
