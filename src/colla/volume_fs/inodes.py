@@ -23,6 +23,7 @@ class InodeTable:
     Attributes:
         opens: How often each inode is open, for each access mode. Only `O_RDWR` allows a writable mapping.
         deleted: The inodes that have no name, and that the kernel has not forgotten.
+        freed_bytes: The size of those that it has forgotten since the last sealed consistency point.
         unpublished: When each background file with unpublished changes was last changed or closed, in
             monotonic seconds and ascending order.
     """
@@ -33,6 +34,7 @@ class InodeTable:
         self.quota = quota
         self.opens: dict[int, Counter[int]] = {mode: Counter() for mode in range(os.O_ACCMODE + 1)}
         self.deleted: set[int] = set()
+        self.freed_bytes = 0
         self.unpublished: OrderedDict[int, float] = OrderedDict()
 
     def is_open_for_writing(self, number: int) -> bool:
@@ -64,7 +66,9 @@ class InodeTable:
     def forget(self, number: int) -> None:
         """Note that the kernel has dropped an inode, which frees a deleted one."""
         if number in self.deleted and not any(number in counts for counts in self.opens.values()):
-            self.free(self.buffer.get_inode(number))
+            inode = self.buffer.get_inode(number)
+            self.freed_bytes += inode.charged.disk_bytes
+            self.free(inode)
 
     def free(self, inode: Inode) -> None:
         """Delete an inode that has no name and no draft."""

@@ -149,7 +149,7 @@ class PointScheduler:
             awaited is not None
             and any(not file.is_dense for file in self._find_shared(self._list_unflushed()))
         )
-        must_let_go = self._list_stale() or (self._tree.quota.is_refused and self._holds_deleted)
+        must_let_go = self._list_stale() or self._holds_needed_space
         if must_freeze and not take.is_frozen:
             self._request_flush(must_freeze=True)
         elif not self._list_unflushed() and (awaited or not must_let_go):
@@ -165,7 +165,9 @@ class PointScheduler:
         self.due_s = math.inf
         if self._status.has_news:
             self.send_status()
-        if self._buffer.has_shared_changes or self._list_stale():
+        if self._has_freed_needed_space:
+            self._point_s = now_s
+        elif self._buffer.has_shared_changes or self._list_stale():
             self._point_s = min(self._point_s, now_s + SHARED_DELAY_S)
         elif self._buffer.has_changes:
             self._point_s = min(self._point_s, now_s + LOCAL_DELAY_S)
@@ -231,9 +233,11 @@ class PointScheduler:
             self._needs_epoch
             or buffer.has_shared_changes
             or buffer.is_spilled
+            or self._has_freed_needed_space
             or (is_due and buffer.has_changes)
         ):
             buffer.seal(is_point=True, pause_us=pause_us)
+            self._tree.inodes.freed_bytes = 0
         self._needs_epoch = False
         self._walk_pause_end_s = 0.0
         # Barriers must not put off forever the flush that lets go of a deleted file.
@@ -275,6 +279,19 @@ class PointScheduler:
     def _holds_deleted(self) -> bool:
         """Whether an alias keeps the kernel from forgetting a deleted file."""
         return not self._names.aliased.isdisjoint(self._tree.inodes.deleted)
+
+    @property
+    def _holds_needed_space(self) -> bool:
+        """Whether the nodes need the space of such files now."""
+        if not (held := self._names.aliased & self._tree.inodes.deleted):
+            return False
+        held_bytes = sum(self._buffer.get_inode(number).charged.disk_bytes for number in held)
+        return self._tree.quota.is_refused or self._tree.quota.is_worth_freeing(held_bytes)
+
+    @property
+    def _has_freed_needed_space(self) -> bool:
+        """Whether the node should learn now that deleted files are gone, although that change is local."""
+        return self._tree.quota.is_worth_freeing(self._tree.inodes.freed_bytes)
 
     @property
     def _must_freeze(self) -> bool:

@@ -24,6 +24,9 @@ MARGIN_DIVISOR: Final = 64
 """This part of the size limit is left for colla's own files, so that a full volume can still be deployed."""
 RESERVE_BYTES: Final = 256 << 20
 """Equal to `VOLUME_RESERVE_BYTES` in `colla.model.volume`, which this process cannot import."""
+NOTABLE_BYTES_MIN: Final = 256 << 10
+"""This is more than the files that SQLite creates and deletes for a mere read."""
+NOTABLE_DIVISOR: Final = 8
 NO_LIMIT: Final = 1 << 62
 
 
@@ -104,6 +107,10 @@ class VolumeQuota:
     @property
     def _disk_room_bytes(self) -> int:
         return NO_LIMIT if self.is_seeding else max(0, self.bytes_max + self._spare_bytes - self.disk_bytes)
+
+    def is_worth_freeing(self, size_bytes: int) -> bool:
+        """Return whether the nodes have so little room that the next write may need these deleted bytes."""
+        return size_bytes > max(NOTABLE_BYTES_MIN, self.allowed_bytes // NOTABLE_DIVISOR)
 
     def check_growth(self, size_bytes: int, disk_bytes: int) -> None:
         """Raise `VolumeQuotaError` unless the two totals may grow by this much."""

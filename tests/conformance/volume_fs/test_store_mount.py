@@ -254,6 +254,20 @@ async def test_deleted_file_returns_its_space_although_a_point_has_opened_it(nod
     await eventually(lambda: not node.store.local_bytes, "the file is freed")
 
 
+@pytest.mark.parametrize("mode", ["wb", "w+b"])
+def test_barriers_return_the_space_of_a_deleted_file_while_room_is_short(node, data, mode):
+    """The program's next write may need that space, so it must not come back only with a timer."""
+    node.send(WriteAllowance(3 * MIB, 3 * MIB))
+    with (data / "file").open(mode, 0) as file:
+        file.write(random.randbytes(2 * MIB))
+        node.flush()
+        (data / "file").unlink()
+        node.flush()
+        assert node.store.local_bytes == 2 * MIB
+    # The kernel forgets the file a moment later.
+    assert any(node.flush() == "" and not node.store.local_bytes for _ in range(20))
+
+
 def test_deletion_makes_refused_epochs_fit(node, data):
     node.capacity_bytes = node.store.used_bytes + MIB // 2
     (data / "kept").write_text("text")
