@@ -51,10 +51,13 @@ UNPACKED_BYTES_MAX: Final = 4 << 30
 WRITTEN_BYTES_MAX: Final = 3 * UNPACKED_BYTES_MAX
 """What an installation may write: uv's cache, the environment and bytecode.
 
-It is measured every `MEASURE_INTERVAL_S`, because an archive can understate its sizes, and a package's code
-runs when it is compiled.
+It is measured during the installation, because an archive can understate its sizes, and a package's code runs
+when it is compiled.
 """
-MEASURE_INTERVAL_S: Final = 1.0
+MEASURE_PAUSE_S_MIN: Final = 1.0
+MEASURE_PAUSE_S_MAX: Final = 15.0
+MEASURE_PAUSE_FACTOR: Final = 4
+"""A pause is this many times as long as a measurement, which has a higher priority than the installer."""
 FILES_MAX: Final = 200_000
 UNUSED_CACHED_MAX: Final = 4
 """How many unused environments stay cached, so that a restarted service finds its packages installed."""
@@ -370,15 +373,19 @@ def _run(command: list[str], variables: dict[str, str], directory: Path) -> None
 def _wait_within_limits(process: subprocess.Popen[str], directory: Path) -> str:
     """Return the output of `process`, unless it takes too long or writes too much to `directory`."""
     deadline_s = time.monotonic() + BUILD_S_MAX
+    pause_s = MEASURE_PAUSE_S_MIN
     output = None
     while output is None:
         if time.monotonic() > deadline_s:
             raise _make_install_error(f"installing took longer than {BUILD_S_MAX:.0f} s")
         with suppress(subprocess.TimeoutExpired):
-            output = process.communicate(timeout=MEASURE_INTERVAL_S)[0]
+            output = process.communicate(timeout=pause_s)[0]
+        began_s = time.monotonic()
         if measure_disk_usage([directory], WRITTEN_BYTES_MAX) > WRITTEN_BYTES_MAX:
             message = f"Installing the service's Python packages wrote more than {WRITTEN_BYTES_MAX} bytes."
             raise make_error("packages_too_large", message, "Use fewer or smaller packages.")
+        fair_pause_s = MEASURE_PAUSE_FACTOR * (time.monotonic() - began_s)
+        pause_s = min(MEASURE_PAUSE_S_MAX, max(MEASURE_PAUSE_S_MIN, fair_pause_s))
     return output
 
 
