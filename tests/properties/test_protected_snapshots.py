@@ -177,11 +177,10 @@ class Siege:
             self.history.append(Moment(self.running_s, await victim.tree()))
 
     async def check(self) -> None:
-        contents = {}
-        for number in dict.fromkeys(entry.version.number for entry in self.entries):
-            # An unprotected snapshot may give way while an earlier one is being read.
-            if listed := [other for other in self.entries if other.version.number == number]:
-                contents[number] = await self.read(listed[0])
+        contents: dict[int, Tree] = {}
+        # A snapshot may be taken, or give way, while an earlier one is being read.
+        while unread := [entry for entry in self.entries if entry.version.number not in contents]:
+            contents[unread[0].version.number] = await self.read(unread[0])
         trees = [contents[entry.version.number] for entry in self.entries if entry.is_protected]
         for index, attack in enumerate(self.history):
             # The margin covers the real time that the test takes.
