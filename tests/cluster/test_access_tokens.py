@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from namespaces import Network
 from playwright.async_api import Page, Playwright, async_playwright
 from real_nodes import RealNode, deploy, everything, get_replica_locations
+from sandboxes import bubblewrap_problem
 from waiting import eventually
 
 from colla.api.invites import InviteRequest
@@ -28,7 +29,7 @@ CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shuti
 pytestmark = [
     pytest.mark.cluster,
     pytest.mark.partition
-    if CHROMIUM and shutil.which("bwrap")
+    if CHROMIUM and not bubblewrap_problem()
     else pytest.mark.skip(reason="needs chromium and bubblewrap"),
 ]
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import os
 import shlex
-import shutil
 import socket
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -20,6 +19,7 @@ import pytest
 from advice import Suggestion, find_commands, find_deploy_flags, list_suggestions
 from free_ports import pick_port
 from real_nodes import NODE_MARKER_ENV, RealNode, fetch_front_page, make_group
+from sandboxes import needs_bubblewrap
 from typer.testing import CliRunner, Result
 from waiting import eventually
 
@@ -388,8 +388,7 @@ def user(nodes: list[RealNode], tmp_path: Path) -> Iterator[AdviceUser]:
 
 
 def on_real_nodes(test: Any) -> Any:
-    needs_sandbox = pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed")
-    return pytest.mark.nightly(pytest.mark.cluster(pytest.mark.timeout(900)(needs_sandbox(test))))
+    return pytest.mark.nightly(pytest.mark.cluster(pytest.mark.timeout(900)(needs_bubblewrap(test))))
 
 
 @on_real_nodes

@@ -19,6 +19,7 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from dashboard_browser import DashboardBrowser, needs_browser, open_dashboard
 from real_nodes import RealNode, everything, fetch_front_page
+from sandboxes import needs_bubblewrap
 from waiting import eventually
 
 from colla.project.starter_apps import RECIPES_DIRECTORY
@@ -232,7 +233,7 @@ async def test_an_app_follows_its_image_and_definition_and_survives_a_broken_ima
     assert "cannot be fetched" in refusal and "up to date" not in refusal
 
 
-@pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed")
+@needs_bubblewrap
 async def test_a_starter_app_follows_its_recipe_and_survives_a_broken_one(
     attic: RealNode, tmp_path: Path
 ) -> None:

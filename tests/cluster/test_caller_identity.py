@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 from real_nodes import RealNode, deploy, fetch_front_page, make_group
+from sandboxes import needs_bubblewrap
 from waiting import eventually
 
 from colla.model.errors import CollaError
@@ -17,7 +17,7 @@ from colla.model.service import AllowedNodes
 
 pytestmark = [
     pytest.mark.cluster,
-    pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),
+    needs_bubblewrap,
 ]
 
 # Like many small programs, this one does not read an unexpected request body.

@@ -22,6 +22,7 @@ from unittest.mock import AsyncMock
 import aiohttp
 import pytest
 from real_nodes import RealNode, fetch_front_page, get_replica_locations, make_group
+from sandboxes import needs_bubblewrap
 from typer.testing import CliRunner, Result
 from waiting import eventually
 
@@ -31,7 +32,7 @@ from colla.host.uv_program import find_uv
 pytestmark = [
     pytest.mark.timeout(900),
     pytest.mark.cluster,
-    pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),
+    needs_bubblewrap,
 ]
 SERVES = """import os, wsgiref.simple_server
 def answer(environ, begin):

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from namespaces import nat_program
 from outside import LAN_IPV6, OUTSIDE_IPV6, OUTSIDE_NAME, ROUTER, WITH_EGRESS, HomeNetwork
 from real_nodes import RealNode, deploy, get_replica_locations
+from sandboxes import needs_bubblewrap
 from unprivileged_user import unprivileged_user
 from waiting import eventually
 
@@ -33,7 +34,7 @@ pytestmark = [
     pytest.mark.partition,
     pytest.mark.nightly,
     pytest.mark.timeout(900),
-    pytest.mark.skipif(not shutil.which("bwrap"), reason="bubblewrap is not installed"),
+    needs_bubblewrap,
 ]
 
 PORT = 8080

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -13,12 +12,13 @@ import requests
 from caldav.lib.error import DAVError
 from example_apps import ReplicaProxy, copy_example, deploy_example, endpoint_of, vendor_packages
 from real_nodes import RealNode, get_replica_locations, make_group
+from sandboxes import needs_bubblewrap
 from waiting import eventually
 
 pytestmark = [
     pytest.mark.extended,
     pytest.mark.cluster,
-    pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),
+    needs_bubblewrap,
 ]
 
 SENT_BY_CLIENTS = {"Host": "calendar.localhost"}

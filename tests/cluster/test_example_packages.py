@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -12,6 +11,7 @@ import aiohttp
 import pytest
 from example_apps import EXAMPLES_DIRECTORY
 from real_nodes import RealNode, make_group
+from sandboxes import needs_bubblewrap
 from waiting import eventually
 
 from colla.host.uv_program import find_uv
@@ -20,7 +20,7 @@ pytestmark = [
     pytest.mark.cluster,
     pytest.mark.nightly,
     pytest.mark.timeout(600),
-    pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),
+    needs_bubblewrap,
     pytest.mark.skipif(find_uv() is None, reason="uv is not installed"),
 ]
 

@@ -68,6 +68,9 @@ async def find_primary_with_two_standbys(node: RealNode) -> str | None:
 
 async def start_wiki(nodes: list[RealNode], base: Path) -> tuple[RealNode, RealNode]:
     """Deploy the wiki from a directory in `base`, and return its primary and one of two standbys."""
+    for friend in nodes[1:]:
+        # Without cgroups and user namespaces, a node runs only the services of members that it has allowed.
+        await friend.run_colla("node", "contribute", "--allow-member", "anna")
     program = base / "wiki"
     program.mkdir()
     shutil.copy(wiki.__file__, program / "wiki.py")

@@ -7,17 +7,17 @@ from __future__ import annotations
 import asyncio
 import os
 import pty
-import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
 from real_nodes import NODE_MARKER_ENV, RealNode, fetch_front_page
+from sandboxes import needs_bubblewrap
 from waiting import eventually
 
 pytestmark = [
     pytest.mark.cluster,
-    pytest.mark.skipif(not shutil.which("bwrap"), reason="bubblewrap is not installed"),
+    needs_bubblewrap,
 ]
 
 FORBIDDEN = '#!/bin/sh\necho "bwrap: setting up uid map: Permission denied" >&2\nexit 1\n'

@@ -13,13 +13,14 @@ from pathlib import Path
 import pytest
 from playwright.async_api import Page, async_playwright
 from real_nodes import RealNode, deploy, fetch_front_page, make_group
+from sandboxes import needs_bubblewrap
 from waiting import eventually
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 
 pytestmark = [
     pytest.mark.cluster,
-    pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),
+    needs_bubblewrap,
 ]
 
 BOARD = """

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -11,6 +10,7 @@ import aiohttp
 import msgspec
 import pytest
 from real_nodes import RealNode, deploy, get_replica_locations, make_group
+from sandboxes import needs_bubblewrap
 from waiting import eventually
 
 from colla.api.services import ServiceExecOutput, ServiceLogLine
@@ -18,7 +18,7 @@ from colla.model.errors import CollaError
 
 pytestmark = [
     pytest.mark.cluster,
-    pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),
+    needs_bubblewrap,
 ]
 
 APP = """

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 import subprocess
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -12,6 +11,7 @@ import oci
 import pytest
 import registry
 from real_nodes import RealNode, everything, fetch_front_page, sees_nodes
+from sandboxes import needs_bubblewrap
 from waiting import eventually
 
 from colla.api.invites import InviteRequest
@@ -22,7 +22,7 @@ pytestmark = [
     pytest.mark.nightly,
     pytest.mark.timeout(600),
     pytest.mark.skipif(bool(oci.problem()), reason=oci.problem()),
-    pytest.mark.skipif(not shutil.which("bwrap"), reason="bubblewrap is not installed"),
+    needs_bubblewrap,
 ]
 
 PROGRAM = """

@@ -25,6 +25,7 @@ from real_nodes import (
     make_group,
     sees_nodes,
 )
+from sandboxes import needs_bubblewrap
 from waiting import eventually
 
 from colla.api.monitoring import IncidentInfo
@@ -32,7 +33,7 @@ from colla.api.monitoring import IncidentInfo
 pytestmark = [
     pytest.mark.cluster,
     pytest.mark.nightly,
-    pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),
+    needs_bubblewrap,
 ]
 
 APP = """

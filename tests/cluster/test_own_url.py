@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import json
-import shutil
 from pathlib import Path
 
 import pytest
 from real_nodes import deploy, fetch_front_page, make_group
+from sandboxes import needs_bubblewrap
 from waiting import eventually
 
 from colla.model.service import HealthCheck
@@ -16,7 +16,7 @@ from colla.node.ingress.own_url import ROUTE_PORTS
 pytestmark = [
     pytest.mark.cluster,
     pytest.mark.nightly,
-    pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),
+    needs_bubblewrap,
 ]
 PROGRAM = """import http.client, http.server, json, os, socket
 class Handler(http.server.BaseHTTPRequestHandler):

@@ -6,7 +6,6 @@ import asyncio
 import json
 import os
 import pty
-import shutil
 import subprocess
 import sys
 import time
@@ -21,6 +20,7 @@ from mdns_phone import MdnsPhone, needs_avahi, start_phone
 from namespaces import LAN, Network
 from playwright.async_api import Error as BrowserError
 from real_nodes import NODE_MARKER_ENV, RealNode, deploy, everything, get_replica_locations
+from sandboxes import needs_bubblewrap
 from waiting import eventually
 
 from colla import Client
@@ -32,7 +32,7 @@ pytestmark = [
     pytest.mark.nightly,
     pytest.mark.partition,
     pytest.mark.timeout(900),
-    pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),
+    needs_bubblewrap,
     needs_browser,
     needs_avahi,
 ]

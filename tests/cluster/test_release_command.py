@@ -6,7 +6,6 @@ import asyncio
 import itertools
 import json
 import os
-import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -18,6 +17,7 @@ import pytest
 from dashboard_browser import needs_browser, open_dashboard
 from msgspec.structs import replace
 from real_nodes import CommandResult, RealNode, fetch_front_page, get_replica_locations, make_group
+from sandboxes import needs_bubblewrap
 from waiting import eventually
 
 from colla.api.services import DeployRequest
@@ -37,7 +37,7 @@ pytestmark = [
     pytest.mark.nightly,
     pytest.mark.cluster,
     pytest.mark.timeout(900),
-    pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),
+    needs_bubblewrap,
 ]
 COMMON = """import json, os, sqlite3, sys, time
 db = sqlite3.connect(os.environ.get("COLLA_DATA", "/tmp") + "/notes.db", isolation_level=None)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -13,6 +12,7 @@ import aiohttp
 import pytest
 from msgspec.structs import replace
 from real_nodes import RealNode, deploy, everything, get_replica_locations, sees_nodes
+from sandboxes import needs_bubblewrap
 from waiting import eventually
 
 from colla.api.invites import InviteRequest
@@ -22,7 +22,6 @@ from colla.model.service import AllowedNodes, ResourceLimits
 from colla.node.storage.settings import read_settings
 
 pytestmark = pytest.mark.cluster
-sandboxed = pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed")
 
 NAMES = 3
 LOW_QUOTA_NODE_SCRIPT = f"""
@@ -141,7 +140,7 @@ async def wait_for_placement(node: RealNode, name: str, refusal: str) -> str:
     return await eventually(known, f"{name} runs or is refused")
 
 
-@sandboxed
+@needs_bubblewrap
 async def test_guests_and_members_cannot_access_a_services_keys(group: QuotaGroup) -> None:
     anna = await group.add("anna", everything(("process",)))
     ben = await group.add("ben", NO_CONTRIBUTION, anna, role="guest")
@@ -163,7 +162,7 @@ async def test_guests_and_members_cannot_access_a_services_keys(group: QuotaGrou
     assert chunks and not any(b"dear diary" in path.read_bytes() for path in chunks)
 
 
-@sandboxed
+@needs_bubblewrap
 async def test_program_is_charged_to_its_services_quota(group: QuotaGroup) -> None:
     anna = await group.add("anna", everything(("process",)))
     directory = await group.run(anna)

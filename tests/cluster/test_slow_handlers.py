@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -11,12 +10,13 @@ from pathlib import Path
 import aiohttp
 import pytest
 from real_nodes import RealNode, get_replica_locations, make_group
+from sandboxes import needs_bubblewrap
 from waiting import eventually
 
 pytestmark = [
     pytest.mark.cluster,
     pytest.mark.nightly,
-    pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),
+    needs_bubblewrap,
 ]
 
 # `/REPLICA/SECONDS` sleeps only in that replica. Every response lists the methods that asked it to sleep.

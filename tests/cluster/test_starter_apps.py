@@ -24,6 +24,7 @@ from lying_node import join_as_guest
 from namespaces import Network
 from playwright.async_api import Page
 from real_nodes import NODE_MARKER_ENV, RealNode, everything, get_replica_locations
+from sandboxes import needs_bubblewrap
 from waiting import eventually
 
 from colla.api.invites import InviteRequest
@@ -33,7 +34,7 @@ pytestmark = [
     pytest.mark.cluster,
     pytest.mark.nightly,
     pytest.mark.timeout(900),
-    pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),
+    needs_bubblewrap,
     pytest.mark.skipif(shutil.which("ffmpeg") is None, reason="ffmpeg is not installed"),
     needs_browser,
 ]

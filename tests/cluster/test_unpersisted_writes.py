@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import shutil
-
 import pytest
 from real_nodes import deploy, eventually
+from sandboxes import needs_bubblewrap
 from wiki_cluster import wiki_cluster
 
 
 @pytest.mark.nightly
-@pytest.mark.skipif(not shutil.which("bwrap"), reason="bubblewrap is not installed")
+@needs_bubblewrap
 async def test_status_suggests_a_volume_until_the_next_deploy(tmp_path):
     (directory := tmp_path / "diary").mkdir()
     async with wiki_cluster(tmp_path, 1) as cluster:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
 from real_nodes import RealNode, deploy, everything, fetch_front_page, get_replica_locations
+from sandboxes import needs_bubblewrap
 from unprivileged_user import AS_NOBODY, NOBODY, unprivileged_user
 from waiting import eventually
 
@@ -20,7 +20,7 @@ from colla.model.service import ResourceLimits
 pytestmark = [
     pytest.mark.extended,
     pytest.mark.cluster,
-    pytest.mark.skipif(not shutil.which("bwrap"), reason="bubblewrap is not installed"),
+    needs_bubblewrap,
     pytest.mark.skipif(os.getuid() != 0, reason="only root can take cgroups away from a node"),
 ]
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -12,6 +11,7 @@ from typing import Any
 import aiohttp
 import pytest
 from real_nodes import RealNode, deploy, get_replica_locations, make_group
+from sandboxes import needs_bubblewrap
 from waiting import eventually
 
 from colla.gateway.stages.forward import sticky_cookie_name
@@ -19,7 +19,7 @@ from colla.gateway.upstream import make_replica_tag
 
 pytestmark = [
     pytest.mark.cluster,
-    pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),
+    needs_bubblewrap,
 ]
 
 APP = """

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shutil
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,6 +12,7 @@ import documents
 import psutil
 import pytest
 from advice import Suggestion
+from sandboxes import needs_bubblewrap
 
 from colla.cli.command_table import COMMANDS
 
@@ -25,7 +25,7 @@ SKIPPABLE_COMMAND = re.compile(
 )
 LINK = re.compile(r"\[[^\]]*\]\((?!https?:|mailto:|#)([^)#\s]+)(?:#[^)]*)?\)")
 PAGES_WITH_PROGRAMS = ("README.md", "docs/tutorial/program.md")
-SANDBOX_MARKS = (pytest.mark.skipif(shutil.which("bwrap") is None, reason="bubblewrap is not installed"),)
+SANDBOX_MARKS = (needs_bubblewrap,)
 # A command ends where its code span, its line or its place in a pipeline does.
 COLLA_COMMAND = re.compile(r"(?:^|`|\| )colla ([a-z](?:[^`|#<>\n]|(?<! )#)*)", re.MULTILINE)
 

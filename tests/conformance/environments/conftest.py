@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-import shutil
-import subprocess
 import textwrap
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field
@@ -15,6 +13,7 @@ from typing import Any
 import aiohttp
 import pytest
 import pytest_asyncio
+from sandboxes import bubblewrap_problem
 
 from colla.environments.client import EnvironmentClient
 from colla.environments.conformance.subject import make_replica_spec
@@ -57,16 +56,6 @@ WEB = """
     print("listening soon", flush=True)
     http.server.ThreadingHTTPServer((os.environ["HOST"], int(os.environ["PORT"])), Handler).serve_forever()
 """
-
-
-def bubblewrap_problem() -> str:
-    """Return why bubblewrap cannot be tested here, or an empty string if it can."""
-    program = shutil.which("bwrap")
-    if program is None:
-        return "bubblewrap is not installed"
-    command = [program, "--unshare-all", "--unshare-user", "--uid", "65534", "--ro-bind", "/", "/", "true"]
-    tried = subprocess.run(command, capture_output=True, text=True)
-    return "" if tried.returncode == 0 else f"bubblewrap does not work here: {tried.stderr.strip()}"
 
 
 @pytest.fixture(scope="session")

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 import pytest_asyncio
+from sandboxes import bubblewrap_problem
 
 from colla.capture.landlock import ABI_MIN, get_landlock_abi
 from colla.environments import sandbox
@@ -72,8 +73,8 @@ async def workload_api() -> AsyncIterator[WorkloadApiAccess]:
 async def test_each_egress_port_reaches_its_target(
     tmp_path, kind, workload_api, launcher_of_module, bench_of_module
 ):
-    if kind == "process-bubblewrap" and not shutil.which("bwrap"):
-        pytest.skip("bubblewrap is not installed")
+    if kind == "process-bubblewrap" and bubblewrap_problem():
+        pytest.skip(bubblewrap_problem())
     if kind == "process-landlock" and get_landlock_abi() < ABI_MIN:
         pytest.skip("the kernel's Landlock is too old")
     benches = bench_of_module(await launcher_of_module(kind, tmp_path / "runtime"), kind, tmp_path)
@@ -101,8 +102,8 @@ async def test_each_egress_port_reaches_its_target(
 
 async def run_in_bubblewrap(tmp_path: Path, program: str, workload_api: WorkloadApiAccess) -> list[str]:
     """Run a Python program with egress until it exits, and return the lines of its log."""
-    if not shutil.which("bwrap"):
-        pytest.skip("bubblewrap is not installed")
+    if bubblewrap_problem():
+        pytest.skip(bubblewrap_problem())
     directory = RuntimeDirectory(tmp_path / "runtime")
     driver = ProcessDriver("test", directory, "bubblewrap")
     (app := tmp_path / "app").mkdir()

@@ -19,6 +19,7 @@ from pathlib import Path
 
 import pytest
 import pytest_asyncio
+from sandboxes import bubblewrap_problem
 
 from colla.environments import sandbox
 from colla.environments.process import SCRATCH_BYTES_MAX
@@ -179,7 +180,7 @@ DISK = """
 def skip_reason(kind: str) -> str:
     """Return why this kind cannot be tested here, or an empty string."""
     if kind == "process-bubblewrap":
-        return "" if shutil.which("bwrap") else "bubblewrap is not installed"
+        return bubblewrap_problem()
     return (
         ""
         if sandbox.landlock.get_landlock_abi() >= sandbox.landlock.ABI_MIN

@@ -7,7 +7,6 @@ launched if its environment lacks a required capability.
 from __future__ import annotations
 
 import asyncio
-import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -16,6 +15,7 @@ from unittest.mock import AsyncMock
 
 import psutil
 import pytest
+from sandboxes import needs_bubblewrap
 from waiting import eventually
 
 from colla.core.contract.effects import LaunchReplica, StopReplica, SurveyReplicas
@@ -181,7 +181,7 @@ async def test_object_larger_than_signed_size_is_not_unpacked(tmp_path: Path) ->
 
 
 @pytest.mark.extended
-@pytest.mark.skipif(not shutil.which("bwrap"), reason="bubblewrap is not installed")
+@needs_bubblewrap
 async def test_environment_picks_up_a_new_tool_once_it_has_no_replicas(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import os
-import shutil
 import sqlite3
 import stat
 import subprocess
@@ -16,6 +15,7 @@ from pathlib import Path
 from random import Random
 
 import pytest
+from sandboxes import needs_bubblewrap
 
 from colla.capture.protocol import (
     BLOCK_BYTES,
@@ -641,7 +641,7 @@ def test_hostile_lock_fails_a_write_instead_of_blocking_it(
 
 
 @pytest.mark.extended
-@pytest.mark.skipif(not shutil.which("bwrap"), reason="needs bubblewrap")
+@needs_bubblewrap
 @pytest.mark.parametrize("starts_after_crash", [False, True])
 def test_reader_on_a_read_only_mount_follows_a_node_that_restarts(
     tmp_path: Path, starts_after_crash: bool
