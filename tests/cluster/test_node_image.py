@@ -7,6 +7,7 @@ import json
 import os
 import shutil
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -96,12 +97,22 @@ async def test_node_in_the_image_takes_over_the_wiki(nas: list[str], tmp_path: P
         await laptop.up()
         await cluster.deploy_wiki(VolumeSpec(consistency="consistent"))
         await cluster.write_until_confirmed(laptop)
-        await desktop.run_colla("app", "install", "wiki", "--name", "starter", "--timeout", "600", prefix=())
+        install = ("app", "install", "wiki", "--name", "starter", "--timeout", "600")
+        await desktop.run_colla(*install, prefix=())
         on_nas = await start_nas(cluster, nas)
         for name in ("wiki", "starter"):
             await desktop.ask(lambda client, name=name: client.set_allowed_nodes(name, ["any"]))
         for name in ("wiki", "starter"):
             assert await cluster.wait_for_primary(3, name) is desktop
+        version = run(*nas, "podman", "exec", "colla", "python", "--version")
+        if not version.startswith(f"Python 3.{sys.version_info.minor}."):
+            # The app has only the wheels for the desktop's Python, and colla must say so.
+            status = await desktop.run_colla("status", code=None)
+            assert "starter cannot run on nas" in status.text and "install it again" in status.text, (
+                status.text
+            )
+            await desktop.run_colla(*install, "--yes", prefix=())
+            assert await cluster.wait_for_primary(3, "starter") is desktop
         async with cluster.background_writes([laptop]):
             await cluster.wait_for_more_notes(10)
             await fail_power(desktop)

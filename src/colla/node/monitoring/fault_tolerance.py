@@ -457,7 +457,8 @@ def _describe_unsupported(display_name: str, service: Service, nodes: dict[str, 
         f"built for {format_platforms(platforms)}."
     )
     hint = (
-        "Each deploy includes the wheels and images that exist for the nodes that the group has at that time."
+        "Deploy or install it again. That includes the wheels and images that exist for the nodes that the "
+        "group has then."
     )
     return warn_about_service(display_name, "platform_unsupported", text, Fix("redeploy"), hint=hint)
 
