@@ -107,10 +107,8 @@ async def test_node_in_the_image_takes_over_the_wiki(nas: list[str], tmp_path: P
         version = run(*nas, "podman", "exec", "colla", "python", "--version")
         if not version.startswith(f"Python 3.{sys.version_info.minor}."):
             # The app has only the wheels for the desktop's Python, and colla must say so.
-            status = await desktop.run_colla("status", code=None)
-            assert "starter cannot run on nas" in status.text and "install it again" in status.text, (
-                status.text
-            )
+            advice = (await desktop.run_colla("why", "starter", code=None)).text
+            assert "starter cannot run on nas" in advice and "install it again" in advice, advice
             await desktop.run_colla(*install, "--yes", prefix=())
             assert await cluster.wait_for_primary(3, "starter") is desktop
         async with cluster.background_writes([laptop]):
