@@ -105,11 +105,21 @@ async def home(tmp_path: Path) -> AsyncIterator[PhoneHome]:
                     node.cut_power()
 
 
+async def open_home_page(browser: DashboardBrowser, home_page: str) -> None:
+    try:
+        await browser.tab.goto(home_page, timeout=PATIENCE_MS)
+    except BrowserError as error:
+        if f'interrupted by another navigation to "{home_page}"' not in error.message:
+            raise
+        # An earlier attempt has loaded the page late. Trying again at once would be interrupted by this one.
+        await browser.tab.wait_for_load_state("networkidle", timeout=PATIENCE_MS)
+
+
 async def open_board(browser: DashboardBrowser, home_page: str) -> bool:
     """Open the home page as its icon on the home screen does, and tap the board. Return whether it loads."""
     tab = browser.tab
     try:
-        await tab.goto(home_page, timeout=PATIENCE_MS)
+        await open_home_page(browser, home_page)
         assert await tab.get_by_label("Access token password").count() == 0, "the phone was signed out"
         await tab.get_by_role("link", name="board").click(timeout=PATIENCE_MS)
         await tab.wait_for_load_state(timeout=PATIENCE_MS)
