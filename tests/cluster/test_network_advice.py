@@ -115,8 +115,16 @@ async def test_closed_homes_are_told_which_part_of_the_network_has_failed(intern
 async def test_home_that_blocks_udp_cannot_reach_owners_who_refuse_relays(internet: HomeInternet) -> None:
     *others, home = await internet.start_group(HomeKind.OPEN, HomeKind.CLOSED, HomeKind.UDP_BLOCKED)
     await start_wiki(internet)
-    for other in others:
-        await read_output(other, "group", "relays", "--refuse")
+
+    async def has_lost_relayed_link() -> bool:
+        return (await internet.list_paths(home.node))[others[0].name] != "relayed"
+
+    await eventually(lambda: all(relay.count_clients() == 3 for relay in internet.relays))
+    await read_output(others[0], "group", "relays", "--refuse")
+    # A refusal takes effect at once, so only the second node can pass on that the first has left the relays.
+    await eventually(lambda: all(relay.count_clients() == 2 for relay in internet.relays))
+    await eventually(has_lost_relayed_link)
+    await read_output(others[1], "group", "relays", "--refuse")
     await expect_cause(home, "udp_blocked", UDP_BLOCKED)
     await read_output(others[0], "group", "relays", "--allow")
     await internet.write_until_confirmed(home.node)
