@@ -1,131 +1,256 @@
-"""Memory use and idle traffic of real nodes in groups of several sizes.
+"""What an idle node in a home costs: traffic, wake-ups, CPU, memory and disk.
 
-    python benchmarks/idle.py [--nodes 5 30] [--seconds 60] [--services 0]
+    python benchmarks/idle.py [--cases alone 0 3 12 off] [--seconds 70] [--settle 35] [--ipv6] [--threads]
 
-Method. Each node is a `colla up` process with all five agents and the `static` environment. All nodes share a
-private network namespace (`unshare -Urn`), so its loopback counter covers exactly their traffic, including
-IP, UDP and QUIC headers. `--services` deploys that many static sites, with a replica on every node and no
-requests. Once all nodes see each other and 30 s have passed, the counter is read twice, `--seconds` apart.
-The difference is divided by the number of nodes and the time. Memory is the resident set of each agent
-process at the end. Environment processes are listed separately.
+Method. Each node is behind a router that admits no unsolicited packets, in a sealed Internet with four
+stand-ins for the public relays (`tests/support/homes.py`). One group goes through the cases in their order:
+
+- `alone` is the founder before anybody has joined.
+- A number is a group of three with that many apps. Each has a volume on all nodes, and gets no requests.
+- `off` adds a fourth node and cuts its power. It stays off in the later cases.
+
+Each case waits for `--settle` seconds, and then measures for `--seconds`:
+
+- Traffic is the size of the IP packets that pass the router's uplink in both directions, scaled to 30 days.
+- A wake-up is a voluntary context switch. Those of threads that end during the measurement are missed.
+- Memory is the proportional set size. The nodes share their libraries, which lowers it: see
+  `default_node.py`.
+- Wake-ups, CPU and memory are given for the daemon + colla's other processes, without the apps' programs.
+- Disk is the space that the data directory takes, and what colla's processes write, scaled to a day.
+
+Only the wake-ups and the CPU time depend on the computer's load.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import statistics
+import subprocess
 import sys
 import tempfile
 import time
+from collections import Counter
+from contextlib import AsyncExitStack, ExitStack, suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import psutil
 
+sys.path.insert(0, str(Path(__file__).parent.parent))
 sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "support"))
 
-from namespaces import Network
-from real_nodes import RealNode, deploy, everything, get_replica_locations
-from waiting import eventually
+from homes import Home, HomeInternet, HomeKind
+from packet_capture import CapturedPacket, capture_packets
+from public_relay import DISCOVERY_PORT
+from real_nodes import RealNode, deploy, get_replica_locations
 
-from colla.api.invites import InviteRequest
-from colla.model.service import ResourceLimits
+from colla.model.service import ResourceLimits, VolumeSpec
 
-QUIET_S = 30.0
-TARGET_KBIT = 8.0
-
-
-async def sees_nodes(node: RealNode, count: int) -> bool:
-    reports = await node.ask(lambda client: client.list_nodes())
-    return sum(report.status == "online" for report in reports) == count
-
-
-def sent_bytes(pid: int) -> int:
-    """Return the bytes sent on the loopback interface of the process's network namespace."""
-    for line in Path(f"/proc/{pid}/net/dev").read_text().splitlines():
-        name, _, counters = line.partition(":")
-        if name.strip() == "lo":
-            return int(counters.split()[8])
-    raise RuntimeError("no loopback interface")
-
-
-async def deploy_sites(nodes: list[RealNode], directory: Path, services: int) -> None:
-    """Deploy `services` static sites with a replica on every node, and wait until all run."""
-    for number in range(services):
-        site = directory / f"site{number}"
-        site.mkdir()
-        (site / "index.html").write_text(f"site {number}")
-        # Use a low limit, because placement reserves it and each node contributes only 1 GiB.
-        await deploy(nodes[0], site, site.name, len(nodes), limits=ResourceLimits(memory_bytes=16 << 20))
-    for number in range(services):
-
-        async def everywhere(name: str = f"site{number}") -> bool:
-            return len(await get_replica_locations(nodes[0], name)) == len(nodes)
-
-        await eventually(everywhere, f"site{number} runs everywhere")
+NODES = 3
+DAY_S = 24 * 3600
+MONTH_S = 30 * DAY_S
+PROGRAM_FILE = "idle_app.py"
+PROGRAM = """
+import os, socket
+with open("/data/state", "w") as file:
+    file.write("started")
+server = socket.create_server(("127.0.0.1", int(os.environ["PORT"])))
+while True:
+    with server.accept()[0] as client:
+        if client.recv(65536):
+            client.sendall(b"HTTP/1.0 200 OK\\r\\nContent-Length: 0\\r\\n\\r\\n")
+"""
+PURPOSES = ("discovery", "relays", "DNS", "peers")
+COLUMNS = (
+    *("case", "node", "apps run", "GB/month", *PURPOSES, "packets/s"),
+    *("wake-ups/s", "CPU, %", "memory, MB", "disk, MB", "written, MB/day"),
+)
 
 
-async def measure(count: int, seconds: float, services: int) -> None:
-    with tempfile.TemporaryDirectory() as directory, Network() as network:
-        prefix = network.add("all")
-        nodes = [RealNode(Path(directory), f"node{n}", prefix) for n in range(count)]
-        try:
-            nodes[0].create_group("idle", "hashing", everything())
-            await nodes[0].up()
-            for number, node in enumerate(nodes[1:]):
-                answer = await nodes[0].ask(lambda client: client.create_invite(InviteRequest()))
-                node.prepare_to_join(answer.join_token, everything(), member=f"member{number}")
-                await node.up()
-            for node in nodes:
-                await eventually(lambda node=node: sees_nodes(node, count), "all nodes see each other")
-            await deploy_sites(nodes, Path(directory), services)
-            await asyncio.sleep(QUIET_S)
-            pids = [(await node.ask(lambda client: client.get_node())).pid for node in nodes]
-            before = sent_bytes(pids[0])
-            began = time.monotonic()
-            cpu_before = [sum(psutil.Process(pid).cpu_times()[:2]) for pid in pids]
-            await asyncio.sleep(seconds)
-            sent = sent_bytes(pids[0]) - before
-            took = time.monotonic() - began
-            cpu = [
-                sum(psutil.Process(pid).cpu_times()[:2]) - was
-                for pid, was in zip(pids, cpu_before, strict=True)
-            ]
-            memory = [psutil.Process(pid).memory_info().rss / 1e6 for pid in pids]
-            others = [
-                process.memory_info().rss / 1e6
-                for node in nodes
-                for process in node.find_processes()
-                if process.pid not in pids
-            ]
-            kbit = sent * 8 / 1000 / took / count
-            print(
-                f"| {count} | {services} | {kbit:.1f} | {TARGET_KBIT:.0f} | {statistics.median(memory):.0f} "
-                f"| {max(memory):.0f} |"
-                f" {statistics.median(others or [0]):.0f} |"
-                f" {100 * statistics.median(cpu) / took:.1f} % |",
-                flush=True,
+@dataclass
+class ProcessCounters:
+    """What one process has used since it started. `wakeups` is keyed by each thread's id and name."""
+
+    cpu_s: float = 0.0
+    written_bytes: int = 0
+    memory_bytes: int = 0
+    wakeups: Counter[tuple[int, str]] = field(default_factory=Counter)
+
+
+def read_counters(node: RealNode) -> dict[int, ProcessCounters]:
+    """Return the counters of colla's processes on a node, by pid."""
+    found = {}
+    for process in node.find_processes():
+        with suppress(psutil.NoSuchProcess):
+            if process.cmdline()[1:] == [PROGRAM_FILE]:
+                continue
+            counters = ProcessCounters(
+                cpu_s=sum(process.cpu_times()[:4]),
+                written_bytes=process.io_counters().write_bytes,
+                memory_bytes=process.memory_full_info().pss,
             )
-        finally:
-            for node in nodes:
-                node.cut_power()
+            for entry in process.threads():
+                with suppress(psutil.NoSuchProcess):
+                    thread = psutil.Process(entry.id)
+                    counters.wakeups[entry.id, thread.name()] = thread.num_ctx_switches().voluntary
+            found[process.pid] = counters
+    return found
+
+
+def add_up_usage(before: dict[int, ProcessCounters], after: dict[int, ProcessCounters]) -> ProcessCounters:
+    """Return what the processes in `after` have used since `before`, and their present memory."""
+    total = ProcessCounters()
+    for pid, last in after.items():
+        first = before.get(pid, ProcessCounters())
+        total.cpu_s += last.cpu_s - first.cpu_s
+        total.written_bytes += last.written_bytes - first.written_bytes
+        total.memory_bytes += last.memory_bytes
+        total.wakeups += last.wakeups - first.wakeups
+    return total
+
+
+def classify(packet: CapturedPacket) -> str:
+    """Return which of `PURPOSES` a packet serves."""
+    purposes = {DISCOVERY_PORT: "discovery", 80: "relays", 443: "relays", 53: "DNS"}
+    return purposes.get(packet.remote_port, "peers")
+
+
+def format_traffic(packets: list[CapturedPacket], took_s: float) -> list[str]:
+    sizes = Counter[str]()
+    for packet in packets:
+        sizes[classify(packet)] += packet.size_bytes
+    parts = [sizes.total(), *(sizes[purpose] for purpose in PURPOSES)]
+    return [*(f"{size / took_s * MONTH_S / 1e9:.2f}" for size in parts), f"{len(packets) / took_s:.1f}"]
+
+
+def format_usage(node: RealNode, parts: list[ProcessCounters], took_s: float) -> list[str]:
+    used_bytes = int(subprocess.check_output(["du", "-sxB1", node.home]).split()[0])
+    return [
+        " + ".join(f"{part.wakeups.total() / took_s:.1f}" for part in parts),
+        " + ".join(f"{100 * part.cpu_s / took_s:.2f}" for part in parts),
+        " + ".join(f"{part.memory_bytes / 1e6:.0f}" for part in parts),
+        f"{used_bytes / 1e6:.1f}",
+        f"{sum(part.written_bytes for part in parts) / took_s * DAY_S / 1e6:.0f}",
+    ]
+
+
+def print_row(*cells: object) -> None:
+    print("|", " | ".join(map(str, cells)), "|", flush=True)
+
+
+class IdleGroup:
+    """The group that goes through the cases."""
+
+    def __init__(self, internet: HomeInternet, options: argparse.Namespace) -> None:
+        self._internet = internet
+        self._options = options
+        self._apps: list[str] = []
+
+    async def add_node(self) -> Home:
+        internet = self._internet
+        home = await internet.add_home(HomeKind.CLOSED, ipv6=self._options.ipv6)
+        if home is internet.homes[0]:
+            await internet.found_group(home)
+        else:
+            await internet.join_group(home, internet.homes[0])
+        return home
+
+    async def prepare(self, case: str) -> None:
+        internet = self._internet
+        if case == "alone":
+            return
+        await asyncio.gather(*(self.add_node() for _ in range(NODES - len(internet.homes))))
+        if case == "off":
+            home = await self.add_node()
+            await internet.wait_until_connected()
+            home.node.cut_power()
+            home.cut_uplink()  # Its kernel would still answer packets.
+        await internet.wait_until_connected()
+        await internet.wait_for_paths("direct")
+        if case.isdigit():
+            await self._deploy_apps(int(case))
+
+    async def _deploy_apps(self, count: int) -> None:
+        internet = self._internet
+        directory = internet.base / "app"
+        directory.mkdir(exist_ok=True)
+        (directory / PROGRAM_FILE).write_text(PROGRAM)
+        added = [f"app{number}" for number in range(len(self._apps), count)]
+        for name in added:
+            await deploy(
+                internet.nodes[0],
+                directory,
+                name,
+                1,
+                environment="process",
+                command=("python3", PROGRAM_FILE),
+                volume=VolumeSpec(consistency="consistent"),
+                limits=ResourceLimits(memory_bytes=64 << 20),
+            )
+        for name in added:
+            await internet.get_until_ok(await internet.wait_for_primary(NODES, name), "/", name)
+        self._apps += added
+
+    async def _locate_apps(self) -> list[dict[str, str]]:
+        return [await get_replica_locations(self._internet.nodes[0], name) for name in self._apps]
+
+    async def measure(self, case: str) -> None:
+        homes = self._internet.homes[:NODES]
+        locations = await self._locate_apps()
+        await asyncio.sleep(self._options.settle)
+        with ExitStack() as stack:
+            captures = [stack.enter_context(capture_packets(home.router, "wan0")) for home in homes]
+            began_s = time.monotonic()
+            before = [read_counters(home.node) for home in homes]
+            await asyncio.sleep(self._options.seconds)
+            took_s = time.monotonic() - began_s
+            after = [read_counters(home.node) for home in homes]
+        for home, captured, first, last in zip(homes, captures, before, after, strict=True):
+            assert home.node.process is not None
+            daemon = {home.node.process.pid: last.pop(home.node.process.pid)}
+            parts = [add_up_usage(first, daemon), add_up_usage(first, last)]
+            packets = [packet for packet in captured if began_s <= packet.at_s < began_s + took_s]
+            apps = sum(home.name in nodes for nodes in locations)
+            usage = format_usage(home.node, parts, took_s)
+            print_row(case, home.name, apps, *format_traffic(packets, took_s), *usage)
+            if self._options.threads:
+                for part in parts:
+                    busiest = part.wakeups.most_common(12)
+                    print("   ", ", ".join(f"{name} {count / took_s:.1f}" for (_, name), count in busiest))
+        if await self._locate_apps() != locations:
+            print(f"The group was not idle in case {case}: an app has restarted. Repeat the measurement.")
+
+
+async def run_cases(options: argparse.Namespace) -> None:
+    async with AsyncExitStack() as stack:
+        internet = HomeInternet(Path(stack.enter_context(tempfile.TemporaryDirectory())), stack)
+        internet.add_relay("relay3")
+        internet.add_relay("relay4")
+        group = IdleGroup(internet, options)
+        await group.add_node()
+        for case in options.cases:
+            await group.prepare(case)
+            await group.measure(case)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--nodes", type=int, nargs="+", default=[5, 30])
-    parser.add_argument("--seconds", type=float, default=60.0)
-    parser.add_argument("--services", type=int, default=0)
+    parser.add_argument("--cases", nargs="+", default=["alone", "0", "3", "12", "off"])
+    parser.add_argument("--seconds", type=float, default=70.0)
+    # A node stops an environment that has been unused for 30 s.
+    parser.add_argument("--settle", type=float, default=35.0)
+    parser.add_argument("--ipv6", action="store_true", help="give the homes IPv6 too")
+    parser.add_argument("--threads", action="store_true", help="list the threads that wake most often")
     options = parser.parse_args()
-    print(
-        "| nodes | services | kbit/s sent per node | target | MB per agent, median | MB, max "
-        "| MB environment | CPU |"
-    )
-    print("| --- | --- | --- | --- | --- | --- | --- | --- |")
-    for count in options.nodes:
-        asyncio.run(measure(count, options.seconds, options.services))
+    later = options.cases[1:] if options.cases[0] == "alone" else options.cases
+    counts = [case for case in later if case != "off"]
+    if not all(map(str.isdigit, counts)) or counts != sorted(counts, key=int):
+        parser.error("the group only grows: give `alone` first, then `off` or rising numbers of apps")
+    print_row(*COLUMNS)
+    print_row(*["---"] * len(COLUMNS))
+    asyncio.run(run_cases(options))
 
 
 if __name__ == "__main__":

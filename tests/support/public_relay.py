@@ -16,10 +16,13 @@ import asyncio
 import datetime
 import enum
 import ipaddress
+import os
+import random
 import shlex
 import ssl
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -27,6 +30,7 @@ from typing import Any
 
 import certifi
 import iroh
+from aiohttp import WSMessage
 from aioquic.asyncio import QuicConnectionProtocol, serve
 from aioquic.buffer import encode_uint_var
 from aioquic.quic.configuration import QuicConfiguration
@@ -36,7 +40,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from colla.model.ids import NodeId
-from colla.node.links.relays import RelayServer
+from colla.node.links.relays import PING, PING_BYTES, RelayServer, _RelaySession
 
 IROH_LIBRARY = Path(iroh.__file__).with_name("libiroh_ffi.so")
 REPLACED_ROOT = "ISRG Root X2"
@@ -209,6 +213,7 @@ class _FaultyRelayServer(RelayServer):
     def __init__(self) -> None:
         super().__init__(lambda _: True)
         self.fault = RelayFault.NONE
+        self._heard_s: dict[NodeId, float] = {}
 
     async def serve_https(self, certificate: str) -> None:
         """Also listen on port 443, and on port 80 for IPv6."""
@@ -232,6 +237,21 @@ class _FaultyRelayServer(RelayServer):
                 for client in self._clients:
                     call_later(delay_s, deliver, client, to if client == source else source, packets)
         return deliver(to, source, packets)
+
+    def _handle_message(self, client: _RelaySession, message: WSMessage) -> bool:
+        self._heard_s[client.node_id] = time.monotonic()
+        return super()._handle_message(client, message)
+
+    async def _ping(self, client: _RelaySession) -> None:
+        """Ping only after 16 to 20 s without a message from the client, as iroh's relay does."""
+        quiet_s = random.randint(16, 20)
+        self._heard_s[client.node_id] = time.monotonic()
+        while True:
+            heard_s = self._heard_s[client.node_id]
+            await asyncio.sleep(heard_s + quiet_s - time.monotonic())
+            if heard_s == self._heard_s[client.node_id]:
+                self._heard_s[client.node_id] = time.monotonic()
+                client.put(bytes((PING,)) + os.urandom(PING_BYTES))
 
 
 class _AddressReporter(QuicConnectionProtocol):
