@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import suppress
 from typing import Final
 
 from colla.crashes import TRACEBACK_START
 from colla.environments.protocol import ExitReason, ReplicaExit
 from colla.environments.runtime import ReplicaPaths
+from colla.ticks import sleep_until_tick
 
 POLL_S: Final = 1.0
 OUTPUT_BYTES_MAX: Final = 128 << 10
@@ -45,7 +45,7 @@ class CrashMonitor:
         """Report crashes until canceled, because a replica survives those of its sidecar."""
         before = b""
         while True:
-            await asyncio.sleep(POLL_S)
+            await sleep_until_tick(POLL_S)
             output = self._read(self._reported_bytes)
             if output and output == before:  # Otherwise, a traceback may be half written.
                 self.report()

@@ -98,6 +98,7 @@ from colla.platforms.local_http import LocalSocketSite
 from colla.platforms.local_sockets import open_local_connection
 from colla.platforms.processes import handle_signal
 from colla.tasks import TaskFailureLog, TaskScope, describe_failure, spawn, spawn_awaited
+from colla.ticks import sleep_until_tick
 
 # -- interfaces that each kind of environment implements --
 
@@ -587,7 +588,7 @@ class ManagedReplica:
 
     async def _watch_pod(self, running: RunningReplica) -> None:
         while self.record.spec.specification.containers:
-            await asyncio.sleep(POD_HEALTH_INTERVAL_S)
+            await sleep_until_tick(POD_HEALTH_INTERVAL_S)
             self._publish_pod_health(running)
 
     def _publish_pod_health(self, running: RunningReplica) -> None:

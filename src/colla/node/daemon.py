@@ -119,6 +119,7 @@ from colla.platforms.clock import boot_s
 from colla.platforms.process_identity import ProcessIdentity
 from colla.platforms.processes import handle_signal, raise_open_file_limit, release_directory
 from colla.tasks import BackgroundTasks, NamedLocks, TaskFailureLog, spawn_awaited
+from colla.ticks import sleep_until_tick
 from colla.version import build_version
 
 log = logging.getLogger(__name__)
@@ -811,7 +812,7 @@ class NodeDaemon:
     async def _watch_disk_space(self) -> None:
         """Restart a read-only core when the disk has free space again."""
         while True:
-            await asyncio.sleep(DISK_CHECK_S)
+            await sleep_until_tick(DISK_CHECK_S)
             read_only_core = self.core
             try:
                 has_space = read_only_core.own.disk_full and await asyncio.to_thread(

@@ -28,6 +28,7 @@ from typing import Final, TypeVar
 from colla.platforms.files import sync_directory
 from colla.platforms.process_identity import ProcessIdentity
 from colla.tasks import spawn_awaited, start_thread
+from colla.ticks import time_until_tick
 
 ROUND_S: Final = 1.0
 HUNG_ROUNDS: Final = 15
@@ -119,7 +120,7 @@ async def _is_answered(
     wait_for_disk: Callable[[], Awaitable[object]],
 ) -> bool:
     for _ in range(UNEXAMINED_ROUNDS):
-        if (await asyncio.wait([answer], timeout=ROUND_S))[0]:
+        if (await asyncio.wait([answer], timeout=time_until_tick(ROUND_S)))[0]:
             return True
     sampler = ThreadSampler()
     silent_rounds = UNEXAMINED_ROUNDS

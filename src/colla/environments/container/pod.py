@@ -80,6 +80,7 @@ from colla.model.volume import add_reserve
 from colla.platforms.local_sockets import listen_on
 from colla.platforms.process_identity import ProcessIdentity
 from colla.tasks import describe_failure, format_traceback, run_all, spawn
+from colla.ticks import sleep_until_tick
 
 LISTENER: Final = 3
 """The descriptor of the inherited listening socket (systemd's LISTEN_FDS)."""
@@ -907,7 +908,7 @@ class Pod:
             for container in self.containers.values():
                 container.sample(self._primary_port)
             self.publish_report()
-            await asyncio.sleep(POLL_S if self._report.problem else WATCH_S)
+            await sleep_until_tick(POLL_S if self._report.problem else WATCH_S)
 
     # --- inbound and outbound connections ---
 
@@ -998,7 +999,7 @@ class Pod:
         """
         limits = self.spec.specification.limits.bounds
         while len(self.containers) > 1:
-            await asyncio.sleep(WATCH_S)
+            await sleep_until_tick(WATCH_S)
             uses = [
                 container.cgroups.read_usage() for container in self.containers.values() if container.cgroups
             ]
@@ -1020,7 +1021,7 @@ class Pod:
         free = dict[Path, int]()
         measured_s = 0.0
         while True:
-            await asyncio.sleep(WATCH_S)
+            await sleep_until_tick(WATCH_S)
             directories = [
                 self._paths.scratch,
                 *(

@@ -45,6 +45,7 @@ from colla.node.backups.service import BackupService
 from colla.node.objects.service import ObjectService, PutOptions
 from colla.node.runner import CoreClient
 from colla.node.storage.durable_files import path_exists, replace_file, translate_disk_errors
+from colla.ticks import sleep_until_tick
 
 log = logging.getLogger(__name__)
 
@@ -206,14 +207,14 @@ class RecoveryService:
     async def run_escrow(self) -> None:
         """Exchange escrows with the group. Runs until canceled."""
         while True:
-            await asyncio.sleep(TICK_S)
+            await sleep_until_tick(TICK_S)
             if self.list_tokens() and time.monotonic() >= self._publish_after_s:
                 await self.exchange_escrows()
 
     async def run_repositories(self) -> None:
         """Keep the repositories' keys current, which can take minutes. Runs until canceled."""
         while True:
-            await asyncio.sleep(TICK_S)
+            await sleep_until_tick(TICK_S)
             try:
                 for address in self._backups.store.list_repositories() if self.list_tokens() else ():
                     await self.update_repository(address, is_forced=False)

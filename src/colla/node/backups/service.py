@@ -59,6 +59,7 @@ from colla.node.objects.service import ObjectService
 from colla.node.runner import CoreClient, now
 from colla.node.storage.durable_files import translate_disk_errors
 from colla.tasks import BackgroundTasks
+from colla.ticks import sleep_until_tick
 
 log = logging.getLogger(__name__)
 
@@ -383,7 +384,7 @@ class BackupService:
         while self._abandoned:
             await asyncio.to_thread(remove_directory, self._abandoned.pop())
         while True:
-            await asyncio.sleep(TICK_S)
+            await sleep_until_tick(TICK_S)
             core = self._core()
             planned = [service.id for service in self._list_planned_services()]
             for service in dict.fromkeys([*planned, *self.store.plans]) if core.joined else ():

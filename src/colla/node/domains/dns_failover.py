@@ -29,6 +29,7 @@ from colla.node.domains.probes import HTTPS_PORT, probe
 from colla.node.domains.witnesses import PortWitnesses
 from colla.platforms import IS_LINUX
 from colla.tasks import run_all
+from colla.ticks import sleep_until_tick
 
 if TYPE_CHECKING:
     import ssl
@@ -112,7 +113,7 @@ class DnsFailover:
             if known and self._roots is None:
                 self._roots = await asyncio.to_thread(load_trusted_roots)
             await run_all(*(self._probe(address, host) for address, host in due.items()))
-            await asyncio.sleep(POLL_S)
+            await sleep_until_tick(POLL_S)
 
     async def _probe(self, address: str, host: str) -> None:
         # The certificate is verified, because someone else may have received a home's address.
@@ -145,7 +146,7 @@ class DnsFailover:
         due_s = 0.0
         tested = tuple[str, ...]()
         while True:
-            await asyncio.sleep(POLL_S)
+            await sleep_until_tick(POLL_S)
             caddy = self._service.caddy
             addresses = self._service.addresses or ()
             if caddy is None or not self._list_domains():
@@ -179,7 +180,7 @@ class DnsFailover:
                 if provider is not None
             }
             await run_all(*(self._update(domain) for domain, provider in providers if provider is not None))
-            await asyncio.sleep(POLL_S)
+            await sleep_until_tick(POLL_S)
 
     async def _update(self, domain: GroupDomain) -> None:
         core = self._core()

@@ -47,6 +47,7 @@ from colla.node.storage.durable_files import translate_disk_errors
 from colla.node.storage.settings import SettingsStore
 from colla.platforms import IS_LINUX
 from colla.tasks import BackgroundTasks
+from colla.ticks import sleep_until_tick, time_until_tick
 
 log = logging.getLogger(__name__)
 
@@ -164,7 +165,7 @@ class HttpsService:
             except CollaError as error:  # The core is starting or the disk is full. The next round retries.
                 log.debug("the gateway's state could not be published: %s", error)
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(POLL_S):
+                async with asyncio.timeout(time_until_tick(POLL_S)):
                     await self._wake.wait()
 
     async def _keep_certificates(self) -> None:
@@ -174,7 +175,7 @@ class HttpsService:
                 if await self.certificates.work(is_listening=is_published):
                     self._wake.set()
                 else:
-                    await asyncio.sleep(POLL_S)
+                    await sleep_until_tick(POLL_S)
             except CollaError as error:
                 self._notify(LocalEvent("certificate_failed", f"Certificates cannot be stored. {error}"))
                 await asyncio.sleep(DISK_PAUSE_S)

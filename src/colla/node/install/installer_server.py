@@ -50,6 +50,7 @@ from colla.node.links.port_mapping import PortMapper
 from colla.node.links.relay_policy import find_public_relays
 from colla.node.storage.settings import SettingsStore
 from colla.tasks import BackgroundTasks, run_all
+from colla.ticks import sleep_until_tick
 
 log = logging.getLogger(__name__)
 
@@ -142,7 +143,7 @@ class InstallerServer:
         """
         while True:
             await self._refresh()
-            await asyncio.sleep(REFRESH_S)
+            await sleep_until_tick(REFRESH_S)
 
     async def close(self) -> None:
         """Close the port and its router mapping, and abort running downloads."""

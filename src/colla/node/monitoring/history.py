@@ -49,6 +49,7 @@ from colla.model.service import Service
 from colla.node.links.peer_rpc import PeerRpc, RpcMethod
 from colla.node.storage.durable_files import replace_file, translate_disk_errors
 from colla.tasks import run_all
+from colla.ticks import sleep_until_tick
 
 log = logging.getLogger(__name__)
 
@@ -209,7 +210,7 @@ class AvailabilityHistory:
     async def run(self) -> None:
         """Collect, push and save observations until canceled."""
         while True:
-            await asyncio.sleep(COLLECT_S)
+            await sleep_until_tick(COLLECT_S)
             self.collect()
             now_s = self._clock().boot_s
             is_due = now_s >= self._save_due_s

@@ -26,6 +26,7 @@ from colla.model.ids import MemberId, ReplicaId, short_id
 from colla.model.service import SignedSpecification
 from colla.node.replicas.manager import ReplicaManager, TrackedReplica, may_burst
 from colla.tasks import run_all
+from colla.ticks import sleep_until_tick
 
 if TYPE_CHECKING:
     from colla.core.node import Core
@@ -95,7 +96,7 @@ async def _wait_for_growth(growth_bytes: int) -> None:
     deadline_s = time.monotonic() + UNMEASURED_S_MAX
     most_available_bytes = psutil.virtual_memory().available
     while time.monotonic() < deadline_s:
-        await asyncio.sleep(POLL_INTERVAL_S)
+        await sleep_until_tick(POLL_INTERVAL_S)
         available_bytes = psutil.virtual_memory().available
         most_available_bytes = max(most_available_bytes, available_bytes)
         if most_available_bytes - available_bytes > growth_bytes:

@@ -13,6 +13,7 @@ from colla.environments.protocol import ReplicaExit
 from colla.model.errors import CollaError
 from colla.model.failures import FailureCode
 from colla.model.kubernetes import KUBERNETES
+from colla.ticks import sleep_until_tick
 
 log = logging.getLogger(__name__)
 
@@ -50,7 +51,7 @@ async def log_crashes(runtime: Path) -> None:
     while True:
         for entry in await asyncio.to_thread(CrashSpool(runtime).take):
             log.error("%s", entry)
-        await asyncio.sleep(CRASH_POLL_S)
+        await sleep_until_tick(CRASH_POLL_S)
 
 
 def classify_exit(replica_exit: ReplicaExit, kind: str) -> FailureCode:

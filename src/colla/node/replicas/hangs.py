@@ -17,6 +17,7 @@ from colla.node.volumes.ingest.change_ingest import ChangeIngest
 from colla.node.watchdog import HUNG_ROUNDS, ROUND_S, probe_disk, wait_for_hang
 from colla.platforms.local_sockets import open_local_connection
 from colla.tasks import race
+from colla.ticks import sleep_until_tick
 
 log = logging.getLogger(__name__)
 
@@ -59,7 +60,7 @@ async def kill_hung_servers(kind: str, path: Path) -> None:
 
 
 async def _probe_server(directory: RuntimeDirectory) -> None:
-    await asyncio.sleep(SERVER_PROBE_INTERVAL_S)
+    await sleep_until_tick(SERVER_PROBE_INTERVAL_S)
     if (handshake := directory.read_handshake()) is not None:
         with contextlib.suppress(OSError, ValueError):  # The client deals with a server that is gone.
             await probe(open_local_connection(Path(handshake.socket)), CALLS["info"].path, ("Host", "colla"))

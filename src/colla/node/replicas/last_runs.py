@@ -15,6 +15,7 @@ from colla.files.atomic_file import write_atomically
 from colla.model.errors import DECODE_ERRORS
 from colla.model.ids import ServiceId
 from colla.node.runner import now
+from colla.ticks import sleep_until_tick
 
 log = logging.getLogger(__name__)
 
@@ -52,7 +53,7 @@ class LastRuns:
         """Save the runs whenever a version has changed or a saved time is far behind. Runs until canceled."""
         saved = self._runs
         while True:
-            await asyncio.sleep(UPDATE_INTERVAL_S)
+            await sleep_until_tick(UPDATE_INTERVAL_S)
             runs = self.update()
             pairs = [(last_run, saved.get(key, (0, 0))) for key, last_run in runs.items()]
             if any(new[0] != old[0] or new[1] - old[1] > 1000 * SAVE_INTERVAL_S for new, old in pairs):

@@ -68,6 +68,7 @@ from colla.node.volumes import VolumeManager
 from colla.node.volumes.ingest.change_ingest import ChangeIngest
 from colla.node.volumes.ingest.trial import VolumeTrial
 from colla.tasks import TaskScope, report_failure, spawn_restarting
+from colla.ticks import sleep_until_tick
 
 log = logging.getLogger(__name__)
 
@@ -948,7 +949,7 @@ class ReplicaManager:
     async def follow_installed_tools(self) -> None:
         """Restart each outdated environment as soon as it has no replicas. Runs until canceled."""
         while True:
-            await asyncio.sleep(TOOLS_POLL_S)
+            await sleep_until_tick(TOOLS_POLL_S)
             for kind in filter(self._is_unused, self.list_outdated_kinds()):
                 try:
                     await self._restart_if_idle(kind)

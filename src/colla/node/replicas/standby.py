@@ -32,6 +32,7 @@ from colla.model.service import Service
 from colla.node.replicas.last_runs import StoredRuns
 from colla.node.replicas.manager import ReplicaManager
 from colla.node.runner import now
+from colla.ticks import time_until_tick
 
 log = logging.getLogger(__name__)
 
@@ -121,7 +122,7 @@ class StandbyPreparer:
         """Prepare each service when it is due. Runs until canceled."""
         while True:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._asked.wait(), ROUND_INTERVAL_S)
+                await asyncio.wait_for(self._asked.wait(), time_until_tick(ROUND_INTERVAL_S))
             self._asked.clear()
             await self.prepare_due()
             self._publish()

@@ -28,6 +28,7 @@ from colla.node.volumes.replica.volume_replica import (
 from colla.node.volumes.snapshots.history import VolumeHistory
 from colla.node.volumes.snapshots.retention import is_removed
 from colla.node.volumes.storage.store import VolumeTotals
+from colla.ticks import sleep_until_tick
 
 SALVAGED_DIRECTORY = "damaged"
 """Where the live directories are preserved after a corrupt volume replica has been reset to empty."""
@@ -184,7 +185,8 @@ class VolumeAccount:
             is_changing = self._has_excluded_paths() and self._is_running_on_plain_files
             if has_leftovers or is_changing or self._surveyed_state != self._describe_state():
                 await self.survey()
-            await asyncio.sleep(max(SURVEY_INTERVAL_S, (time.monotonic() - began_s) / SURVEY_SHARE))
+                await asyncio.sleep((time.monotonic() - began_s) / SURVEY_SHARE - SURVEY_INTERVAL_S)
+            await sleep_until_tick(SURVEY_INTERVAL_S)
 
     def _describe_state(self) -> object:
         return (self._volume_replica.role, self._is_idle(), self._can_mount)

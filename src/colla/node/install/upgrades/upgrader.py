@@ -53,6 +53,7 @@ from colla.node.runner import CoreClient
 from colla.node.storage.durable_files import remove_tree, translate_disk_errors
 from colla.node.storage.settings import SettingsStore
 from colla.node.volumes import VolumeManager
+from colla.ticks import time_until_tick
 from colla.version import build_version
 
 log = logging.getLogger(__name__)
@@ -233,7 +234,7 @@ class NodeUpgrader:
             until_s = time.monotonic() + pause_s
             while time.monotonic() < until_s and not self._changed.is_set() and self._find_target() == target:
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._changed.wait(), POLL_S)
+                    await asyncio.wait_for(self._changed.wait(), time_until_tick(POLL_S))
 
     async def _upgrade(self, target: UpgradeOffer) -> None:
         node = self._node

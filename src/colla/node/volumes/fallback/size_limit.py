@@ -22,6 +22,7 @@ from colla.node.volumes.fallback.listing import LISTED_PER_STEP, take_in_steps
 from colla.node.volumes.replica.volume_replica import VolumeReplica
 from colla.node.volumes.storage.path_reader import PathReader, PathTooLongError
 from colla.platforms.files import open_descriptor
+from colla.ticks import sleep_until_tick
 
 log = logging.getLogger(__name__)
 
@@ -93,4 +94,4 @@ async def send_size_limits(
             await _publish(volume_replica, CAPTURE_MEMORY_FILE, memory_bytes := needed_bytes)
         if add_reserve(volume_replica.context.bytes_max(volume_replica.service)) not in (0, get_reported()):
             await send(encode(SizeLimit(await write_size_limit(volume_replica))))
-        await asyncio.sleep(LIMIT_POLL_S)
+        await sleep_until_tick(LIMIT_POLL_S)

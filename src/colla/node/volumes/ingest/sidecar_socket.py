@@ -11,6 +11,7 @@ from typing import TypeVar
 
 from colla.capture import protocol
 from colla.node.watchdog import ROUND_S
+from colla.ticks import time_until_tick
 
 RECEIVE_BYTES = 256 << 10
 
@@ -86,7 +87,7 @@ class SidecarLiveness:
         while not self._heartbeat.is_set():
             waits_before = self._sidecar_waits
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._heartbeat.wait(), ROUND_S)
+                await asyncio.wait_for(self._heartbeat.wait(), time_until_tick(ROUND_S))
             has_waited = self._is_waiting_for_sidecar or self._sidecar_waits != waits_before
             if not (has_waited and self.expects_heartbeats):
                 return

@@ -9,7 +9,6 @@ Invariants:
 
 from __future__ import annotations
 
-import asyncio
 import socket
 from collections.abc import Awaitable
 from dataclasses import replace
@@ -24,6 +23,7 @@ from colla.node.volumes.mount.epochs import OVER_LIMIT, EpochWriter
 from colla.node.volumes.mount.server_requests import ServerRequests
 from colla.node.volumes.mount.server_socket import ServerSocket
 from colla.node.volumes.storage.store import CorruptPageError
+from colla.ticks import sleep_until_tick
 from colla.volume_fs.protocol import (
     BarrierReached,
     Epoch,
@@ -192,6 +192,6 @@ class MountSession(CaptureSession):
             bytes_max = add_reserve(volume_replica.context.bytes_max(volume_replica.service))
             if bytes_max not in (0, self._server_bytes_max):
                 self._server.send(SizeLimit(bytes_max))
-            await asyncio.sleep(LIMIT_POLL_S)
+            await sleep_until_tick(LIMIT_POLL_S)
             if not self.ingest.allowance.is_batch_open:
                 self.ingest.allowance.update()

@@ -29,6 +29,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import MemberId, ServiceId, short_id
 from colla.model.volume import STORE_SLACK_BYTES
 from colla.node.volumes.storage.store import RESERVE_BYTES, VolumeTotals
+from colla.ticks import sleep_until_tick
 
 log = logging.getLogger(__name__)
 
@@ -485,7 +486,7 @@ class NodeBudget:
     async def run(self) -> None:
         """Follow writes, the contribution and the disk, and keep the headroom free. Never returns."""
         while True:
-            await asyncio.sleep(MEASURE_INTERVAL_S)
+            await sleep_until_tick(MEASURE_INTERVAL_S)
             if self.consumers:
                 await self.restore_headroom()
 

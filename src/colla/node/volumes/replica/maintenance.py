@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import time
 
@@ -15,6 +14,7 @@ from colla.node.volumes.replica.context import StorageRole
 from colla.node.volumes.replica.interface import StoredVolume
 from colla.node.volumes.replica.scrubber import StoreScrubber
 from colla.tasks import BackgroundTasks
+from colla.ticks import sleep_until_tick
 
 log = logging.getLogger(__name__)
 
@@ -77,7 +77,7 @@ class ReplicaMaintenance:
                 reported = volume_replica.contents
                 volume_replica.context.post(VolumeContentsChanged(volume_replica.service, reported))
             self._warn_if_nearly_full()
-            await asyncio.sleep(MAINTENANCE_INTERVAL_S)
+            await sleep_until_tick(MAINTENANCE_INTERVAL_S)
 
     def _warn_if_nearly_full(self) -> None:
         volume_replica = self._volume_replica
@@ -94,6 +94,6 @@ class ReplicaMaintenance:
     async def _probe_disk_loop(self) -> None:
         volume_replica = self._volume_replica
         while True:
-            await asyncio.sleep(DISK_PROBE_INTERVAL_S)
+            await sleep_until_tick(DISK_PROBE_INTERVAL_S)
             if volume_replica.role is StorageRole.PRIMARY:
                 await volume_replica.wait_for_disk()

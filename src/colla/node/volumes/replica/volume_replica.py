@@ -66,6 +66,7 @@ from colla.node.volumes.storage.store import (
 )
 from colla.node.watchdog import ROUND_S, WatchedThread, probe_disk
 from colla.tasks import BackgroundTasks, spawn_awaited
+from colla.ticks import sleep_until_tick
 from colla.volume_fs.rows import STORE_FILE as STORE_FILE
 
 log = logging.getLogger(__name__)
@@ -249,7 +250,7 @@ class VolumeReplica(RetainedVersions):
         """Tell the core whenever the store's disk or one of its threads stalls or recovers. Never returns."""
         was_stalled = False
         while True:
-            await asyncio.sleep(ROUND_S)
+            await sleep_until_tick(ROUND_S)
             self._thread.sample()
             self._sync_thread.sample()
             is_stalled = self._thread.is_stalled or self._sync_thread.is_stalled

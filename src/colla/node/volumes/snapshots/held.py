@@ -72,6 +72,7 @@ from colla.node.volumes.snapshots.stateless import StatelessHistorySet
 from colla.node.volumes.snapshots.timeline import shorten_id
 from colla.node.volumes.snapshots.tunnel import serve_tunnel
 from colla.node.volumes.transfer.access import authorize_request
+from colla.ticks import sleep_until_tick
 
 log = logging.getLogger(__name__)
 
@@ -217,7 +218,7 @@ class HeldSnapshots:
             usages = tuple(usage for usage in measured if usage.disk_bytes or usage.program_bytes)
             if usages != core.volumes.snapshot_usages:
                 self._post(SnapshotsMeasured(usages))
-            await asyncio.sleep(MEASURE_INTERVAL_S)
+            await sleep_until_tick(MEASURE_INTERVAL_S)
 
     def needs_object(self, object_id: ObjectId) -> bool:
         """Return whether a snapshot has this program or value. It may until all stores are open."""
@@ -259,7 +260,7 @@ class HeldSnapshots:
                     await self._object_service.find_holders([value])
                 except CollaError as error:
                     log.info("a snapshot lacks the value %s: %s", short_id(value), error)
-            await asyncio.sleep(FETCH_INTERVAL_S)
+            await sleep_until_tick(FETCH_INTERVAL_S)
 
     async def fetch_programs(self) -> None:
         """Fetch the programs of the snapshots that this node lacks, as space allows. Never returns."""
@@ -278,7 +279,7 @@ class HeldSnapshots:
                     except CollaError as error:
                         retry_at_s[program] = time.monotonic() + FETCH_RETRY_S
                         log.warning("a snapshot lacks the program %s: %s", short_id(program), error)
-            await asyncio.sleep(FETCH_INTERVAL_S)
+            await sleep_until_tick(FETCH_INTERVAL_S)
 
     # -- server ---------------------------------------------------------------------------------------------
 
