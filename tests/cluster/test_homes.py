@@ -82,6 +82,17 @@ async def wait_until_announced(home: Home) -> None:
         await eventually(is_announced, f"{home.name} announces {home.address}")
 
 
+async def wait_until_discovery_pauses(internet: HomeInternet) -> None:
+    """Wait until the relays get only keep-alives, for longer than iroh waits between two requests."""
+    counts = [0]
+    for _ in range(6):
+        await asyncio.sleep(OBSERVED_S)
+        counts.append(sum(relay.count_discovery_packets() for relay in internet.relays))
+        if 0 < counts[-1] - counts[-2] <= 3 * len(internet.homes):
+            return
+    pytest.fail(f"address discovery has not paused: {counts}")
+
+
 async def expect_no_interruption(internet: HomeInternet, duration_s: float = OBSERVED_S) -> None:
     """Expect that every write succeeds and every link stays direct."""
     loop = asyncio.get_running_loop()
@@ -128,6 +139,23 @@ async def test_closed_homes_heal_after_one_and_after_all_addresses_change(intern
     await start_wiki(internet)
     await renumber(internet, homes[0])
     await renumber(internet, *homes)
+
+
+@pytest.mark.nightly
+async def test_idle_homes_stop_asking_for_their_addresses_and_still_heal(internet: HomeInternet) -> None:
+    homes = await internet.start_group(*CLOSED_HOMES)
+    await start_wiki(internet)
+    await wait_until_discovery_pauses(internet)
+    await renumber(internet, *homes)
+
+
+@pytest.mark.nightly
+async def test_home_without_links_notices_a_new_address(internet: HomeInternet) -> None:
+    (home,) = await internet.start_group(HomeKind.CARRIER_NAT)
+    await wait_until_discovery_pauses(internet)
+    await wait_until_announced(home)
+    home.renumber()
+    await wait_until_announced(home)
 
 
 @pytest.mark.nightly

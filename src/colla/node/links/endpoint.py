@@ -36,7 +36,7 @@ class _FixedPortPreset(iroh.Preset):
 
 
 async def bind_endpoint(
-    secret: SecretKey, port: int, alpn: bytes, bind_host: str
+    secret: SecretKey, port: int, alpn: bytes, bind_host: str, relay_map: iroh.RelayMap
 ) -> tuple[iroh.Endpoint, int]:
     """Bind an iroh endpoint to a UDP port on `bind_host`, for IPv4 and, if available, IPv6.
 
@@ -44,6 +44,7 @@ async def bind_endpoint(
         secret: The node's key, whose public half identifies the endpoint.
         port: The port number, or 0 for any free port.
         alpn: The TLS application protocol name that peers must use.
+        relay_map: An empty list of relays, which the endpoint shares with the caller.
     Returns:
         The endpoint and the port that it is bound to.
     Raises:
@@ -53,7 +54,7 @@ async def bind_endpoint(
     for _ in range(PORT_TRIES_MAX if port == 0 else 1):
         chosen = port or _free_port(bind_host)
         try:
-            return await _bind(secret, chosen, alpn, bind_host), chosen
+            return await _bind(secret, chosen, alpn, bind_host, relay_map), chosen
         except iroh.IrohError as error:
             if "Address already in use" not in error.message():
                 raise CollaError(
@@ -69,7 +70,9 @@ async def bind_endpoint(
     )
 
 
-async def _bind(secret: SecretKey, port: int, alpn: bytes, bind_host: str) -> iroh.Endpoint:
+async def _bind(
+    secret: SecretKey, port: int, alpn: bytes, bind_host: str, relay_map: iroh.RelayMap
+) -> iroh.Endpoint:
     # A node that is bound to one IPv4 address must not listen on all IPv6 addresses.
     ipv6_address = f"[::]:{port}" if bind_host == "0.0.0.0" else f"[::1]:{port}"
     families = (f"{bind_host}:{port}", ipv6_address) if _has_ipv6() else (f"{bind_host}:{port}",)
@@ -78,7 +81,7 @@ async def _bind(secret: SecretKey, port: int, alpn: bytes, bind_host: str) -> ir
             preset=_FixedPortPreset(families),
             secret_key=secret.seed,
             alpns=[alpn],
-            relay_mode=iroh.RelayMode.custom(iroh.RelayMap.empty()),
+            relay_mode=iroh.RelayMode.custom(relay_map),
         )
     )
 

@@ -42,6 +42,7 @@ from colla.node.links import (
     PathInfo,
     UdpState,
 )
+from colla.node.links.address_discovery import AddressDiscovery
 from colla.node.links.addresses import (
     ADDRESSES_MAX,
     classify_addresses,
@@ -524,6 +525,7 @@ class IrohLinks:
     def __init__(
         self,
         endpoint: iroh.Endpoint,
+        relay_map: iroh.RelayMap,
         secret: SecretKey,
         port: int,
         alpn: bytes,
@@ -537,8 +539,9 @@ class IrohLinks:
         self._events = events
         self.is_member: Callable[[NodeId], bool] = lambda _: False
         on_changed = events.on_addresses_changed
-        self._relays = RelayClient(endpoint, secret, alpn, self._is_known, on_changed)
-        self._reachability = Reachability(endpoint, self._relays, host, port, on_changed)
+        self._discovery = AddressDiscovery(endpoint, relay_map)
+        self._relays = RelayClient(endpoint, self._discovery, secret, alpn, self._is_known, on_changed)
+        self._reachability = Reachability(self._discovery, self._relays, host, port, on_changed)
         self._incarnation = secrets.token_bytes(INCARNATION_BYTES)
         self._next_serial = itertools.count(1).__next__
         self._peers: dict[NodeId, PeerLinkState] = {}
@@ -563,8 +566,9 @@ class IrohLinks:
         Raises:
             CollaError: `port_in_use`, `cannot_bind` or `wrong_iroh_version`.
         """
-        endpoint, bound = await bind_endpoint(secret, port, group_alpn, bind_host)
-        links = cls(endpoint, secret, bound, group_alpn, events, bind_host)
+        relay_map = iroh.RelayMap.empty()
+        endpoint, bound = await bind_endpoint(secret, port, group_alpn, bind_host, relay_map)
+        links = cls(endpoint, relay_map, secret, bound, group_alpn, events, bind_host)
         listener = LinkListener(
             links._on_hello, lambda node: links.is_member(node), links._background, links._counters
         )
@@ -693,7 +697,7 @@ class IrohLinks:
 
     def my_addresses(self) -> tuple[str, ...]:
         """Return the addresses at which other nodes may reach this node, most promising first."""
-        return self._reachability.addresses()
+        return self._reachability.addresses() if self._endpoint is not None else ()
 
     def list_own_hosts(self) -> tuple[str, ...]:
         """Return the IP addresses and host names that may lead back to this node or to its router.
@@ -784,7 +788,7 @@ class IrohLinks:
         await self._background.cancel_and_wait()
         await self._relays.close()
         self._peers.clear()
-        self._reachability.release()
+        self._discovery.release()
         # iroh keeps the socket open until the last Python object that holds one of its handles is freed.
         del endpoint
 
@@ -1134,6 +1138,9 @@ class IrohLinks:
             self._restrict_untrusted(peer_state, link)
         addresses = tuple(path.address for path in link.paths() if path.direct)
         peer_state.remember_addresses(addresses)
+        if not addresses:
+            # Hole punching needs the present port, which a router can change without any other sign.
+            self._background.spawn(self._discovery.resume())
         if peer_state.forwarder is not None:
             self._events.on_addresses_changed()
         self._counters.links_opened += 1

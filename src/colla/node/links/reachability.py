@@ -11,9 +11,8 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Callable
 
-import iroh
-
 from colla.node.links import RELAY_PREFIX, NatKind, UdpState
+from colla.node.links.address_discovery import AddressDiscovery
 from colla.node.links.addresses import (
     classify_addresses,
     format_address,
@@ -39,14 +38,11 @@ The oldest is evicted, because some NATs pick a new port each time.
 
 
 class Reachability:
-    """Tracks this node's own addresses, and whether it is reachable from the Internet.
-
-    It shares the iroh endpoint until `release` is called.
-    """
+    """Tracks this node's own addresses, and whether it is reachable from the Internet."""
 
     def __init__(
         self,
-        endpoint: iroh.Endpoint,
+        discovery: AddressDiscovery,
         relays: RelayClient,
         bind_host: str,
         port: int,
@@ -62,7 +58,7 @@ class Reachability:
 
         The evidence holds only for that network.
         """
-        self._endpoint: iroh.Endpoint | None = endpoint
+        self._discovery = discovery
         self._bind_host = bind_host
         self._port = port
         self._external: dict[str, None] = {}
@@ -71,22 +67,16 @@ class Reachability:
         self._candidates: tuple[str, ...] = ()
         """The configured and mapped addresses that iroh was last told to use for hole punching."""
 
-    def release(self) -> None:
-        """Drop the reference to the endpoint, so that its port can be freed."""
-        self._endpoint = None
-
     def addresses(self) -> tuple[str, ...]:
         """Return the addresses at which other nodes may reach this node, most promising first.
 
         The order is: configured by the owner, forwarded by the router, observed by peers (the newest first),
-        observed by public relays, local, and through a relay. The result is empty after `release`.
+        observed by public relays, local, and through a relay.
         """
-        if self._endpoint is None:
-            return ()
         if self._bind_host == "0.0.0.0":
             advertised, virtual = local_ips()
             hidden = {format_address(ip, self._port) for ip in virtual}
-            seen = (address for address in self._list_iroh_addresses() if address not in hidden)
+            seen = (address for address in self._discovery.list_all() if address not in hidden)
             local = (format_address(ip, self._port) for ip in advertised)
             own = tuple(dict.fromkeys((*self._list_discovered(), *seen, *local)))
         else:
@@ -164,25 +154,15 @@ class Reachability:
 
         If they disagree, iroh lists one of their reports, and the same address with the local port.
         """
-        discovered = [address for address in self._list_discovered() if not address.startswith("[")]
+        # A remembered port beside a new one would look like a disagreement.
+        answers = self._discovery.remembered or self._list_discovered()
+        discovered = [address for address in answers if not address.startswith("[")]
         if not discovered:
             return NatKind.UNKNOWN
         return NatKind.SYMMETRIC if len(host_names(discovered)) < len(discovered) else NatKind.STABLE
 
-    def _list_iroh_addresses(self) -> list[str]:
-        return self._endpoint.addr().direct_addresses() if self._endpoint is not None else []
-
     def _list_discovered(self) -> list[str]:
-        """Return the addresses that only the public relays' address discovery can have given to iroh."""
-        if not self._relays.public:
-            return []
-        advertised, virtual = local_ips()
-        return [
-            address
-            for address in self._list_iroh_addresses()
-            if address not in (*self._hinted, *self._candidates)
-            and all(is_public_ip(ip) and ip not in (*advertised, *virtual) for ip in host_names((address,)))
-        ]
+        return self._discovery.list_discovered() if self._relays.public else []
 
     async def update_candidates(self) -> None:
         """Tell iroh the configured and mapped addresses, so that a forwarded link can move to them."""
@@ -192,12 +172,10 @@ class Reachability:
         before = self._candidates
         self._candidates = (*targets.numeric, *resolved)[:EXTERNAL_MAX]
         for address in dict.fromkeys((*before, *self._candidates)):
-            if self._endpoint is None:
-                return
             if address in self._candidates:
-                await self._endpoint.add_external_addr(address)
+                await self._discovery.add_candidate(address)
             elif address not in self._hinted:
-                await self._endpoint.remove_external_addr(address)
+                await self._discovery.remove_candidate(address)
 
     def is_new_external_address(self, address: str) -> bool:
         """Return whether `address`, the `ip:port` at which a peer sees this node, is worth advertising.
@@ -217,16 +195,16 @@ class Reachability:
     async def add_external_address(self, address: str) -> None:
         """Advertise an `ip:port` at which a peer has observed this node, so that others can dial it."""
         for numeric in classify_addresses((address,)).numeric:
-            if self._endpoint is None or numeric in self._external:
+            if numeric in self._external:
                 continue
             evicted = list(self._external)[: max(0, len(self._external) + 1 - EXTERNAL_MAX)]
             self._external[numeric] = None
             self._on_changed()
             for oldest in evicted:
                 await self.remove_external_address(oldest)
-            if self._endpoint is not None and numeric not in self._list_discovered():
+            if numeric not in self._list_discovered():
                 self._hinted[numeric] = None
-                await self._endpoint.add_external_addr(numeric)
+                await self._discovery.add_candidate(numeric)
 
     async def remove_external_address(self, address: str) -> None:
         """Stop advertising an `ip:port` at which a peer had observed this node."""
@@ -235,5 +213,5 @@ class Reachability:
             self._on_changed()
         if address in self._hinted:
             del self._hinted[address]
-            if self._endpoint is not None and address not in self._candidates:
-                await self._endpoint.remove_external_addr(address)
+            if address not in self._candidates:
+                await self._discovery.remove_candidate(address)

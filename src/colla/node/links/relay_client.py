@@ -24,7 +24,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ipaddress
 import logging
 import secrets
 from collections.abc import Callable, Sequence
@@ -40,7 +39,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import KEY_BYTES, NodeId
 from colla.model.keys import SecretKey
 from colla.node.links import RelayState
-from colla.node.links.addresses import format_address, get_relay_host
+from colla.node.links.address_discovery import AddressDiscovery, make_discovery_config
 from colla.node.links.link import LinkTokenBucket
 from colla.node.links.packet_streams import BATCH_HEADER_BYTES
 from colla.node.links.relay_connection import PacketHandler, RelayConnection
@@ -51,10 +50,8 @@ logger = logging.getLogger("colla.relay")
 
 FORWARDER = "forwarder"
 """The name of the hop that is the peer's forwarder. A relay's name is its URL."""
-DISCOVERY_PORT = 7842
-"""The UDP port on which iroh's relays offer address discovery."""
 DISCOVERY_RELAYS_MAX = 2
-"""iroh opens a connection to each of them every 20 to 26 s. It takes two to recognize a symmetric NAT."""
+"""How many relays are asked for this node's address. It takes two to recognize a symmetric NAT."""
 REDISCOVERY_PAUSE_S = 10.0
 """The least time between two requests to repeat address discovery."""
 CONNECTING_S = 10.0
@@ -133,21 +130,6 @@ def _is_public_key(node: NodeId) -> bool:
     return True
 
 
-def make_discovery_config(url: str) -> iroh.RelayConfig:
-    """Return the entry with which iroh uses the address discovery of a public relay, but not the relay.
-
-    Only iroh can discover the address of its UDP socket. If it also registered at the relay, it would take
-    the place of this node's own connection. So the entry has a scheme that iroh cannot connect to. With such
-    a scheme, iroh would take an IP address for a DNS name, so that gets an unusable port instead.
-    """
-    host = get_relay_host(url)
-    try:
-        unusable = f"https://{format_address(str(ipaddress.ip_address(host)), 0)}/"
-    except ValueError:
-        unusable = f"quic://{host}./"
-    return iroh.RelayConfig(url=unusable, quic_port=DISCOVERY_PORT)
-
-
 class RelayClient:
     """This node's connections to relays, and the choice of the next hop for each peer.
 
@@ -161,6 +143,7 @@ class RelayClient:
     def __init__(
         self,
         endpoint: iroh.Endpoint,
+        discovery: AddressDiscovery,
         secret: SecretKey,
         alpn: bytes,
         is_known: Callable[[NodeId], bool],
@@ -175,6 +158,7 @@ class RelayClient:
         self.public: tuple[str, ...] = ()
         self.forward: PacketHandler = lambda *_: None
         self._endpoint: iroh.Endpoint | None = endpoint
+        self._discovery = discovery
         self._secret = secret
         self._node_id = NodeId(secret.public)
         self._alpn = alpn
@@ -189,8 +173,8 @@ class RelayClient:
         self._loopback_used_s = -inf
         self._nobody = NodeId(SecretKey(secrets.token_bytes(KEY_BYTES)).public)
         self._nobody_dialed = asyncio.Event()
-        self._discovery: dict[str, iroh.RelayConfig] = {}
-        """The entries that iroh has, by the URL of their relay."""
+        self._asked: dict[str, iroh.RelayConfig] = {}
+        """The entries for address discovery, by the URL of their relay."""
         self._rediscovered_s = -inf
         self._changed_s = self._clock()
         """When the public relays were last changed, or the first of them connected, or the last was lost."""
@@ -256,37 +240,38 @@ class RelayClient:
         self._on_changed()
 
     async def _maintain(self) -> None:
-        was_registered = False
+        was_connected: list[str] = []
         while True:
+            has_work = self._registrations or self._discovery.remembered
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(MAINTAIN_INTERVAL_S if self._registrations else None):
+                async with asyncio.timeout(MAINTAIN_INTERVAL_S if has_work else None):
                     await self._is_dirty.wait()
             self._is_dirty.clear()
             for registration in self._registrations.values():
                 registration.connection.ping_if_quiet()
             if self._registrations:
                 await self.connect_loopback()
+            connected = list(filter(self._is_connected, self.public))
             await self._update_discovery()
-            if self.home and not was_registered:
+            if connected and not was_connected:
                 await self.rediscover_address()
-            was_registered = bool(self.home)
+            if connected != was_connected:
+                # A new address breaks these connections, also if every link survives it.
+                await self._discovery.resume()
+            was_connected = connected
+            await self._discovery.maintain()
 
     # -- address discovery ----------------------------------------------------------------------------------
 
     async def rediscover_address(self) -> None:
-        """Ask the public relays for this node's address now. iroh alone may take a minute to see a change."""
-        config = next((self._discovery[url] for url in self.public if url in self._discovery), None)
-        if self._endpoint is None or config is None:
-            return
-        if self._clock() - self._rediscovered_s >= REDISCOVERY_PAUSE_S:
+        """Ask the public relays for this node's address now, because it has probably changed."""
+        if self.public and self._asked and self._clock() - self._rediscovered_s >= REDISCOVERY_PAUSE_S:
             self._rediscovered_s = self._clock()
-            # iroh repeats all of its probes whenever its list of relays is written to.
-            await self._endpoint.insert_relay(config)
+            await self._discovery.set_relays(list(self._asked.values()))
 
     async def _update_discovery(self) -> None:
         """Give iroh public relays that have been connected, and so have passed the check of their URL."""
-        endpoint = self._endpoint
-        before = self._discovery
+        before = self._asked
         usable = [url for url in self.public if url in before or self._is_connected(url)]
         usable.sort(key=lambda url: (not self._is_connected(url), url not in before))
         urls = usable[:DISCOVERY_RELAYS_MAX]
@@ -294,14 +279,9 @@ class RelayClient:
         if before and not wanted:
             # With an empty list, iroh would not probe again, and so never close its discovery connection.
             wanted = {self.loopback_url: iroh.RelayConfig(url=self.loopback_url)}
-        if endpoint is None or wanted.keys() == before.keys():
-            return
-        self._discovery = wanted
-        for url in before:
-            if url not in wanted:
-                await endpoint.remove_relay(before[url].url)
-        for config in wanted.values():
-            await endpoint.insert_relay(config)
+        if wanted.keys() != before.keys():
+            self._asked = wanted
+            await self._discovery.set_relays(list(wanted.values()))
 
     # -- the loopback relay ---------------------------------------------------------------------------------
 

@@ -43,7 +43,9 @@ def test_error_loads_no_debug_symbols_although_the_user_wants_rust_backtraces() 
         import asyncio, iroh, psutil
         from colla.node.links import endpoint
         async def fail():
-            bound, _ = await endpoint.bind_endpoint(endpoint.SecretKey(bytes(32)), 0, b"a", "127.0.0.1")
+            secret = endpoint.SecretKey(bytes(32))
+            relays = endpoint.iroh.RelayMap.empty()
+            bound, _ = await endpoint.bind_endpoint(secret, 0, b"a", "127.0.0.1", relays)
             before = psutil.Process().memory_info().rss
             try:
                 await bound.connect(iroh.EndpointAddr(bound.id(), None, ["no address"]), b"a")

@@ -18,6 +18,7 @@ from waiting import eventually
 from colla.model.ids import NodeId
 from colla.model.keys import SecretKey
 from colla.node.links import DIAL_TIMEOUT_S, relay_connection
+from colla.node.links.address_discovery import AddressDiscovery
 from colla.node.links.addresses import RESOLVE_TIMEOUT_S
 from colla.node.links.relay_client import (
     CHOICES_MAX,
@@ -44,7 +45,8 @@ class Hops:
         self.now_s = asyncio.get_running_loop().time()
         self.delivered: list[NodeId] = []
         self._used: list[str] = []
-        self.client: Any = RelayClient(None, SECRET, b"", lambda node: node == PEER, lambda: None)
+        discovery = AddressDiscovery(None, None)
+        self.client: Any = RelayClient(None, discovery, SECRET, b"", lambda node: node == PEER, lambda: None)
         self.client._clock = lambda: self.now_s
         self.client._loopback.deliver = lambda _, source, __, is_batch: self.delivered.append(source)
         self.client.forward = partial(self._record, FORWARDER)

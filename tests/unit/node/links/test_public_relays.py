@@ -92,7 +92,7 @@ async def test_iroh_does_not_follow_a_peer_to_its_home_relay(relays, bind, regis
     (a, _) = await bind(1)
     await register(a, listed)
     secret = SecretKey(bytes([8]) * 32)
-    peer, port = await bind_endpoint(secret, 0, ALPN, "127.0.0.1")
+    peer, port = await bind_endpoint(secret, 0, ALPN, "127.0.0.1", iroh.RelayMap.empty())
     await peer.insert_relay(iroh.RelayConfig(url=unlisted))
     await eventually(lambda: relays[unlisted].counters().clients == 1, "the peer is at its home relay")
     address = iroh.EndpointAddr(iroh.EndpointId.from_bytes(a.node_id), unlisted, [f"127.0.0.1:{a.port}"])
@@ -119,7 +119,8 @@ async def test_silent_strangers_at_a_relay_leave_handshakes_for_members(
     await asyncio.gather(register(target, url), register(member, url))
     address = iroh.EndpointAddr(iroh.EndpointId.from_bytes(target.node_id), url, [])
     strangers = [
-        (await bind_endpoint(SecretKey(bytes([seed]) * 32), 0, ALPN, "127.0.0.1"))[0] for seed in (8, 9)
+        (await bind_endpoint(SecretKey(bytes([seed]) * 32), 0, ALPN, "127.0.0.1", iroh.RelayMap.empty()))[0]
+        for seed in (8, 9)
     ]
     held = [await stranger.connect(address, ALPN) for stranger in strangers]
     assert await member.dial(target.node_id, ())
