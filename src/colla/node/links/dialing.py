@@ -30,11 +30,13 @@ class DialPlan(msgspec.Struct, frozen=True):
         numeric: Addresses as `ip:port`.
         names: DNS names with their ports.
         open_relay: Prepares the loopback relay and returns its URL, or None if there is no relay to try.
+        relay_url: The URL of a relay to try in the same attempt as `numeric`.
     """
 
     numeric: tuple[str, ...]
     names: tuple[tuple[str, int], ...]
     open_relay: Callable[[], Awaitable[str]] | None
+    relay_url: str | None = None
 
 
 async def connect_any(endpoint: iroh.Endpoint, peer: NodeId, plan: DialPlan, alpn: bytes) -> iroh.Connection:
@@ -47,8 +49,8 @@ async def connect_any(endpoint: iroh.Endpoint, peer: NodeId, plan: DialPlan, alp
         LinkError: Every attempt failed.
     """
     attempts: list[Coroutine[Any, Any, iroh.Connection]] = []
-    if plan.numeric:
-        attempts.append(_connect(endpoint, peer, plan.numeric, None, alpn))
+    if plan.numeric or plan.relay_url:
+        attempts.append(_connect(endpoint, peer, plan.numeric, plan.relay_url, alpn))
     if plan.names:
         attempts.append(_connect_by_name(endpoint, peer, plan.names, alpn))
     if plan.open_relay is not None:

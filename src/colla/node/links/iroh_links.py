@@ -77,6 +77,8 @@ DUPLICATE_WAIT_S = 1.0
 """How long to wait for the other link before forcing a connection that the peer rejected as a duplicate."""
 SLOW_DIAL_S = 0.3
 """A dial that takes longer than this may be blocked by a NAT."""
+ABSENT_AFTER_S = 120.0
+"""A peer whose dials have failed for this long is dialed as often as before, but with fewer packets."""
 NAT_MAPPING_TIMEOUT_S = 300.0
 """How long a NAT may admit packets from an address after a packet was sent there. Most expire sooner."""
 NEW_ADDRESS_WINDOW_S = 60.0
@@ -317,9 +319,9 @@ class PeerLinkState:
         "addresses_added_at",
         "allowance",
         "datagrams",
-        "dial_failed",
         "dial_task",
         "failed_at",
+        "failing_since",
         "forwarder",
         "ip",
         "last_sent_at",
@@ -352,8 +354,8 @@ class PeerLinkState:
         self.link_up = asyncio.Event()
         self.dial_task: asyncio.Task[bool] | None = None
         self.failed_at = float("-inf")
-        self.dial_failed = False
-        """Whether the last dial failed and no link has come up since."""
+        self.failing_since = inf
+        """The event loop time of the first dial that has failed since the last link, or infinity."""
         self.last_sent_at = float("-inf")
         """The event loop time at which a dial or a link to the peer was last active."""
         self.allowance = UntrustedAllowance()
@@ -729,7 +731,7 @@ class IrohLinks:
 
     def unreachable_peers(self) -> tuple[NodeId, ...]:
         """Return the peers that have no link and whose last dial failed."""
-        return tuple(sorted(peer.node_id for peer in self._peers.values() if peer.dial_failed))
+        return tuple(sorted(peer.node_id for peer in self._peers.values() if peer.failing_since < inf))
 
     def path(self, peer: NodeId) -> PathInfo | None:
         """Return the current route to `peer`: direct or relayed, its address and its round-trip time.
@@ -934,6 +936,11 @@ class IrohLinks:
         targets = classify_addresses(peer_state.addresses)
         if peer_state.forwarder is None and not self.has_relays:
             return DialPlan(targets.numeric, targets.names, None)
+        is_absent = self._loop.time() - peer_state.failing_since >= ABSENT_AFTER_S
+        if is_absent and self._relays.is_loopback_connected:
+            # iroh sends each attempt over all paths that it knows, so a second one doubles the traffic.
+            self._relays.search(peer_state.node_id, is_absent=True)
+            return DialPlan(targets.numeric, targets.names, None, self._relays.loopback_url)
         return DialPlan(targets.numeric, targets.names, partial(self._open_relay, peer_state))
 
     async def _open_relay(self, peer_state: PeerLinkState) -> str:
@@ -988,7 +995,7 @@ class IrohLinks:
                 peer_state.dial_task = None
         if peer_state.link is None:
             peer_state.failed_at = self._loop.time()
-            peer_state.dial_failed = True
+            peer_state.failing_since = min(peer_state.failing_since, peer_state.failed_at)
             self._counters.dials_failed += 1
             self._counters.count_drop("unreachable", peer_state.drop_pending_frames())
             logger.debug("dialing %s failed: %s", short_id(peer_state.node_id), reason)
@@ -1124,7 +1131,7 @@ class IrohLinks:
         link = IrohLink(peer_state.node_id, connection, control, peer_state.queue, self, self._counters)
         link.accepted = peer_state.accepted
         peer_state.link = link
-        peer_state.dial_failed = False
+        peer_state.failing_since = inf
         peer_state.link_up.set()
         peer_state.cancel_accept_timer()
         if old is not None:

@@ -7,7 +7,8 @@ and can change it without interrupting the connection either.
 
 A node stays registered at all of its relays, so nobody needs to know at which one to find it. Packets for a
 peer go to the hop through which the peer's packets have last arrived, or to all hops if none has arrived
-lately. Now and then, a copy goes to the hops that are preferred to the current one.
+lately. Now and then, a copy goes to the hops that are preferred to the current one. `relay_race.py` moves a
+link to a faster relay.
 
 Invariants:
 - Only the relays given to `set_public_relays` are contacted. A relay can pass on the login challenge of
@@ -26,6 +27,7 @@ import asyncio
 import contextlib
 import logging
 import secrets
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
@@ -43,6 +45,7 @@ from colla.node.links.address_discovery import AddressDiscovery, make_discovery_
 from colla.node.links.link import LinkTokenBucket
 from colla.node.links.packet_streams import BATCH_HEADER_BYTES
 from colla.node.links.relay_connection import PacketHandler, RelayConnection
+from colla.node.links.relay_race import RelayRace
 from colla.node.links.relays import RelayServer
 from colla.tasks import BackgroundTasks
 
@@ -64,10 +67,18 @@ SWITCH_AFTER_S = 2.0
 """A hop that has brought nothing for this long gives way to any other one that brings a packet."""
 SEARCH_AFTER_S = 5.5
 """Packets go to all hops after this long without one from the peer. QUIC sends one every 5 s."""
+KEEP_ALIVE_AFTER_S = 4.5
+"""A packet that follows the last one by this long is probably a keep-alive, and starts no search.
+
+Beside a direct path, its acknowledgment takes that path, so the hop's silence means nothing. If the packet is
+lost, QUIC soon sends another one.
+"""
 UPGRADE_INTERVAL_S = 2.0
 DISTRUST_S = 300.0
 CHOICES_MAX = 1024
 """Beyond this many peers, the oldest choice of a hop is forgotten, and made again when it is needed."""
+SEARCHES_MAX = 64
+"""How many pairs of a relay and a connection attempt are remembered for an absent peer."""
 STRANGER_BYTES_BURST = 1024.0 * 1024
 STRANGER_BYTES_PER_S = 256.0 * 1024
 STRANGER_PACKET_BYTES_MIN = 1200
@@ -92,14 +103,19 @@ class _HopChoice:
 
     Attributes:
         heard_s: When the peer's last packet arrived through `hop`.
+        sent_s: When the last packet for the peer was sent.
         copied_s: When the preferred hops last got a copy of a packet.
         distrusted_s: When the link last became silent under each hop.
+        searched: While the peer is absent, the relays and the connection attempts that they have been given.
     """
 
-    hop: str
+    race: RelayRace
+    hop: str = ""
     heard_s: float = -inf
+    sent_s: float = -inf
     copied_s: float = -inf
     distrusted_s: dict[str, float] = field(default_factory=dict)
+    searched: deque[tuple[str, bytes]] | None = None
 
 
 class _Registration(NamedTuple):
@@ -120,6 +136,16 @@ def _count_packets(payload: bytes, is_batch: bool) -> int:
         return 0
     count = ceil(content_bytes / packet_bytes)
     return count if count <= BATCH_PACKETS_MAX else 0
+
+
+def _read_attempt_id(payload: bytes, is_batch: bool) -> bytes | None:
+    """Return the destination connection ID of one of iroh's payloads, if that belongs to a handshake.
+
+    Source: RFC 8999, section 5.1.
+    """
+    packet = payload[BATCH_HEADER_BYTES if is_batch else 1 :]
+    has_long_header = packet[0] & 0x80
+    return packet[6 : 6 + packet[5]] if has_long_header else None
 
 
 def _is_public_key(node: NodeId) -> bool:
@@ -295,12 +321,16 @@ class RelayClient:
         """Whether this node uses any relay, whether or not it answers."""
         return bool(self._registrations)
 
+    @property
+    def is_loopback_connected(self) -> bool:
+        return self._loopback.has_client.is_set()
+
     async def connect_loopback(self) -> bool:
         """Start the loopback relay and connect iroh to it, if necessary. Return whether it is connected."""
         async with self._loopback_lock:
             is_fresh = self._clock() - self._loopback_used_s < LOOPBACK_REFRESH_S
-            if self._endpoint is None or (is_fresh and self._loopback.has_client.is_set()):
-                return self._loopback.has_client.is_set()
+            if self._endpoint is None or (is_fresh and self.is_loopback_connected):
+                return self.is_loopback_connected
             try:
                 if not self._loopback.port:
                     await self._loopback.start("127.0.0.1", 0)
@@ -308,7 +338,7 @@ class RelayClient:
                     await self._dial_nobody(self._endpoint)
             except (CollaError, TimeoutError) as error:
                 logger.warning("cannot use relays yet: %s", str(error) or "the loopback relay is slow")
-            return self._loopback.has_client.is_set()
+            return self.is_loopback_connected
 
     async def _dial_nobody(self, endpoint: iroh.Endpoint) -> None:
         """Make iroh send a packet to the loopback relay. It connects to any relay that a dial names."""
@@ -324,10 +354,16 @@ class RelayClient:
         """Return the hop through which the packets of `peer` have last arrived, or ""."""
         return self._choices[peer].hop if peer in self._choices else ""
 
-    def search(self, peer: NodeId) -> None:
-        """Send the next packets for `peer` to all hops, because a dial has had no answer yet."""
-        if peer in self._choices:
-            self._choices[peer].heard_s = -inf
+    def search(self, peer: NodeId, *, is_absent: bool = False) -> None:
+        """Send the next packets for `peer` to all hops, because a dial has had no answer yet.
+
+        Args:
+            is_absent: The peer has not answered for minutes. Until it does, relays get no retransmissions,
+                because TCP has delivered the first packet.
+        """
+        choice = self._get_or_create_choice(peer)
+        choice.heard_s = -inf
+        choice.searched = deque(maxlen=SEARCHES_MAX) if is_absent else None
         for registration in self._registrations.values():
             registration.connection.ping_if_quiet(SEARCH_AFTER_S)
 
@@ -354,43 +390,60 @@ class RelayClient:
             cost_bytes = max(len(payload), count * STRANGER_PACKET_BYTES_MIN)
             if not self._stranger_quota.take(cost_bytes, now_s) or not _is_public_key(source):
                 return
-        choice = self._choices.get(source)
-        if choice is None:
-            if len(self._choices) >= CHOICES_MAX:
-                strangers = (peer for peer in self._choices if not self._is_known(peer))
-                del self._choices[next(strangers, next(iter(self._choices)))]
-            choice = self._choices[source] = _HopChoice(hop)
-        if (
-            hop == choice.hop
-            or now_s - choice.heard_s > SWITCH_AFTER_S
-            or self._rank(choice, hop) < self._rank(choice, choice.hop)
+        choice = self._get_or_create_choice(source)
+        choice.searched = None
+        if hop == choice.hop:
+            choice.hop = hop if hop == FORWARDER else choice.race.on_original(hop, payload, now_s)
+            choice.heard_s = now_s
+        elif now_s - choice.heard_s > SWITCH_AFTER_S or self._rank(choice, hop) < self._rank(
+            choice, choice.hop
         ):
             choice.hop = hop
             choice.heard_s = now_s
+        elif self._rank(choice, hop) is HopRank.PUBLIC_RELAY:
+            choice.race.on_copy(hop, payload, now_s)
         self._loopback.deliver(self._node_id, source, payload, is_batch=is_batch)
+
+    def _get_or_create_choice(self, peer: NodeId) -> _HopChoice:
+        if peer not in self._choices:
+            if len(self._choices) >= CHOICES_MAX:
+                strangers = (other for other in self._choices if not self._is_known(other))
+                del self._choices[next(strangers, next(iter(self._choices)))]
+            self._choices[peer] = _HopChoice(RelayRace(is_starter=self._node_id < peer, now_s=self._clock()))
+        return self._choices[peer]
 
     def _on_own_packet(self, peer: NodeId, payload: bytes, is_batch: bool) -> None:
         self._loopback_used_s = self._clock()
         if peer == self._nobody:
             self._nobody_dialed.set()
             return
-        for hop in self._choose_hops(peer):
+        choice = self._get_or_create_choice(peer)
+        for hop in self._choose_hops(choice, is_batch):
             if hop == FORWARDER:
                 self.forward(peer, payload, is_batch)
-            else:
-                self._registrations[hop].connection.send(peer, payload, is_batch)
+                continue
+            if choice.searched is not None and (attempt := _read_attempt_id(payload, is_batch)):
+                if (hop, attempt) in choice.searched:
+                    continue
+                choice.searched.append((hop, attempt))
+            self._registrations[hop].connection.send(peer, payload, is_batch)
 
-    def _choose_hops(self, peer: NodeId) -> Sequence[str]:
+    def _choose_hops(self, choice: _HopChoice, is_batch: bool) -> Sequence[str]:
         now_s = self._clock()
-        choice = self._choices.get(peer)
+        is_keep_alive = now_s - choice.sent_s >= KEEP_ALIVE_AFTER_S and choice.heard_s > -inf
+        choice.sent_s = now_s
         hops = (FORWARDER, *filter(self._is_connected, self._registrations))
-        if choice is None or now_s - choice.heard_s > SEARCH_AFTER_S or choice.hop not in hops:
+        if choice.hop not in hops or (now_s - choice.heard_s > SEARCH_AFTER_S and not is_keep_alive):
             return hops
-        if now_s - choice.copied_s < UPGRADE_INTERVAL_S:
-            return (choice.hop,)
-        choice.copied_s = now_s
+        chosen = [choice.hop]
         rank = self._rank(choice, choice.hop)
-        return (choice.hop, *(hop for hop in hops if self._rank(choice, hop) < rank))
+        if now_s - choice.copied_s >= UPGRADE_INTERVAL_S:
+            choice.copied_s = now_s
+            chosen += [hop for hop in hops if self._rank(choice, hop) < rank]
+        if rank is HopRank.PUBLIC_RELAY and not is_keep_alive and not is_batch:
+            others = [hop for hop in hops if hop != choice.hop and self._rank(choice, hop) is rank]
+            chosen += choice.race.choose_copies(others, now_s)
+        return chosen
 
     def _rank(self, choice: _HopChoice, hop: str) -> HopRank:
         if self._clock() - choice.distrusted_s.get(hop, -inf) < DISTRUST_S:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import heapq
+import random
 import ssl
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
@@ -41,12 +43,13 @@ FAR = "https://far.example/"
 class Hops:
     """A `RelayClient` with a manual clock, whose hops only record what they are given."""
 
-    def __init__(self) -> None:
+    def __init__(self, peer: NodeId = PEER) -> None:
+        self.peer = peer
         self.now_s = asyncio.get_running_loop().time()
         self.delivered: list[NodeId] = []
         self._used: list[str] = []
         discovery = AddressDiscovery(None, None)
-        self.client: Any = RelayClient(None, discovery, SECRET, b"", lambda node: node == PEER, lambda: None)
+        self.client: Any = RelayClient(None, discovery, SECRET, b"", lambda node: node == peer, lambda: None)
         self.client._clock = lambda: self.now_s
         self.client._loopback.deliver = lambda _, source, __, is_batch: self.delivered.append(source)
         self.client.forward = partial(self._record, FORWARDER)
@@ -58,14 +61,14 @@ class Hops:
     def _record(self, hop: str, *_: object) -> None:
         self._used.append(hop)
 
-    def hear(self, *hops: str) -> None:
+    def hear(self, *hops: str, packet: bytes = b"packet") -> None:
         for hop in hops:
-            self.client.deliver(hop, PEER, b"packet", False)
+            self.client.deliver(hop, self.peer, packet, False)
 
-    def send(self) -> list[str]:
+    def send(self, packet: bytes = b"packet") -> list[str]:
         """Send one packet, and return the hops that got it."""
         self._used = []
-        self.client._on_own_packet(PEER, b"packet", False)
+        self.client._on_own_packet(self.peer, packet, False)
         return self._used
 
 
@@ -81,12 +84,80 @@ async def test_first_hop_that_answers_is_kept_until_it_is_silent(hops: Hops) -> 
     hops.hear(NEAR, FAR)
     assert hops.send() == [NEAR, FORWARDER], "the preferred hops get a copy"
     assert hops.send() == [NEAR]
-    hops.now_s += SEARCH_AFTER_S + 0.1
+    hops.now_s += SEARCH_AFTER_S - 1
+    hops.send()
+    hops.now_s += 1.1
     assert hops.send() == [FORWARDER, NEAR, FAR]
     hops.hear(FAR)
     assert hops.send()[0] == FAR
     hops.client._registrations[FAR].connection.is_connected = False
     assert hops.send() == [FORWARDER, NEAR]
+
+
+async def test_keep_alive_takes_one_relay_and_its_retransmission_takes_all(hops: Hops) -> None:
+    hops.hear(NEAR)
+    for _ in range(20):
+        hops.now_s += 5
+        assert FAR not in hops.send()
+    hops.now_s += 0.3
+    assert hops.send() == [FORWARDER, NEAR, FAR]
+
+
+async def run_link(find_delay_s: Callable[[str, int, float], float | None]) -> list[list[str]]:
+    """Let two nodes that begin at `FAR` exchange packets for 15 minutes. Return the relays that each used.
+
+    Args:
+        find_delay_s: Gets the relay, the sender (0 or 1) and the time. None loses the packet.
+    """
+    ends = [Hops(NodeId(b"\xff" * 32)), Hops(NodeId(bytes(32)))]
+    used = [[FAR], [FAR]]
+    for end in ends:
+        end.now_s = 0.0
+        end.hear(FAR)
+    rng = random.Random(1)
+    events = [(0.0, 0, "", b""), (0.1, 1, "", b"")]
+    while events[0][0] < 900:
+        now_s, side, hop, packet = heapq.heappop(events)
+        end = ends[side]
+        end.now_s = now_s
+        if hop:
+            end.hear(hop, packet=packet)
+            if (current := end.client.get_next_hop(end.peer)) != used[side][-1]:
+                used[side].append(current)
+            continue
+        packet = rng.randbytes(40)
+        for hop in end.send(packet):
+            if hop != FORWARDER and (delay_s := find_delay_s(hop, side, now_s)) is not None:
+                heapq.heappush(events, (now_s + delay_s, 1 - side, hop, packet))
+        heapq.heappush(events, (now_s + rng.choice((0.03, 1.0)), side, "", b""))
+    for end in ends:
+        await end.client.close()
+    return used
+
+
+async def test_link_moves_once_to_a_faster_relay_that_has_returned() -> None:
+    def find_delay_s(relay: str, _: int, now_s: float) -> float | None:
+        if relay == FAR:
+            return 0.158
+        return 0.016 if now_s > 100 else None
+
+    assert await run_link(find_delay_s) == [[FAR, NEAR], [FAR, NEAR]]
+
+
+async def test_link_does_not_flap_between_similar_relays() -> None:
+    rng = random.Random(2)
+    assert await run_link(lambda *_: rng.uniform(0.02, 0.12)) == [[FAR], [FAR]]
+
+
+@pytest.mark.parametrize("slow_sender", [0, 1])
+async def test_relay_that_is_faster_in_one_direction_gains_no_link(slow_sender: int) -> None:
+    used = await run_link(lambda relay, sender, _: 1.0 if (relay, sender) == (FAR, slow_sender) else 0.05)
+    assert used == [[FAR], [FAR]]
+
+
+async def test_link_moves_ever_more_rarely_between_relays_that_take_turns() -> None:
+    used = await run_link(lambda relay, _, now_s: 0.02 if (relay == NEAR) == (now_s % 80 < 40) else 0.2)
+    assert used[0] == used[1] and 3 <= len(used[0]) <= 5
 
 
 async def test_forwarder_is_preferred_to_a_relay(hops: Hops) -> None:

@@ -46,6 +46,21 @@ async def test_peer_is_found_at_any_relay_although_its_addresses_are_stale(relay
     await eventually(lambda: a.dial(b.node_id, (STALE,)))
 
 
+async def test_absent_peer_costs_each_relay_one_packet_and_is_found_again(
+    relays, bind, register, monkeypatch
+) -> None:
+    monkeypatch.setattr(iroh_links, "ABSENT_AFTER_S", 0.0)
+    (a, _) = await bind(1)
+    (b, _) = await bind(2)
+    assert not await a.dial(b.node_id, ())
+    await register(a, *relays)
+    await eventually(lambda: all(map(a._relays._is_connected, relays)), "both relays are connected")
+    assert not await a.dial(b.node_id, (STALE,))
+    assert [relay.counters().dropped for relay in relays.values()] == [1, 1]
+    await register(b, list(relays)[-1])
+    assert await a.dial(b.node_id, ())
+
+
 async def test_state_follows_the_relay(relays, bind, register, monkeypatch) -> None:
     monkeypatch.setattr("colla.node.links.relay_client.CONNECTING_S", 0.0)
     url = next(iter(relays))
