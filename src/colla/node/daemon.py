@@ -119,7 +119,7 @@ from colla.platforms.clock import boot_s
 from colla.platforms.process_identity import ProcessIdentity
 from colla.platforms.processes import handle_signal, raise_open_file_limit, release_directory
 from colla.tasks import BackgroundTasks, NamedLocks, TaskFailureLog, spawn_awaited
-from colla.ticks import sleep_until_tick
+from colla.ticks import sleep_until_tick, time_until_tick
 from colla.version import build_version
 
 log = logging.getLogger(__name__)
@@ -806,7 +806,7 @@ class NodeDaemon:
                 self.runner.post(current_addresses)
             # The links report their own changes immediately, but network interfaces must be polled.
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(ADDRESS_CHECK_S):
+                async with asyncio.timeout(time_until_tick(ADDRESS_CHECK_S)):
                     await self._addresses_dirty.wait()
 
     async def _watch_disk_space(self) -> None:
@@ -847,7 +847,7 @@ class NodeDaemon:
         try:
             while True:
                 await discovery.refresh()
-                await asyncio.sleep(DISCOVERY_CHECK_S)
+                await sleep_until_tick(DISCOVERY_CHECK_S)
         finally:
             await discovery.close()
 

@@ -42,6 +42,7 @@ from colla.node.links.packet_streams import (
     read_packets,
 )
 from colla.tasks import BackgroundTasks
+from colla.ticks import sleep_until_tick
 
 logger = logging.getLogger("colla.forwarding")
 
@@ -172,7 +173,7 @@ class PacketForwarding:
         """Watch the links for silence and maintain the routes, until canceled."""
         while True:
             interval_s = PROBE_INTERVAL_S if self._routes else IDLE_INTERVAL_S
-            await asyncio.sleep(interval_s)
+            await sleep_until_tick(interval_s)
             self._check_links(interval_s)
             for peer, route in list(self._routes.items()):
                 self._maintain(peer, route)

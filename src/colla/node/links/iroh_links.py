@@ -67,6 +67,7 @@ from colla.node.links.reachability import Reachability
 from colla.node.links.relay_client import FORWARDER, RelayClient
 from colla.node.links.relay_connection import PacketHandler
 from colla.tasks import BackgroundTasks
+from colla.ticks import sleep_until_tick
 
 logger = logging.getLogger("colla.links")
 
@@ -811,7 +812,7 @@ class IrohLinks:
     async def watch_public_address(self) -> None:
         """Keep this node's public address current where address discovery does not, until canceled."""
         while True:
-            await asyncio.sleep(ADDRESS_PROBE_INTERVAL_S)
+            await sleep_until_tick(ADDRESS_PROBE_INTERVAL_S)
             if self._relays.home and not self._list_direct_internet_peers():
                 # No peer can confirm them, and they would hide what the relay discovers.
                 await self._reachability.forget_observed_addresses()

@@ -32,6 +32,7 @@ import msgspec
 from colla.model.ids import digest
 from colla.node.links.addresses import format_address, is_public_ip
 from colla.tasks import BackgroundTasks, TaskScope, run_all
+from colla.ticks import time_until_tick
 
 logger = logging.getLogger("colla.router")
 T = TypeVar("T")
@@ -189,7 +190,8 @@ class PortMapper:
             failures = 0 if mapping.address else min(failures + 1, len(RETRY_DELAYS_S))
             pause_s = min(self._pause_s, RETRY_DELAYS_S[failures - 1]) if failures else self._pause_s
             for polls in range(1, max(1, int(pause_s / ROUTE_POLL_S)) + 1):
-                await asyncio.sleep(ROUTE_POLL_S)
+                # The first wait has its full length, because it separates two rounds.
+                await asyncio.sleep(ROUTE_POLL_S if polls == 1 else time_until_tick(ROUTE_POLL_S))
                 if default_routes() != routes:
                     failures = 0
                     break

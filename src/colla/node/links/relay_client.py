@@ -48,6 +48,7 @@ from colla.node.links.relay_connection import PacketHandler, RelayConnection
 from colla.node.links.relay_race import RelayRace
 from colla.node.links.relays import RelayServer
 from colla.tasks import BackgroundTasks
+from colla.ticks import time_until_tick
 
 logger = logging.getLogger("colla.relay")
 
@@ -270,7 +271,7 @@ class RelayClient:
         while True:
             has_work = self._registrations or self._discovery.remembered
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(MAINTAIN_INTERVAL_S if has_work else None):
+                async with asyncio.timeout(time_until_tick(MAINTAIN_INTERVAL_S) if has_work else None):
                     await self._is_dirty.wait()
             self._is_dirty.clear()
             for registration in self._registrations.values():

@@ -10,7 +10,6 @@ Invariants:
 
 from __future__ import annotations
 
-import asyncio
 import functools
 import logging
 import os
@@ -27,6 +26,7 @@ from colla.model.errors import CollaError
 from colla.node.links.addresses import normalize_relay_url
 from colla.node.links.port_mapping import SWITCH_VARIABLE
 from colla.node.storage.settings import NodeSettings, SettingsStore
+from colla.ticks import sleep_until_tick
 
 logger = logging.getLogger("colla.relay")
 
@@ -80,7 +80,7 @@ async def follow_public_relays(
         allowed_at_s = leaving | dict.fromkeys(allowed.urls, now_s)
         set_relays(list(allowed_at_s))
         _forget_unlisted_initial_relays(get_core(), settings)
-        await asyncio.sleep(RECONCILE_INTERVAL_S)
+        await sleep_until_tick(RECONCILE_INTERVAL_S)
 
 
 def _forget_unlisted_initial_relays(core: Core, settings: SettingsStore) -> None:
