@@ -32,7 +32,7 @@ def usurp(wiki: SimulatedWiki, attacker: SimHost) -> None:
     promised = wiki.primary.core.volumes.controllers[wiki.service].voter.state.promised
     ballot = VolumeBallot(promised.epoch, promised.term + 1, attacker.node)
     for victim in wiki.group.hosts[:-1]:
-        inject_message(victim, attacker.node, LeaseRenew(wiki.service, BallotRange(ballot, 0), 0, 0, 0, ()))
+        inject_message(victim, attacker.node, LeaseRenew(0, wiki.service, BallotRange(ballot, 0), 0, 0, ()))
     wiki.group.run(20.0)
 
 

@@ -21,7 +21,7 @@ Forgery = Callable[[ServiceId, VolumeBallot], PeerMessage]
 
 
 def forge_renewal(service: ServiceId, ballot: VolumeBallot) -> PeerMessage:
-    return LeaseRenew(service, BallotRange(ballot, 0), 0, 0, 0, ())
+    return LeaseRenew(0, service, BallotRange(ballot, 0), 0, 0, ())
 
 
 def forge_prepare(service: ServiceId, ballot: VolumeBallot) -> PeerMessage:

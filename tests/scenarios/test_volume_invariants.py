@@ -57,7 +57,7 @@ def test_lowered_promise_fails_the_simulation(monkeypatch: pytest.MonkeyPatch) -
     deliver(
         victim,
         peer.node,
-        LeaseRenew(wiki.service, BallotRange(VolumeBallot(epoch, 0, peer.node), 0), 0, 0, 0, ()),
+        LeaseRenew(0, wiki.service, BallotRange(VolumeBallot(epoch, 0, peer.node), 0), 0, 0, ()),
     )
     with pytest.raises(InvariantViolationError, match="a promise must not be lowered"):
         wiki.group.run(2.0)
@@ -97,7 +97,7 @@ def forge_message(
     messages = (
         Prepare(service, 0, rng.choice((None, ballot, promised)), True),
         Promise(service, attempt, True, VoterStatus(promised, configuration)),
-        LeaseRenew(service, BallotRange(ballot, count), count, configuration.revision, 0, (), configuration),
+        LeaseRenew(count, service, BallotRange(ballot, count), configuration.revision, 0, (), configuration),
         LeaseAck(service, promised.nonce, count, count, True),
         Nack(service, promised, rng.random() < 0.5, ballot),
         StepDown(service, ballot),

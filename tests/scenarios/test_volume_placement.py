@@ -260,7 +260,7 @@ def test_disallowed_node_gets_no_volume_replica_and_no_vote() -> None:
     configuration = VolumeConfiguration(ballot, 0, VoterSet((outsider.node,), "consistent"))
     for message in (
         Prepare(wiki.service, 1, ballot, True),
-        LeaseRenew(wiki.service, BallotRange(ballot, 999), 0, 0, 0, (), configuration),
+        LeaseRenew(0, wiki.service, BallotRange(ballot, 999), 0, 0, (), configuration),
         Nack(wiki.service, held, True),
     ):
         for volume_replica in group.hosts[:2]:

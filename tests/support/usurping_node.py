@@ -105,7 +105,7 @@ class Usurper:
                 (self._directory / EMPTIED_FILE_NAME).touch()
             revision = self._configuration.revision
             renewal = LeaseRenew(
-                service, own_range, count, revision, 0, (), self._configuration, ancestors, True
+                count, service, own_range, revision, 0, (), self._configuration, ancestors, True
             )
             self._outgoing += [(victim, renewal) for victim in victims]
             node.runner.post(HostedBackupsMeasured(0))  # Any event makes the core send the messages.

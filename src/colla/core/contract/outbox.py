@@ -23,7 +23,7 @@ from colla.core.contract.effects import (
     WakeAt,
 )
 from colla.core.contract.events import EffectOutcome, FetchProgressed, Persisted, PersistFailed
-from colla.core.contract.time import Instant
+from colla.core.contract.time import TIMER_SLACK_S, Instant, TickSchedule
 from colla.model.ids import NodeId, ServiceId
 
 START_SHIFT = 40
@@ -55,6 +55,8 @@ class Outbox:
 
         They complete in the order in which they were requested.
         """
+        self.ticks: TickSchedule | None = None
+        """Set when heartbeats begin, unless periodic work runs in iterations."""
         self._counter = 0
         self._effects: list[Effect] = []
         self._callbacks: dict[int, OutcomeCallback] = {}
@@ -98,6 +100,17 @@ class Outbox:
     def wake_in(self, seconds: float, timer: Timer, now: Instant) -> None:
         """Schedule `timer` to fire `seconds` after `now`."""
         self._effects.append(WakeAt(now.boot_s + seconds, timer))
+
+    def wake_within(self, seconds: float, timer: Timer, now: Instant) -> None:
+        """Schedule `timer` for periodic work, which may run early to share a tick (see `align_to_tick`)."""
+        self._effects.append(WakeAt(self.align_to_tick(now.boot_s + seconds, now), timer))
+
+    def align_to_tick(self, due_s: float, now: Instant) -> float:
+        """Return the last tick between `now` and the boot clock time `due_s`, or `due_s` if there is none."""
+        if self.ticks is None:
+            return due_s
+        tick_s = self.ticks.round_down(due_s)
+        return tick_s if tick_s > now.boot_s + TIMER_SLACK_S else due_s
 
     def persist(self, *writes: DiskWrite, then: OutcomeCallback | None = None, silences: bool = False) -> int:
         """Queue one atomic disk write that contains all `writes`, and return its id.

@@ -5,7 +5,7 @@ Timers use `boot_s`. Timestamps and expiry dates use `wall_s`.
 
 from __future__ import annotations
 
-from math import inf
+from math import floor, inf
 from random import Random
 
 import msgspec
@@ -36,6 +36,22 @@ class Instant(msgspec.Struct, frozen=True, array_like=True):
     def later(self, seconds: float) -> Instant:
         """Return the instant `seconds` after this one."""
         return Instant(self.boot_s + seconds, self.wall_s + seconds)
+
+
+class TickSchedule(msgspec.Struct, frozen=True):
+    """The times of a node's heartbeats, at which its other periodic work runs too (timer coalescing).
+
+    The node then wakes once for all of that work, and the messages for one peer share a packet. The ticks
+    are `interval_s` seconds apart, and one is at `origin_s` on the boot clock.
+    """
+
+    origin_s: float
+    interval_s: float
+
+    def round_down(self, at_s: float) -> float:
+        """Return the last tick that is not after the finite boot clock time `at_s`."""
+        count = floor((at_s + TIMER_SLACK_S - self.origin_s) / self.interval_s)
+        return self.origin_s + count * self.interval_s
 
 
 class IterationSchedule:

@@ -37,7 +37,7 @@ from colla.core.contract.events import (
     PresenceChanged,
 )
 from colla.core.contract.outbox import Outbox
-from colla.core.contract.time import NEVER, Instant, IterationSchedule
+from colla.core.contract.time import NEVER, Instant, IterationSchedule, TickSchedule
 from colla.core.contract.views import (
     MembershipView,
     NodeAnnouncement,
@@ -244,6 +244,7 @@ class Presence:
             self._next_beat_s = now.boot_s + self._rhythm.wait_s(now)
         else:
             self._next_beat_s = now.boot_s + self._rng.uniform(0.0, 1.0) * self._config.heartbeat_interval_s
+            self._outbox.ticks = TickSchedule(self._next_beat_s, self._config.heartbeat_interval_s)
         self._schedule(now)
         return self._flush_changes(now)
 
@@ -688,6 +689,7 @@ class Presence:
         self._next_beat_s += self._config.heartbeat_interval_s
         if self._next_beat_s <= now.boot_s:
             self._next_beat_s = now.boot_s + self._config.heartbeat_interval_s
+        self._next_beat_s = self._outbox.align_to_tick(self._next_beat_s, now)
         return True
 
     def _on_silence_agreed(self, subject: NodeId, now: Instant) -> None:

@@ -802,4 +802,4 @@ class AntiEntropyScheduler:
             wait_s = self._rhythm.wait_s(now)
         else:
             wait_s = self._config.session_interval_s * (0.75 + self._rng.random() / 2)
-        self._outbox.wake_in(wait_s, AntiEntropyDue(), now)
+        self._outbox.wake_within(wait_s, AntiEntropyDue(), now)

@@ -588,7 +588,7 @@ class UserAgent:
         pause = self._config.refresh_interval_s if fresh else self._config.locate_timeout_s
         if self._schedule.is_enabled:
             pause = self._schedule.wait_s(now)
-        self._context.outbox.wake_in(pause, RefreshDue(service, known.epoch), now)
+        self._context.outbox.wake_within(pause, RefreshDue(service, known.epoch), now)
 
     def _send_locate(self, service: ServiceId, node: NodeId, now: Instant) -> None:
         """Query the node for the service's locations, and accept responses until the subscription expires."""

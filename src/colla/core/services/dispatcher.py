@@ -571,7 +571,9 @@ class Dispatcher:
         if mastership is not None and not mastership.is_mine:
             at_s = self._candidacies.review(mastership, now)
             if at_s < inf:
-                self._review_timer.set(max(at_s, now.boot_s + REVIEW_SOONEST_S), now)
+                due_s = max(at_s, now.boot_s + REVIEW_SOONEST_S)
+                # An early review sets the timer again, unless the master has been heard in the meantime.
+                self._review_timer.set(self._context.outbox.align_to_tick(due_s, now), now)
 
     def _begin_intervals(self, now: Instant) -> None:
         self._epoch += 1
@@ -581,12 +583,12 @@ class Dispatcher:
 
     def _schedule_interval(self, pause_s: float, now: Instant) -> None:
         wait_s = self._schedule.wait_s(now) if self._schedule.is_enabled else pause_s
-        self._context.outbox.wake_in(wait_s, MastershipDue(self._epoch), now)
+        self._context.outbox.wake_within(wait_s, MastershipDue(self._epoch), now)
 
     def _schedule_gossip(self, now: Instant) -> None:
         pause_s = self._config.gossip_interval_s * (0.5 + self._context.rng.random())
         wait_s = self._schedule.wait_s(now) + GOSSIP_AFTER_S if self._schedule.is_enabled else pause_s
-        self._context.outbox.wake_in(wait_s, GossipDue(self._epoch), now)
+        self._context.outbox.wake_within(wait_s, GossipDue(self._epoch), now)
 
     def _on_interval(self, now: Instant) -> None:
         self._schedule_interval(self._config.mastership_interval_s, now)

@@ -1206,7 +1206,7 @@ class Executor:
         self._epoch += 1
         if self._schedule.is_enabled:
             seconds = self._schedule.wait_s(now)
-        self._context.outbox.wake_in(seconds, OrphansDue(self._epoch), now)
+        self._context.outbox.wake_within(seconds, OrphansDue(self._epoch), now)
 
     def _owner_policy(self) -> OwnerPolicy:
         member = self._context.membership.owner_of(self._context.identity.node)

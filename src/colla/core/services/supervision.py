@@ -170,7 +170,7 @@ class ReplicaSupervisor:
         for service in sorted(mine, key=lambda service: (mine[service].ready_count(), service)):
             self._evaluate(mine[service], now)
         if mine:
-            self._timer.set(self._next_check_s(now), now)
+            self._timer.set(self._context.outbox.align_to_tick(self._next_check_s(now), now), now)
 
     def _evaluate(self, mastership: Mastership, now: Instant) -> None:
         service = self._context.catalog.service(mastership.service)

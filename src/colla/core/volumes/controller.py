@@ -578,7 +578,7 @@ class VolumeController:
         self._delete_if_expired(now)
         is_active = service is not None or self._must_compare
         interval_s = self._config.reconcile_interval_s if is_active else self._config.newer_data_wait_s
-        self.timer.set(now.boot_s + interval_s, now)
+        self.timer.set(self._context.outbox.align_to_tick(now.boot_s + interval_s, now), now)
         self._subsystem.finish_handover_if_done()
 
     def _report_unsent_writes(self) -> None:

@@ -236,8 +236,9 @@ class LeaseRenew(PeerMessage, frozen=True, tag="vol*"):
     """The heartbeat of a volume's primary, which renews its lease when a quorum acknowledges it (`LeaseAck`).
 
     Attributes:
+        sent_ms: The send time, in milliseconds of the sender's boot clock. It comes first so that a link can
+            compress the rest, which repeats while the volume is idle, into one reference.
         ballot_range: The primary's fencing token and the number of its last log segment.
-        sent_ms: The send time, in milliseconds since the sender became primary.
         revision: The version of the current configuration (the list of the volume's replicas).
         size_bytes: The size of the volume.
         voter_progress: For each voting node, in the configuration's order, the configuration revision and the
@@ -246,9 +247,9 @@ class LeaseRenew(PeerMessage, frozen=True, tag="vol*"):
         ancestors: What earlier primaries wrote, included together with the configuration.
     """
 
+    sent_ms: Count
     service: ServiceId
     ballot_range: BallotRange
-    sent_ms: Count
     revision: Count
     size_bytes: Count
     voter_progress: Annotated[tuple[tuple[_CountOrNone, _CountOrNone], ...], Meta(max_length=LISTED_MAX)]

@@ -190,7 +190,7 @@ class PrimaryState:
         from an untracked node.
         """
         peer = self._peers.get(node)
-        sent_s = self.began_s + ack.sent_ms / 1000
+        sent_s = ack.sent_ms / 1000
         if peer is None or ack.nonce != self.ballot.nonce or not peer.acked_s <= sent_s <= now.boot_s:
             return
         reported = (ack.revision, ack.replicating, ack.trouble, ack.leaving)
@@ -312,9 +312,8 @@ class PrimaryState:
             for node in filter(self._is_online, self.switch.awaited):
                 self.add_peer(node, now)
             self._send_renewals(now)
-            self._next_renewal_s = now.boot_s + (
-                config.renew_interval_s if busy or not self.settled else config.idle_renew_interval_s
-            )
+            interval_s = config.renew_interval_s if busy or not self.settled else config.idle_renew_interval_s
+            self._next_renewal_s = self._context.outbox.align_to_tick(now.boot_s + interval_s, now)
         self._update_standbys(now)
         return self._next_renewal_s
 
@@ -353,11 +352,10 @@ class PrimaryState:
         reached = {node: (peer.revision, peer.stored_segment) for node, peer in self._peers.items()}
         reached[self._context.me] = (voter.revision(self.ballot), self.last_segment)
         progress = tuple(reached[node] for node in configuration.voting)
-        sent_ms = int((now.boot_s - self.began_s) * 1000)
         return LeaseRenew(
+            int(now.boot_s * 1000),
             voter.service,
             self._ballot_range,
-            sent_ms,
             configuration.revision,
             voter.contents.size_bytes,
             progress,
