@@ -38,7 +38,7 @@ from colla.node.links.iroh_links import (
     decode_hello,
     decode_reply,
 )
-from colla.node.links.link import FrameSplitter, FrameTooLongError, encode_frames
+from colla.node.links.link import FrameSplitter, MalformedFrameError, encode_frames
 from sim.group import SimGroup
 
 Feed = Callable[[bytes], None]
@@ -187,7 +187,7 @@ def make_stream() -> Feed:
             for piece in pieces:
                 for frame in reader.feed(piece, BYTES_PER_FRAME_MAX):
                     found.append(frame)  # Frames before an oversized one still count.
-        except FrameTooLongError:
+        except MalformedFrameError:
             return found, True
         return found, False
 

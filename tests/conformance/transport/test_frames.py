@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+from waiting import eventually
+
 from colla.node.links import FRAME_BYTES_MAX
 
 
@@ -41,6 +43,25 @@ async def test_large_datagrams_fall_back_to_reliable_frames(pair) -> None:
     assert sorted(await b.heard.frames_from(a.id, 2)) == [bytes(20_000), b"heartbeat"]
     counted = b.links.counters()
     assert (counted.datagrams_in, counted.frames_in) == (1, 1)
+
+
+async def test_datagram_joins_frames_only_on_a_quiet_link(pair) -> None:
+    a, b = pair
+    sent: list[bytes] = []
+
+    async def is_joined() -> bool:
+        before = b.links.counters().datagrams_in
+        for frame in (b"heartbeat", b"renewal"):
+            a.links.send(b.id, frame, datagram=frame == b"heartbeat")
+            sent.append(frame)
+        assert sorted(await b.heard.frames_from(a.id, len(sent))) == sorted(sent)
+        return b.links.counters().datagrams_in == before
+
+    await eventually(is_joined, "the link is quiet after its handshake")
+    sent.append(bytes(50_000))
+    a.links.send(b.id, sent[-1], datagram=False)
+    await b.heard.frames_from(a.id, len(sent))
+    assert not await is_joined()
 
 
 async def test_send_opens_a_link_by_the_addresses_known(bind, befriend) -> None:

@@ -1,8 +1,8 @@
 """One established link: an iroh (QUIC) connection that carries frames, datagrams and bulk streams.
 
 Frames share one long-lived bidirectional stream and are written in batches, because a stream per frame is 13
-times slower. Each frame has a 4-byte length prefix. A bulk stream is a separate QUIC stream that starts with
-a 1-byte length and its kind in UTF-8.
+times slower. Each frame has a 4-byte length prefix, and small batches are compressed (`FrameCompressor`). A
+bulk stream is a separate QUIC stream that starts with a 1-byte length and its kind in UTF-8.
 
 Invariants:
 - A link ends once: by the peer, by an error, or by `close_gracefully`, which first sends the queued frames
@@ -20,6 +20,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import struct
+import zlib
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Coroutine, Iterator
 from typing import Any, Protocol, TypeVar
@@ -71,6 +72,8 @@ CALL_COST_BYTES = 4 * 1024
 """Toward `TURN_BYTES_MAX`, each call counts as this many bytes more than it has moved."""
 TURN_BYTES_MAX = 64 * 1024
 """A stream whose calls never have to wait yields to the event loop after this many bytes."""
+TURN_FRAMES_MAX = 64
+"""The reader yields to the event loop after this many frames, because one read can expand to millions."""
 KIND_BYTES_MAX = 64
 ABORTED = 1
 """The reset code of an aborted stream. Reset codes only serve to distinguish the cases in a trace."""
@@ -80,6 +83,18 @@ FRAMES_MAX = 4096
 QUEUE_BYTES_MAX = 8 * 1024 * 1024
 """Frames for a stalled peer are dropped beyond this limit. Anti-entropy repairs any important loss."""
 LENGTH = struct.Struct("!I")
+BATCH_HEADER = struct.Struct("!H")
+COMPRESSED_FLAG = 0x8000
+"""Marks the header of a compressed batch, whose other bits are its length. No length prefix has this bit."""
+BATCH_BYTES_MAX = 16 * 1024
+"""The most bytes that a compressed batch expands to. Larger batches are sent as they are."""
+WINDOW_BITS = 14
+MEMORY_LEVEL = 4
+"""With these settings, zlib remembers 16 KiB and takes about 100 KiB for both directions of a link."""
+FLUSH_MARKER = b"\x00\x00\xff\xff"
+"""The end of every compressed batch, which is therefore not sent."""
+QUIET_BYTES_MAX = 2048
+"""A link is quiet if it has sent at most this much from one datagram to the next, usually in a second."""
 UNTRUSTED_FRAME_BYTES_MAX = 64 * 1024
 UNTRUSTED_BYTES_MAX = 256 * 1024
 """The total size of all frames that a peer may send on one link before it is accepted."""
@@ -179,6 +194,10 @@ class FrameQueue:
     def __len__(self) -> int:
         return len(self._frames)
 
+    @property
+    def size_bytes(self) -> int:
+        return self._bytes
+
     def put(self, frame: bytes) -> bool:
         """Append `frame`, or return False if the queue is full."""
         if len(self._frames) >= FRAMES_MAX or self._bytes + len(frame) > QUEUE_BYTES_MAX:
@@ -215,31 +234,67 @@ def encode_frames(frames: list[bytes]) -> bytes:
     return b"".join(parts)
 
 
-class FrameTooLongError(Exception):
-    """A frame's length prefix exceeds the size limit."""
+class FrameCompressor:
+    """Compresses each batch of frames against the earlier ones on its link.
+
+    Periodic messages hardly change, so the lease renewal of one more volume adds only a few bytes.
+
+    The sizes of compressed data can reveal a secret in them (the CRIME attack). Frames carry keys and
+    secrets only in encrypted form, and a link compresses nothing until the membership handshake has ended.
+
+    Source: WebSocket's permessage-deflate with context takeover (RFC 7692).
+    """
+
+    def __init__(self) -> None:
+        self._deflate = zlib.compressobj(wbits=-WINDOW_BITS, memLevel=MEMORY_LEVEL)
+
+    def compress(self, batch: bytes) -> bytes:
+        """Return what to send in place of `batch`, which is a result of `encode_frames`."""
+        if len(batch) > BATCH_BYTES_MAX:
+            return batch
+        flushed = self._deflate.compress(batch) + self._deflate.flush(zlib.Z_SYNC_FLUSH)
+        body = flushed.removesuffix(FLUSH_MARKER)
+        return BATCH_HEADER.pack(COMPRESSED_FLAG | len(body)) + body
+
+
+class MalformedFrameError(Exception):
+    """A frame exceeds the size limit, or a compressed batch is invalid."""
 
 
 class FrameSplitter:
-    """Splits a byte stream into length-prefixed frames, buffering at most one frame plus one read."""
+    """Splits a byte stream into length-prefixed frames, buffering at most one frame plus one read.
 
-    __slots__ = ("_buffer",)
+    With `decompresses`, the stream may also contain the batches of one `FrameCompressor`.
+    """
 
-    def __init__(self) -> None:
+    __slots__ = ("_buffer", "_inflate")
+
+    def __init__(self, *, decompresses: bool = False) -> None:
         self._buffer = bytearray()
+        self._inflate = zlib.decompressobj(-WINDOW_BITS) if decompresses else None
 
     def feed(self, data: bytes, frame_bytes_max: int) -> Iterator[bytes]:
         """Add `data` to the buffer and yield each complete frame. The caller must exhaust the iterator.
 
         Raises:
-            FrameTooLongError: A length prefix exceeds `frame_bytes_max`. Earlier frames are yielded first.
+            MalformedFrameError: A length prefix exceeds `frame_bytes_max`, or a compressed batch is invalid.
+                Earlier frames are yielded first.
         """
         buffer = self._buffer
         buffer += data
         start = 0
         while len(buffer) - start >= LENGTH.size:
+            (header,) = BATCH_HEADER.unpack_from(buffer, start)
+            if header & COMPRESSED_FLAG:
+                end = start + BATCH_HEADER.size + header - COMPRESSED_FLAG
+                if self._inflate is not None and len(buffer) < end:
+                    break
+                yield from self._expand(buffer[start + BATCH_HEADER.size : end], frame_bytes_max)
+                start = end
+                continue
             (length,) = LENGTH.unpack_from(buffer, start)
             if length > frame_bytes_max:
-                raise FrameTooLongError(f"a frame of {length} bytes exceeds the size limit")
+                raise MalformedFrameError(f"a frame of {length} bytes exceeds the size limit")
             end = start + LENGTH.size + length
             if len(buffer) < end:
                 break
@@ -247,6 +302,20 @@ class FrameSplitter:
             start = end
         if start:
             del buffer[:start]
+
+    def _expand(self, body: bytearray, frame_bytes_max: int) -> Iterator[bytes]:
+        if self._inflate is None:
+            raise MalformedFrameError("a compressed batch is not allowed here")
+        try:
+            batch = self._inflate.decompress(body + FLUSH_MARKER, BATCH_BYTES_MAX + 1)
+        except zlib.error as error:
+            raise MalformedFrameError(f"a batch cannot be decompressed: {error}") from None
+        if not 0 < len(batch) <= BATCH_BYTES_MAX:
+            raise MalformedFrameError("a compressed batch is empty or exceeds the size limit")
+        splitter = FrameSplitter()
+        yield from splitter.feed(batch, frame_bytes_max)
+        if splitter._buffer:
+            raise MalformedFrameError("a compressed batch ends within a frame")
 
 
 # -- streams -------------------------------------------------------------------------------------------------
@@ -473,6 +542,11 @@ class IrohLink:
         self._owner = owner
         self._counters = counters
         self._wake = asyncio.Event()
+        self._is_writer_idle = False
+        self._held_datagram: bytes | None = None
+        """The datagram that waits for the writer, which runs in the next turn of the event loop."""
+        self._sent_bytes = 0
+        """How much the connection had sent when the writer last took a datagram."""
         self._closing = False
         self._slots: dict[str, asyncio.Semaphore] = {}
         self._waiters: Counter[str] = Counter()
@@ -502,7 +576,27 @@ class IrohLink:
         self._wake.set()
 
     def send_datagram(self, frame: bytes) -> bool:
-        """Send `frame` as a datagram now. Return False if it is too large or the connection is closing."""
+        """Send `frame` without waiting for earlier frames, or return False if the caller must queue it.
+
+        On a quiet link, it joins the frames that are queued in the same turn of the event loop, which saves
+        a packet and its acknowledgment. A frame that is too large for a datagram goes on the frame stream.
+        """
+        if not self._is_writer_idle or self._held_datagram is not None:
+            return self._send_datagram_now(frame)
+        self._held_datagram = frame
+        self._wake.set()
+        return True
+
+    def _release_datagram(self, frame: bytes) -> None:
+        sent_bytes = self._connection.stats().udp_tx_bytes
+        # On a busy link, the frame stream may be waiting for a large frame or for a retransmission.
+        is_quiet = sent_bytes - self._sent_bytes + self._queue.size_bytes <= QUIET_BYTES_MAX
+        self._sent_bytes = sent_bytes
+        joins_frames = is_quiet and len(self._queue) > 0
+        if (joins_frames or not self._send_datagram_now(frame)) and not self._queue.put(frame):
+            self._counters.count_drop("queue_full")
+
+    def _send_datagram_now(self, frame: bytes) -> bool:
         size_max = self._connection.max_datagram_size()
         if size_max is None or len(frame) > size_max:
             return False
@@ -672,24 +766,31 @@ class IrohLink:
         # Frames take priority over bulk data, so that a heartbeat never waits behind an object transfer.
         await sending.set_priority(1)
         calls = iroh_calls.DirectStreamCalls()
+        compressor = FrameCompressor()
         while True:
             self._wake.clear()
+            if self._held_datagram is not None:
+                self._release_datagram(self._held_datagram)
+                self._held_datagram = None
             frames = [] if self.peer_finished else self._queue.take(WRITE_BYTES_MAX)
             if frames:
-                await calls.write(sending, encode_frames(frames))
+                batch = encode_frames(frames)
+                await calls.write(sending, compressor.compress(batch) if self.accepted else batch)
                 self._counters.frames_out += len(frames)
                 self._counters.bytes_out += sum(map(len, frames))
                 self.used_at = asyncio.get_running_loop().time()
             elif self._closing:
                 break
             else:
+                self._is_writer_idle = True
                 await self._wake.wait()
+                self._is_writer_idle = False
         await sending.finish()
         # Closing before the peer has acknowledged everything would lose it.
         await sending.stopped()
 
     async def _read_frames(self, receiving: iroh.RecvStream) -> None:
-        splitter = FrameSplitter()
+        splitter = FrameSplitter(decompresses=True)
         calls = iroh_calls.DirectStreamCalls()
         while data := await calls.read(receiving, FRAMES_READ_BYTES):
             if not calls.has_waited:
@@ -697,11 +798,13 @@ class IrohLink:
             calls.has_waited = False
             limit = FRAME_BYTES_MAX if self.accepted else UNTRUSTED_FRAME_BYTES_MAX
             try:
-                for frame in splitter.feed(data, limit):
+                for count, frame in enumerate(splitter.feed(data, limit), 1):
+                    if count % TURN_FRAMES_MAX == 0:
+                        await asyncio.sleep(0)
                     if self.closed:
                         return
                     self._deliver_frame(frame, datagram=False)
-            except FrameTooLongError as error:
+            except MalformedFrameError as error:
                 self._counters.count_drop("malformed")
                 self.fail(MALFORMED, f"malformed: {error}")
                 return

@@ -25,7 +25,7 @@ from typing import NamedTuple, Protocol
 from colla.model.ids import KEY_BYTES, NodeId
 from colla.node.links import LinkCounters, LinkError, LinkStream
 from colla.node.links.framing import FrameError
-from colla.node.links.link import FrameSplitter, FrameTooLongError, encode_frames
+from colla.node.links.link import FrameSplitter, MalformedFrameError, encode_frames
 from colla.tasks import race
 
 PAYLOAD_BYTES_MAX = 64 * 1024 - 64
@@ -129,7 +129,7 @@ async def read_packets(stream: LinkStream) -> AsyncIterator[ForwardedPacket]:
     while data := await stream.read(WRITE_BYTES_MAX):
         try:
             records = list(splitter.feed(data, 1 + KEY_BYTES + PAYLOAD_BYTES_MAX))
-        except FrameTooLongError as error:
+        except MalformedFrameError as error:
             raise FrameError(str(error)) from None
         marks = 0
         for count, packet in enumerate(filter(None, map(decode_packet, records)), 1):

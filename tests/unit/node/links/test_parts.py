@@ -23,14 +23,16 @@ from colla.node.links.link import (
     ADDRESS_BYTES_BURST,
     ADDRESS_LINKS_BURST,
     ADDRESS_QUOTAS_MAX,
+    BATCH_BYTES_MAX,
     FRAMES_MAX,
     QUEUE_BYTES_MAX,
     UNTRUSTED_BYTES_MAX,
     AddressQuotas,
+    FrameCompressor,
     FrameQueue,
     FrameSplitter,
-    FrameTooLongError,
     LinkTokenBucket,
+    MalformedFrameError,
     UntrustedAllowance,
     encode_frames,
 )
@@ -192,8 +194,42 @@ def test_frames_survive_arbitrary_splitting(frames: list[bytes], cuts: list[int]
     assert got == frames
 
 
+@given(st.lists(st.tuples(st.binary(max_size=300), st.integers(1, 99), st.booleans())), st.integers(1, 400))
+def test_compressed_and_plain_batches_mix(batches: list[tuple[bytes, int, bool]], read_bytes: int) -> None:
+    compressor = FrameCompressor()
+    reader = FrameSplitter(decompresses=True)
+    for frame, count, is_compressed in batches:
+        plain = encode_frames([frame] * count)
+        data = compressor.compress(plain) if is_compressed else plain
+        reads = [data[start : start + read_bytes] for start in range(0, len(data), read_bytes)]
+        assert [got for read in reads for got in reader.feed(read, 300)] == [frame] * count
+
+
+@pytest.mark.parametrize(
+    ("batch", "reason"),
+    [
+        (bytes(BATCH_BYTES_MAX + 4), "batch is empty or exceeds"),
+        (encode_frames([bytes(301)]), "frame of 301 bytes"),
+        (encode_frames([b"whole"])[:-1], "ends within a frame"),
+        (FrameCompressor().compress(encode_frames([b"inner"])), "not allowed"),
+    ],
+    ids=["bomb", "long frame", "truncated", "nested"],
+)
+def test_hostile_compressed_batch_is_rejected(batch: bytes, reason: str, monkeypatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr("colla.node.links.link.BATCH_BYTES_MAX", len(batch))
+        data = FrameCompressor().compress(batch)
+    with pytest.raises(MalformedFrameError, match=reason):
+        list(FrameSplitter(decompresses=True).feed(data, 300))
+
+
+def test_corrupt_compressed_batch_is_rejected() -> None:
+    with pytest.raises(MalformedFrameError, match="cannot be decompressed"):
+        list(FrameSplitter(decompresses=True).feed(b"\x80\x02\xff\xff", 300))
+
+
 def test_oversized_frame_is_rejected_from_length_prefix() -> None:
-    with pytest.raises(FrameTooLongError):
+    with pytest.raises(MalformedFrameError):
         list(FrameSplitter().feed((301).to_bytes(4, "big"), 300))
     assert list(FrameSplitter().feed((300).to_bytes(4, "big"), 300)) == []
 
