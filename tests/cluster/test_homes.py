@@ -12,12 +12,14 @@ import os
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import aiohttp
 import pytest
 from homes import Home, HomeInternet, HomeKind, open_internet
 from public_relay import RelayFault
 from waiting import LoadAwareDeadline, eventually
 
 from colla.core.members.admission import NO_RESPONSE
+from colla.core.presence.last_seen import PHASE_TEXTS
 from colla.model.service import VolumeSpec
 
 pytestmark = [pytest.mark.cluster, pytest.mark.nat]
@@ -26,6 +28,7 @@ CLOSED_HOMES = (HomeKind.CLOSED, HomeKind.CLOSED, HomeKind.CARRIER_NAT)
 HEALING_S_MAX = 60.0
 WRITE_PAUSE_S = 0.25
 UPLOAD_BYTES = 10_000_000
+SLOW_UPLOAD_BYTES = 4_000_000
 UPLINK_BITS_PER_S = 10_000_000
 OBSERVED_S = 35.0
 """How long an absence of failures is observed. iroh gives up a silent relayed path after 30 s."""
@@ -102,6 +105,12 @@ async def expect_no_interruption(internet: HomeInternet, duration_s: float = OBS
             assert await internet.write(node), f"a write failed at {node.name}"
             assert set((await internet.list_paths(node)).values()) == {"direct"}
         await asyncio.sleep(WRITE_PAUSE_S)
+
+
+def list_suspicions(internet: HomeInternet) -> list[str]:
+    """Return the log lines in which a node has taken another one for offline."""
+    logs = "".join((node.home / "test.log").read_text() for node in internet.nodes)
+    return [line for line in logs.splitlines() if any(text in line for text in PHASE_TEXTS.values())]
 
 
 async def measure_relayed_upload(internet: HomeInternet) -> int:
@@ -253,6 +262,27 @@ async def test_symmetric_nat_and_blocked_udp_take_part_through_the_relays(intern
             other.start()
             relay.stop()
             await expect_healing(internet, f"the failure of {relay.url}", "relayed")
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(600)  # The upload crosses a limited connection two or three times.
+async def test_upload_through_slow_relays_makes_no_node_look_offline(internet: HomeInternet) -> None:
+    await internet.start_group(*[HomeKind.UDP_BLOCKED] * 3)
+    await start_wiki(internet)
+    await internet.wait_for_paths("relayed")
+    primary = await internet.wait_for_primary(3)
+    before = list_suspicions(internet)
+    for relay in internet.relays:
+        relay.set_fault(RelayFault.LIMIT)
+
+    upload = base64.b85encode(os.urandom(SLOW_UPLOAD_BYTES))[:SLOW_UPLOAD_BYTES]
+    uploader = internet.running_except(primary)[-1]
+    response = await internet.ask(uploader, "POST", "/", data=upload, timeout=aiohttp.ClientTimeout())
+
+    assert response.status == 200, response.text
+    assert list_suspicions(internet) == before
+    assert await internet.wait_for_primary(3) is primary
+    assert upload.decode() in (await internet.get_until_ok(primary, "/sentences")).text
 
 
 @pytest.mark.nightly

@@ -30,7 +30,7 @@ from typing import Any
 
 import certifi
 import iroh
-from aiohttp import WSMessage
+from aiohttp import WSMessage, WSMsgType
 from aioquic.asyncio import QuicConnectionProtocol, serve
 from aioquic.buffer import encode_uint_var
 from aioquic.quic.configuration import QuicConfiguration
@@ -40,6 +40,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from colla.model.ids import NodeId
+from colla.node.links.link import LinkTokenBucket
 from colla.node.links.relays import PING, PING_BYTES, RelayServer, _RelaySession
 
 IROH_LIBRARY = Path(iroh.__file__).with_name("libiroh_ffi.so")
@@ -53,6 +54,10 @@ OBSERVED_ADDRESS_FRAMES = {4: 0x9F81A6, 6: 0x9F81A7}
 OBSERVED_ADDRESS_BYTES_MAX = 32
 DELAY_S = 4.0
 REPLAY_DELAYS_S = (0.0, 0.5, 5.0)
+LIMIT_BYTES_PER_S = 40_000
+LIMIT_BURST_BYTES = 500_000
+"""The limit begins in the middle of a transfer, when QUIC is at full speed."""
+LIMIT_REFILL_S = 0.1
 
 
 class RelayFault(enum.StrEnum):
@@ -63,6 +68,8 @@ class RelayFault(enum.StrEnum):
     DELAY = "delay"
     REPLAY = "replay"
     """Deliver the packet, and repeat it several times, also to the other clients and to its sender."""
+    LIMIT = "limit"
+    """Stop reading from a client that exceeds `LIMIT_BYTES_PER_S`, and drop nothing, like iroh's relay."""
 
 
 class RelayAuthority:
@@ -223,6 +230,22 @@ class _FaultyRelayServer(RelayServer):
         loop = asyncio.get_running_loop()
         await loop.create_server(self._runner.server, None, 443, ssl=context)
         await loop.create_server(self._runner.server, "::", 80)
+
+    async def _read(self, client: _RelaySession) -> None:
+        receive = client.socket.receive
+        clock = asyncio.get_running_loop().time
+        bucket = LinkTokenBucket(LIMIT_BURST_BYTES, LIMIT_BYTES_PER_S, clock())
+
+        async def receive_within_limit(**options: Any) -> WSMessage:
+            message = await receive(**options)
+            while self.fault is RelayFault.LIMIT and message.type is WSMsgType.BINARY:
+                if bucket.take(len(message.data), clock()):
+                    break
+                await asyncio.sleep(LIMIT_REFILL_S)
+            return message
+
+        client.socket.receive = receive_within_limit
+        await super()._read(client)
 
     def deliver(self, to: NodeId, source: NodeId, packets: bytes, *, is_batch: bool) -> bool:
         deliver = partial(super().deliver, is_batch=is_batch)

@@ -5,6 +5,7 @@ because there one relay that is down blocks the packets for all others, and a re
 
 Invariants:
 - `send` never waits. A relay that is slow or down loses only its own packets.
+- Packets do not wait long for a slow relay, because `RelayWindow` drops those that would.
 - The URL is checked with `resolve_public_relay` before each attempt, and no redirect is followed.
 
 Source: `iroh-relay/src/client.rs` and `iroh-relay/src/protos/handshake.rs`.
@@ -18,7 +19,6 @@ import functools
 import logging
 import os
 import random
-import socket
 from collections.abc import Callable
 from math import inf
 
@@ -30,6 +30,8 @@ from colla.model.ids import KEY_BYTES, NodeId
 from colla.model.keys import SIGNATURE_BYTES, SecretKey
 from colla.node.links import LinkError
 from colla.node.links.addresses import resolve_public_relay
+from colla.node.links.packet_streams import ForwardedPacket, PacketKind
+from colla.node.links.relay_window import RelayWindow
 from colla.node.links.relays import (
     CHALLENGE_BYTES,
     CHALLENGE_CONTEXT,
@@ -66,11 +68,6 @@ QUIET_S = 20.0
 PONG_TIMEOUT_S = 5.0
 CLOSE_TIMEOUT_S = 0.1
 QUEUE_BYTES_MAX = 256 * 1024
-UNSENT_BYTES_MAX = 64 * 1024
-"""The most that waits in this process and in the kernel, respectively.
-
-QUIC sends faster until packets are lost, so on a slow uplink, heartbeats wait behind all of this.
-"""
 
 PacketHandler = Callable[[NodeId, bytes, bool], None]
 """Receives the other node, the payload, and whether that is a batch of packets."""
@@ -106,14 +103,27 @@ class RelayConnection:
         self._on_changed = on_changed
         self._clock = asyncio.get_running_loop().time
         self._queue = MessageQueue(QUEUE_BYTES_MAX)
+        self._window = RelayWindow()
         self._heard_s = 0.0
         self._is_pinged = False
         self._deadline: asyncio.Timeout | None = None
 
     def send(self, peer: NodeId, payload: bytes, is_batch: bool) -> bool:
-        """Queue packets for `peer`. Return False if they were dropped instead."""
+        """Queue packets for `peer`. Return False if any of them were dropped instead."""
+        if not self.is_connected:
+            return False
+        if not self._window.has_room(peer, len(payload)):
+            if not is_batch:
+                return False
+            # QUIC puts heartbeats and other urgent data into the first packets of a batch.
+            packets = ForwardedPacket(PacketKind.BATCH, peer, payload).split()
+            return all(self.send(peer, packet.payload, is_batch=False) for packet in packets)
         kind = CLIENT_BATCH if is_batch else CLIENT_DATAGRAM
-        return self.is_connected and self._queue.put(bytes((kind,)) + peer + payload)
+        if not self._queue.put(bytes((kind,)) + peer + payload):
+            return False
+        if (ping := self._window.on_written(peer, len(payload), self._clock())) is not None:
+            self._queue.put(bytes((PING,)) + ping)
+        return True
 
     def ping_if_quiet(self, quiet_s: float = QUIET_S) -> None:
         """Ping the relay if it has been quiet for so long, and reconnect unless it answers soon.
@@ -158,7 +168,7 @@ class RelayConnection:
                 )
                 stack.push_async_callback(_close, websocket)
                 await self._authenticate(websocket)
-            _limit_unsent_bytes(websocket)
+            self._window = RelayWindow()
             self._queue = MessageQueue(QUEUE_BYTES_MAX)
             scope = await stack.enter_async_context(TaskScope())
             scope.spawn_linked(self._queue.send_loop(websocket.send_bytes))
@@ -190,6 +200,8 @@ class RelayConnection:
         if kind in (RELAYED_DATAGRAM, RELAYED_BATCH) and len(message) > 2 + KEY_BYTES:
             source = NodeId(message[1 : 1 + KEY_BYTES])
             self._on_packet(source, message[1 + KEY_BYTES :], kind == RELAYED_BATCH)
+        elif kind == PONG and len(message) == 1 + PING_BYTES:
+            self._window.on_pong(message[1:], self._heard_s)
         elif kind == PING and len(message) == 1 + PING_BYTES:
             self._queue.put(bytes((PONG,)) + message[1:])
 
@@ -210,15 +222,6 @@ async def _close(websocket: aiohttp.ClientWebSocketResponse) -> None:
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(CLOSE_TIMEOUT_S):
             await websocket.close()
-
-
-def _limit_unsent_bytes(websocket: aiohttp.ClientWebSocketResponse) -> None:
-    """Keep the kernel from buffering seconds of data, where the system has an option for that."""
-    option = getattr(socket, "TCP_NOTSENT_LOWAT", None)
-    connection = websocket.get_extra_info("socket")
-    if option is not None and connection is not None:
-        with contextlib.suppress(OSError):  # Some kernels lack the option, which only costs latency.
-            connection.setsockopt(socket.IPPROTO_TCP, option, UNSENT_BYTES_MAX)
 
 
 async def _refuse_redirect(
