@@ -6,7 +6,7 @@ iroh then keeps its last connection to a relay open, whose keep-alives preserve 
 
 Invariants:
 - A pause and its end take no valid address away from iroh, so hole punching never waits for an answer.
-- There is no pause while no public address is known.
+- There is no pause while no public address is known. On a network with IPv4, that must be an IPv4 address.
 
 Source: `DirectAddrUpdateState` in `iroh/src/socket.rs`, and `iroh/src/net_report.rs`.
 """
@@ -125,10 +125,17 @@ class AddressDiscovery:
                     await self._remember(())
                     # iroh drops them in the background, and a pause must not take them for new answers.
                     self._doubted_s = self._clock()
-            elif quiet_s >= PAUSE_AFTER_S and any(map(is_public_ip, host_names(self.list_all()))):
+            elif quiet_s >= PAUSE_AFTER_S and self._knows_public_address():
                 self._paused_with = self.list_all()
                 await self._remember(tuple(self.list_discovered()))
                 self._clear_relay_map()
+
+    def _knows_public_address(self) -> bool:
+        _, virtual = local_ips()
+        ips = [ip for ip in host_names(self.list_all()) if ip not in virtual]
+        # A router's IPv4 can come up long after its IPv6, and no connection is disturbed when it does.
+        ipv4 = [ip for ip in ips if ":" not in ip]
+        return any(map(is_public_ip, ipv4 or ips))
 
     async def _ask(self) -> None:
         self._doubted_s = self._clock()

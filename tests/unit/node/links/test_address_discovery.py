@@ -12,6 +12,7 @@ from colla.node.links.address_discovery import PAUSE_S_MAX, AddressDiscovery, ma
 
 OLD = "192.88.99.7:4242"
 NEW = "192.88.99.8:4242"
+IPV6 = "[2a00:1::2]:4242"
 
 
 class DiscoveringEndpoint:
@@ -78,6 +79,25 @@ async def test_discovery_continues_while_no_relay_answers(paused: DiscoveringEnd
     await paused.discovery.resume()
     await paused.run_for(600)
     assert paused.is_asking and not paused.discovery.list_discovered()
+
+
+async def test_ipv6_address_starts_no_pause_while_ipv4_is_still_down(paused: DiscoveringEndpoint) -> None:
+    paused.answer = []
+    paused.local.append(IPV6)
+    await paused.run_for(120)
+    paused.answer = [NEW]
+    await paused.run_for(60)
+    assert not paused.is_asking and NEW in paused.discovery.list_discovered()
+
+
+async def test_node_with_ipv4_only_for_its_containers_pauses(
+    paused: DiscoveringEndpoint, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("colla.node.links.address_discovery.local_ips", lambda: ((), ("172.17.0.1",)))
+    paused.answer = []
+    paused.local = [IPV6, "172.17.0.1:4242"]
+    await paused.run_for(60)
+    assert not paused.is_asking
 
 
 async def test_address_that_a_candidate_has_hidden_is_discovered_again(paused: DiscoveringEndpoint) -> None:
