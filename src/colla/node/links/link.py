@@ -88,6 +88,8 @@ COMPRESSED_FLAG = 0x8000
 """Marks the header of a compressed batch, whose other bits are its length. No length prefix has this bit."""
 BATCH_BYTES_MAX = 16 * 1024
 """The most bytes that a compressed batch expands to. Larger batches are sent as they are."""
+BATCH_OVERHEAD_BYTES_MAX = 32
+"""Deflate adds far less to a batch than its own size plus this much."""
 WINDOW_BITS = 14
 MEMORY_LEVEL = 4
 """With these settings, zlib remembers 16 KiB and takes about 100 KiB for both directions of a link."""
@@ -312,6 +314,9 @@ class FrameSplitter:
             raise MalformedFrameError(f"a batch cannot be decompressed: {error}") from None
         if not 0 < len(batch) <= BATCH_BYTES_MAX:
             raise MalformedFrameError("a compressed batch is empty or exceeds the size limit")
+        if len(body) > 2 * len(batch) + BATCH_OVERHEAD_BYTES_MAX:
+            # The limits on untrusted peers count the frames, so padding would evade them.
+            raise MalformedFrameError("a compressed batch is much larger than its content")
         splitter = FrameSplitter()
         yield from splitter.feed(batch, frame_bytes_max)
         if splitter._buffer:

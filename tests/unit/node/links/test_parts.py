@@ -24,6 +24,9 @@ from colla.node.links.link import (
     ADDRESS_LINKS_BURST,
     ADDRESS_QUOTAS_MAX,
     BATCH_BYTES_MAX,
+    BATCH_HEADER,
+    COMPRESSED_FLAG,
+    FLUSH_MARKER,
     FRAMES_MAX,
     QUEUE_BYTES_MAX,
     UNTRUSTED_BYTES_MAX,
@@ -220,6 +223,14 @@ def test_hostile_compressed_batch_is_rejected(batch: bytes, reason: str, monkeyp
         patch.setattr("colla.node.links.link.BATCH_BYTES_MAX", len(batch))
         data = FrameCompressor().compress(batch)
     with pytest.raises(MalformedFrameError, match=reason):
+        list(FrameSplitter(decompresses=True).feed(data, 300))
+
+
+def test_padded_compressed_batch_is_rejected() -> None:
+    empty_block = b"\x00" + FLUSH_MARKER
+    body = 6000 * empty_block + FrameCompressor().compress(encode_frames([b"x"]))[BATCH_HEADER.size :]
+    data = BATCH_HEADER.pack(COMPRESSED_FLAG | len(body)) + body
+    with pytest.raises(MalformedFrameError, match="larger than its content"):
         list(FrameSplitter(decompresses=True).feed(data, 300))
 
 
