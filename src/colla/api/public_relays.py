@@ -14,6 +14,7 @@ class PublicRelaysInfo(msgspec.Struct, frozen=True):
 
     Attributes:
         relays: The group's list: URLs, the single word `default` for iroh's own relays, or nothing.
+            A URL may end with `?token=` and an access token, which responses show as `***`.
         state: `on` if this node uses the list, `refused` if its owner does not allow that, and `group_off` if
             the list is empty. `default_off` means that `--no-lan` or an environment variable has turned the
             default relays off on this node.

@@ -11,6 +11,7 @@ from colla.api.public_relays import PublicRelaysInfo
 from colla.cli.command import report_group_change
 from colla.cli.context import CommandContext
 from colla.cli.output import CommandOutput
+from colla.model.relays import hide_relay_token
 
 DEFAULT_OPERATOR = "the company n0"
 WHAT_A_RELAY_LEARNS = (
@@ -41,7 +42,8 @@ def ask_node_relays(
         return answer
     if not relays:
         return True
-    which = f"which {DEFAULT_OPERATOR} runs" if relays == ("default",) else f"namely {', '.join(relays)}"
+    listed = ", ".join(map(hide_relay_token, relays))
+    which = f"which {DEFAULT_OPERATOR} runs" if relays == ("default",) else f"namely {listed}"
     out.note(f"The group's nodes find each other through public relays, {which}. {WHAT_A_RELAY_LEARNS}")
     if may_ask:
         return out.ask_yes_no("May this node use them?", default=True)
@@ -72,6 +74,7 @@ async def configure_relays(
         colla group relays
         colla group relays off
         colla group relays https://relay.example.org
+        colla group relays 'https://relay.example.org?token=TOKEN'
         colla group relays --refuse
     """
     chosen = None

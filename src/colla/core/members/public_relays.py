@@ -38,7 +38,7 @@ RELAYS_KEY = RecordKey("public_relays", b"")
 RelayList: TypeAlias = Annotated[
     tuple[Annotated[str, Meta(max_length=RELAY_URL_CHARS_MAX)], ...], Meta(max_length=PUBLIC_RELAYS_MAX)
 ]
-"""The URLs of public relays, `DEFAULT_RELAYS`, or nothing."""
+"""The URLs of public relays with their access tokens, `DEFAULT_RELAYS`, or nothing."""
 
 
 class PublicRelaysBody(msgspec.Struct, frozen=True):

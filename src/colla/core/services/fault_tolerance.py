@@ -28,6 +28,7 @@ from colla.core.volumes.placement import describe_candidate
 from colla.model.contribution import LAN_ADDRESS, AgentKind, Contribution, PolicyRefusal
 from colla.model.ids import NodeId, ServiceId
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
+from colla.model.relays import RelayProblem
 from colla.model.runtimes import find_missing_runtimes, format_missing_runtimes
 from colla.model.service import Service
 from colla.model.service_state import ServiceState
@@ -93,6 +94,7 @@ class GroupObservation(msgspec.Struct, frozen=True):
         domains: For each service, the domains in which it has a host name or a port.
         offline_causes: Why this node cannot reach each offline node, if it has looked into that.
         states: The state of each active service.
+        relay_failures: Why this node cannot use each public relay that is not connected.
     """
 
     reports: Mapping[NodeId, ReadinessReport]
@@ -101,6 +103,7 @@ class GroupObservation(msgspec.Struct, frozen=True):
     domains: Mapping[ServiceId, tuple[DomainAccess, ...]] = {}
     offline_causes: Mapping[NodeId, OfflineCause] = {}
     states: Mapping[ServiceId, ServiceState] = {}
+    relay_failures: tuple[RelayProblem, ...] = ()
 
 
 class ServiceForecast(msgspec.Struct, frozen=True):

@@ -17,6 +17,7 @@ from colla.core.members.join_tokens import (
     encode_join_token,
 )
 from colla.model.findings import Finding
+from colla.model.relays import RelayProblemKind
 from colla.node.api.routes import NodeComponents
 from colla.node.links import RelayState
 from colla.node.links.addresses import (
@@ -26,7 +27,13 @@ from colla.node.links.addresses import (
     is_public_ip,
 )
 from colla.node.links.relay_policy import find_group_relays, find_public_relays
-from colla.node.monitoring.connectivity import JOIN_ADVICE, SilenceFacts, diagnose_silence
+from colla.node.monitoring.connectivity import (
+    JOIN_ADVICE,
+    SilenceFacts,
+    check_relay_warnings,
+    describe_relay_outage,
+    diagnose_silence,
+)
 
 ADVISE_AFTER_S = 10.0
 """A dial that can succeed, directly or through a relay, has succeeded within this time."""
@@ -80,8 +87,9 @@ def check_invite_connectivity(node: NodeComponents) -> tuple[Finding, ...]:
         cause = "This node refuses public relays."
         hint = f"Invite from another node, run `colla group relays --allow`, or {open_port}."
     elif state == "on":
-        cause = "No public relay has answered."
-        hint = "The invite works elsewhere once one does. `colla doctor` shows the state of the connection."
+        outage, _ = describe_relay_outage(node.links.describe_network().relay_failures)
+        cause = f"{outage}."
+        hint = "The invite works elsewhere once one is connected. `colla doctor` shows what is wrong."
     else:
         cause = "The default public relays are turned off on this node."
         hint = f"Invite from another node, or {open_port}."
@@ -105,6 +113,8 @@ def advise_joiner(node: NodeComponents) -> str:
         return ""
     state = find_public_relays(node.core, settings).state
     network = node.links.describe_network()
+    if any(warning.kind is RelayProblemKind.DISPLACED for warning in network.relay_warnings):
+        return " ".join(map(str, check_relay_warnings(network)))
     if state == "on" and network.relay_state in (RelayState.UNUSED, RelayState.CONNECTING):
         return ""
     # Many homes use the same private addresses, so those say little if a relay could lead to another home.
@@ -114,6 +124,9 @@ def advise_joiner(node: NodeComponents) -> str:
     cause = diagnose_silence(
         SilenceFacts(network, is_cut_off=True, was_on_lan=is_local, uses_public_relay=False)
     )
+    if cause == "no_relay":
+        outage, hint = describe_relay_outage(network.relay_failures)
+        return f"{outage}. {hint} If the group's list has changed, ask for a new invite."
     if cause in JOIN_ADVICE:
         return JOIN_ADVICE[cause]
     if state == "on":

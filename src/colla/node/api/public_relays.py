@@ -10,8 +10,11 @@ from colla.core.members.public_relays import DEFAULT_RELAYS, SetPublicRelays
 from colla.core.node import Core
 from colla.model.errors import CollaError
 from colla.model.record import Record
+from colla.model.relays import hide_relay_token, split_relay_token
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, NodeComponents, RouteTable
-from colla.node.links.addresses import normalize_relay_url, resolve_public_relay
+from colla.node.links import RelayError
+from colla.node.links.addresses import normalize_relay_entry, resolve_public_relay
+from colla.node.links.relay_connection import read_built_in_relays
 from colla.node.links.relay_policy import find_group_relays, find_public_relays
 
 routes = RouteTable()
@@ -38,24 +41,31 @@ async def _change_public_relays(call: ApiCall[PublicRelaysRequest]) -> PublicRel
 def _describe_relays(node: NodeComponents, copies: int = 0) -> PublicRelaysInfo:
     settings = node.settings.current
     usable = find_public_relays(node.core, settings)
-    return PublicRelaysInfo(find_group_relays(node.core, settings), usable.state, usable.urls, copies)
+    listed = tuple(map(hide_relay_token, find_group_relays(node.core, settings)))
+    return PublicRelaysInfo(listed, usable.state, tuple(map(hide_relay_token, usable.urls)), copies)
 
 
 async def _check_relays(relays: tuple[str, ...]) -> tuple[str, ...]:
     """Return the list with normalized URLs. Raises `bad_relay` for one that no node would dial."""
     if relays == DEFAULT_RELAYS:
         return relays
-    urls: dict[str, None] = {}
+    entries: dict[str, str] = {}
     for text in relays:
-        url = normalize_relay_url(text)
-        if url is None:
-            hint = "Give `default`, `off`, or only URLs such as https://relay.example.org."
-            raise CollaError("bad_relay", f"{text!r} is not the URL of a relay.", hint)
-        if await resolve_public_relay(url) is None:
+        entry = normalize_relay_entry(text)
+        if entry is None:
+            hint = (
+                "Give `default`, `off`, or only URLs such as https://relay.example.org. An HTTPS URL may end "
+                "with ?token= and an access token of letters, digits and the characters ._~+/=-"
+            )
+            raise CollaError("bad_relay", f"{hide_relay_token(text)!r} is not the URL of a relay.", hint)
+        url, _ = split_relay_token(entry)
+        try:
+            await resolve_public_relay(url, is_built_in=url in read_built_in_relays())
+        except RelayError as error:
             hint = "Check the name, and that this node has Internet access."
-            raise CollaError("bad_relay", f"{url} does not lead to a public address.", hint)
-        urls[url] = None
-    return tuple(urls)
+            raise CollaError("bad_relay", f"{url} {error.kind.value}.", hint) from None
+        entries[url] = entry
+    return tuple(entries.values())
 
 
 async def sign_initial_relays(call: ApiCall[Any]) -> None:
@@ -72,5 +82,5 @@ def relay_audit_entries(core: Core) -> Iterator[tuple[Record, str, str]]:
     author = core.membership.author_of(record) if record else None
     # The founder's answer has no time, and is no change.
     if record and author and record.stamp.wall_ms:
-        relays = ", ".join(core.public_relays.find_relays() or ("off",))
+        relays = ", ".join(map(hide_relay_token, core.public_relays.find_relays() or ("off",)))
         yield record, "relays_changed", f"{core.member_name(author.member)} set the public relays to {relays}"

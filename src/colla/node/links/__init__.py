@@ -19,6 +19,7 @@ from typing import Protocol
 import msgspec
 
 from colla.model.ids import NodeId
+from colla.model.relays import RelayProblem, RelayProblemKind
 
 FRAME_BYTES_MAX = 256 * 1024
 """The maximum frame size. Larger frames are never sent, and a peer that sends one is disconnected."""
@@ -35,6 +36,18 @@ class LinkError(ConnectionError):
 
     The message gives the reason.
     """
+
+
+class RelayError(Exception):
+    """A relay cannot be used. `reason` is untrusted text, which may repeat the access token.
+
+    It is no `OSError`, because aiohttp would replace that with an error of its own.
+    """
+
+    def __init__(self, kind: RelayProblemKind, reason: str = "") -> None:
+        super().__init__(f"the relay {kind.value}")
+        self.kind = kind
+        self.reason = reason
 
 
 class PathInfo(msgspec.Struct, frozen=True):
@@ -97,6 +110,8 @@ class NetworkFacts(msgspec.Struct, frozen=True):
         public_relays: The URLs of the public relays that this node uses.
         home_relay: The first of them that answers, or "".
         nat: What the public relays observe. It needs answers from two of them.
+        relay_failures: Why the last attempt failed, for each relay that is not connected.
+        relay_warnings: What the relays have lately reported while they were connected.
     """
 
     has_route: bool = True
@@ -105,6 +120,8 @@ class NetworkFacts(msgspec.Struct, frozen=True):
     home_relay: str = ""
     udp: UdpState = UdpState.UNKNOWN
     nat: NatKind = NatKind.UNKNOWN
+    relay_failures: tuple[RelayProblem, ...] = ()
+    relay_warnings: tuple[RelayProblem, ...] = ()
 
 
 class LinkCounters(msgspec.Struct):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ipaddress
+import re
 import socket
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -19,7 +20,8 @@ import msgspec
 import psutil
 
 from colla.http.destinations import are_external
-from colla.node.links import RELAY_PREFIX
+from colla.model.relays import TOKEN_SEPARATOR, RelayProblemKind, split_relay_token
+from colla.node.links import RELAY_PREFIX, RelayError
 from colla.platforms.interfaces import read_interface_states
 
 ADDRESSES_MAX = 32
@@ -29,6 +31,10 @@ RESOLVE_TIMEOUT_S = 2.0
 """The timeout for resolving one DNS name. Dialing numeric addresses never waits for DNS."""
 PRIVATE_NETWORKS = tuple(map(ipaddress.ip_network, ("192.168.0.0/16", "10.0.0.0/8", "172.16.0.0/12")))
 """The RFC 1918 ranges, with the most common one for home networks first."""
+FAKE_IP_NETWORK = ipaddress.ip_network("198.18.0.0/15")
+"""Proxies such as Clash answer every name with one of these addresses, and then connect to the name."""
+RELAY_TOKEN = re.compile(r"[A-Za-z0-9._~+/=-]+")
+"""The characters of a bearer token. Source: RFC 6750, section 2.1."""
 VIRTUAL_INTERFACES = (
     "br-",
     "cni",
@@ -111,27 +117,48 @@ def normalize_relay_url(text: str) -> str | None:
     return f"{parts.scheme}://{host}/" if port in (None, default_port) else f"{parts.scheme}://{host}:{port}/"
 
 
+def normalize_relay_entry(text: str) -> str | None:
+    """Return `URL` or `URL?token=TOKEN` in canonical form, or None if it is invalid. A token needs HTTPS."""
+    if "?" not in text:
+        return normalize_relay_url(text)
+    address, token = split_relay_token(text.strip())
+    url = normalize_relay_url(address)
+    if url is None or not url.startswith("https:") or not RELAY_TOKEN.fullmatch(token):
+        return None
+    return url + TOKEN_SEPARATOR + token
+
+
 def get_relay_host(url: str) -> str:
     """Return the host of a normalized relay URL, without the final dot that a DNS name may have."""
     return (urlsplit(url).hostname or "").rstrip(".")
 
 
-async def resolve_public_relay(text: str, timeout_s: float = RESOLVE_TIMEOUT_S) -> str | None:
-    """Check the untrusted URL of a relay server, and return the form of it that is safe to connect to.
+async def resolve_public_relay(
+    url: str, timeout_s: float = RESOLVE_TIMEOUT_S, *, is_built_in: bool = False
+) -> str:
+    """Check the untrusted, normalized URL of a relay, and return the form of it that is safe to connect to.
 
-    The result is None if the URL is invalid, its host cannot be resolved, or any of the host's addresses is
-    not public or lies in this node's own networks. For `http`, the host name is replaced by a checked IP
-    address, to prevent DNS rebinding. For `https`, the name is kept because the certificate is issued for it.
+    For `http`, the host name is replaced by a checked IP address, to prevent DNS rebinding. For `https`, the
+    name is kept because the certificate is issued for it.
+
+    Args:
+        is_built_in: Whether iroh names this relay. Only then may a proxy hide its address, because any other
+            name could lead through the proxy to a device on the LAN.
+    Raises:
+        RelayError: The host cannot be resolved, or one of its addresses is not public or lies in this node's
+            own networks.
     """
-    url = normalize_relay_url(text)
-    if url is None:
-        return None
     parts = urlsplit(url)
     found = await resolve(parts.hostname or "", parts.port or 80, timeout_s)
-    if not found or not await are_external(host_names(found)):
-        return None
+    if not found:
+        raise RelayError(RelayProblemKind.UNRESOLVED)
+    ips = host_names(found)
+    if is_built_in and parts.scheme == "https":
+        ips = tuple(ip for ip in ips if ipaddress.ip_address(ip) not in FAKE_IP_NETWORK)
+    if not await are_external(ips):
+        raise RelayError(RelayProblemKind.NOT_PUBLIC)
     # `min` makes all nodes choose the same address. It prefers IPv4, because digits sort before the bracket.
-    return url if parts.scheme == "https" else normalize_relay_url(f"http://{min(found)}")
+    return url if parts.scheme == "https" else f"http://{min(found)}/"
 
 
 _RESOLVER_THREADS = ThreadPoolExecutor(8, "colla-dns")

@@ -728,6 +728,8 @@ class IrohLinks:
             relays.home,
             udp,
             self._reachability.judge_nat(),
+            relays.list_failures(),
+            relays.list_warnings(),
         )
 
     def unreachable_peers(self) -> tuple[NodeId, ...]:
@@ -799,8 +801,9 @@ class IrohLinks:
 
     def set_public_relays(self, urls: Sequence[str]) -> None:
         """Register at the relays with these normalized URLs, look for peers there, and leave all others."""
-        if tuple(urls) != self._relays.public:
-            self._relays.set_public_relays(urls)
+        before = self._relays.public
+        self._relays.set_public_relays(urls)
+        if self._relays.public != before:
             for peer_state in self._peers.values():
                 peer_state.address_added.set()
 

@@ -12,7 +12,7 @@ link to a faster relay.
 
 Invariants:
 - Only the relays given to `set_public_relays` are contacted. A relay can pass on the login challenge of
-  another one, and so take this node's place there.
+  another one, and so take this node's place there until `RelayConnection` has taken it back.
 - A forwarder is preferred to a relay.
 - A hop can forge the sender of a packet, but QUIC authenticates it. A hop under which a link has become
   silent, or whose packets complete no dial, is therefore ranked last for a while.
@@ -40,6 +40,7 @@ import iroh
 from colla.model.errors import CollaError
 from colla.model.ids import KEY_BYTES, NodeId
 from colla.model.keys import SecretKey
+from colla.model.relays import RelayProblem, split_relay_token
 from colla.node.links import RelayState
 from colla.node.links.address_discovery import AddressDiscovery, make_discovery_config
 from colla.node.links.link import LinkTokenBucket
@@ -237,11 +238,24 @@ class RelayClient:
         """Whether there has been time since the last change to connect and to discover the address."""
         return self._clock() - self._changed_s >= CONNECTING_S
 
-    def set_public_relays(self, urls: Sequence[str]) -> None:
-        """Use the public relays at these normalized URLs, in place of the earlier ones."""
-        self.public = tuple(urls)
-        self._changed_s = self._clock()
-        self._update_registrations()
+    def set_public_relays(self, entries: Sequence[str]) -> None:
+        """Use only the relays at these normalized URLs. Of several tokens for one URL, the last counts."""
+        tokens = dict(map(split_relay_token, entries))
+        if tuple(tokens) != self.public:
+            self.public = tuple(tokens)
+            self._changed_s = self._clock()
+            self._update_registrations()
+        for url, registration in self._registrations.items():
+            registration.connection.token = tokens[url]
+
+    def list_failures(self) -> tuple[RelayProblem, ...]:
+        """Return why the last attempt failed, for each relay that is not connected."""
+        return tuple(filter(None, (entry.connection.failure for entry in self._registrations.values())))
+
+    def list_warnings(self) -> tuple[RelayProblem, ...]:
+        """Return what the relays have lately warned of."""
+        connections = (entry.connection for entry in self._registrations.values())
+        return tuple(warning for connection in connections for warning in connection.list_warnings())
 
     def _is_connected(self, url: str) -> bool:
         return url in self._registrations and self._registrations[url].connection.is_connected

@@ -7,6 +7,7 @@ Invariants:
 - `send` never waits. A relay that is slow or down loses only its own packets.
 - Packets do not wait long for a slow relay, because `RelayWindow` drops those that would.
 - The URL is checked with `resolve_public_relay` before each attempt, and no redirect is followed.
+- The access token appears only in a header of the request. What a relay says is sanitized before it is kept.
 
 Source: `iroh-relay/src/client.rs` and `iroh-relay/src/protos/handshake.rs`.
 """
@@ -19,16 +20,20 @@ import functools
 import logging
 import os
 import random
+import re
 from collections.abc import Callable
+from http import HTTPStatus
 from math import inf
 
 import aiohttp
+import iroh
 from blake3 import blake3
 
 from colla.http.trusted_roots import load_trusted_roots
 from colla.model.ids import KEY_BYTES, NodeId
 from colla.model.keys import SIGNATURE_BYTES, SecretKey
-from colla.node.links import LinkError
+from colla.model.relays import HIDDEN_TOKEN, RelayProblem, RelayProblemKind
+from colla.node.links import LinkError, RelayError
 from colla.node.links.addresses import resolve_public_relay
 from colla.node.links.packet_streams import ForwardedPacket, PacketKind
 from colla.node.links.relay_window import RelayWindow
@@ -39,14 +44,19 @@ from colla.node.links.relays import (
     CLIENT_BATCH,
     CLIENT_DATAGRAM,
     CONFIRMED,
+    DENIED,
+    HEALTH,
     MESSAGE_BYTES_MAX,
     PING,
     PING_BYTES,
     PONG,
     PROTOCOLS,
+    RATE_LIMITED,
     RELAYED_BATCH,
     RELAYED_DATAGRAM,
+    SAME_ENDPOINT_CONNECTED,
     SERVER_CHALLENGE,
+    STATUS,
     MessageQueue,
 )
 from colla.tasks import TaskScope
@@ -59,6 +69,14 @@ CONNECT_TIMEOUT_S = 15.0
 """This includes a second lookup of the relay's name."""
 RETRY_FIRST_S = 0.25
 RETRY_S_MAX = 15.0
+DISPLACED_RETRY_S_MAX = 2.0
+"""The longest pause before this node takes its place at a relay back.
+
+A hostile relay can take that place once per login that it gets, by passing on the other relay's challenge.
+"""
+WARNING_S = 600.0
+"""How long a relay's warning is reported. A relay does not say when its rate limit has stopped applying."""
+REASON_CHARS_MAX = 120
 LOG_INTERVAL_S = 3600.0
 """How often the log repeats why a relay cannot be used."""
 STABLE_S = 10.0
@@ -76,11 +94,20 @@ PacketHandler = Callable[[NodeId, bytes, bool], None]
 _load_tls_context = functools.cache(load_trusted_roots)
 
 
+@functools.cache
+def read_built_in_relays() -> tuple[str, ...]:
+    """Return the URLs that are compiled into iroh. No endpoint is involved, so nothing is contacted."""
+    return tuple(sorted(iroh.RelayMode.default_mode().relay_map().urls()))
+
+
 class RelayConnection:
     """Keeps this node registered at one relay while `run` is running.
 
     Attributes:
         is_connected: Whether the relay has admitted this node and still answers.
+        token: The access token for the next attempt, or "". A new one leaves an open connection alone, which
+            may have to carry it to the other nodes.
+        failure: Why the last attempt failed, or None while connected and before the first attempt has ended.
     """
 
     def __init__(
@@ -98,6 +125,9 @@ class RelayConnection:
         """
         self.url = url
         self.is_connected = False
+        self.token = ""
+        self.failure: RelayProblem | None = None
+        self._warned_s: dict[RelayProblemKind, float] = {}
         self._secret = secret
         self._on_packet = on_packet
         self._on_changed = on_changed
@@ -135,33 +165,68 @@ class RelayConnection:
             self._queue.put(bytes((PING,)) + os.urandom(PING_BYTES))
             self._deadline.reschedule(self._clock() + PONG_TIMEOUT_S)
 
+    def list_warnings(self) -> list[RelayProblem]:
+        """Return what the relay has warned of in the last `WARNING_S`, also on earlier connections."""
+        since_s = self._clock() - WARNING_S
+        return [RelayProblem(self.url, kind) for kind, at_s in self._warned_s.items() if at_s > since_s]
+
     async def run(self) -> None:
         """Connect, and reconnect with exponential backoff, until canceled."""
         pause_s = RETRY_FIRST_S
         logged_s = -inf
         while True:
             started_s = self._clock()
+            token = self.token
             try:
-                await self._connect_and_read()
-            except (aiohttp.ClientError, OSError) as error:
-                if self.is_connected or self._clock() - logged_s >= LOG_INTERVAL_S:
+                await self._connect_and_read(token)
+            except (RelayError, aiohttp.ClientError, OSError) as error:
+                failure = self._classify_failure(error, token)
+                is_new = self.failure is None or self.failure.kind is not failure.kind
+                self.failure = failure
+                if is_new or self._clock() - logged_s >= LOG_INTERVAL_S:
                     logged_s = -inf if self.is_connected else self._clock()
-                    logger.info("cannot use the relay %s: %s", self.url, _describe_failure(error))
+                    logger.info("cannot use the relay %s: it %s", self.url, failure.describe())
             finally:
                 was_stable = self.is_connected and self._clock() - started_s >= STABLE_S
                 self._deadline = None
                 self._set_connected(False)
             pause_s = RETRY_FIRST_S if was_stable else min(2 * pause_s, RETRY_S_MAX)
+            if failure.kind is RelayProblemKind.DISPLACED:
+                pause_s = min(pause_s, DISPLACED_RETRY_S_MAX)
+            elif failure.kind is RelayProblemKind.RATE_LIMITED:
+                pause_s = RETRY_S_MAX
             await asyncio.sleep(random.uniform(0.5, 1.0) * pause_s)
 
-    async def _connect_and_read(self) -> None:
-        url = await resolve_public_relay(self.url, LOOKUP_TIMEOUT_S)
-        if url is None:
-            raise LinkError("its name cannot be resolved, or it is not on the public Internet")
+    def _classify_failure(self, error: Exception, token: str) -> RelayProblem:
+        kind = RelayProblemKind.NO_ANSWER
+        if isinstance(error, RelayError):
+            kind = error.kind
+            reason = error.reason
+        elif isinstance(error, aiohttp.ClientConnectorCertificateError):
+            kind = RelayProblemKind.UNTRUSTED_CERTIFICATE
+            reason = getattr(error.certificate_error, "verify_message", "")
+        elif isinstance(error, aiohttp.ClientConnectorDNSError):
+            kind = RelayProblemKind.UNRESOLVED
+            reason = ""
+        elif isinstance(error, aiohttp.ClientResponseError):
+            kind = RelayProblemKind.INCOMPATIBLE
+            reason = ""  # It quotes a part of the response, which could be a part of the token.
+        elif isinstance(error, aiohttp.ClientConnectorError) and not isinstance(
+            error, aiohttp.ClientSSLError
+        ):
+            reason = os.strerror(error.errno) if error.errno else ""
+        else:
+            reason = str(error)
+        return RelayProblem(self.url, kind, _sanitize_reason(reason, token))
+
+    async def _connect_and_read(self, token: str) -> None:
+        is_built_in = self.url in read_built_in_relays()
+        url = await resolve_public_relay(self.url, LOOKUP_TIMEOUT_S, is_built_in=is_built_in)
+        headers = {"Authorization": f"Bearer {token}"} if token else {}
         async with contextlib.AsyncExitStack() as stack:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 tls = await asyncio.to_thread(_load_tls_context) if url.startswith("https:") else True
-                session = aiohttp.ClientSession(middlewares=(_refuse_redirect,))
+                session = aiohttp.ClientSession(headers=headers, middlewares=(_require_upgrade,))
                 await stack.enter_async_context(session)
                 websocket = await session.ws_connect(
                     url + "relay", protocols=PROTOCOLS, ssl=tls, max_msg_size=MESSAGE_BYTES_MAX
@@ -175,6 +240,7 @@ class RelayConnection:
             self._deadline = await stack.enter_async_context(asyncio.timeout(None))
             self._heard_s = self._clock()
             self._is_pinged = False
+            self.failure = None
             self._set_connected(True)
             logger.info("the relay %s is in use", self.url)
             while True:
@@ -183,13 +249,16 @@ class RelayConnection:
     async def _authenticate(self, websocket: aiohttp.ClientWebSocketResponse) -> None:
         challenge = await _receive(websocket)
         if challenge[0] != SERVER_CHALLENGE or len(challenge) != 1 + CHALLENGE_BYTES:
-            raise LinkError("it does not speak iroh's relay protocol")
+            raise RelayError(RelayProblemKind.INCOMPATIBLE)
         # The derived key keeps a relay from obtaining a signature that means anything elsewhere.
         signature = self._secret.sign(blake3(challenge[1:], derive_key_context=CHALLENGE_CONTEXT).digest())
         proof = self._secret.public + bytes((SIGNATURE_BYTES,)) + signature
         await websocket.send_bytes(bytes((CLIENT_AUTH,)) + proof)
-        if (await _receive(websocket))[0] != CONFIRMED:
-            raise LinkError("it has refused this node")
+        answer = await _receive(websocket)
+        if answer[0] == DENIED:
+            raise RelayError(RelayProblemKind.REFUSED, _decode_denial(answer))
+        if answer[0] != CONFIRMED:
+            raise RelayError(RelayProblemKind.INCOMPATIBLE)
 
     def _handle_message(self, message: bytes) -> None:
         self._heard_s = self._clock()
@@ -204,6 +273,16 @@ class RelayConnection:
             self._window.on_pong(message[1:], self._heard_s)
         elif kind == PING and len(message) == 1 + PING_BYTES:
             self._queue.put(bytes((PONG,)) + message[1:])
+        elif (warning := _decode_warning(message)) is not None:
+            self._on_warning(warning)
+
+    def _on_warning(self, kind: RelayProblemKind) -> None:
+        if RelayProblem(self.url, kind) not in self.list_warnings():
+            logger.warning("the relay %s %s", self.url, kind.value)
+        self._warned_s[kind] = self._clock()
+        if kind is RelayProblemKind.DISPLACED:
+            # The relay would still answer pings, but it delivers packets only to the newest login.
+            raise RelayError(kind)
 
     def _set_connected(self, is_connected: bool) -> None:
         if is_connected != self.is_connected:
@@ -211,10 +290,30 @@ class RelayConnection:
             self._on_changed()
 
 
-def _describe_failure(error: Exception) -> str:
-    if isinstance(error, aiohttp.ClientConnectorCertificateError):
-        return f"its certificate is not valid, or this computer's clock is wrong ({error.certificate_error})"
-    return str(error) or "it timed out"
+def _decode_warning(message: bytes) -> RelayProblemKind | None:
+    """Return what a message warns of, if anything. Version 1 of the protocol sends a status as a sentence.
+
+    Source: `Status` in `iroh-relay/src/protos/relay.rs`.
+    """
+    sentence = message[1:] if message[0] == HEALTH else b""
+    if message.startswith(bytes((STATUS, SAME_ENDPOINT_CONNECTED))) or b"same endpoint id" in sentence:
+        return RelayProblemKind.DISPLACED
+    if message.startswith(bytes((STATUS, RATE_LIMITED))) or b"rate-limiting" in sentence:
+        return RelayProblemKind.RATE_LIMITED
+    return None
+
+
+def _decode_denial(message: bytes) -> str:
+    """Return the reason in a `DENIED` message. It follows its length, which is a LEB128 number."""
+    return message[1:].lstrip(bytes(range(128, 256)))[1:].decode(errors="replace")
+
+
+def _sanitize_reason(reason: str, token: str) -> str:
+    """Return a short line without the token, control characters, or the backticks of a suggested command."""
+    if token:
+        reason = reason.replace(token, HIDDEN_TOKEN)
+    words = re.findall(r"[A-Za-z0-9.,:;!?'()/*_-]+", reason)
+    return " ".join(words)[:REASON_CHARS_MAX]
 
 
 async def _close(websocket: aiohttp.ClientWebSocketResponse) -> None:
@@ -224,15 +323,25 @@ async def _close(websocket: aiohttp.ClientWebSocketResponse) -> None:
             await websocket.close()
 
 
-async def _refuse_redirect(
+async def _require_upgrade(
     request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
 ) -> aiohttp.ClientResponse:
-    """Keep a relay from sending this node to an address that has not been checked."""
+    """Raise `RelayError` unless the WebSocket opens. A redirect could lead to an unchecked address."""
     response = await handler(request)
-    if 300 <= response.status < 400:
+    if response.status != HTTPStatus.SWITCHING_PROTOCOLS:
         response.close()
-        raise LinkError("it has answered with a redirect")
+        raise RelayError(_classify_status(response.status), f"HTTP {response.status} {response.reason}")
     return response
+
+
+def _classify_status(status: int) -> RelayProblemKind:
+    if status == HTTPStatus.TOO_MANY_REQUESTS:
+        return RelayProblemKind.RATE_LIMITED
+    if status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.PAYMENT_REQUIRED, HTTPStatus.FORBIDDEN):
+        return RelayProblemKind.REFUSED
+    if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+        return RelayProblemKind.SERVER_ERROR
+    return RelayProblemKind.INCOMPATIBLE  # iroh answers 400 to versions that it no longer speaks.
 
 
 async def _receive(websocket: aiohttp.ClientWebSocketResponse) -> bytes:

@@ -10,21 +10,20 @@ Invariants:
 
 from __future__ import annotations
 
-import functools
 import logging
 import os
 import time
 from collections.abc import Callable, Iterable, Sequence
 
-import iroh
 import msgspec
 
 from colla.api.public_relays import PublicRelayState
 from colla.core.members.public_relays import DEFAULT_RELAYS, PUBLIC_RELAYS_MAX
 from colla.core.node import Core
 from colla.model.errors import CollaError
-from colla.node.links.addresses import normalize_relay_url
+from colla.node.links.addresses import normalize_relay_entry
 from colla.node.links.port_mapping import SWITCH_VARIABLE
+from colla.node.links.relay_connection import read_built_in_relays
 from colla.node.storage.settings import NodeSettings, SettingsStore
 from colla.ticks import sleep_until_tick
 
@@ -42,7 +41,7 @@ class PublicRelays(msgspec.Struct, frozen=True):
 
     Attributes:
         urls: Their normalized URLs. They are empty unless `state` is `on`. Other people chose them, so each
-            must pass `resolve_public_relay` before it is dialed.
+            must pass `resolve_public_relay` before it is dialed. Each may end with an access token.
     """
 
     state: PublicRelayState
@@ -100,15 +99,9 @@ def _list_default_relays(settings: NodeSettings) -> Iterable[str]:
     has_no_lan = not settings.lan_discovery and not settings.port_mapping
     if has_no_lan or os.environ.get(SWITCH_VARIABLE) == "off":
         return ()
-    return _read_iroh_relays()
-
-
-@functools.cache
-def _read_iroh_relays() -> tuple[str, ...]:
-    """Return the URLs that are compiled into iroh. No endpoint is involved, so nothing is contacted."""
-    return tuple(sorted(iroh.RelayMode.default_mode().relay_map().urls()))
+    return read_built_in_relays()
 
 
 def _normalize_urls(texts: Iterable[str]) -> tuple[str, ...]:
-    urls = (normalize_relay_url(text) for text in texts)
+    urls = (normalize_relay_entry(text) for text in texts)
     return tuple(dict.fromkeys(url for url in urls if url is not None))[:PUBLIC_RELAYS_MAX]

@@ -69,6 +69,7 @@ RESTARTING = 12
 STATUS = 13
 PING_BYTES = 8
 SAME_ENDPOINT_CONNECTED = 1
+RATE_LIMITED = 2
 
 
 class RelayCounters(msgspec.Struct):
@@ -255,7 +256,7 @@ class RelayServer:
             if older.is_v2:
                 older.put(bytes((STATUS, SAME_ENDPOINT_CONNECTED)))
             else:
-                older.put(bytes((HEALTH,)) + b"another endpoint connected with the same id")
+                older.put(bytes((HEALTH,)) + b"another endpoint connected with the same endpoint id")
         logger.debug("%s is connected", short_id(client.node_id))
         try:
             async with TaskScope() as scope:

@@ -240,7 +240,7 @@ def _describe_offline(
     if code == "nodes_offline" and len(names) > 1 and len(sites) == 1 and sites[0] not in ("", *online_sites):
         clause = f"The site {sites[0]} ({format_names(names, 'nodes')}) is offline"
         return RiskCause("site_offline", clause, "Check its power and its network.", fixes)
-    clause, hint = describe_silence(code, names)
+    clause, hint = describe_silence(code, names, observed.relay_failures)
     return RiskCause(code, clause, hint, fixes, names[0] if len(names) == 1 else "")
 
 

@@ -24,9 +24,11 @@ from colla.core.services.fault_tolerance import (
 )
 from colla.model.findings import Finding
 from colla.model.ids import NodeId
+from colla.model.relays import RelayProblem, RelayProblemKind
 from colla.model.text import ELSEWHERE
 from colla.node.links import RELAY_PREFIX, Links, NatKind, NetworkFacts, RelayState, UdpState
-from colla.node.links.addresses import classify_addresses, host_names, is_on_lan, is_public_ip
+from colla.node.links.addresses import classify_addresses, get_relay_host, host_names, is_on_lan, is_public_ip
+from colla.node.links.relay_connection import read_built_in_relays
 
 NAMED_MAX: Final = 3
 DIAGNOSED_MAX: Final = 32
@@ -38,7 +40,6 @@ UDP_HINT: Final = "Allow outgoing UDP in that network's firewall."
 SYMMETRIC_NAT_HINT: Final = "An open port at either end, or IPv6 at both, allows a direct link."
 JOIN_ADVICE: Final[dict[OfflineCause, str]] = {
     "computer_offline": f"{OFFLINE_CLAUSE}. {OFFLINE_HINT}",
-    "no_relay": f"No public relay answers. {INTERNET_HINT}",
     "udp_blocked": "This network blocks UDP, and none of the invite's nodes is at the public relays. Allow "
     "outgoing UDP in its firewall, or ask the inviter to switch on a node that uses the relays.",
 }
@@ -47,6 +48,32 @@ RELAY_HINTS: Final[dict[PublicRelayState, str]] = {
     "group_off": "Or an administrator can turn on public relays with `colla group relays default`.",
     "refused": "Or let this node use public relays with `colla group relays --allow`.",
     "default_off": "",
+}
+SILENT_KINDS: Final = (RelayProblemKind.NO_ANSWER, RelayProblemKind.UNRESOLVED)
+"""The problems that a broken Internet connection also causes."""
+PROBLEM_HINTS: Final = {
+    RelayProblemKind.NO_ANSWER: INTERNET_HINT,
+    RelayProblemKind.UNRESOLVED: "Check that this computer reaches its DNS server, and that no filter blocks "
+    "the name.",
+    RelayProblemKind.NOT_PUBLIC: "If this network has a DNS filter or a proxy, exempt the relay's name.",
+    RelayProblemKind.UNTRUSTED_CERTIFICATE: "Check the date, and whether this network has a login page or "
+    "inspects HTTPS.",
+    RelayProblemKind.INCOMPATIBLE: "colla or the relay may need an upgrade.",
+    RelayProblemKind.SERVER_ERROR: "This node keeps trying.",
+    RelayProblemKind.REFUSED: "If a relay needs an access token, the group's list must have the current one.",
+    RelayProblemKind.RATE_LIMITED: "Direct links are not affected, and a relay of your own needs no limit.",
+    RelayProblemKind.DISPLACED: "This node takes its place back each time, but its links may be interrupted. "
+    "Another relay of the list may be hostile, the list may name one relay twice, or a copy of this node may "
+    "be running.",
+}
+OTHER_LIST_HINT: Final = "An administrator can change the list with `colla group relays URL`."
+RETIRED_HINT: Final = (
+    "If this lasts although websites load, the default relays of this version may have been retired. Then "
+    "upgrade colla, or have an administrator list others with `colla group relays URL`."
+)
+WARNING_CODES: Final = {
+    RelayProblemKind.DISPLACED: "relay_displaced",
+    RelayProblemKind.RATE_LIMITED: "relay_rate_limited",
 }
 
 
@@ -128,7 +155,46 @@ def format_names(names: Sequence[str], plural: str) -> str:
     return " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))
 
 
-def describe_silence(cause: OfflineCause, names: Sequence[str]) -> tuple[str, str]:
+def describe_relay_outage(failures: Sequence[RelayProblem]) -> tuple[str, str]:
+    """Return that no relay is connected, as the start of a sentence, and then why and what to do."""
+    is_silent = all(failure.kind in SILENT_KINDS for failure in failures)
+    clause = "No public relay answers" if is_silent else "No public relay can be used"
+    if not failures:
+        return clause, INTERNET_HINT  # The first attempts have not timed out yet.
+    hints = dict.fromkeys(PROBLEM_HINTS[failure.kind] for failure in failures)
+    return clause, " ".join((_describe_problems(failures), *hints, _advise_other_relays(failures)))
+
+
+def _describe_problems(problems: Iterable[RelayProblem]) -> str:
+    """Return one sentence for each distinct problem, which names the relays that have it."""
+    hosts: dict[str, list[str]] = {}
+    for problem in problems:
+        hosts.setdefault(problem.describe(), []).append(get_relay_host(problem.url))
+    sentences = []
+    for predicate, names in hosts.items():
+        subject = f"The relay {names[0]}" if len(names) == 1 else format_names(names, "relays")
+        sentences.append(f"{subject} {predicate}.")
+    return " ".join(sentences)
+
+
+def _advise_other_relays(failures: Iterable[RelayProblem]) -> str:
+    # Nobody knows how a retired relay will fail. Only a rate limit or a second login shows that it is in use.
+    urls = (failure.url for failure in failures if failure.kind not in WARNING_CODES)
+    return RETIRED_HINT if any(url in read_built_in_relays() for url in urls) else OTHER_LIST_HINT
+
+
+def check_relay_warnings(network: NetworkFacts) -> list[Finding]:
+    """Return what the relays have lately warned of. It counts even while they are connected."""
+    return [
+        Finding("warning", code, _describe_problems(problems), f"{PROBLEM_HINTS[kind]} {OTHER_LIST_HINT}")
+        for kind, code in WARNING_CODES.items()
+        if (problems := [problem for problem in network.relay_warnings if problem.kind is kind])
+    ]
+
+
+def describe_silence(
+    cause: OfflineCause, names: Sequence[str], relay_failures: Sequence[RelayProblem]
+) -> tuple[str, str]:
     """Return why the nodes `names` cannot be reached, as the start of a sentence, and what to do."""
     listed = format_names(names, "nodes")
     if len(names) == 1:
@@ -144,8 +210,8 @@ def describe_silence(cause: OfflineCause, names: Sequence[str]) -> tuple[str, st
         case "computer_offline":
             return OFFLINE_CLAUSE, OFFLINE_HINT
         case "no_relay":
-            clause = f"No public relay answers, and {listed} cannot be reached directly"
-            return clause, f"{INTERNET_HINT} If the relays are down, {connect}"
+            outage, hint = describe_relay_outage(relay_failures)
+            return f"{outage}, and {listed} cannot be reached directly", f"{hint} Meanwhile, {connect}"
         case "udp_blocked":
             clause = f"This network blocks UDP, and {listed} cannot be reached through a public relay"
             allow = f"run `colla group relays --allow`{ELSEWHERE}on {names[0]}"
@@ -164,7 +230,8 @@ def explain_isolation(core: Core, links: Links) -> Finding | None:
     if core.context.online_peers() or not absent:
         return None
     cause = choose_cause(diagnose_offline_nodes(core, links).values())
-    clause, hint = describe_silence(cause, sorted(map(core.node_name, absent)))
+    names = sorted(map(core.node_name, absent))
+    clause, hint = describe_silence(cause, names, links.describe_network().relay_failures)
     return Finding("warning", cause, f"{clause}.", hint)
 
 
@@ -176,15 +243,15 @@ def check_network(core: Core, links: Links) -> list[Finding]:
     findings = [] if isolation is None or isolation.code == "nodes_offline" else [isolation]
     network = links.describe_network()
     if network.relay_state is RelayState.NO_ANSWER:
+        outage, hint = describe_relay_outage(network.relay_failures)
         text = (
-            "No public relay answers. Direct links continue, but the next restart or new address of a node "
-            "may need a relay."
+            f"{outage}. Direct links continue, but the next restart or new address of a node may need a "
+            "relay."
         )
-        hint = f"{INTERNET_HINT} `colla group relays` lists the relays."
         if not network.has_route:
             hint = f"{OFFLINE_CLAUSE}. {OFFLINE_HINT}"
         findings.append(Finding("warning", "relays_down", text, hint))
-    return findings
+    return [*findings, *check_relay_warnings(network)]
 
 
 def describe_network(network: NetworkFacts) -> list[Finding]:
@@ -192,6 +259,12 @@ def describe_network(network: NetworkFacts) -> list[Finding]:
     checks = []
     if network.has_route and network.relay_state is RelayState.CONNECTED:
         checks.append(Finding("ok", "public_relay", f"The public relay {network.home_relay} answers."))
+        if failures := [
+            problem for problem in network.relay_failures if problem not in network.relay_warnings
+        ]:
+            kinds = dict.fromkeys(failure.kind for failure in failures if failure.kind not in SILENT_KINDS)
+            hint = " ".join((*(PROBLEM_HINTS[kind] for kind in kinds), _advise_other_relays(failures)))
+            checks.append(Finding("warning", "relay_failed", _describe_problems(failures), hint))
     if network.udp is UdpState.BLOCKED:
         text = "This network blocks UDP, so links to other homes need a relay."
         checks.append(Finding("warning", "udp", text, UDP_HINT))

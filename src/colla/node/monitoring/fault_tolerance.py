@@ -309,6 +309,7 @@ async def observe_group(local: ObservingNode) -> GroupObservation:
         _observe_domains(core),
         diagnose_offline_nodes(core, local.links),
         {service.id: core.user.get_state(service, now(), statuses.get(service.id)) for service in active},
+        local.links.describe_network().relay_failures,
     )
 
 

@@ -12,7 +12,7 @@ from waiting import eventually
 
 from colla.model.errors import CollaError
 from colla.model.keys import SecretKey
-from colla.node.links import addresses
+from colla.node.links import RelayError, addresses
 from colla.node.links import relays as relay_module
 from colla.node.links.iroh_links import NEW_ADDRESS_WINDOW_S, PeerLinkState
 from colla.node.links.relays import CHALLENGE_CONTEXT, RelayServer
@@ -177,7 +177,8 @@ async def test_relay_is_contacted_at_validated_address(monkeypatch: pytest.Monke
 
     monkeypatch.setattr(addresses, "resolve", resolve)
     assert await addresses.resolve_public_relay("http://relay.example:3340") == "http://192.88.99.1:3340/"
-    assert await addresses.resolve_public_relay("http://relay.example:3340") is None
+    with pytest.raises(RelayError, match="not on the public Internet"):
+        await addresses.resolve_public_relay("http://relay.example:3340")
 
 
 def test_dial_addresses_per_peer_are_limited() -> None:
