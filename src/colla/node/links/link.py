@@ -28,6 +28,7 @@ from typing import Any, Protocol, TypeVar
 import iroh
 
 from colla.model.ids import NodeId
+from colla.model.relays import TOKEN_SEPARATOR
 from colla.node.links import FRAME_BYTES_MAX, RELAY_PREFIX, LinkCounters, LinkError, PathInfo, iroh_calls
 from colla.node.links.endpoint import describe_error, parse_close_reason
 from colla.tasks import BackgroundTasks, spawn_awaited
@@ -243,6 +244,7 @@ class FrameCompressor:
 
     The sizes of compressed data can reveal a secret in them (the CRIME attack). Frames carry keys and
     secrets only in encrypted form, and a link compresses nothing until the membership handshake has ended.
+    The exception is the access token of a relay, so a batch that has one is sent as it is.
 
     Source: WebSocket's permessage-deflate with context takeover (RFC 7692).
     """
@@ -252,7 +254,7 @@ class FrameCompressor:
 
     def compress(self, batch: bytes) -> bytes:
         """Return what to send in place of `batch`, which is a result of `encode_frames`."""
-        if len(batch) > BATCH_BYTES_MAX:
+        if len(batch) > BATCH_BYTES_MAX or TOKEN_SEPARATOR.encode() in batch:
             return batch
         flushed = self._deflate.compress(batch) + self._deflate.flush(zlib.Z_SYNC_FLUSH)
         body = flushed.removesuffix(FLUSH_MARKER)

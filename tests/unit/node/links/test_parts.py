@@ -10,6 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from colla.core.members.public_relays import PublicRelaysBody
+from colla.model.record import encode_body
 from colla.node.links import LinkCounters, addresses
 from colla.node.links.addresses import (
     ADDRESSES_MAX,
@@ -224,6 +226,16 @@ def test_hostile_compressed_batch_is_rejected(batch: bytes, reason: str, monkeyp
         data = FrameCompressor().compress(batch)
     with pytest.raises(MalformedFrameError, match=reason):
         list(FrameSplitter(decompresses=True).feed(data, 300))
+
+
+def test_compressed_size_does_not_confirm_a_guessed_relay_token() -> None:
+    def measure_guess(token: str) -> int:
+        compressor = FrameCompressor()
+        record = encode_body(PublicRelaysBody((f"https://relay.example/?token={token}",)))
+        compressor.compress(encode_frames([record]))
+        return len(compressor.compress(encode_frames([b"0123456789abcdef"])))
+
+    assert measure_guess("0123456789abcdef") == measure_guess("fedcba9876543210")
 
 
 def test_padded_compressed_batch_is_rejected() -> None:
