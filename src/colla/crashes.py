@@ -99,6 +99,12 @@ class CrashSpool:
                         fresh.rename(fresh.with_suffix(".txt"))
         return error
 
+    def has_entries(self) -> bool:
+        """Return whether `take` would find something. This writes nothing."""
+        with suppress(OSError):
+            return any(self._directory.glob("*.txt"))
+        return False
+
     def take(self) -> list[str]:
         """Remove and return all entries, oldest first."""
         entries = []

@@ -225,7 +225,8 @@ class MountedSidecar:
                 needs_point = self._handle_messages(connection, importer)
                 if time.monotonic() >= probe_due_s:
                     self._probe_write_path(connection)
-                    probe_due_s = time.monotonic() + HEARTBEAT_INTERVAL_S
+                    # At multiples of the interval, the heartbeats of all sidecars wake the node together.
+                    probe_due_s = (time.monotonic() // HEARTBEAT_INTERVAL_S + 1) * HEARTBEAT_INTERVAL_S
                     needs_point |= server.holds_mappable_files
                 server.poll()
                 if needs_point or server.request:

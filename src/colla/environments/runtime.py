@@ -62,6 +62,7 @@ SOCKET_DIR_GRACE_S: Final = 600.0
 """A socket directory that was modified within this many seconds is never removed as stale."""
 POLL_S: Final = 0.1
 """The polling interval for a process's exit where the kernel has no pidfd (macOS)."""
+SAMPLED_PROCESSES_MAX: Final = 1 << 16
 KILL_PASSES_MAX: Final = 50
 ABANDONED_PREFIX: Final = "abandoned-"
 """The name prefix of a volume's former live directory, which processes that cannot be killed still use."""
@@ -463,6 +464,26 @@ def list_process_tree(process: ProcessIdentity) -> list[psutil.Process]:
         return [top, *top.children(recursive=True)]
     except psutil.Error:
         return []
+
+
+def sample_process_tree(process: ProcessIdentity) -> list[psutil.Process]:
+    """Return `list_process_tree` for statistics, without reading every process of the computer.
+
+    The kernel's lists of children may omit one while another exits. Source: proc_tid_children(5).
+    """
+    if not process.is_alive() or not Path("/proc/thread-self/children").exists():
+        return list_process_tree(process)
+    found: dict[int, psutil.Process] = {}
+    pending = [process.pid]
+    while pending and len(found) < SAMPLED_PROCESSES_MAX:
+        pid = pending.pop()
+        with suppress(OSError, psutil.Error):  # The process has exited.
+            found[pid] = psutil.Process(pid)
+            for thread in Path(f"/proc/{pid}/task").iterdir():
+                with suppress(OSError):  # The thread has exited.
+                    children = map(int, (thread / "children").read_bytes().split())
+                    pending += [child for child in children if child not in found]
+    return list(found.values())
 
 
 def kill_tree(process: ProcessIdentity) -> None:

@@ -20,7 +20,7 @@ import signal
 import time
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol, TypeVar, runtime_checkable
@@ -409,6 +409,8 @@ STARTUP_CHECK_INTERVAL_S_MAX = 1.0
 OVERDUE_CHECK_REST_FACTOR: Final = 50
 """After the start period, the pause after a failed HTTP check is this many times its duration."""
 OVERDUE_CHECK_INTERVAL_S_MAX: Final = 8.0
+STATS_TURN_WAIT_S: Final = 0.5
+"""How long the statistics of one replica wait for those of others, which may hang."""
 POD_HEALTH_INTERVAL_S: Final = 1.0
 EXIT_LINE_CHARS_MAX: Final = 1000
 UNPERSISTED_EVENTS_MAX: Final = 4
@@ -813,6 +815,7 @@ class EnvironmentServer:
         self._events = ReplicaEventLog(driver.info.instance)
         self._replicas: dict[str, ManagedReplica] = {}
         self._terminals: dict[str, asyncio.Queue[TerminalInput]] = {}
+        self._stats_lock = asyncio.Lock()
         self._starting: dict[str, asyncio.Task[ManagedReplica]] = {}
         self.task_failures = TaskFailureLog()
         self.exit_requested = asyncio.Event()
@@ -1113,7 +1116,13 @@ class EnvironmentServer:
         replica = self._replica(request.match_info["replica"])
         if replica.running is None:
             return _json(ReplicaStats(replica=replica.record.spec.replica))
-        return _json(await asyncio.to_thread(replica.running.stats))
+        read_stats = replica.running.stats
+        # Parallel threads would hand each other the interpreter's lock at every file that they read.
+        async with AsyncExitStack() as stack:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(STATS_TURN_WAIT_S):
+                    await stack.enter_async_context(self._stats_lock)
+            return _json(await asyncio.to_thread(read_stats))
 
     async def on_logs(self, request: web.Request) -> HttpResponse:
         replica = self._replica(request.match_info["replica"])

@@ -66,6 +66,7 @@ IN_HEADER: Final = struct.Struct("<4xIQQIII4x")
 """The operation, the request's number, the inode, and the caller's user, group and thread ID."""
 OUT_HEADER: Final = struct.Struct("<IiQ")
 FORGET: Final = 2
+STATFS: Final = 17
 INTERRUPT: Final = 36
 BATCH_FORGET: Final = 42
 
@@ -104,6 +105,7 @@ class FuseDevice:
     Attributes:
         repairs: The corrupt pages for which requests wait.
         is_freezing: Whether all requests may use the reserve, because the program is about to be frozen.
+        was_probed: Whether the last request was statfs(2), which the sidecar calls for each heartbeat.
     """
 
     def __init__(
@@ -120,6 +122,7 @@ class FuseDevice:
         self._parked_bytes = 0
         self.repairs: set[PageKey] = set()
         self.is_freezing = False
+        self.was_probed = False
 
     @property
     def has_parked(self) -> bool:
@@ -150,6 +153,7 @@ class FuseDevice:
             return False
         code, number, inode, uid, gid, thread = IN_HEADER.unpack_from(received)
         body = received[IN_HEADER.size :]
+        self.was_probed = code == STATFS
         if code == INTERRUPT:
             if interrupted := self._parked.get(NUMBER.unpack_from(body)[0]):
                 interrupted.interrupt_s = time.monotonic() + RESERVE_DELAY_S

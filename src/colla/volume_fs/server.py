@@ -58,7 +58,7 @@ FROZEN_WALK_S_MAX: Final = 1.0
 BURST_S: Final = 0.005
 """The requests within this time share one look for due work, which costs as much as a simple request."""
 REST_S: Final = 2.0
-"""After this long without a request, the server returns its free memory to the system."""
+"""After this long without work, the server returns its free memory to the system."""
 M_TRIM_THRESHOLD: Final = -1
 M_MMAP_THRESHOLD: Final = -3
 
@@ -109,14 +109,16 @@ class VolumeServer:
             for source, _ in self._poller.poll(timeout_ms):
                 if source == self._device:
                     now_s = time.monotonic()
-                    self._rest_s = now_s + REST_S
                     due_s = min(due_s, now_s + BURST_S)
                     if not self._kernel.read_request():
                         return
+                    if not self._kernel.was_probed:
+                        self._rest_s = now_s + REST_S
                     continue
                 due_s = 0.0
                 if source == self._node.descriptor:
                     self._serve_node()
+                    self._rest_s = time.monotonic() + REST_S
                 elif source == self._sidecar.descriptor:
                     self._serve_sidecar()
                 elif source == self._control.fileno():
@@ -149,6 +151,7 @@ class VolumeServer:
         has_work = self._can_walk or (self._points.is_running and self._publisher.is_due)
         if has_work or self._kernel.is_freezing != self._points.is_freezing:
             self._kernel.is_freezing = self._points.is_freezing
+            self._rest_s = now_s + REST_S
             return now_s
         times = (self._points.due_s, self._sender.retry_s, self._kernel.due_s)
         return min(self._rest_s, *times)

@@ -29,6 +29,7 @@ from colla.environments.runtime import (
     kill_tree,
     remove_stale_socket_directories,
     remove_tree,
+    sample_process_tree,
     wait_for_process_exit,
 )
 from colla.environments.server import probe_http, validate_health_check
@@ -359,6 +360,19 @@ def test_a_virtual_environment_is_left_out():
 
 
 # --- processes -------------------------------------------------------------------------------------------
+
+
+def test_a_sample_of_a_process_tree_has_the_descendants_of_every_thread():
+    script = "sleep 600 & echo $$ $!; wait"
+    program = f"import os, threading; threading.Thread(target=os.system, args=[{script!r}]).start()"
+    with subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE) as child:
+        identity = ProcessIdentity.of(child.pid)
+        try:
+            expected = [child.pid, *map(int, child.stdout.readline().split())]
+            assert [process.pid for process in sample_process_tree(identity)] == expected
+        finally:
+            kill_tree(identity)
+    assert sample_process_tree(identity) == []
 
 
 async def test_process_identity_is_valid_until_exit():

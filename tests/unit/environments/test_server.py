@@ -6,6 +6,7 @@ import asyncio
 import errno
 import io
 import sys
+import threading
 from collections.abc import AsyncIterator, Callable
 from contextlib import redirect_stdout
 from pathlib import Path
@@ -238,3 +239,21 @@ def test_start_period_is_extended_while_the_program_works(
     assert (status.exit and message in status.exit.message) if message else status.phase == "ready"
     reports = sum(isinstance(event, ReplicaStartingEvent) for event in events.after(0))
     assert reports >= ended_s // 15 - 1
+
+
+async def test_statistics_that_hang_do_not_hold_up_those_of_another_replica(tmp_path: Path) -> None:
+    may_answer = threading.Event()
+    driver = SimpleNamespace(info=SimpleNamespace(instance="ef" * 16))
+    environment: Any = server.EnvironmentServer(cast(EnvironmentDriver, driver), RuntimeDirectory(tmp_path))
+
+    def ask(name: str, stats: Callable[[], object]) -> asyncio.Task[web.Response]:
+        environment._replicas[name] = SimpleNamespace(running=SimpleNamespace(stats=stats))
+        return asyncio.create_task(environment.on_stats(SimpleNamespace(match_info={"replica": name})))
+
+    hung = ask("hung", may_answer.wait)
+    try:
+        assert (await ask("healthy", dict)).status == 200
+        assert not hung.done()
+    finally:
+        may_answer.set()
+    await hung

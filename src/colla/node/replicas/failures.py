@@ -48,9 +48,11 @@ EXEC_FAILURE_CODES: Final = (126, 127)
 
 async def log_crashes(runtime: Path) -> None:
     """Log the crashes of the environment in the directory `runtime` and of its helpers, until canceled."""
+    spool = CrashSpool(runtime)
     while True:
-        for entry in await asyncio.to_thread(CrashSpool(runtime).take):
-            log.error("%s", entry)
+        if spool.has_entries():  # A visit to a thread costs several wake-ups.
+            for entry in await asyncio.to_thread(spool.take):
+                log.error("%s", entry)
         await sleep_until_tick(CRASH_POLL_S)
 
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from colla.node.volumes.replica.budget import REFUSAL_MEMORY_S
+from colla.node.volumes.replica.budget import REFUSAL_MEMORY_S, Room, compute_room
 from colla.node.volumes.replica.room import FULL_BELOW_BYTES
 from colla.node.volumes.replica.volume_replica import VolumeReplica
 from colla.volume_fs.protocol import WriteAllowance
@@ -108,18 +108,27 @@ class AllowanceSender:
         if self._send is None:
             return
         self._updated_s = time.monotonic()
-        allowance = self._compute_allowance()
-        if self._sent is not None:
-            change_bytes = abs(allowance.written_bytes_max - self._sent.written_bytes_max)
-            if allowance == self._sent or not self.is_short_of(2 * MEASURE_DIVISOR * change_bytes):
-                return
-        self._sent = allowance
-        self._send(allowance)
+        room = self._volume_replica.budget.get_room(self._volume_replica.service)
+        allowance = self._compute_allowance(room)
+        if self._is_worth_sending(allowance):
+            self._sent = allowance
+            self._send(allowance)
 
-    def _compute_allowance(self) -> WriteAllowance:
+    def follow_room(self) -> None:
+        """Update the allowance if the room has changed without a write. Call this periodically."""
+        room = compute_room(self._volume_replica.budget.recent_usage, self._volume_replica.service)
+        if not self.is_batch_open and self._is_worth_sending(self._compute_allowance(room)):
+            self.update()
+
+    def _is_worth_sending(self, allowance: WriteAllowance) -> bool:
+        if self._sent is None:
+            return True
+        change_bytes = abs(allowance.written_bytes_max - self._sent.written_bytes_max)
+        return allowance != self._sent and self.is_short_of(2 * MEASURE_DIVISOR * change_bytes)
+
+    def _compute_allowance(self, room: Room) -> WriteAllowance:
         volume_replica = self._volume_replica
         quorum_room = volume_replica.room.quorum_room
-        room = volume_replica.budget.get_room(volume_replica.service)
         write_bytes = int(min(room.write_bytes, quorum_room.get_write_bytes()))
         self._own_room_bytes = write_bytes if write_bytes == room.write_bytes else 0
         total_bytes = room.write_bytes + room.reserve_bytes

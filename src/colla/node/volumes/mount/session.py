@@ -193,5 +193,4 @@ class MountSession(CaptureSession):
             if bytes_max not in (0, self._server_bytes_max):
                 self._server.send(SizeLimit(bytes_max))
             await sleep_until_tick(LIMIT_POLL_S)
-            if not self.ingest.allowance.is_batch_open:
-                self.ingest.allowance.update()
+            self.ingest.allowance.follow_room()

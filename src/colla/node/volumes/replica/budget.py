@@ -43,6 +43,7 @@ DELETION_RESERVES: Final = 2
 HEADROOM_BYTES_MAX: Final = 256 << 20
 DISK_MARGIN_BYTES_MAX: Final = 512 << 20
 MEASURE_INTERVAL_S = 1.0
+RECENT_USAGE_S: Final = 0.1
 REFUSAL_MEMORY_S: Final = 600.0
 RELEASE_ROUNDS_MAX: Final = 8
 
@@ -305,6 +306,8 @@ class NodeBudget:
         self._exhaustions: dict[ServiceId, tuple[int, float]] = {}
         """The same for the last room that each volume's program has used up."""
         self._release_lock = asyncio.Lock()
+        self._recent_usage = NodeSpace(0, 0, {})
+        self._recent_usage_s = -math.inf
 
     # -- measuring ------------------------------------------------------------------------------------------
 
@@ -317,6 +320,17 @@ class NodeBudget:
         present = {service: volume for service, volume in volumes.items() if volume is not NO_SPACE}
         space = NodeSpace(contributed_bytes, limit_bytes, present, self._disk_free_bytes)
         return space if space.charged_bytes <= space.usable_bytes else self._omit_unwritten_files(space)
+
+    @property
+    def recent_usage(self) -> NodeSpace:
+        """`usage` of up to `RECENT_USAGE_S` ago, which serves to notice changes, but not to admit writes.
+
+        All volumes look for changes at the same tick, and `usage` would visit each of them every time.
+        """
+        if time.monotonic() - self._recent_usage_s > RECENT_USAGE_S:
+            self._recent_usage = self.usage
+            self._recent_usage_s = time.monotonic()
+        return self._recent_usage
 
     def _omit_unwritten_files(self, space: NodeSpace) -> NodeSpace:
         """Count primaries whose plain files will not fit as standbys, so that nothing gives way to them."""
@@ -381,7 +395,7 @@ class NodeBudget:
         self._last_spaces[service] = volume._replace(overdraft_bytes=overdraft_bytes)
         return overdraft_bytes != volume.overdraft_bytes
 
-    def _settle(self, service: ServiceId) -> NodeSpace:
+    def settle_usage(self, service: ServiceId) -> NodeSpace:
         """Return `usage` with an overdraft that includes the volume's latest write."""
         space = self.usage
         return self.usage if service in space.volumes and self._update_overdraft(space, service) else space
@@ -390,7 +404,7 @@ class NodeBudget:
 
     def get_room(self, service: ServiceId) -> Room:
         """Return how much new content a volume may write here."""
-        return compute_room(self._settle(service), service)
+        return compute_room(self.settle_usage(service), service)
 
     def note_upload(self, service: ServiceId, content_bytes: int, *, has_room: bool) -> None:
         """Remember a refused upload for a while, so that `colla status` can say what it needs."""
@@ -419,7 +433,7 @@ class NodeBudget:
 
     async def prepare_write(self, service: ServiceId) -> int:
         """Return how much a volume's store may grow now. If that is too little, call `free_space`."""
-        space = self._settle(service)
+        space = self.settle_usage(service)
         has_plain_files = space.volumes.get(service, NO_SPACE).has_plain_files
         # This wait holds up the capture and thus the program, which could otherwise outrun `run`.
         if has_plain_files and count_excess_bytes(space) > space.headroom_bytes // 4:

@@ -9,7 +9,7 @@ from typing import Protocol, TypeVar
 
 from colla.model.ids import NodeId, ServiceId
 from colla.model.volume import GateState, VolumeContents
-from colla.node.volumes.replica.budget import NodeBudget
+from colla.node.volumes.replica.budget import NodeBudget, NodeSpace
 from colla.node.volumes.replica.context import StorageRole, VolumeContext
 from colla.node.volumes.storage.store import CorruptPageError, PageKey, VolumeStore, VolumeVersion
 
@@ -49,6 +49,9 @@ class StoredVolume(Protocol):
     @property
     def versions_in_use(self) -> set[int]:
         """The numbers of the versions that must stay readable."""
+
+    def describe_contents(self, usage: NodeSpace) -> VolumeContents:
+        """Return `contents` for this use of the node's space."""
 
     async def run(self, work: Callable[[], T]) -> T:
         """Run `work` on the store's thread."""

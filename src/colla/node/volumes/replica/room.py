@@ -12,7 +12,12 @@ from typing import TypeVar
 from colla.model.errors import CollaError
 from colla.model.ids import short_id
 from colla.model.volume import SpaceState
-from colla.node.volumes.replica.budget import count_available_bytes, count_storable_bytes
+from colla.node.volumes.replica.budget import (
+    NodeSpace,
+    compute_room,
+    count_available_bytes,
+    count_storable_bytes,
+)
 from colla.node.volumes.replica.context import StorageRole
 from colla.node.volumes.replica.interface import StoredVolume
 from colla.node.volumes.replica.standby_room import QuorumRoom
@@ -96,16 +101,16 @@ class ReplicaRoom:
         storable_bytes = count_storable_bytes(self._budget.usage, self._service)
         return storable_bytes >= (self._refused_at_bytes or 0) + GAINED_BYTES_MIN
 
-    def classify_space(self) -> SpaceState:
+    def classify_space(self, usage: NodeSpace) -> SpaceState:
         """Return the state that the core uses to choose a primary."""
-        if self._budget.get_room(self._service).write_bytes < FULL_BELOW_BYTES:
+        if compute_room(usage, self._service).write_bytes < FULL_BELOW_BYTES:
             return "full"
         if self._volume_replica.role is StorageRole.PRIMARY:
             return "ample"  # A batch that is too large for it may be too large for any other node.
         if self.has_refused:
             return "full"
         plain_bytes = self._budget.get_running_bytes(self._service)
-        left_bytes = count_available_bytes(self._budget.usage, self._service) - plain_bytes
+        left_bytes = count_available_bytes(usage, self._service) - plain_bytes
         return "ample" if left_bytes >= AMPLE_BYTES else "standby_only"
 
     async def write(self, work: Callable[[int], T]) -> T:

@@ -44,7 +44,7 @@ from colla.model.volume import (
 )
 from colla.node.storage.durable_files import path_exists
 from colla.node.volumes.replica import invariants
-from colla.node.volumes.replica.budget import NO_SPACE, NodeBudget
+from colla.node.volumes.replica.budget import NO_SPACE, NodeBudget, NodeSpace
 from colla.node.volumes.replica.context import StorageRole as StorageRole
 from colla.node.volumes.replica.context import VolumeContext as VolumeContext
 from colla.node.volumes.replica.maintenance import ReplicaMaintenance
@@ -185,9 +185,13 @@ class VolumeReplica(RetainedVersions):
         It gives the last batch of writes that is flushed to disk, the sizes of the data and of the database,
         and the most recent branches that are on disk.
         """
+        return self.describe_contents(self.budget.settle_usage(self.service))
+
+    def describe_contents(self, usage: NodeSpace) -> VolumeContents:
+        """Return `contents` for this use of the node's space."""
         reported = self.branches[-BRANCHES_REPORTED_MAX:]
         synced = self.synced
-        space = self.budget.usage.volumes.get(self.service, NO_SPACE)
+        space = usage.volumes.get(self.service, NO_SPACE)
         return VolumeContents(
             synced.position,
             synced.totals.size_bytes,
@@ -196,7 +200,7 @@ class VolumeReplica(RetainedVersions):
             reported,
             reclaimable_bytes=space.reclaimable_bytes + space.staged_bytes,
             plain_bytes=space.plain_bytes,
-            space=self.room.classify_space(),
+            space=self.room.classify_space(usage),
         )
 
     async def run(self, work: Callable[[], T]) -> T:
