@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import time
 from collections import deque
 from collections.abc import AsyncIterator
@@ -26,6 +27,7 @@ from colla.core.contract.events import CatchUpProgressed, SegmentStored, VolumeT
 from colla.model.ids import NodeId, short_id
 from colla.model.volume import VolumeBallot, VolumePosition
 from colla.node.volumes.replica import invariants
+from colla.node.volumes.replica.budget import MEASURE_INTERVAL_S, Room, compute_room
 from colla.node.volumes.replica.progress_meter import ByteCounter, ProgressMeter
 from colla.node.volumes.replica.standby_room import StandbyRoom
 from colla.node.volumes.replica.volume_replica import SESSION_ERRORS, VolumeReplica
@@ -46,6 +48,7 @@ from colla.node.volumes.storage.store import (
     VolumeVersion,
 )
 from colla.tasks import race
+from colla.ticks import sleep_until_tick
 
 log = logging.getLogger(__name__)
 
@@ -58,6 +61,9 @@ RETRY_MAX_S = 2.0
 COMMIT_NOTICE_DELAY_S = 0.2
 """The commit position is sent with the next segment, or on its own after this delay."""
 ROOM_QUERY_INTERVAL_S = 2.0
+"""The least time between two queries that no write waits for."""
+ROOM_TOLERANCE = 1 / 256
+"""A standby does not announce smaller changes of its room, because a disk's free space never rests."""
 REFUSAL_PAUSE_FACTOR = 4
 """A full standby that no commit needs is left alone for this many times as long as its segment took."""
 REFUSAL_EXPIRY_S = 3600.0
@@ -101,6 +107,8 @@ class ReplicationSender:
         """The same for each version in `_sent`."""
         self._query: tuple[int, int] | None = None
         """`QuorumRoom.measurement` and `_sent_added_bytes` for the `RoomQuery` that is not answered yet."""
+        self._is_room_outdated = True
+        """Whether a segment has been sent or a `RoomChanged` has arrived since the last query."""
         self._attempted_bytes: int | None = None
         """The largest size of the volume that the last session sent, or None if it sent nothing."""
         self._attempted_s = 0.0
@@ -152,6 +160,7 @@ class ReplicationSender:
     def _pin_head(self) -> VolumeVersion:
         head = self._volume_replica.head
         self._sent_added_bytes = self._room.added_bytes
+        self._is_room_outdated = True
         self._attempted_bytes = max(self._attempted_bytes or 0, head.totals.size_bytes)
         self._attempted_s = time.monotonic()
         return self._pin(head)
@@ -219,8 +228,8 @@ class ReplicationSender:
         room_bytes = 0
 
         def must_query() -> bool:
-            is_due = measurement != self._room.measurement or time.monotonic() >= query_due_s
-            return is_due and self._query is None
+            is_due = self._is_room_outdated and time.monotonic() >= query_due_s
+            return (is_due or measurement != self._room.measurement) and self._query is None
 
         def has_work() -> bool:
             return can_send() or must_query()
@@ -238,6 +247,7 @@ class ReplicationSender:
                 query_due_s = time.monotonic() + ROOM_QUERY_INTERVAL_S
                 room_bytes = volume_replica.budget.get_room(volume_replica.service).write_bytes
                 self._query = (measurement, self._sent_added_bytes)
+                self._is_room_outdated = False
                 if query.must_measure:  # The standby holds the state before a write until it is committed.
                     await channel.send(wire.CommitNotice(announced := get_committed_segment(volume_replica)))
                 await channel.send(query)
@@ -247,11 +257,12 @@ class ReplicationSender:
             elif announced != get_committed_segment(volume_replica):
                 await channel.send(wire.CommitNotice(announced := get_committed_segment(volume_replica)))
             else:
+                pause_s = query_due_s - time.monotonic()
                 await volume_replica.wait_until(
                     partial(
                         lambda known: has_work() or known != get_committed_segment(volume_replica), announced
                     ),
-                    ROOM_QUERY_INTERVAL_S,
+                    pause_s if pause_s > 0 else None,
                 )
 
     async def _send_segment(self, channel: ReplicationChannel) -> None:
@@ -275,6 +286,10 @@ class ReplicationSender:
             message = await channel.receive(wire.ReplicationMessage, None)
             if isinstance(message, wire.RoomReply):
                 self._on_room_reply(message)
+                continue
+            if isinstance(message, wire.RoomChanged):
+                self._is_room_outdated = True
+                volume_replica.notify_waiters()
                 continue
             if not isinstance(message, wire.SegmentAck):
                 raise MalformedMessageError(f"unexpected {type(message).__name__} message from a standby")
@@ -310,6 +325,8 @@ class StandbySession:
         meter = _make_meter(self._volume_replica, self._ballot.node)
         self._receiver = SegmentReceiver(transfer, channel, self._ballot.node, meter.advance)
         self._send_lock = asyncio.Lock()
+        self._reported_room: Room | None = None
+        """The room in the last `RoomReply`, or None if the primary is going to ask anyway."""
 
     async def run(self) -> None:
         """Follow the primary until the channel closes."""
@@ -317,7 +334,7 @@ class StandbySession:
             await self._receiver.receive_first(self._commit, timeout_s=None)
             self._receiver.on_progress = lambda: None  # The core only waits for the first segment.
             self._advance(is_synced=False)
-            await race(self._receive(), self._acknowledge())
+            await race(self._receive(), self._acknowledge(), self._announce_room_changes())
 
     def _commit(self, end: wire.SegmentEnd) -> None:
         store = self._volume_replica.store
@@ -344,10 +361,24 @@ class StandbySession:
                 if message.must_measure:
                     await volume_replica.budget.measure_usage()
                 room = volume_replica.budget.get_room(volume_replica.service)
+                self._reported_room = room
                 async with self._send_lock:
                     await self._channel.send(wire.RoomReply(room.write_bytes, room.reserve_bytes))
             else:
                 raise MalformedMessageError(f"unexpected {type(message).__name__} message between segments")
+
+    async def _announce_room_changes(self) -> None:
+        is_close = partial(math.isclose, rel_tol=ROOM_TOLERANCE)
+        while True:
+            await sleep_until_tick(MEASURE_INTERVAL_S)
+            if (old := self._reported_room) is None:
+                continue
+            new = compute_room(self._volume_replica.budget.recent_usage, self._volume_replica.service)
+            if is_close(old.write_bytes, new.write_bytes) and is_close(old.reserve_bytes, new.reserve_bytes):
+                continue
+            self._reported_room = None
+            async with self._send_lock:
+                await self._channel.send(wire.RoomChanged())
 
     async def _apply(self, part: wire.SegmentPart) -> None:
         """Apply a part. A lone segment is synced in the same visit, and the others share a later sync."""

@@ -7,7 +7,8 @@
    common, the parts of the first segment alternate with `RangeQuery` and `RangeReply`.
 3. The sender streams `SegmentPart`s and `CommitNotice`s. The last part of a segment has a `SegmentEnd`.
 4. The receiver sends `SegmentAck` once a segment is synced, and answers each `RoomQuery`. If it has no room
-   for a segment, it closes the stream and says so in its next `ReceiverState`.
+   for a segment, it closes the stream and says so in its next `ReceiverState`. After each answer, it may
+   send one `RoomChanged`.
 
 A segment leads from the receiver's state to any other state. `encoding.py` defines the contents of its parts.
 """
@@ -245,6 +246,10 @@ class RoomReply(ReplicationMessage, frozen=True, tag=17):
     reserve_bytes: Count
 
 
+class RoomChanged(ReplicationMessage, frozen=True, tag=19):
+    """Tells the primary that the last `RoomReply` is out of date, so that an idle volume needs no queries."""
+
+
 StreamRequest = StartReplication | FetchStateRequest | PageRequest | VolumeChunkRequest | StartPrecopy
 """The messages that may start a stream."""
 
@@ -268,6 +273,7 @@ _MESSAGE_DECODER: msgspec.msgpack.Decoder[ReplicationMessage] = msgspec.msgpack.
     | CascadeNotice
     | RoomQuery
     | RoomReply
+    | RoomChanged
 )
 W = TypeVar("W", bound=ReplicationMessage)
 
