@@ -269,8 +269,9 @@ class HeldSnapshots:
             retry_at_s = {program: at_s for program, at_s in retry_at_s.items() if at_s > time.monotonic()}
             for local in await self.list_local():
                 for program, size_bytes in _list_programs(local).items():
-                    free_bytes = count_available_bytes(local.volume_replica.budget.usage, local.service)
-                    if program in retry_at_s or size_bytes > free_bytes:
+                    if program in retry_at_s or self._core().holdings.holds(program):
+                        continue
+                    if size_bytes > count_available_bytes(local.volume_replica.budget.usage, local.service):
                         continue
                     try:
                         await self._object_service.ensure_local(

@@ -28,6 +28,7 @@ from colla.node.volumes.snapshots.history import SnapshotHistory
 from colla.node.volumes.snapshots.retention import HOUR_S
 from colla.node.volumes.storage.store import EMPTY_VERSION, VolumeTotals, VolumeVersion
 from colla.platforms.files import sync_directory
+from colla.ticks import sleep_until_tick
 
 log = logging.getLogger(__name__)
 
@@ -220,4 +221,7 @@ class StatelessHistorySet:
         """Keep updating and storing the snapshots. Never returns."""
         while True:
             self.update()
-            await asyncio.sleep(CHECK_INTERVAL_S if await self.save() else SAVE_RETRY_S)
+            if await self.save():
+                await sleep_until_tick(CHECK_INTERVAL_S)
+            else:
+                await asyncio.sleep(SAVE_RETRY_S)

@@ -11,6 +11,7 @@ from colla.model.ids import ServiceId, short_id
 from colla.node.volumes.replica.snapshot_entries import SnapshotEntry
 from colla.node.volumes.replica.volume_replica import VolumeReplica
 from colla.node.volumes.snapshots.history import VolumeHistory, release_history
+from colla.ticks import time_until_tick
 
 log = logging.getLogger(__name__)
 
@@ -82,7 +83,7 @@ class VolumeHistories:
         volume_replica = history.volume_replica
         while True:
             await volume_replica.wait_until(lambda: volume_replica.exists)
-            await volume_replica.wait_until(lambda: not history.is_saved, HISTORY_CHECK_S)
+            await volume_replica.wait_until(lambda: not history.is_saved, time_until_tick(HISTORY_CHECK_S))
             try:
                 if history.poll() or not history.is_saved:
                     await self.update(history.service)
