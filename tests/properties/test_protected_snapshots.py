@@ -507,6 +507,7 @@ async def test_a_fetched_program_counts_against_the_contribution(
         fetched.set()
 
     snapshots._object_service = SimpleNamespace(ensure_local=ensure_local)
+    snapshots._core().holdings = holdings
     await create_precious_state(siege)
     siege.victim.background_tasks.spawn(snapshots.fetch_programs())
     await eventually(fetched.is_set)
