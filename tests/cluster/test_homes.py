@@ -15,7 +15,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 from homes import Home, HomeInternet, HomeKind, open_internet
-from public_relay import RelayFault
+from public_relay import PublicRelay, RelayFault
 from waiting import LoadAwareDeadline, eventually
 
 from colla.core.members.admission import NO_RESPONSE
@@ -283,6 +283,24 @@ async def test_upload_through_slow_relays_makes_no_node_look_offline(internet: H
     assert list_suspicions(internet) == before
     assert await internet.wait_for_primary(3) is primary
     assert upload.decode() in (await internet.get_until_ok(primary, "/sentences")).text
+
+
+@pytest.mark.nightly
+async def test_link_returns_from_a_far_relay_to_the_near_one(internet: HomeInternet) -> None:
+    near, far = internet.relays
+    far.set_fault(RelayFault.FAR)
+    await internet.start_group(HomeKind.CLOSED, HomeKind.UDP_BLOCKED)
+
+    async def is_only_one_used(used: PublicRelay, unused: PublicRelay) -> bool:
+        used_bytes = used.count_relayed_bytes()
+        unused_bytes = unused.count_relayed_bytes()
+        await asyncio.sleep(5.0)
+        return used.count_relayed_bytes() > used_bytes and unused.count_relayed_bytes() == unused_bytes
+
+    near.stop()
+    await eventually(lambda: is_only_one_used(far, near), "the link uses the far relay")
+    near.start()
+    await eventually(lambda: is_only_one_used(near, far), "the link has returned to the near relay")
 
 
 @pytest.mark.nightly

@@ -53,6 +53,7 @@ DISCOVERY_PARAMETER = 0x9F81A176
 OBSERVED_ADDRESS_FRAMES = {4: 0x9F81A6, 6: 0x9F81A7}
 OBSERVED_ADDRESS_BYTES_MAX = 32
 DELAY_S = 4.0
+FAR_DELAY_S = 0.15
 REPLAY_DELAYS_S = (0.0, 0.5, 5.0)
 LIMIT_BYTES_PER_S = 40_000
 LIMIT_BURST_BYTES = 500_000
@@ -65,6 +66,8 @@ class RelayFault(enum.StrEnum):
 
     NONE = "none"
     DROP = "drop"
+    FAR = "far"
+    """Delay the packet as much as a relay on another continent does."""
     DELAY = "delay"
     REPLAY = "replay"
     """Deliver the packet, and repeat it several times, also to the other clients and to its sender."""
@@ -252,8 +255,9 @@ class _FaultyRelayServer(RelayServer):
         call_later = asyncio.get_running_loop().call_later
         if self.fault is RelayFault.DROP:
             return True
-        if self.fault is RelayFault.DELAY:
-            call_later(DELAY_S, deliver, to, source, packets)
+        if self.fault in (RelayFault.FAR, RelayFault.DELAY):
+            delay_s = FAR_DELAY_S if self.fault is RelayFault.FAR else DELAY_S
+            call_later(delay_s, deliver, to, source, packets)
             return True
         if self.fault is RelayFault.REPLAY:
             for delay_s in REPLAY_DELAYS_S:
