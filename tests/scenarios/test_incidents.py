@@ -177,6 +177,9 @@ async def test_incident_of_each_lost_node_survives_the_loss_of_the_next(observed
     victims = []
     for _ in range(3):
         (victim,) = group.get_serving_hosts(observed.web)
+        # The crash directly follows a heartbeat, so that the silence does not begin earlier.
+        now = victim.clock.now()
+        group.run(victim.core.outbox.align_to_tick(now.boot_s + 1.0, now) - now.boot_s + 0.01)
         victims.append((victim.name, sorted(host.clock.now().wall_s for host in group.hosts)))
         group.crash(victim)
         await observed.run(16.0)
