@@ -1,6 +1,6 @@
 """What an idle node in a home costs: traffic, wake-ups, CPU, memory and disk.
 
-    python benchmarks/idle.py [--cases alone 0 3 12 off] [--seconds 70] [--settle 35] [--ipv6] [--threads]
+    python benchmarks/idle.py [--cases alone 0 3 12 off] [--seconds 120] [--settle 130] [--ipv6] [--threads]
 
 Method. Each node is behind a router that admits no unsolicited packets, in a sealed Internet with four
 stand-ins for the public relays (`tests/support/homes.py`). One group goes through the cases in their order:
@@ -238,9 +238,9 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--cases", nargs="+", default=["alone", "0", "3", "12", "off"])
-    parser.add_argument("--seconds", type=float, default=70.0)
-    # A node stops an environment that has been unused for 30 s.
-    parser.add_argument("--settle", type=float, default=35.0)
+    parser.add_argument("--seconds", type=float, default=120.0)
+    # A gateway keeps asking where an app runs for 120 s after its last request.
+    parser.add_argument("--settle", type=float, default=130.0)
     parser.add_argument("--ipv6", action="store_true", help="give the homes IPv6 too")
     parser.add_argument("--threads", action="store_true", help="list the threads that wake most often")
     options = parser.parse_args()
