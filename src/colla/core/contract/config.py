@@ -350,6 +350,10 @@ class PresenceConfig(msgspec.Struct, frozen=True):
     """The initial interval, in seconds, between dials of an offline node."""
     dial_interval_max_s: float = 60.0
     """That interval grows up to this many seconds."""
+    long_absence_s: float = 24 * 3600.0
+    """A node that has been offline for this many seconds is dialed more rarely."""
+    long_absence_dial_interval_s: float = 180.0
+    """The interval then grows up to this many seconds. A node that returns dials the others at once."""
     addresses_max: int = 16
     """The most addresses stored per node."""
     partners_max: int = 256

@@ -872,8 +872,8 @@ class PeerLinks:
     At startup, all nodes are dialed at once. Links to the nodes with which this one exchanges heartbeats are
     kept open and redialed. Offline nodes are dialed too, or else healed partitions would never merge:
     together, the online nodes try each one about once per `dial_interval_s`, backing off to
-    `dial_interval_max_s`. After a system sleep, all links are reopened, because the peers have closed them
-    unnoticed.
+    `dial_interval_max_s`, and further after `long_absence_s`. After a system sleep, all links are reopened,
+    because the peers have closed them unnoticed.
     """
 
     def __init__(
@@ -1042,19 +1042,22 @@ class PeerLinks:
             if target is None:
                 interval_s = self._config.dial_interval_s
                 wait_s = self._rng.uniform(0.0, 1.0) * interval_s * dialer_count
-                self._targets[node] = _RedialState(interval_s, now.boot_s + wait_s)
+                self._targets[node] = _RedialState(interval_s, now.boot_s + wait_s, now.boot_s)
             elif now.boot_s >= target.next_s and dials < DIALS_PER_ROUND_MAX and node not in self._links:
                 dials += 1
                 wait_s = self._rng.uniform(0.5, 1.5) * target.interval_s * dialer_count
                 target.next_s = now.boot_s + wait_s
-                target.interval_s = min(target.interval_s * BACKOFF, self._config.dial_interval_max_s)
+                interval_max_s = self._config.dial_interval_max_s
+                if now.boot_s - target.absent_since_s >= self._config.long_absence_s:
+                    interval_max_s = self._config.long_absence_dial_interval_s
+                target.interval_s = min(target.interval_s * BACKOFF, interval_max_s)
                 self._dial(node, now)
 
     def reset_backoff(self, now: Instant) -> None:
         """Make the next rounds of `redial_absent` dial all offline nodes, and restart their backoff."""
-        self._targets = {
-            node: _RedialState(self._config.dial_interval_s, now.boot_s) for node in self._targets
-        }
+        for target in self._targets.values():
+            target.interval_s = self._config.dial_interval_s
+            target.next_s = now.boot_s
 
     def _dial(self, node: NodeId, now: Instant) -> None:
         # Even without an address, the transport may find the node at a public relay.
@@ -1068,6 +1071,7 @@ class _RedialState:
 
     interval_s: float
     next_s: float
+    absent_since_s: float
 
 
 class DialBackRequest(PeerMessage, frozen=True, tag="kn"):
