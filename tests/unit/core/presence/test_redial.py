@@ -25,7 +25,7 @@ def test_node_that_is_off_for_days_is_dialed_rarely_but_at_once_from_a_new_addre
 
     assert count_dials(0) > 50
     assert count_dials(23) > 50
-    assert 15 < count_dials(48) < 25
+    assert 15 < count_dials(39, duration_s=10 * HOUR_S) / 10 < 25
 
     links.reset_backoff(Instant(49 * HOUR_S, 49 * HOUR_S))
     assert count_dials(49, duration_s=1) == 1
