@@ -466,7 +466,7 @@ class Core:
         self.own.role = self.membership.role_of(self.identity.node)
         self.newcomers.refresh(now)
         self.meetings.start(now)
-        self.own.stable = self.group.uptime.begin(now)
+        self.own.stable = self.group.uptime.begin(now, is_usually_on=self.own.configured.is_usually_on)
         self._dispatch_internal(self.presence.start(now), now)
         self.executor.start(now)
         self.volumes.start(now)

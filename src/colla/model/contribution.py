@@ -144,6 +144,8 @@ class Contribution(msgspec.Struct, frozen=True):
     """Whether the node stores volumes and votes in their elections, also as a witness. Unset means yes."""
     port_25: bool | msgspec.UnsetType = msgspec.UNSET
     """Whether services with `egress` may connect to port 25, to deliver mail directly. Unset means no."""
+    usually_on: bool | msgspec.UnsetType = msgspec.UNSET
+    """Whether the owner says that this computer is rarely off or asleep. Unset means yes."""
     runtimes: InstalledRuntimes | msgspec.UnsetType = msgspec.UNSET
     """Only in an announcement: the name and version of each runtime that programs can use, if known."""
 
@@ -209,6 +211,11 @@ class Contribution(msgspec.Struct, frozen=True):
     def is_voting(self) -> bool:
         """Whether the node may store volumes and vote in their elections."""
         return self.voting is not False
+
+    @property
+    def is_usually_on(self) -> bool:
+        """The owner's answer. An announcement's `stable` also takes the real uptime into account."""
+        return self.usually_on is not False
 
     def has_agent(self, agent: AgentKind) -> bool:
         """Return whether the node offers the role `agent`, such as storing files or running replicas."""

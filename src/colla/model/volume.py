@@ -219,6 +219,7 @@ BlockerCode = Literal[
     "electing",
     "other_primary",
     "newer_data_offline",
+    "may_have_run_elsewhere",
     "fetching",
     "takeover_failed",
     # A node does not store the volume.
@@ -245,6 +246,7 @@ _BLOCKER_TEXTS: dict[BlockerCode, str] = {
     "electing": "requesting votes to become primary",
     "other_primary": "another node is the primary",
     "newer_data_offline": "an offline node may have newer data",
+    "may_have_run_elsewhere": "it may have run on a computer that is out of reach",
     "fetching": "fetching its volume",
     "takeover_failed": "the volume's voters did not elect this node as primary",
     "leaving": "this node is shutting down",

@@ -288,6 +288,11 @@ class Context:
         flush_s = max(map(self.slow_flush_s, nodes), default=0.0)
         return 2 * min(FLUSH_TOLERANCE * flush_s, self.config.flush_s_max)
 
+    def is_stable(self, node: NodeId) -> bool:
+        """Return whether the node has announced that it is usually on."""
+        entry = self.presence.entry(node)
+        return entry is not None and entry.announcement.stable
+
     def site_of(self, node: NodeId) -> str:
         """Return the site that the node last announced, or "" if it has announced none."""
         entry = self.presence.entry(node)

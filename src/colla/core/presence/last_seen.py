@@ -1,7 +1,7 @@
 """Reports nodes that go online or offline, and persists when each node was last seen.
 
-The module also tracks this node's uptime over the last days, which decides whether it is stable enough to
-vote on volumes. After a crash, the stored values may be up to `seen_interval_s` old.
+The module also tracks this node's uptime over the last days, which corrects its owner's answer to whether
+it is usually on (stable). After a crash, the stored values may be up to `seen_interval_s` old.
 """
 
 from __future__ import annotations
@@ -82,11 +82,24 @@ class GroupAgent:
         self.uptime.advance(now)
         return self._update_stability()
 
+    @handles(ContributionChanged)
+    def on_contribution_changed(self, now: Instant) -> list[InternalEvent]:
+        """Apply a new answer of the owner, and return `ContributionChanged` if the stability has changed."""
+        is_usually_on = self._context.own.configured.is_usually_on
+        if is_usually_on == self.uptime.is_usually_on:
+            return []
+        self.uptime.restart(now, is_usually_on=is_usually_on)
+        self._context.outbox.persist(self.uptime.to_write(now))
+        return self._update_stability()
+
     def _update_stability(self) -> list[InternalEvent]:
-        own = self._context.own
-        before = own.stable
-        own.stable = self.uptime.is_stable
-        return [] if own.stable == before else [ContributionChanged()]
+        context = self._context
+        if context.own.stable == self.uptime.is_stable:
+            return []
+        context.own.stable = self.uptime.is_stable
+        text = f"this node now counts as {'usually on' if context.own.stable else 'often off'}"
+        context.outbox.notify("stability_changed", text, node=context.me)
+        return [ContributionChanged()]
 
     @handles(StopRequested)
     def on_stop_requested(self, now: Instant) -> None:
@@ -123,8 +136,23 @@ class GroupAgent:
             self._context.outbox.notify(f"node_{change.phase.value}", f"{name} {text}", node=change.node)
 
 
+class StoredUptime(msgspec.Struct, frozen=True, array_like=True):
+    """A node's uptime since its owner last changed the answer `is_usually_on`.
+
+    Attributes:
+        wall_s: The Unix time of this entry, or 0.
+        age_s: The seconds that have been measured.
+        gaps: For each recent downtime, the age at its end and its length, in seconds.
+    """
+
+    wall_s: float = 0.0
+    age_s: float = 0.0
+    gaps: list[tuple[float, float]] = []
+    is_usually_on: bool = True
+
+
 class UptimeTracker:
-    """Tracks when this node was off or asleep, to decide whether it is reliable enough to vote on volumes.
+    """Tracks when this node was off or asleep, to decide whether it is stable.
 
     Other nodes cannot observe this reliably, because a partition looks the same to them. Time is measured
     with the monotonic boot clock from the node's first start. The wall clock only measures the downtime
@@ -136,15 +164,15 @@ class UptimeTracker:
         self._config = config
         self._boot_s = 0.0
         try:
-            stored = msgspec.msgpack.decode(
-                durable.local_entries.get(UPTIME_ENTRY, b""),
-                type=tuple[float, float, list[tuple[float, float]]],
-            )
+            stored = msgspec.msgpack.decode(durable.local_entries.get(UPTIME_ENTRY, b""), type=StoredUptime)
         except DECODE_ERRORS:
-            stored = (0.0, 0.0, [])
-        self._wall_s, self._age_s, self._gaps = stored
+            stored = StoredUptime()
+        self._wall_s = stored.wall_s
+        self._age_s = stored.age_s
+        self._gaps = stored.gaps
+        self.is_usually_on = stored.is_usually_on
 
-    def begin(self, now: Instant) -> bool:
+    def begin(self, now: Instant, *, is_usually_on: bool = True) -> bool:
         """Count the time since the node last ran as downtime. Call this once at startup.
 
         Returns:
@@ -152,7 +180,16 @@ class UptimeTracker:
         """
         self._boot_s = now.boot_s - (max(0.0, now.wall_s - self._wall_s) if self._wall_s else 0.0)
         self.advance(now)
+        if is_usually_on != self.is_usually_on:
+            self.restart(now, is_usually_on=is_usually_on)
         return self.is_stable
+
+    def restart(self, now: Instant, *, is_usually_on: bool) -> None:
+        """Forget the history, because the owner's new answer says that it no longer applies."""
+        self.is_usually_on = is_usually_on
+        self._boot_s = now.boot_s
+        self._age_s = 0.0
+        self._gaps = []
 
     def advance(self, now: Instant) -> None:
         """Record that the node is running now.
@@ -172,14 +209,17 @@ class UptimeTracker:
 
     @property
     def is_stable(self) -> bool:
-        """Whether the node's recent downtime is within the configured limit."""
+        """Whether the node's recent downtime is within the limit. Overruling a "no" takes a whole window."""
         config = self._config.volumes
+        if not self.is_usually_on and self._age_s < config.stable_window_s:
+            return False
         allowed_s = (1 - config.stable_uptime_share) * min(self._age_s, config.stable_window_s)
         return sum(gap_s for _, gap_s in self._gaps) <= max(allowed_s, config.downtime_allowance_s)
 
     def to_write(self, now: Instant) -> StoreLocalEntry:
         """Return the write that persists the uptime history."""
-        return StoreLocalEntry(UPTIME_ENTRY, msgspec.msgpack.encode((now.wall_s, self._age_s, self._gaps)))
+        stored = StoredUptime(now.wall_s, self._age_s, self._gaps, self.is_usually_on)
+        return StoreLocalEntry(UPTIME_ENTRY, msgspec.msgpack.encode(stored))
 
 
 class LastSeen:

@@ -81,7 +81,7 @@ from colla.core.volumes.messages import (
     VoterWatermark,
 )
 from colla.core.volumes.primary import PrimaryState
-from colla.core.volumes.requests import HandOverVolumes, SuspendProgram
+from colla.core.volumes.requests import HandOverVolumes, StartFromLocalCopy, SuspendProgram
 from colla.core.volumes.roles import (
     Candidate,
     Deposed,
@@ -117,6 +117,7 @@ from colla.model.volume import (
 
 LEAVING = VolumeBlocker("leaving")
 SUPERSEDED = VolumeBlocker("other_primary", "another node became primary")
+JUST_RESUMED = VolumeBlocker("just_resumed")
 SUSPENDED = VolumeBlocker("suspended")
 NOT_PRIMARY = RequestRefusal(
     "no_primary", "This node is not the primary of that service.", "Try again in a few seconds."
@@ -596,6 +597,9 @@ class VolumeController:
             voter.store(replace(voter.state, trashed_ms=0), now)
         if isinstance(self.role, PrimaryRole) and self.role.state.ballot.epoch != service.origin.epoch:
             self._obey_forced_failover(service, self.role.state, now)
+        if isinstance(self.role, PrimaryRole) and self._has_laptop_slept(self.role.state):
+            self._step_down(self.role.state, RoleTrigger.REELECTION_NEEDED, JUST_RESUMED, now)
+            voter.primary_reached_s = NEVER
         if self.disk_stall:
             self._avoid_stalled_disk(service, self.disk_stall, now)
         if self._context.own.leaving or voter.recent_failure(now):
@@ -611,6 +615,13 @@ class VolumeController:
         if isinstance(self.role, Standby | ElectionRole):
             self._follow_primary(service, now)
             self._run_election(service, now)
+
+    def _has_laptop_slept(self, state: PrimaryState) -> bool:
+        """Return whether this is a laptop that slept without a handover, so another may have taken over."""
+        configuration = state.configuration
+        if self._context.own.stable or configuration.consistent:
+            return False
+        return state.began_s < self._subsystem.awake_s and configuration.all_nodes != (self._context.me,)
 
     def _update_role(self, now: Instant) -> None:
         """Make the transitions that follow from the state of the election, the program or the clock."""
@@ -1491,6 +1502,22 @@ class VolumeSubsystem:
         if controller is None:
             raise CollaError(NOT_PRIMARY.code, NOT_PRIMARY.message, NOT_PRIMARY.hint)
         controller.suspend_program(request_id, request.seconds, now)
+
+    @handles(StartFromLocalCopy)
+    def on_start_from_local_copy(self, request_id: int, request: StartFromLocalCopy, now: Instant) -> None:
+        """Let an election continue from this node's copy without the nodes that may have newer data.
+
+        Raises:
+            CollaError: `no_local_copy` if this node does not have the volume's data.
+        """
+        controller = self.controllers.get(request.service)
+        if controller is None or controller.voter.contents.position == NO_POSITION:
+            hint = "Run the command on a node that has one, or switch on the node that ran the service last."
+            raise CollaError("no_local_copy", "This node has no copy of that service's data.", hint)
+        controller.voter.consent_s = now.boot_s
+        controller.voter.log.write("volume_consent", "a user has agreed to continue from this copy")
+        self._context.outbox.put(Respond(request_id, None))
+        controller.advance(now)
 
     @handles(HandOverVolumes)
     def on_hand_over(self, request_id: int, request: HandOverVolumes, now: Instant) -> list[InternalEvent]:

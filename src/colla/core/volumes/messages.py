@@ -187,8 +187,7 @@ class VoterStatus(msgspec.Struct, frozen=True, array_like=True):
         lineage: The history of its data: which primaries wrote how much, oldest first.
         watermarks: The furthest progress that it knows each voter to have reached.
         bound_to: The only node for which it would vote now, for example because of a lease, or None.
-        is_current: Whether it has heard from a primary since it started or woke, or has waited long enough
-            for one.
+        is_current: Whether an `available` volume may continue from its copy without the offline nodes.
         was_excluded: Whether it has had no primary since a time at which it was not allowed to store the
             volume. It may then have missed a switch to `consistent` mode.
     """

@@ -365,6 +365,7 @@ class PrimaryState:
         configuration = self.configuration
         renewal = self._build_renewal(now)
         self._renewed_s = self._voter.primary_seen_s = now.boot_s
+        self._voter.primary_reached_s = now.boot_s
         self._voter.record_progress(renewal, now)
         wanted = (*configuration.all_nodes, self._invited, self.successor)
         for node, peer in list(self._peers.items()):

@@ -27,6 +27,17 @@ class ForceFailover(WriteRequest, frozen=True):
     node: NodeId
 
 
+class StartFromLocalCopy(CoreRequest, frozen=True):
+    """A user's consent that an `available` volume continues from this node's copy, which may be outdated.
+
+    It ends the blocker `may_have_run_elsewhere`, and lasts until the node sleeps or restarts. Unlike a forced
+    failover, it gives this copy no precedence: if both sides write, the one with more writes wins. Response:
+    None. A node without the data refuses with `no_local_copy`.
+    """
+
+    service: ServiceId
+
+
 class SuspendProgram(CoreRequest, frozen=True):
     """A request to the primary to stop the program for `seconds`, so that its data can be replaced.
 

@@ -154,7 +154,7 @@ class RoleTrigger(enum.Enum):
     HANDOVER_CANCELED = "the successor or the shutdown is gone, or a new program is placed here"
     HANDOVER_FINISHED = "the last writes are sent, or the wait for them has timed out"
     SUCCESSOR_UNREACHABLE = "no program for `abandon_after_s`, and no link to a node that could run it"
-    REELECTION_NEEDED = "a higher ballot lost, the mode became `consistent`, or a failover here was forced"
+    REELECTION_NEEDED = "a higher ballot lost, the mode changed, a laptop woke, or a failover here was forced"
     SUPERSEDED = "another node became the primary, or a failover to it was forced"
     LEASE_LOST = "no quorum renewed the lease for `abandon_after_s`"
     STOP_OVERDUE = "the program did not stop in time"

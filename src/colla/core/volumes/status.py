@@ -190,6 +190,38 @@ def _list_nodes_that_may_have_switched(
     ]
 
 
+def _wait_for_possible_successors(
+    context: Context,
+    service: Service,
+    configuration: VolumeConfiguration,
+    statuses: Mapping[NodeId, VoterStatus],
+) -> VolumeBlocker | None:
+    """Return a blocker unless every node that could have continued from `configuration` has responded.
+
+    A voter that goes to sleep loses its vote, so the laptop that was awake last waits for nobody.
+
+    Source: Skeen, "Determining the Last Process to Fail" (1985).
+    """
+    promised = (status.promised for status in statuses.values())
+    candidates = (ballot.node for ballot in promised if ballot > configuration.ballot)
+    silent = [
+        node
+        for node in dict.fromkeys((configuration.ballot.node, *configuration.voting, *candidates))
+        if node not in statuses and quorum.is_eligible_voter(context, service.id, node)
+    ]
+    if not silent:
+        return None
+    names = format_node_names(context, silent)
+    online = eligible_online_nodes(context, service.id)
+    if all(node in online and context.can_reach(node) and not context.disk_full(node) for node in silent):
+        return VolumeBlocker("newer_data_offline", f"waiting for {names}, which may have newer data")
+    text = (
+        f"its latest data may be on a computer that is off or out of reach ({names}). To start from an older "
+        f"copy, whose changes may conflict with those made there, run `colla failover {service.name}`"
+    )
+    return VolumeBlocker("may_have_run_elsewhere", text[:REASON_CHARS_MAX])
+
+
 def find_election_blocker(
     context: Context, service: Service, statuses: Mapping[NodeId, VoterStatus], *, wait_for_newer: bool = True
 ) -> VolumeBlocker | None:
@@ -199,7 +231,8 @@ def find_election_blocker(
 
     Args:
         statuses: What each responding node has reported about its copy.
-        wait_for_newer: In `available` mode, whether to wait for offline nodes that may have newer data.
+        wait_for_newer: In `available` mode, whether a stable node waits for offline nodes that may have newer
+            data. Laptops always do.
     """
     online = eligible_online_nodes(context, service.id)
     configuration = quorum.newest_configuration(statuses.values(), service.origin.epoch)
@@ -217,12 +250,16 @@ def find_election_blocker(
         if node not in online
     ]
     if not configuration.consistent:
-        volume_replicas = [status for status in statuses.values() if status.contents.position != NO_POSITION]
-        if missing and not volume_replicas:
+        holders = [node for node, status in statuses.items() if status.contents.position != NO_POSITION]
+        if missing and not holders:
             return explain_no_quorum(context, service, missing)
         if unheard := _list_nodes_that_may_have_switched(context, service, configuration, statuses):
             return explain_no_quorum(context, service, unheard)
-        if missing and wait_for_newer and not any(status.is_current for status in volume_replicas):
+        if any(statuses[node].is_current for node in holders):
+            return None
+        if holders and not any(map(context.is_stable, holders)):
+            return _wait_for_possible_successors(context, service, configuration, statuses)
+        if missing and wait_for_newer:
             wait_s = context.config.volumes.newer_data_wait_s
             names = format_node_names(context, missing)
             text = f"waiting up to {wait_s:.0f} s for {names}, which may have newer data"
@@ -299,9 +336,10 @@ class VolumeStatusCollector:
         """Return the nodes on which the service's program could start without copying its volume, best first.
 
         Nodes that lack the links to a quorum are left out. Voters come first, and among them those with room
-        to take over, then those that can mount volumes, the primary, those with the newest data, and fast
-        disks. For a volume that does not exist yet, the result is the node that was chosen to create it. If
-        no recent status is cached, this starts a query and returns None; `VolumeStatusReceived` follows.
+        to take over, then stable ones, those that can mount volumes, the primary, those with the newest data,
+        and fast disks. For a volume that does not exist yet, the result is the node that was chosen to create
+        it. If no recent status is cached, this starts a query and returns None; `VolumeStatusReceived`
+        follows.
         """
         answers = self._answers(service.id, now)
         if answers is None:
@@ -320,6 +358,7 @@ class VolumeStatusCollector:
             key=lambda node: (
                 node in configuration.voter_set.voters,
                 answers[node].confirmed is not None or answers[node].status.contents.space == "ample",
+                self._context.is_stable(node),
                 placement.can_track(self._context, service, node),
                 answers[node].confirmed is not None,
                 answers[node].status.contents.position,

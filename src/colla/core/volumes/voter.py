@@ -132,6 +132,12 @@ class VolumeVoter:
         self._last_ack: LeaseAck | None = None
         self.primary_seen_s = NEVER
         """The boot clock time of the last lease renewal from any primary, including this node."""
+        self.primary_reached_s = NEVER
+        """When this node last was the primary, or had proof of a link to one. A renewal alone is no proof,
+        because it may have waited in a buffer during a sleep.
+        """
+        self.consent_s = NEVER
+        """When a user last agreed to continue from this copy; see `StartFromLocalCopy`."""
         self.fence()
 
     # Storage.
@@ -333,7 +339,6 @@ class VolumeVoter:
         grace_s = self._config.candidate_grace_s + self._context.disk_delay_s(self._last_prepared.node)
         if bound_to is None and now.boot_s - self._last_prepared_s < grace_s:
             bound_to = self._last_prepared.node
-        current = self.primary_seen_s >= awake_s or now.boot_s - awake_s >= self._config.newer_data_wait_s
         return VoterStatus(
             state.promised,
             state.configuration,
@@ -341,9 +346,30 @@ class VolumeVoter:
             self.lineage,
             state.watermarks,
             bound_to,
-            current,
+            self._is_current(awake_s, now),
             bool(state.exclusion),
         )
+
+    def _is_current(self, awake_s: float, now: Instant) -> bool:
+        if self.consent_s >= awake_s:
+            return True
+        if self._context.own.stable:
+            return self.primary_seen_s >= awake_s or now.boot_s - awake_s >= self._config.newer_data_wait_s
+        return self.primary_reached_s >= awake_s and self._may_succeed_primary()
+
+    def _may_succeed_primary(self) -> bool:
+        """Return whether this laptop can continue from the last primary that it knows, without a branch."""
+        context = self._context
+        configuration = self.state.configuration
+        if configuration is None or context.me not in configuration.data_nodes:
+            return False
+        lineage = self._lineage_of(configuration.ballot)
+        if not lineage or self.contents.position < VolumePosition(configuration.ballot, lineage[-1].answered):
+            return False
+        # A laptop that wakes waits only for the voters and the primary, so it would not expect any other
+        # laptop to have taken over. Beside a stable voter, laptops have no vote, and all wait for that node.
+        is_awaited = context.me in (*configuration.voting, configuration.ballot.node)
+        return is_awaited or any(map(context.is_stable, configuration.voting))
 
     # Promises.
 
@@ -462,6 +488,8 @@ class VolumeVoter:
         ):
             self._renewal = renewal
             self.primary_seen_s = now.boot_s
+            echoed_s = now.boot_s - self._context.presence.echo_age_s(ballot.node, now.boot_s)
+            self.primary_reached_s = max(self.primary_reached_s, echoed_s)
         if ballot != self._stepped_down:
             self._lease = (ballot.node, now.boot_s + self._config.bound_s)
 
