@@ -69,7 +69,7 @@ format: $(INSTALLED) ## format the code and apply automatic lint fixes
 	@$(BIN)/ruff check --fix .
 
 golden: $(INSTALLED) ## add a set of files to tests/golden after a change to a format (needs bubblewrap)
-	@PYTHONPATH=tests/support COLLA_PORT_MAPPING=off COLLA_AUTOSTART=off $(BIN)/python tests/golden/generate.py
+	@PYTHONPATH=tests/support COLLA_PORT_MAPPING=off COLLA_AUTOSTART=off COLLA_USUALLY_ON=yes $(BIN)/python tests/golden/generate.py
 
 docs: $(INSTALLED) ## regenerate the generated pages in docs/reference
 	@PYTHONPATH=. $(BIN)/python tools/reference.py

@@ -191,7 +191,12 @@ class SoakCluster(HomeInternet):
             home = self._site_homes[site] = await self.add_home(HOME_KINDS[site])
             self.sites[site] = home.node
             account = self.base / f"{home.name}-account"
-            variables = (f"HOME={account}", f"XDG_DATA_HOME={account}", "COLLA_AUTOSTART=off")
+            variables = (
+                f"HOME={account}",
+                f"XDG_DATA_HOME={account}",
+                "COLLA_AUTOSTART=off",
+                "COLLA_USUALLY_ON=yes",
+            )
             home.node.prefix += [*self._track_unsynced, "env", *variables]
             self.network.limit_uplink(home.name, UPLINK_BITS_PER_S)
             if site == OWNER:

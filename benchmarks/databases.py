@@ -237,6 +237,7 @@ def main() -> None:
     if POSTGRESQL is None:
         parser.error("PostgreSQL is not installed. On Debian, run `apt install postgresql`.")
     os.environ["COLLA_PORT_MAPPING"] = "off"
+    os.environ["COLLA_USUALLY_ON"] = "yes"
     megabytes, seconds = (30, 10.0) if options.quick else (options.megabytes, options.seconds)
     asyncio.run(measure(options.only, megabytes * 10**6, seconds))
 

@@ -20,7 +20,7 @@ from pathlib import Path
 SCRIPT = r"""
 set -eu
 colla=$1
-export colla COLLA_AUTOSTART=off COLLA_PORT_MAPPING=off TERM=xterm
+export colla COLLA_AUTOSTART=off COLLA_USUALLY_ON=yes COLLA_PORT_MAPPING=off TERM=xterm
 unset COLLA_HOME
 quietly() { local output; output=$("$@" 2>&1 </dev/null) || { echo "$output" >&2; return 1; }; }
 remove_node() { quietly "$colla" down; rm -rf "$XDG_DATA_HOME"; }

@@ -354,6 +354,7 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true", help="use a scale of 0.25")
     options = parser.parse_args()
     os.environ["COLLA_PORT_MAPPING"] = "off"
+    os.environ["COLLA_USUALLY_ON"] = "yes"
     for part in options.only:
         with tempfile.TemporaryDirectory() as directory:
             asyncio.run(measure(Path(directory), part, 0.25 if options.quick else options.scale))

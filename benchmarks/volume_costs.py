@@ -167,6 +167,7 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true", help="use 4,000 files, and one outage of each kind")
     options = parser.parse_args()
     os.environ["COLLA_PORT_MAPPING"] = "off"
+    os.environ["COLLA_USUALLY_ON"] = "yes"
     files, outages = (4000, 1) if options.quick else (options.files, OUTAGES)
     for part in options.only:
         with tempfile.TemporaryDirectory() as directory:

@@ -161,6 +161,7 @@ def main() -> None:
     if power.UNAVAILABLE_REASON:
         parser.error(power.UNAVAILABLE_REASON)
     os.environ["COLLA_PORT_MAPPING"] = "off"
+    os.environ["COLLA_USUALLY_ON"] = "yes"
     for part in options.only:
         with tempfile.TemporaryDirectory() as directory:
             asyncio.run(measure(Path(directory), part, 5 if options.quick else options.deaths))

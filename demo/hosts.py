@@ -26,7 +26,7 @@ def build_environment() -> dict[str, str]:
     """Return the variables of a host's processes, which must not contact or install anything outside it."""
     # Named relays would be used in any case.
     inherited = {name: value for name, value in os.environ.items() if name != "COLLA_DEFAULT_RELAYS"}
-    return inherited | {"COLLA_PORT_MAPPING": "off", "COLLA_AUTOSTART": "off"}
+    return inherited | {"COLLA_PORT_MAPPING": "off", "COLLA_AUTOSTART": "off", "COLLA_USUALLY_ON": "yes"}
 
 
 class DemoHost:

@@ -65,6 +65,8 @@ os.environ["COLLA_PORT_MAPPING"] = "off"
 os.environ["COLLA_DEFAULT_RELAYS"] = ""
 # Nor may they become services that start with the developer's computer.
 os.environ["COLLA_AUTOSTART"] = "off"
+# They behave the same whether or not that computer has a battery.
+os.environ["COLLA_USUALLY_ON"] = "yes"
 
 # A shell starts a background job with SIGINT ignored, which the commands that tests interrupt would inherit.
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:

@@ -330,6 +330,7 @@ if __name__ == "__main__":
     if CHROMIUM is None:
         sys.exit("The screenshots need Chromium. Install it with `apt install chromium fonts-inter`.")
     os.environ["COLLA_PORT_MAPPING"] = "off"
+    os.environ["COLLA_USUALLY_ON"] = "yes"
     DIRECTORY.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory() as temporary:
         asyncio.run(asyncio.wait_for(main(Path(temporary)), 900))

@@ -64,6 +64,7 @@ async def test_create_group_and_deploy_site_with_default_answers(tmp_path: Path)
             and "apparmor_parser" in output
         )
         assert "What is your name" in output and "use your Internet connection? [y/N]" in output
+        assert "Is this computer usually on?" in output
         assert "Use public relays?" in output and "A relay learns" in output
         assert "process" not in (await attic.ask(lambda client: client.get_node())).contribution.environments
         bwrap.unlink()

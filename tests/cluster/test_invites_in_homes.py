@@ -72,6 +72,7 @@ async def run_on_terminal(home: Home, script: str) -> str:
         "LOGNAME": f"owner-of-{home.name}",
         "PATH": f"{account}/.local/bin:/usr/bin:/bin",
         "COLLA_AUTOSTART": "off",
+        "COLLA_USUALLY_ON": "yes",
         "COLLA_HOME": str(home.node.home),
         NODE_MARKER_ENV: str(home.node.home),
     }

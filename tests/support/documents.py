@@ -128,6 +128,7 @@ class ShellSession:
             "TERM": "dumb",
             "COLLA_PORT_MAPPING": "off",
             "COLLA_AUTOSTART": "off",
+            "COLLA_USUALLY_ON": "yes",
             SESSION_MARK: self._mark,
         }
 

@@ -85,6 +85,7 @@ class WindowsNode(RealNode):
             "PATH": os.defpath, "HOME": str(self.home), "USER": USER, "LANG": "C.UTF-8",
             "WINEPREFIX": str(self.drive.parent), "WINEDEBUG": "-all", "WINELOADER": str(WINE),
             "WINEDLLOVERRIDES": "mscoree,mshtml,winemenubuilder.exe=", "COLLA_PORT_MAPPING": "off",
+            "COLLA_USUALLY_ON": "yes",
             NODE_MARKER_ENV: str(self.home),
         }  # fmt: skip
 

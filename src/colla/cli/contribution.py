@@ -1,6 +1,6 @@
 """Turns command-line options and interactive answers into a node's `Contribution`.
 
-`node contribute` has all options, and `group create` and `join` three of them. Only the settings that the
+`node contribute` has all options, and `group create` and `join` four of them. Only the settings that the
 owner specifies change. A node always runs the user agent, because its owner reaches the group through it.
 """
 
@@ -42,12 +42,15 @@ from colla.model.contribution import (
 from colla.model.errors import CollaError
 from colla.model.service import KIND_PATTERN
 from colla.platforms import IS_LINUX, check_environments
+from colla.platforms.battery import has_system_battery
 
 BUILT_IN_ENVIRONMENTS = ("static", "process", "container", "kubernetes")
 FORWARDING_HINT = " (turn it on with --forwarding)"
 ANY = "any"
 NONE = "none"
 LOCAL_PROXIES = ("127.0.0.1", "::1")
+USUALLY_ON_VARIABLE = "COLLA_USUALLY_ON"
+USUALLY_ON_HELP = "Whether this computer is on day and night. Apps prefer such computers."
 ROOT_CONTAINERS_WARNING = (
     "With Docker's default settings, root in a container is root of this computer. A member whose service "
     "breaks out of its container would control the computer and all files on it. Podman, rootless Docker and "
@@ -69,6 +72,7 @@ class HostResources(msgspec.Struct, frozen=True):
     has_sandbox: bool
     has_container_engine: bool = False
     """Whether Podman or Docker seems to be installed. Only a probe shows whether it works."""
+    has_battery: bool = False
 
 
 def _declare_option(names: str, text: str, metavar: str | None = None, **limits: Any) -> Any:
@@ -108,6 +112,15 @@ class InitialOptions:
     preset: PresetOption = None
     environments: EnvironmentsOption = None
     egress: EgressOption = None
+    usually_on: Annotated[
+        bool | None,
+        _declare_option(
+            "--usually-on/--no-usually-on",
+            f"{USUALLY_ON_HELP} Default: yes, unless it has a battery.",
+            envvar=USUALLY_ON_VARIABLE,
+            show_envvar=False,
+        ),
+    ] = None
 
     @property
     def is_specified(self) -> bool:
@@ -320,6 +333,12 @@ class ContributionOptions:
             "Store volumes and vote in their elections. This is on by default, except on macOS.",
         ),
     ] = None
+    usually_on: Annotated[
+        bool | None,
+        _declare_option(
+            "--usually-on/--no-usually-on", f"{USUALLY_ON_HELP} Its real uptime corrects the answer in time."
+        ),
+    ] = None
 
     @property
     def is_specified(self) -> bool:
@@ -342,6 +361,7 @@ def inspect_host(home: Path) -> HostResources:
         disk_bytes=disk.total,
         has_sandbox=not bubblewrap.find_problem(),
         has_container_engine=has_engine(),
+        has_battery=has_system_battery(),
     )
 
 
@@ -422,6 +442,7 @@ def apply_contribution_options(
             ("exec", options.exec),
             ("forwarding", options.forwarding),
             ("voting", options.voting),
+            ("usually_on", options.usually_on),
             ("https", options.https),
             ("public_ports", options.public_ports),
             ("https_ports", _parse_https_ports(options.https_ports)),
@@ -477,13 +498,10 @@ def parse_agents(text: str) -> tuple[AgentKind, ...]:
 def _apply_preset(preset: str | None, base: Contribution, host: HostResources) -> Contribution:
     if preset is None:
         return base
-    if preset == "all":
-        return msgspec.structs.replace(
-            build_default_contribution(host), labels=base.labels, voting=base.voting
-        )
-    if preset == "nothing":
-        return msgspec.structs.replace(NO_CONTRIBUTION, labels=base.labels, voting=base.voting)
-    raise typer.BadParameter(f"{preset!r} is not valid; choose all or nothing", param_hint="--contribute")
+    if preset not in ("all", "nothing"):
+        raise typer.BadParameter(f"{preset!r} is not valid; choose all or nothing", param_hint="--contribute")
+    chosen = build_default_contribution(host) if preset == "all" else NO_CONTRIBUTION
+    return msgspec.structs.replace(chosen, labels=base.labels, voting=base.voting, usually_on=base.usually_on)
 
 
 def _set_agents(base: Contribution, agents: tuple[AgentKind, ...], host: HostResources) -> Contribution:
@@ -686,6 +704,7 @@ def describe_contribution(contribution: Contribution) -> list[tuple[str, str]]:
         ("https", _describe_https(contribution)),
         ("forwarding", _describe_forwarding(contribution)),
         ("voting", "yes" if contribution.is_voting else "no"),
+        ("usually on", "yes" if contribution.is_usually_on else "no"),
         ("address", contribution.address or "detected automatically"),
         ("status", _describe_status(contribution)),
     ]
@@ -791,8 +810,18 @@ def choose_contribution(
                 "from your address. Your own network stays closed to them."
             )
             egress = out.ask_yes_no("May the group's apps use your Internet connection?", default=False)
-    given = ContributionOptions(preset=options.preset, environments=options.environments, egress=egress)
+    usually_on = options.usually_on
+    if usually_on is None:
+        usually_on = _ask_usually_on(out, host) if may_ask else not host.has_battery
+    given = ContributionOptions(
+        preset=options.preset, environments=options.environments, egress=egress, usually_on=usually_on
+    )
     return apply_contribution_options(given, base, host)
+
+
+def _ask_usually_on(out: CommandOutput, host: HostResources) -> bool:
+    out.note("Apps prefer computers that are on day and night. One that sleeps still keeps copies.")
+    return out.ask_yes_no("Is this computer usually on?", default=not host.has_battery)
 
 
 def ask_contribution(out: CommandOutput, host: HostResources) -> Contribution:

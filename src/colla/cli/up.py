@@ -209,10 +209,11 @@ async def create(
 ) -> None:
     """Create a group and start its first node on this computer.
 
-    The command asks for your name, what the node should contribute, and whether to use public relays. With
-    --contribute or --environments, or without a terminal, it asks nothing. The defaults are your login name,
-    half of the CPU cores, a quarter of the memory and half of the free disk, for websites and sandboxed
-    programs without Internet access, and yes. `colla node contribute` has all settings.
+    The command asks for your name, what the node should contribute, whether the computer is usually on, and
+    whether to use public relays. With --contribute or --environments, or without a terminal, it asks nothing.
+    The defaults are your login name, public relays, and half of the CPU cores, a quarter of the memory and
+    half of the free disk, for websites and sandboxed programs without Internet access.
+    `colla node contribute` has all settings.
 
     Examples:
         colla group create our-club
@@ -275,10 +276,10 @@ async def join(
     """Join a group with a join token, and start this node.
 
     The token is read from stdin or from a prompt, because other users of this computer can see command-line
-    arguments. The command asks for your name, what the node should contribute, and whether it serves phones
-    on its LAN. With --contribute or --environments, or without a terminal, it asks nothing. You then join
-    under your login name, and the node contributes only what the options say. `colla node contribute` has all
-    settings.
+    arguments. The command asks for your name, what the node should contribute, whether it is usually on, and
+    whether it serves phones on its LAN. With --contribute or --environments, or without a terminal, it asks
+    nothing. You then join under your login name, and the node contributes only what the options say.
+    `colla node contribute` has all settings.
 
     Examples:
         colla join
@@ -530,7 +531,9 @@ def _print_node_ready(
             "you can set with `colla node contribute --label site=NAME`."
         )
     settings = dict(describe_contribution(contribution))
-    if contribution == NO_CONTRIBUTION:
+    if not contribution.is_usually_on:
+        out.note("It counts as often off. If it stays on, run `colla node contribute --usually-on`.")
+    if contribution == Contribution(usually_on=contribution.usually_on):
         out.note("It contributes nothing. You can change this with `colla node contribute`.")
     else:
         forwards = ", and forwards traffic for other nodes" if contribution.is_forwarding else ""

@@ -5,6 +5,7 @@
 - `processes`: background processes, signals and resource limits.
 - `console`: standard input and the terminal's mode.
 - `interfaces`: the state of network interfaces.
+- `battery`: whether the computer is a laptop.
 - `clock`: a monotonic clock that counts sleep.
 - `windows_account`: the `PATH` and the login commands of a Windows user.
 - `windows`: the calls into the Windows API that the other modules need.

@@ -240,3 +240,17 @@ def announce_setting(area: str) -> None:
     ctypes.WinDLL("user32").SendMessageTimeoutW(
         c_void_p(_ALL_WINDOWS), _WM_SETTINGCHANGE, None, area, _SKIP_HUNG_WINDOWS, MESSAGE_TIMEOUT_MS, None
     )
+
+
+# -- power ---------------------------------------------------------------------------------------------------
+
+
+def has_long_term_battery() -> bool:
+    """Return whether `SYSTEM_POWER_CAPABILITIES` lists a battery that is not a UPS."""
+    layout = struct.Struct("30x??44x")
+    capabilities = ctypes.create_string_buffer(layout.size)
+    get_capabilities = ctypes.WinDLL("powrprof", use_last_error=True).GetPwrCapabilities
+    get_capabilities.restype = wintypes.BOOLEAN
+    _check(get_capabilities(capabilities))
+    is_present, is_short_term = layout.unpack(capabilities.raw)
+    return bool(is_present and not is_short_term)

@@ -14,9 +14,11 @@ import typer
 from colla.cli.contribution import (
     ContributionOptions,
     HostResources,
+    InitialOptions,
     apply_contribution_options,
     ask_contribution,
     build_default_contribution,
+    choose_contribution,
     confirm_root_containers,
     describe_contribution,
     inspect_host,
@@ -143,6 +145,30 @@ def test_choices_stay_in_their_column(
         "nothing",
     ]
     assert all(line[column] != " " for line in choices)
+
+
+@pytest.mark.parametrize("has_battery", [False, True])
+@pytest.mark.parametrize("source", ["no terminal", "enter", "answer", "option"])
+def test_a_battery_decides_unless_the_owner_says_whether_the_computer_is_usually_on(
+    has_battery: bool, source: str
+) -> None:
+    questions = []
+
+    def answer(question: str, default: bool) -> bool:
+        questions.append(question)
+        return not default if source == "answer" else default
+
+    out: Any = SimpleNamespace(
+        note=str, note_choices=str, ask_text=lambda _, default: default, ask_yes_no=answer
+    )
+    host = msgspec.structs.replace(BIG, has_battery=has_battery)
+    options = InitialOptions(usually_on=has_battery if source == "option" else None)
+    chosen = choose_contribution(out, options, NO_CONTRIBUTION, host, may_ask=source != "no terminal")
+    assert chosen.usually_on is (has_battery if source in ("answer", "option") else not has_battery)
+    assert ("Is this computer usually on?" in questions) == (source in ("enter", "answer"))
+    for preset in ("all", "nothing"):
+        changed = apply_contribution_options(ContributionOptions(preset=preset), chosen, host)
+        assert changed.usually_on is chosen.usually_on
 
 
 PLAIN_DOCKER = WorkingEngine("Docker", "root-container")
