@@ -24,7 +24,8 @@ from colla.node.volumes.storage.path_writer import write_paths
 pytestmark = pytest.mark.extended
 
 Group = tuple[VolumeHost, VolumeHost, VolumeHost, FakeSidecar]
-FILM = randbytes(4_000_000)
+FILM = randbytes(4_000_000).replace(b"\0", b"\1")
+"""It has no zeros, because a chunk is stored and sent without those at its end."""
 STEP_BYTES = 4 * BLOCK_BYTES
 
 
