@@ -61,6 +61,11 @@ def measure_disk(host: VolumeHost) -> int:
     return total_bytes
 
 
+async def measure_disk_at_rest(host: VolumeHost, service: ServiceId = SERVICE) -> int:
+    """Measure between two operations of a store. While it shrinks, pages are in both its file and its log."""
+    return await host.data.get_volume_replica(service).run(partial(measure_disk, host))
+
+
 async def store(host: VolumeHost, service: ServiceId, changes: list[FileChange]) -> bool:
     """Commit changes as a primary would that ignores all limits. Return whether the node took them."""
     volume_replica = host.data.get_volume_replica(service)
@@ -78,7 +83,7 @@ async def store(host: VolumeHost, service: ServiceId, changes: list[FileChange])
 async def fill(host: VolumeHost, service: ServiceId) -> None:
     for size_bytes in (MIB // 4, MIB // 64):
         while await store(host, service, file(randbytes(8).hex().encode(), randbytes(size_bytes))):
-            assert measure_disk(host) <= CONTRIBUTED_BYTES
+            assert await measure_disk_at_rest(host, service) <= CONTRIBUTED_BYTES
 
 
 async def make_history(host: VolumeHost, count: int) -> tuple[FakeSidecar, list[str]]:
@@ -106,7 +111,8 @@ async def test_history_gives_way_to_writes_and_plain_files(pair: Pair, method: s
             (data / f"photo{number % 3}").write_bytes(randbytes(MIB * 3 // 4))
             await wait_replicated()
             ids.append((await history.retain("update")).id)
-            assert max(map(measure_disk, pair)) <= CONTRIBUTED_BYTES
+            for host in pair:
+                assert await measure_disk_at_rest(host) <= CONTRIBUTED_BYTES
     assert not history.find(ids[2])
     assert all(map(history.find, ids[-8:]))
     assert primary.volume_replica.contents.charged_bytes < CONTRIBUTED_BYTES // 2
@@ -118,6 +124,28 @@ async def test_no_snapshot_gives_way_to_a_write_that_cannot_fit(pair: Pair) -> N
     assert not await store(primary, NEIGHBOR, file(b"film", randbytes(14 * MIB)))
     assert all(map(primary.data.get_history(SERVICE).find, ids))
     assert await store(primary, NEIGHBOR, file(b"film", randbytes(10 * MIB)))
+
+
+async def test_write_gets_the_space_that_is_collected_while_it_waits(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    primary, _ = pair
+    primary.definition = None
+    monkeypatch.setattr("colla.node.volumes.replica.volume_replica.RECENT_S", 3600)
+    assert await store(primary, NEIGHBOR, file(b"film", randbytes(6 * MIB)))
+    assert await store(primary, NEIGHBOR, [PathDeletion(b"film")])
+    budget = primary.volume_replica.budget
+    release_history = budget._release_history
+    collections = []
+
+    async def release_after_a_collection(lacking_bytes: int) -> bool:
+        collections.append(lacking_bytes)
+        await primary.data.get_volume_replica(NEIGHBOR).drop_recent_versions()
+        return await release_history(lacking_bytes)
+
+    monkeypatch.setattr(budget, "_release_history", release_after_a_collection)
+    assert await budget.free_space(NEIGHBOR, 12 * MIB)
+    assert collections
 
 
 async def test_standby_keeps_room_for_a_neighbor_against_a_modified_primary(pair: Pair) -> None:
@@ -137,7 +165,7 @@ async def test_two_volumes_that_use_up_their_reserves_leave_room_for_a_third(pai
             changes = file(randbytes(8).hex().encode(), randbytes(size_bytes))
             has_grown = [await store(standby, service, changes) for service in large]
     assert await store(standby, SERVICE, file(b"page", randbytes(100_000)))
-    assert measure_disk(standby) <= CONTRIBUTED_BYTES
+    assert await measure_disk_at_rest(standby) <= CONTRIBUTED_BYTES
 
 
 @pytest.mark.parametrize("can_mount", [True, False])
@@ -181,7 +209,7 @@ async def test_history_gives_way_on_a_disk_that_others_fill(
 
     monkeypatch.setattr(shutil, "disk_usage", measure_small_disk)
     await program.commit(*file(b"note", randbytes(100_000)))
-    assert measure_disk(primary) <= 7 * MIB
+    assert await measure_disk_at_rest(primary) <= 7 * MIB
     with pytest.raises(CollaError, match="disk is full"):
         await primary.volume_replica.write(
             partial(write_paths, primary.volume_replica.store, file(b"film", randbytes(8 * MIB)))
@@ -281,7 +309,7 @@ async def test_staged_restore_makes_its_own_room(pair: Pair) -> None:
     film = randbytes(4 * MIB)
     await VolumeRestore(primary.data, SERVICE).restore_tree(stream(file(b"film", film)), len(film))
     assert (await standby.tree())[b"film"][1] == film
-    assert measure_disk(primary) + len(film) <= CONTRIBUTED_BYTES
+    assert await measure_disk_at_rest(primary) + len(film) <= CONTRIBUTED_BYTES
 
 
 async def test_own_snapshot_is_restored_without_room_for_a_copy(pair: Pair) -> None:

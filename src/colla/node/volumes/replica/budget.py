@@ -529,10 +529,14 @@ class NodeBudget:
             # Running uploads would have to send their chunks again, while other writes wait.
             if count_lacking_bytes() > reclaimable_bytes:
                 await drop_from_each(lambda consumer: consumer.drop_staged_chunks())
-            if count_lacking_bytes() <= 0 or not await self._release_history(count_lacking_bytes()):
+            if (lacking_bytes := count_lacking_bytes()) <= 0:
                 return
+            has_released = await self._release_history(lacking_bytes)
+            # Even if it found nothing, garbage collection may just have turned old versions into free pages.
             await self.measure_usage()
             await drop_from_each(lambda consumer: consumer.drop_waste())
+            if not has_released and count_lacking_bytes() >= lacking_bytes:
+                return
 
 
 async def _tolerate_failure(service: ServiceId, work: Awaitable[None]) -> None:
