@@ -19,6 +19,7 @@ from colla.core.contract.events import AlertDeliveryEnded, ServiceRisk, Services
 from colla.core.services.fault_tolerance import GroupObservation, forecast_failure, list_missed_nodes
 from colla.core.volumes.requests import DescribeVolume
 from colla.model.ids import NodeId
+from colla.model.risks import DismissibleRisk, RiskExtent
 from colla.model.volume import VolumeStatus
 from sim.node_process import SimProcess
 
@@ -117,5 +118,9 @@ class SimAlertService:
             elif state.is_serving and blockers:
                 missed_nodes = list_missed_nodes(core.context, observed, known, blockers[0])
                 risk = replace(risk, missed_nodes=missed_nodes)
+                if not missed_nodes:
+                    extent = RiskExtent(0, len(core.membership.roster.former_nodes))
+                    spare = DismissibleRisk("no-spare", service, extent, known.owner)
+                    risk = replace(risk, missing_spare=spare)
             risks.append(risk)
         process.post(ServicesSurveyed(effect.id, tuple(risks)))

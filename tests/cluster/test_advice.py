@@ -468,6 +468,9 @@ WITHOUT_CASE = {
     "The problem needs a purge or a full node. `test_snapshot_attacks.py` runs this command.": (
         "snapshot rm --protected",
     ),
+    "`test_quiet_status.py` runs these commands.": (
+        "dismiss", "dismiss --undo",
+    ),
     "The problem needs systemd. `test_machine.py` runs this command.": ("node autostart",),
     "The problem needs restic and a schedule. `test_backups.py` runs these commands.": (
         "backup disable", "backup enable --to", "backup run", "backup hosted", "backup hosted --remove",

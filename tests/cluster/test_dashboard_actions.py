@@ -919,21 +919,20 @@ async def test_a_warning_cannot_smuggle_a_command(club: DashboardGroup) -> None:
     async with show_warnings(club, *findings):
         for finding in findings:
             buttons = find_warning(club, finding.text.replace("`", "")).locator("button")
-            assert await buttons.all_inner_texts() == ["Dismiss"], finding
+            assert await buttons.all_inner_texts() == [], finding
 
 
 async def test_warnings_about_nodes_have_buttons_that_fix_them(club: DashboardGroup) -> None:
     tab = club.tab
     attic = club.nodes["attic"]
-    repaired = offer(Fix("run_doctor"), code="founding_file_repaired")
     clock = offer(Fix("correct_clock"))
     remote = {
         "kitchen-pi": offer(Fix("allow_forwarding", node="kitchen-pi")),
         "cellar": offer(Fix("set_address", node="cellar")),
     }
     consents = offer(Fix("allow_forwarding"), Fix("allow_egress", node="attic"), Fix("set_address"))
-    async with show_warnings(club, repaired, clock, consents, *remote.values()):
-        assert await club.button("Dismiss").count() == 1
+    async with show_warnings(club, clock, consents, *remote.values()):
+        assert await club.button("Dismiss").count() == 0
         await find_warning(club, clock.text).get_by_text("Show the command for attic").click()
         await tab.locator("code", has_text="timedatectl").wait_for()
         for at, option in (("kitchen-pi", "--forwarding"), ("cellar", "--address ADDRESS")):
@@ -945,8 +944,6 @@ async def test_warnings_about_nodes_have_buttons_that_fix_them(club: DashboardGr
         await club.fill({"Fixed public address of this node": "127.0.0.1:9"})
         await club.button("Set the address").click()
         await wait_for_api(club, Client.get_node, lambda node: node.contribution.address == "127.0.0.1:9")
-        await find_warning(club, repaired.text).get_by_text("Dismiss").click()
-        await find_warning(club, repaired.text).wait_for(state="detached")
     await attic.ask(lambda client: client.contribute(replace(everything(), forwarding=False, egress=False)))
 
     def age_cellar(status: Any) -> Any:

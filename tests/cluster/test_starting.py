@@ -143,17 +143,19 @@ async def test_lan_gateway_waits_for_its_automatic_port(
         node = await NodeDaemon.open(attic.directory)
         running = asyncio.create_task(node.run())
 
-        def has_warned() -> bool:
-            return any(warning.code == "lan_gateway_failed" for warning in node.node_events.list_warnings())
+        async def is_warning(expected: bool) -> bool:
+            status = await attic.ask(lambda client: client.get_status())
+            return any(warning.code == "lan_gateway_failed" for warning in status.findings) == expected
 
         def is_listening() -> bool:
             with socket.socket() as phone:
                 return phone.connect_ex((lan_ip, port)) == 0
 
         try:
-            await eventually(lambda: running.done() or has_warned())
+            await eventually(lambda: running.done() or is_warning(True))
             other_program.close()
             await eventually(lambda: running.done() or is_listening())
+            await eventually(lambda: running.done() or is_warning(False))
         finally:
             node.request_stop()
             await running

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from sim_groups import EffectRecorder, inject_message, start_sim_group
 
 from colla.core.alerts import notification_log as logs
+from colla.core.alerts.dismissals import DismissRisks, UndoDismissals
 from colla.core.alerts.notifier import AlertTestOrder, SendTestAlert
 from colla.core.alerts.problems import KIND_BACKUP_DEADLINE, KIND_PROBLEM, BackupDeadlineBody, ProblemBody
 from colla.core.alerts.subscriptions import (
@@ -47,6 +48,7 @@ from colla.model.domains import DomainSettings, GroupDomain
 from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
 from colla.model.record import TOPIC_ALERTS, RecordKey, encode_body
+from colla.model.risks import DismissibleRisk
 from colla.model.service import AllowedNodes, JobSpec, SecretText, VolumeSpec
 from colla.model.text import ELSEWHERE
 from colla.model.volume import VolumeBlocker
@@ -361,6 +363,23 @@ def test_service_that_loses_its_spare_to_a_setting_is_reported() -> None:
     expect(group, AT_RISK.format("web"))
     group[1].contribute(WITH_EGRESS)
     expect(group, SAFE.format("web"))
+
+
+def test_dismissed_risk_causes_no_alert_but_a_failure_does() -> None:
+    group = start_group(3)
+    web = deploy_on(group, "web", group[0], group[1])
+    subscribe(group, group[2])
+    group.run(20.0)
+    dismissal = DismissRisks("no-spare", (DismissibleRisk("no-spare", web),))
+    group[1].contribute(replace(WITH_EGRESS, environments=("process",)))
+    group.call(group[0], dismissal)
+    expect_silence(group)
+    group.call(group[0], UndoDismissals("no-spare"))
+    expect(group, AT_RISK.format("web"))
+    group.call(group[0], dismissal)
+    expect_silence(group)  # Accepting a risk does not resolve it.
+    group[0].kill()
+    expect(group, DOWN.format("web"))
 
 
 def test_lost_quorum_is_reported_as_down() -> None:

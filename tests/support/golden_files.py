@@ -15,7 +15,7 @@ import msgspec
 
 from colla.api.protocol import ApiError
 from colla.api.recovery import RecoveryFile
-from colla.core.alerts import notification_log, problems, subscriptions
+from colla.core.alerts import dismissals, notification_log, problems, subscriptions
 from colla.core.contract.config import CoreConfig
 from colla.core.contract.effects import DurableState
 from colla.core.contract.views import NodeAnnouncement, NodeIdentity
@@ -92,6 +92,7 @@ _TYPES: dict[str, Any] = {
     "record/alert-log": notification_log.NotificationLogBody,
     "record/alert-problem": problems.ProblemBody,
     "record/alert-backup-deadline": problems.BackupDeadlineBody,
+    "record/alert-dismissal": dismissals.DismissalBody,
     "record/job-history": JobHistory,
     "record/manual-snapshots": ManualSnapshotsBody,
     "record/public-relays": PublicRelaysBody,

@@ -58,9 +58,11 @@ class HealthResponse(msgspec.Struct, frozen=True):
         services: The safety of each service, sorted by name.
         fault_tolerance: The details for each running service, with the forecasts for each node and site.
         dependencies: What else the failure of a node or a site would stop.
+        dismissed: The warnings that are left out of `causes`, because a member has accepted their risk.
     """
 
     causes: tuple[Finding, ...] = ()
     services: tuple[ServiceSafety, ...] = ()
     fault_tolerance: tuple[FaultToleranceInfo, ...] = ()
     dependencies: tuple[NodeDependency, ...] = ()
+    dismissed: tuple[Finding, ...] = ()

@@ -127,6 +127,7 @@ COMMANDS = {
     "join": "up.join",
     "dashboard": "service_access.open_dashboard",
     "doctor": "doctor.doctor",
+    "dismiss": "group_status.dismiss",
     "df": "disk_usage.show_disk_usage",
     "events": "event_streams.show_group_events",
     "metrics": "monitoring.manage_metrics_endpoint",

@@ -1,10 +1,12 @@
-"""`colla status`, which shows how safe each service is and what needs attention."""
+"""`colla status`, which shows how safe each service is and what needs attention, and `colla dismiss`."""
 
 from __future__ import annotations
 
 import asyncio
+from typing import Annotated
 
 import msgspec
+import typer
 
 from colla.api.health import HealthResponse
 from colla.api.members import GroupStatusResponse, NodeSummary
@@ -54,6 +56,38 @@ async def status(context: CommandContext) -> None:
         hint = f"Run `colla why {down[0]}` for details."
         verb = "is" if len(down) == 1 else "are"
         raise CollaError("service_down", f"{format_list(down)} {verb} down.", hint)
+
+
+async def dismiss(
+    context: CommandContext,
+    name: Annotated[
+        str, typer.Argument(metavar="[WARNING]", help="The name that `colla status` gives.")
+    ] = "",
+    undo: Annotated[bool, typer.Option("--undo", help="Show the warning again.")] = False,
+) -> None:
+    """Accept the risk that a warning reports, or list the dismissed warnings.
+
+    The warning and its alerts return when the risk gets worse, for example when it affects another service
+    or a node leaves the group. A failure cannot be dismissed.
+
+    Examples:
+        colla dismiss nearby-backup
+        colla dismiss
+        colla dismiss nearby-backup --undo
+    """
+    if undo and not name:
+        raise CollaError("bad_usage", "No warning is named.", "Run `colla dismiss` to list them.")
+    async with context.open_client() as client:
+        if undo:
+            await client.undo_dismissals(name)
+            context.out.print_result({"undone": name}, f"Undid your dismissal of {name}.")
+        elif name:
+            findings = await client.dismiss_warnings(name)
+            texts = " ".join(finding.text for finding in findings)
+            context.out.print_result(findings, f"Dismissed until it gets worse: {texts}")
+        else:
+            findings = (await client.get_health()).dismissed
+            context.out.print_result(findings, "\n".join(map(str, findings)) or "No warning is dismissed.")
 
 
 async def _find_recent_failures(client: Client, report: GroupStatusResponse) -> list[Finding]:
@@ -116,11 +150,16 @@ def _show_status(context: CommandContext, report: GroupStatusResponse, health: H
         # Every group starts with one node, so that is nothing to warn about.
         is_expected = cause.status == "waiting" or cause.code == "single_node"
         # `colla doctor` lists the other ways to replace an administrator.
-        fixes = cause.fixes[:1] if cause.code == "administrator" else cause.fixes
+        omitted = ["add_administrator", "invite_own_node"] if cause.code == "administrator" else []
+        if is_expected:
+            omitted.append("dismiss")
+        fixes = tuple(fix for fix in cause.fixes if fix.action not in omitted)
         (out.note if is_expected else out.warn)(str(msgspec.structs.replace(cause, fixes=fixes)))
     dependencies = describe_dependencies(health.dependencies) if len(report.nodes) > 1 else []
     for text in (*dependencies, *_describe_forwarding(report)):
         out.note(text, "dim")
+    if health.dismissed:
+        out.note(f"`colla dismiss` lists {format_count(len(health.dismissed), 'accepted risk')}.", "dim")
 
 
 def _describe_forwarding(report: GroupStatusResponse) -> list[str]:

@@ -651,6 +651,18 @@ class Client:
         """Return what needs attention, grouped by cause, and how safe each service is."""
         return await self._call("GET", "health", HealthResponse)
 
+    async def dismiss_warnings(self, name: str) -> tuple[Finding, ...]:
+        """Dismiss and return the warnings whose fix `dismiss` has the value `name`, until they get worse.
+
+        Raises:
+            CollaError: `not_found` if there is no such warning.
+        """
+        return await self._call("POST", f"node/dismissals/{_quote_segment(name)}", tuple[Finding, ...])
+
+    async def undo_dismissals(self, name: str) -> None:
+        """Undo `dismiss_warnings`. Raises `CollaError` (`not_found`)."""
+        await self._call("DELETE", f"dismissals/{_quote_segment(name)}", EmptyResponse)
+
     async def get_fault_tolerance(self) -> tuple[FaultToleranceInfo, ...]:
         """Return for each running service whether it would survive the failure of any one node."""
         return await self._call("GET", "fault-tolerance", tuple[FaultToleranceInfo, ...])

@@ -24,6 +24,7 @@ import msgspec
 from msgspec.structs import astuple, replace
 
 from colla.core.alerts.conditions import ConditionEvaluator
+from colla.core.alerts.dismissals import DismissalRegistry
 from colla.core.alerts.notifier import AlertNotifier
 from colla.core.alerts.problems import ProblemRegistry
 from colla.core.alerts.subscriptions import SubscriptionRegistry, register_alerts
@@ -371,10 +372,13 @@ class Core:
         """Build the subsystems that send alerts, and return them in dispatch order."""
         self.subscriptions = SubscriptionRegistry(self.context, self.writes)
         self.problems = ProblemRegistry(self.context, self.writes)
+        self.dismissals = DismissalRegistry(self.context, self.writes)
         self.ownership = OwnershipWatch(self.context, self.catalog)
         conditions = ConditionEvaluator(self.context, self.user, self.problems, self.domains, self.ownership)
-        self.alerts = AlertNotifier(self.context, self.subscriptions, conditions, self.writes)
-        return self.ownership, self.subscriptions, self.problems, conditions, self.alerts
+        self.alerts = AlertNotifier(
+            self.context, self.subscriptions, conditions, self.dismissals, self.writes
+        )
+        return self.ownership, self.subscriptions, self.problems, self.dismissals, conditions, self.alerts
 
     def _build_service_subsystems(self, holdings: LocalObjects, shares: DiskShares) -> tuple[object, ...]:
         """Build the subsystems that manage services, and return them in dispatch order."""

@@ -84,6 +84,8 @@ FixAction = Literal[
     "test_alert_sender",
     "add_alert_sender",
     "add_heartbeat",
+    "dismiss",
+    "undo_dismissal",
 ]
 FIX_SENTENCES: Final[dict[FixAction, str]] = {
     "explain_service": "Run `colla why {service}` for details.",
@@ -147,6 +149,8 @@ FIX_SENTENCES: Final[dict[FixAction, str]] = {
     "test_alert_sender": "Run `colla alert test {value} --via {node}` to try that node again.",
     "add_alert_sender": "To allow more nodes, run `colla alert add {value} --via {node}` with the same URL.",
     "add_heartbeat": "An outside monitor notices the failure: run `colla alert add --heartbeat URL`.",
+    "dismiss": "To accept this, run `colla dismiss {value}`.",
+    "undo_dismissal": "To be warned again, run `colla dismiss {value} --undo`.",
 }
 """How the CLI and alerts word a fix. The other actions have no command, so the finding's hint covers them."""
 
@@ -186,6 +190,7 @@ class Finding(msgspec.Struct, frozen=True):
         service: The name of the service that the finding is about, if any.
         node: The name of the other node that it is about, if any.
         services: The names of all affected services, if findings were grouped by their cause.
+        at_s: When this node noticed the past event that the finding reports (Unix time), or else 0.
     """
 
     status: FindingStatus
@@ -196,6 +201,7 @@ class Finding(msgspec.Struct, frozen=True):
     service: str = ""
     node: str = ""
     services: tuple[str, ...] = ()
+    at_s: float = 0.0
 
     @property
     def advice(self) -> str:
@@ -207,7 +213,9 @@ class Finding(msgspec.Struct, frozen=True):
         return f"{self.text} {self.advice}".strip()
 
 
-def warn_about_service(service: str, code: str, text: str, *fixes: Fix, hint: str = "") -> Finding:
+def warn_about_service(
+    service: str, code: str, text: str, *fixes: Fix, hint: str = "", at_s: float = 0.0
+) -> Finding:
     """Return a warning about the service with this name. Each of the `fixes` applies to that service."""
     bound = tuple(msgspec.structs.replace(fix, service=service) for fix in fixes)
-    return Finding("warning", code, text, hint, bound, service)
+    return Finding("warning", code, text, hint, bound, service, at_s=at_s)

@@ -39,8 +39,6 @@ RECENT_EVENTS_MAX = 512
 WARNING_FIXES: dict[str, FixAction] = {
     "database_corrupt": "run_doctor",
     "founding_file_repaired": "run_doctor",
-    "listener_failed": "show_domains",
-    "lan_gateway_failed": "change_gateway_port",
     "gateway_moved": "restart_node",
     "port_moved": "run_doctor",
 }
@@ -207,7 +205,9 @@ class NodeEventLog:
     def list_warnings(self) -> list[Finding]:
         """Return a finding for each retained event of a kind in `WARNING_FIXES`. That kind is its code."""
         return [
-            Finding("warning", event.kind, event.text, fixes=(Fix(WARNING_FIXES[event.kind]),))
+            Finding(
+                "warning", event.kind, event.text, fixes=(Fix(WARNING_FIXES[event.kind]),), at_s=event.at_s
+            )
             for event in self._warnings
         ]
 

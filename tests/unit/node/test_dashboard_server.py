@@ -42,6 +42,7 @@ LOCAL_ROUTES = {
     "DELETE local-snapshots/{id}",
     "GET snapshots/{id}/files",
     "DELETE recovery/warnings/{id}",
+    "POST node/dismissals/{name}",
     "POST recovery/draft",
     "POST recovery/files",
     "POST recovery/start",
@@ -83,6 +84,8 @@ WRITE_ROUTES = {
     "DELETE services/{name}/domains/{domain}",
     # Backups
     "GET backup-schedules",
+    "POST dismissals/{name}",
+    "DELETE dismissals/{name}",
     "POST services/{name}/backup-schedule",
     "DELETE services/{name}/backup-schedule",
     "POST services/{name}/backups",

@@ -6,6 +6,7 @@ of what was sent. They compare states instead of forwarding events, because an e
 
 - `subscriptions`: the encrypted URLs, and the nodes that may use them.
 - `problems`: the problems that only one node can see, such as a failed job, as records.
+- `dismissals`: the risks that members have accepted, which cause neither a warning nor an alert.
 - `conditions`: what is wrong now, as one node sees it.
 - `notification_log`: what a subscriber has been told, and the wording of messages.
 - `notifier`: decides when this node sends a message.

@@ -29,6 +29,7 @@ from colla.core.services.ownership_watch import OwnershipWatch
 from colla.model.availability import CLOCK_SKEW_MS
 from colla.model.domains import GroupDomain
 from colla.model.ids import MemberId, NodeId, ServiceId
+from colla.model.risks import DismissibleRisk
 from colla.model.service import Service
 from colla.model.volume import VolumeStatus, unsent_writes_warning
 
@@ -93,6 +94,7 @@ class AlertCondition(msgspec.Struct, frozen=True):
         hold_s: For how long it must fail before a message is sent.
         text: Sentences that explain the failure and say what to do.
         is_doubtful: Whether it may only seem to fail, because this node is cut off from the others.
+        risk: What a member can dismiss to silence it, if anything.
     """
 
     key: bytes
@@ -104,6 +106,7 @@ class AlertCondition(msgspec.Struct, frozen=True):
     hold_s: float = 0.0
     text: str = ""
     is_doubtful: bool = False
+    risk: DismissibleRisk | None = None
 
 
 class ConditionEvaluator:
@@ -224,7 +227,10 @@ class ConditionEvaluator:
         def make(cause: str, is_failing: bool | None, hold_s: float, text: str) -> AlertCondition:
             key = make_alert_key(cause, service.id)
             members = (service.owner, *service.delegates)
-            return AlertCondition(key, cause, service.id, name, members, is_failing, hold_s, text)
+            dismissible = risk.missing_spare if cause in ("tolerance", "redundancy") else None
+            return AlertCondition(
+                key, cause, service.id, name, members, is_failing, hold_s, text, risk=dismissible
+            )
 
         self._user.watch(service.id, now)
         state = self._user.get_state(service, now, risk.volume)

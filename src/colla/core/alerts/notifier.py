@@ -33,6 +33,7 @@ from msgspec.structs import replace
 
 from colla.core.alerts import notification_log as logs
 from colla.core.alerts.conditions import AlertCondition, ConditionEvaluator
+from colla.core.alerts.dismissals import DismissalRegistry
 from colla.core.alerts.notification_log import AlertChange, NotificationEntry
 from colla.core.alerts.problems import KIND_PROBLEM
 from colla.core.alerts.subscriptions import (
@@ -196,12 +197,14 @@ class AlertNotifier:
         context: Context,
         subscriptions: SubscriptionRegistry,
         conditions: ConditionEvaluator,
+        dismissals: DismissalRegistry,
         writes: RecordWriter,
     ) -> None:
         self._context = context
         self._config = context.config.alerts
         self._subscriptions = subscriptions
         self._conditions = conditions
+        self._dismissals = dismissals
         self._writes = writes
         self._timer = DeadlineTimer(context.outbox, AlertCheckDue)
         self._states: dict[bytes, _SenderState] = {}
@@ -351,7 +354,7 @@ class AlertNotifier:
             for condition in conditions
             if not (is_own_only or condition.cause == "upgrade")
         }
-        relevant = own | others
+        relevant = {key: self._silence(subscription, condition) for key, condition in (own | others).items()}
         existing = {condition.key for condition in conditions}
         self._note_tolerance(subscription, list(relevant.values()), now)
         self._queue_forgotten(subscription, now)
@@ -387,6 +390,13 @@ class AlertNotifier:
                 due.append(self._make_alert(entry, condition, now))
         if due and self._is_idle(state, now):
             self._claim(subscription, due[:CHANGES_PER_MESSAGE_MAX], log, now)
+
+    def _silence(self, subscription: AlertSubscription, condition: AlertCondition) -> AlertCondition:
+        """Return a dismissed condition as unknown, so that it is reported neither as failing nor as over."""
+        risk = condition.risk
+        if condition.is_failing and risk and self._dismissals.is_dismissed(risk, subscription.member):
+            return replace(condition, is_failing=None)
+        return condition
 
     def _queue_forgotten(self, subscription: AlertSubscription, now: Instant) -> None:
         """Queue a message where the log has reverted, because a sender is no longer allowed."""

@@ -15,6 +15,7 @@ from colla.model.failures import FailureCode
 from colla.model.ids import MemberId, NodeId, ObjectId, ReplicaId, ServiceId
 from colla.model.pod_health import PodHealth
 from colla.model.record import TOPIC_CATALOG
+from colla.model.risks import DismissibleRisk
 from colla.model.runtimes import InstalledRuntimes
 from colla.model.volume import VolumeContents, VolumePosition, VolumeStatus
 
@@ -569,6 +570,7 @@ class ServiceRisk(msgspec.Struct, frozen=True):
             same cause have the same sentences.
         missed_nodes: The offline nodes that are that cause.
         is_serving: Whether it served during the survey.
+        missing_spare: The risk that it has no spare, if a member can dismiss that.
     """
 
     service: ServiceId
@@ -580,6 +582,7 @@ class ServiceRisk(msgspec.Struct, frozen=True):
     cause: str = ""
     missed_nodes: tuple[NodeId, ...] = ()
     is_serving: bool = True
+    missing_spare: DismissibleRisk | None = None
 
 
 class ServicesSurveyed(EffectOutcome, frozen=True):

@@ -107,5 +107,5 @@ class NewNodeTracker:
             text = f"The node {names[node]} was added to your nodes by {origin}."
         else:
             return None
-        hint = "If that was intended, there is nothing to do."
-        return Finding("warning", code, text, hint, (Fix("remove_node"),), node=names[node])
+        seen_s = float(self._seen_s.get(node, 0))
+        return Finding("warning", code, text, fixes=(Fix("remove_node"),), node=names[node], at_s=seen_s)

@@ -80,7 +80,7 @@ class OwnershipWatch:
             and self._catalog.is_removed(service)
         ]
 
-    def list_takeovers(self, member: MemberId, now: Instant) -> list[Service]:
+    def list_takeovers(self, member: MemberId, now: Instant) -> list[tuple[Service, ServiceLoss]]:
         """Return the services that `member` has lost within `REMEMBERED_MS`, without transferring them."""
         found = []
         for service_id, loss in self._losses.items():
@@ -92,7 +92,7 @@ class OwnershipWatch:
             records = self._catalog.entry(service_id).records
             given = records.written_by(member, records.versions(KIND_ADOPTED))
             if all(loss.at_ms - transfer.stamp.wall_ms >= REMEMBERED_MS for transfer in given):
-                found.append(service)
+                found.append((service, loss))
         return found
 
     def _observe(self, service: Service) -> _SeenService:

@@ -37,6 +37,7 @@ from colla.node.domains.service import HttpsService
 from colla.node.install.upgrades.report import UpgradingNode, check_upgrade, describe_upgrade
 from colla.node.monitoring.causes import ServiceAtRisk, group_by_cause, list_risks
 from colla.node.monitoring.connectivity import NAMED_MAX
+from colla.node.monitoring.dismissible import identify_missing_spare
 from colla.node.monitoring.fault_tolerance import ObservingNode, describe_fault_tolerance, observe_group
 from colla.node.monitoring.service import MonitoringService
 from colla.node.monitoring.space import SpaceMonitor
@@ -137,6 +138,7 @@ class AlertService:
         core = self._node.core
         observed, shortages = await run_all(observe_group(self._node), self._node.space.list_warnings())
         reports = {report.service: report for report in await describe_fault_tolerance(self._node, observed)}
+        at_risk = list_risks(core, observed, reports.values())
         risks = []
         for service in (listed for listed in core.catalog.services() if listed.active):
             report = reports.get(core.display_name(service))
@@ -153,8 +155,10 @@ class AlertService:
             fullness = " ".join(map(str, findings))
             single_disk = find_single_disk_warning(volume)
             risk = ServiceRisk(service.id, tolerance, report.summary, volume, fullness, single_disk)
+            if service.id in at_risk:
+                risk = replace(risk, missing_spare=identify_missing_spare(core, at_risk[service.id], report))
             risks.append(replace(risk, is_serving=is_serving))
-        return _add_causes(risks, core.context, observed, list_risks(core, observed, reports.values()))
+        return _add_causes(risks, core.context, observed, at_risk)
 
     async def inspect_periodically(self) -> None:
         """Tell the core about this node's problems. Runs until canceled."""

@@ -1,4 +1,4 @@
-"""The API route for the group's health, which `colla status` and the dashboard show.
+"""The API routes for the group's health, which `colla status` and the dashboard show.
 
 Invariant: a finding is left out only if `colla why` shows it, and either a cause is shown for the same
 service or the finding does not change how safe the service is.
@@ -7,21 +7,26 @@ service or the finding does not change how safe the service is.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Final
+from typing import Final, get_args
 
 from msgspec.structs import replace
 
 from colla.api.health import HealthResponse, SafetyLevel, ServiceSafety
+from colla.api.protocol import EmptyResponse
 from colla.api.services import FaultToleranceInfo
+from colla.core.alerts.dismissals import DismissRisks, UndoDismissals
 from colla.core.services.fault_tolerance import OFFLINE_CAUSES
+from colla.model.errors import CollaError
 from colla.model.findings import Finding
+from colla.model.risks import EVENT_KINDS, RiskKind
 from colla.model.service_state import ServicePhase, ServiceState
 from colla.node.api.fault_tolerance import list_dependencies
 from colla.node.api.members import list_findings
-from colla.node.api.routes import ApiCall, RouteTable
+from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
 from colla.node.api.services import list_services
 from colla.node.monitoring.causes import ServiceAtRisk, group_by_cause, list_risks
 from colla.node.monitoring.connectivity import describe_relayed_links, format_names
+from colla.node.monitoring.dismissible import DismissalFilter
 from colla.node.monitoring.fault_tolerance import describe_fault_tolerance, observe_group
 from colla.tasks import run_all
 
@@ -66,6 +71,7 @@ SAFETY_TEXTS: Final[dict[str, tuple[SafetyLevel, str]]] = {
     "single_disk": ("no_spare", "No spare, and only one disk"),
 }
 IDLE_LEVELS: Final[dict[ServicePhase, SafetyLevel]] = {"down": "down", "stopped": "inactive"}
+NAMES_HINT: Final = "Run `colla status` to see the warnings with their names."
 
 routes = RouteTable()
 
@@ -73,6 +79,51 @@ routes = RouteTable()
 @routes.get("health", dashboard="read")
 async def _get_health(call: ApiCall[None]) -> HealthResponse:
     """Get what needs attention, grouped by cause, and how safe each service is."""
+    return await _assess_health(call, DismissalFilter(call.core))
+
+
+@routes.post("node/dismissals/{name}", "not_found", *WRITE_ERRORS, dashboard="local")
+async def _dismiss(call: ApiCall[None]) -> tuple[Finding, ...]:
+    """Dismiss the current warnings with this name until they get worse, and return them."""
+    kind = _parse_kind(call.path["name"])
+    dismissals = DismissalFilter(call.core)
+    health = await _assess_health(call, dismissals)
+    risks = tuple(risk for risk in dismissals.open_risks if risk.kind == kind)
+    if not risks:
+        raise CollaError("not_found", f"There is no warning {kind} now.", NAMES_HINT)
+    await call.submit(DismissRisks(kind, risks))
+    return tuple(
+        cause
+        for cause in health.causes
+        if any(fix.action == "dismiss" and fix.value == kind for fix in cause.fixes)
+    )
+
+
+@routes.post("dismissals/{name}", "not_found", "not_allowed", *WRITE_ERRORS, dashboard="write")
+async def _dismiss_remotely(call: ApiCall[None]) -> tuple[Finding, ...]:
+    """Dismiss warnings from another device, except for those about past events."""
+    # An intruder can issue himself an operator token.
+    if (kind := _parse_kind(call.path["name"])) in EVENT_KINDS:
+        text = "This warning can be dismissed only at the computer that shows it."
+        raise CollaError("not_allowed", text, f"Run `colla dismiss {kind}` there.")
+    return await _dismiss(call)
+
+
+@routes.delete("dismissals/{name}", "not_found", *WRITE_ERRORS, dashboard="write")
+async def _undo_dismissals(call: ApiCall[None]) -> EmptyResponse:
+    """Show the warnings with this name again."""
+    await call.submit(UndoDismissals(_parse_kind(call.path["name"])))
+    return EmptyResponse()
+
+
+def _parse_kind(name: str) -> RiskKind:
+    kinds: dict[str, RiskKind] = {kind: kind for kind in get_args(RiskKind)}
+    if name not in kinds:
+        raise CollaError("not_found", f"No warning that can be dismissed is called {name!r}.", NAMES_HINT)
+    return kinds[name]
+
+
+async def _assess_health(call: ApiCall[None], dismissals: DismissalFilter) -> HealthResponse:
     core = call.core
     services, observed, shortages = await run_all(
         list_services(call), observe_group(call.node), call.node.space.list_warnings()
@@ -89,14 +140,16 @@ async def _get_health(call: ApiCall[None]) -> HealthResponse:
         for service in services
     ]
     shown = [finding for finding in findings if not is_redundant(finding, risks.get(finding.service))]
+    relayed = describe_relayed_links(core.context, observed)
+    if relayed is not None and not any(finding.code == "relay_needed" for finding in shown):
+        shown.append(relayed)
+    shown, dismissed = dismissals.split_findings(shown)
+    unexplained, accepted = dismissals.split_services(unexplained, by_name)
     causes = group_by_cause(core.context, observed, unexplained)
     # Why this node is cut off is said once, together with its effect on the services if it has any.
     stated = [cause.code for cause in causes if cause.code in OFFLINE_CAUSES]
     causes += merge_findings(finding for finding in shown if finding.code not in stated)
     causes += shortages
-    relayed = describe_relayed_links(core.context, observed)
-    if relayed is not None and not any(cause.code == "relay_needed" for cause in causes):
-        causes.append(relayed)
     causes.sort(key=lambda cause: (URGENCY.index(cause.status), cause.code not in CAUSE_CODES))
     here = core.node_name(core.identity.node)
     return HealthResponse(
@@ -104,6 +157,7 @@ async def _get_health(call: ApiCall[None]) -> HealthResponse:
         tuple(safeties),
         reports,
         list_dependencies(call.node),
+        (*group_by_cause(core.context, observed, accepted), *merge_findings(dismissed)),
     )
 
 

@@ -79,6 +79,7 @@ from colla.node.install.upgrades.report import (
     list_upgrade_warnings,
 )
 from colla.node.links import PathInfo
+from colla.node.monitoring.dismissible import DismissalFilter
 from colla.node.runner import boot_to_unix_s, now
 
 JOIN_TOKEN_ID_HEX_MIN = 4
@@ -94,10 +95,10 @@ _RENAME_ERRORS = (*_CHANGE_ERRORS, "bad_name", "name_taken", "no_change")
 async def _get_group_status(call: ApiCall[None]) -> GroupStatusResponse:
     """Get an overview of the group: this node, all nodes, services and warnings."""
     services = await list_services(call)
-    findings = await list_findings(call, services)
+    findings, _ = DismissalFilter(call.core).split_findings(await list_findings(call, services))
     upgrade = describe_upgrade(call.node)
     return GroupStatusResponse(
-        await get_local_node(call), list_nodes(call.node), services, findings, upgrade=upgrade
+        await get_local_node(call), list_nodes(call.node), services, tuple(findings), upgrade=upgrade
     )
 
 
@@ -126,6 +127,7 @@ async def list_findings(call: ApiCall[None], services: tuple[ServiceInfo, ...]) 
         *_list_service_warnings(services, alone=len(core.membership.nodes()) == 1),
         *list_network_warnings(node),
         *(node.gateway.lan_gateway.list_findings() if node.gateway.lan_gateway else ()),
+        *node.https.list_warnings(),
         *warn_about_missing_links(core),
         *list_upgrade_warnings(core, describe_upgrade(node)),
         *node.releases.daily_check.list_findings(),

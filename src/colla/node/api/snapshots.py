@@ -394,6 +394,7 @@ def list_purge_warnings(core: Core, now: Instant) -> list[Finding]:
             f"{loss.purged_by} purged your service {loss.name}.",
             Fix("show_snapshots"),
             hint="The nodes that stored it keep its protected snapshots for seven days.",
+            at_s=loss.at_ms / 1000,
         )
         for _, loss in core.ownership.list_purges(now)
         if member in loss.owners and loss.name not in recreated
@@ -413,8 +414,9 @@ def list_takeover_warnings(core: Core, now: Instant) -> list[Finding]:
             f"{core.member_name(service.owner)}.",
             Fix("show_snapshots"),
             hint="`colla events` shows who. Your protected snapshots stay for seven days.",
+            at_s=loss.at_ms / 1000,
         )
-        for service in core.ownership.list_takeovers(member, now)
+        for service, loss in core.ownership.list_takeovers(member, now)
     ]
 
 

@@ -86,6 +86,7 @@ def _redact(response: object) -> object:
             return replace(
                 response,
                 causes=tuple(cause for cause in response.causes if cause.code in public),
+                dismissed=tuple(cause for cause in response.dismissed if cause.code in public),
                 dependencies=tuple(
                     dependency for dependency in response.dependencies if dependency.kind == "phones"
                 ),

@@ -81,6 +81,10 @@ class PublishedPortManager:
         self._failed: dict[str, tuple[CollaError, float]] = {}
         """Why a port could not be opened, and the monotonic time of the next attempt."""
 
+    def list_errors(self) -> list[CollaError]:
+        """Return why each port that should be open is not."""
+        return [error for error, _ in self._failed.values()]
+
     async def reconcile(self) -> None:
         """Open and close ports. Closing one ends its connections. A failure is reported once and retried."""
         wanted = self._list_wanted()

@@ -25,6 +25,7 @@ from colla.core.node import Core
 from colla.gateway.port_forward import PortForwardManager
 from colla.http.destinations import DestinationGuard
 from colla.model.errors import CollaError
+from colla.model.findings import Finding, Fix
 from colla.node.domains.acme_jobs import AcmeChallenges, AcmeJob, AcmeResult, run_job
 from colla.node.domains.caddy import CHALLENGES_DIRECTORY, CaddyProcess, check_caddy
 from colla.node.domains.caddy_download import can_fetch_caddy, fetch_caddy
@@ -208,6 +209,12 @@ class HttpsService:
             self._start_attempted.set()
         self.error = None
         return list(served)
+
+    def list_warnings(self) -> list[Finding]:
+        """Return a warning for each listener that should be open and is not."""
+        texts = [f"This node cannot serve HTTPS. {self.error}"] if self.error else []
+        texts += [str(error) for error in (self.tunnel.error, *self.published_ports.list_errors()) if error]
+        return [Finding("warning", "listener_failed", text, fixes=(Fix("show_domains"),)) for text in texts]
 
     async def _start_listening(self) -> CaddyProcess | None:
         """Open the ports and start Caddy. Return None if the consent has ended during its download."""

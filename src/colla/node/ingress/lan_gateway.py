@@ -20,7 +20,7 @@ from colla.gateway.lan_sign_in import format_origin, list_service_urls
 from colla.gateway.sign_in_pages import TOKEN_PATH
 from colla.model.contribution import LAN_ADDRESS
 from colla.model.errors import CollaError
-from colla.model.findings import Finding
+from colla.model.findings import Finding, Fix
 from colla.model.text import ELSEWHERE
 from colla.node.ingress.lan_name import LanNameResponder, look_up_lan_name
 from colla.node.ingress.token_lookup import NodeAccessTokens
@@ -72,7 +72,11 @@ class LanGatewayManager:
     def list_findings(self) -> list[Finding]:
         """Return a warning for each of the group's ports that this gateway lacks now."""
         hint = "Meanwhile, this node serves phones only if no other one on its LAN does."
-        return [Finding("warning", "lan_port_taken", problem, hint) for problem in self.gateway.problems]
+        findings = [Finding("warning", "lan_port_taken", problem, hint) for problem in self.gateway.problems]
+        if self._last_error:
+            fixes = (Fix("change_gateway_port"),)
+            findings.append(Finding("warning", "lan_gateway_failed", self._last_error, fixes=fixes))
+        return findings
 
     async def open(self, *, may_open_later: bool = False) -> None:
         """Listen on this node's LAN addresses, and follow changes to them in the background.
@@ -103,10 +107,12 @@ class LanGatewayManager:
             try:
                 await self.gateway.reconcile(*self._list_ips())
             except CollaError as error:
-                if str(error) != self._last_error:
-                    text = f"The LAN gateway cannot accept connections. {error}"
+                text = f"The LAN gateway cannot accept connections. {error}"
+                if text != self._last_error:
                     self._notify(LocalEvent("lan_gateway_failed", text))
-                self._last_error = str(error)
+                self._last_error = text
+            else:
+                self._last_error = ""
             await self._responder.answer_with(await self._choose_answer())
 
     async def _choose_answer(self) -> str:

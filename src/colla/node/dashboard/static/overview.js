@@ -7,7 +7,7 @@ import { SiteDiagram } from './site-diagram.js'
 import { capitalize, formatTime, texts, toSentence } from './texts.js'
 import { UpgradeNotice } from './upgrade.js'
 import { html, useEffect, useRef, useState } from './vendor/preact-htm.js'
-import { FindingNotice, Findings } from './warnings.js'
+import { DismissedFindings, FindingNotice, Findings } from './warnings.js'
 
 const labels = texts.overview
 const ACTIVITY_SHOWN = 6
@@ -111,6 +111,7 @@ export function Overview({ status, activity, refresh }) {
     <${SiteDiagram} tolerance=${health?.fault_tolerance} dependencies=${health?.dependencies}
       ...${{ nodes, apps, clicked, select }} />
     <${Findings} findings=${findings.slice(isUrgent ? 1 : 0)} ...${{ status, refresh }} />
+    <${DismissedFindings} findings=${health?.dismissed || []} ...${{ status, refresh }} />
     <${Card} title=${labels.activity}><${Activity} entries=${activity} /><//>`
 }
 

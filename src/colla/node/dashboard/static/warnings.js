@@ -6,7 +6,7 @@
 import { encode, request, servicePath, session, updateContribution } from './api.js'
 import { ActionButton, Copyable, Field, Form, isUp, serviceHref, Warning } from './components.js'
 import { count, texts } from './texts.js'
-import { html, useState } from './vendor/preact-htm.js'
+import { html } from './vendor/preact-htm.js'
 
 const labels = {
   invite: 'Invite another node',
@@ -23,6 +23,9 @@ const labels = {
   review: node => `Review ${node}`,
   revokeFile: ['Revoke the file', 'Revoke this recovery file permanently?'],
   dismiss: 'Dismiss',
+  confirmDismiss: 'Accept this? The warning returns if it gets worse.',
+  undoDismissal: 'Warn me again',
+  dismissed: number => count(number, 'accepted risk'),
   confirmDismissUse: 'Was this node yours, or have you removed it? Dismissing changes nothing else.',
   upgradeRequest: node => `${node} runs an old version of colla. Please run “colla upgrade” there.`,
   why: 'Find out why',
@@ -90,11 +93,6 @@ const CONSENTS = {
 const CLOCK_COMMANDS = {
   linux: 'sudo timedatectl set-ntp true', macos: 'sudo sntp -sS time.apple.com', windows: 'w32tm /resync',
 }
-/** The codes of findings that stay when nothing is left to do, because they report a past event. */
-const PAST_EVENTS = [
-  'database_corrupt', 'founding_file_repaired', 'listener_failed', 'lan_gateway_failed', 'gateway_moved',
-  'port_moved', 'own_node_added', 'node_recovered', 'service_purged', 'service_taken',
-]
 /** The fixes for the reasons why a node refuses a service, as in `node/monitoring/causes.py`. */
 const REFUSAL_FIXES = {
   paused: 'resume_node', no_egress: 'allow_egress', port_25: 'allow_port_25',
@@ -220,6 +218,10 @@ const BUTTONS = {
   test_alert_sender: showAlerts,
   add_alert_sender: showAlerts,
   add_heartbeat: showAlerts,
+  dismiss: ({ fix, ask }) => ask(labels.dismiss, labels.confirmDismiss,
+    () => request('POST', `${session.member ? '' : 'node/'}dismissals/${encode(fix.value)}`)),
+  undo_dismissal: ({ fix, ask }) =>
+    ask(labels.undoDismissal, '', () => request('DELETE', `dismissals/${encode(fix.value)}`)),
 }
 
 const showBackups = ({ name }) => link(serviceHref(name, 'backups'), labels.backups)
@@ -272,9 +274,9 @@ const SERVICE_BUTTONS = {
 
 /**
  * The buttons for the fixes of a `finding`. `buttons` adds to `BUTTONS`. If no fix applies, `fallback` is
- * shown, or else a link and a button that calls `dismiss`.
+ * shown, or else a link.
  */
-export function Fixes({ finding, status, refresh, buttons, fallback, dismiss }) {
+export function Fixes({ finding, status, refresh, buttons, fallback }) {
   const findService = name => status.services.find(service => service.name === name)
   const text = describeFinding(finding).replaceAll('`', '')
   // Several fixes may need the same member, who is asked only once.
@@ -305,12 +307,9 @@ export function Fixes({ finding, status, refresh, buttons, fallback, dismiss }) 
     return node && { ...BUTTONS, ...buttons }[fix.action]?.({ ...context, node, isOwn, delegate })
   }
   const fixes = [...new Set(finding.fixes.map(draw).filter(Boolean))]
-  const dismissButton = dismiss && html`<button type="button" onClick=${dismiss}>${labels.dismiss}</button>`
-  if (fixes.length) return PAST_EVENTS.includes(finding.code) ? [...fixes, dismissButton] : fixes
+  if (fixes.length) return fixes
   const service = findService(finding.service)
-  return fallback ?? html`
-    ${service ? linkUnlessOpen(serviceHref(service.name), labels.details) : showNodes()}
-    ${dismissButton}`
+  return fallback ?? (service ? linkUnlessOpen(serviceHref(service.name), labels.details) : showNodes())
 }
 
 /** One finding with its buttons, and any `children` after them. The other properties are those of `Fixes`. */
@@ -318,16 +317,16 @@ export const FindingNotice = ({ finding, children, ...props }) => html`
   <${Warning} text=${describeFinding(finding)} severe=${finding.status === 'problem'}>
     <${Fixes} ...${{ finding, ...props }} />${children}<//>`
 
-/**
- * A list of findings with their fixes. Only the first few are shown at first, which keeps a page calm.
- * A dismissal lasts until the browser tab or the node is closed.
- */
+/** The dismissed findings, folded away. */
+export const DismissedFindings = ({ findings, status, refresh }) => findings.length > 0 && html`
+  <details class="more-warnings"><summary>${labels.dismissed(findings.length)}</summary>
+    <ul class="list divided">${findings.map(finding => html`<li key=${finding.text}><div>${finding.text}</div>
+      <div class="buttons"><${Fixes} ...${{ finding, status, refresh }} /></div></li>`)}</ul></details>`
+
+/** A list of findings with their fixes. Only the first few are shown at first, which keeps a page calm. */
 export function Findings({ findings, status, refresh }) {
-  const [, redraw] = useState(null)
-  const all = findings.map(finding => [`dismissed ${status.node.pid} ${JSON.stringify(finding)}`, finding])
-    .filter(([key]) => !sessionStorage.getItem(key))
-    .map(([key, finding]) => html`<${FindingNotice} key=${key} ...${{ finding, status, refresh }}
-      dismiss=${() => { sessionStorage.setItem(key, 'yes'); redraw(key) }} />`)
+  const all = findings.map(finding =>
+    html`<${FindingNotice} key=${JSON.stringify(finding)} ...${{ finding, status, refresh }} />`)
   // Without an element around the list, Preact inserts all that follows it again, which loses the focus.
   const first = html`<div class="findings">${all.slice(0, SHOWN_MAX)}</div>`
   return all.length > 0 && html`${first}${all.length > SHOWN_MAX && html`

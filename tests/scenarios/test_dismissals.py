@@ -1,0 +1,99 @@
+"""A dismissal lasts until the risk gets worse, and only the right member or node can write it."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+from sim_groups import start_sim_group
+
+from colla.api.services import FaultToleranceInfo
+from colla.core.alerts.dismissals import KIND_DISMISSAL, DismissalBody, DismissRisks, UndoDismissals
+from colla.core.alerts.problems import make_alert_key
+from colla.core.members.requests import RemoveNode
+from colla.model.findings import Finding, Fix, warn_about_service
+from colla.model.record import TOPIC_ALERTS, RecordKey, encode_body
+from colla.node.monitoring.causes import RiskCause, ServiceAtRisk
+from colla.node.monitoring.dismissible import DismissalFilter, identify_missing_spare, identify_risk
+from sim.group import SimGroup
+from sim.host import SimHost
+
+NEARBY = warn_about_service("web", "backup_at_same_site", "A fire could take both.")
+NEW_NODE = Finding("warning", "own_node_added", "A node was added.", node="den", at_s=1.0)
+
+
+@pytest.fixture
+def group() -> SimGroup:
+    group = start_sim_group(3, 1)
+    group.deploy("web", 1)
+    group.run(5.0)
+    return group
+
+
+def dismiss(group: SimGroup, host: SimHost, finding: Finding) -> None:
+    risk = identify_risk(host.core, finding)
+    group.call(host, DismissRisks(risk.kind, (risk,)))
+    group.run(5.0)
+
+
+def is_shown(host: SimHost, finding: Finding) -> bool:
+    return bool(DismissalFilter(host.core).split_findings([finding])[0])
+
+
+@pytest.mark.standard
+def test_a_dismissal_lasts_until_the_risk_gets_worse(group: SimGroup) -> None:
+    group.deploy("later", 1)
+    dismiss(group, group[0], NEARBY)
+    assert not is_shown(group[1], NEARBY)
+    group.crash(*group.hosts)
+    group.restart(group[0])
+    group.run(30.0)
+    assert not is_shown(group[0], replace(NEARBY, text="Other words."))
+    assert is_shown(group[0], replace(NEARBY, service="later"))
+    assert is_shown(group[0], replace(NEARBY, code="no_backup"))
+    assert is_shown(group[0], replace(NEARBY, status="problem"))
+    group.call(group[0], RemoveNode(group[2].node))
+    assert is_shown(group[0], NEARBY)
+
+
+def test_another_member_dismisses_only_for_himself(group: SimGroup) -> None:
+    dismiss(group, group[1], NEARBY)
+    assert [is_shown(host, NEARBY) for host in group.hosts] == [True, False, True]
+    assert group.call(group[0], UndoDismissals("nearby-backup")).code == "not_found"
+    group.call(group[1], UndoDismissals("nearby-backup"))
+    assert is_shown(group[1], NEARBY)
+
+
+def test_a_forged_dismissal_hides_nothing(group: SimGroup) -> None:
+    owner = group[0]
+    intruder = group.join_own_host(owner)
+    group.run(10.0)
+    for forger, finding, holder in (
+        (group[1], NEARBY, group.get_owner(owner).id),
+        (intruder, NEW_NODE, owner.node),
+    ):
+        risk = identify_risk(owner.core, finding)
+        key = RecordKey(KIND_DISMISSAL, make_alert_key(KIND_DISMISSAL, holder, risk.kind))
+        body = encode_body(DismissalBody(((risk.subject, risk.extent),)))
+        for author in (forger, owner):
+            author.core.writes.submit(TOPIC_ALERTS, [(key, body)], author.clock.now())
+            group.run(30.0)
+            assert owner.core.context.records.versions(TOPIC_ALERTS, key)
+            assert is_shown(owner, finding) == (author is forger)
+    assert is_shown(owner, replace(NEW_NODE, at_s=2.0))
+
+
+def test_an_accepted_lack_of_a_spare_hides_no_failure(group: SimGroup) -> None:
+    core = group[0].core
+    report = FaultToleranceInfo("web", "stops", "")
+    accepted = ServiceAtRisk("web", "stops", RiskCause("runtime_missing", node="n1"))
+    group.call(group[0], DismissRisks("no-spare", (identify_missing_spare(core, accepted, report),)))
+
+    def warns(cause: RiskCause, *findings: Finding) -> bool:
+        reports = {"web": replace(report, findings=findings)}
+        return bool(DismissalFilter(core).split_services([replace(accepted, cause=cause)], reports)[0])
+
+    assert not warns(RiskCause("node_unfit", node="n2"))
+    assert warns(RiskCause("nodes_offline"))
+    assert warns(RiskCause("service_down"))
+    assert warns(RiskCause("node_setting", fixes=(Fix("resume_node"),)))
+    assert warns(accepted.cause, warn_about_service("web", "single_disk", ""))
