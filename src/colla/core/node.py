@@ -387,7 +387,6 @@ class Core:
         self.volume_status = VolumeStatusCollector(context)
         self.user = UserAgent(context, self.volume_status)
         self.executor = Executor(context, shares, self.keyring, lambda: self.volumes)
-        self.moves = MoveRequester(context, self.catalog, self.user, self.executor)
         self.dispatcher = Dispatcher(context, self.volume_status)
         masters = (self.dispatcher.master_of, self.executor.master_of)
         key_distributor = KeyDistributor(context, self.keyring, masters, self.user.look_for_master)
@@ -397,6 +396,7 @@ class Core:
             holdings.count_bytes_besides_volumes,
             key_distributor.send_to_standby,
         )
+        self.moves = MoveRequester(context, self.catalog, self.user, self.executor, self.volumes)
         self.jobs = JobRunRegistry(context, self.catalog, self.writes, self.sessions)
         self.manual_snapshots = ManualSnapshotRegistry(context, self.catalog, self.writes)
         holdings.volume_bytes = self.volumes.disk_bytes

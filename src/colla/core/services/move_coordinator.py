@@ -78,7 +78,7 @@ class MoveCoordinator:
         is_editor = member is not None and may_change(
             context.membership, member, service.owner, *service.delegates
         )
-        if not (is_editor or peer == query.node == service.preferred_node):
+        if not (is_editor or self._is_return(peer, query, mastership, service)):
             return MoveResponse(query.move, "failed", "only those who may change the service may move it")
         if move is not None and move.response.move != query.move and move.response.state == "pending":
             return MoveResponse(
@@ -95,6 +95,15 @@ class MoveCoordinator:
         if move.response.state == "pending" and move.source is not None and service.specification.volume:
             context.outbox.send(move.source, SwitchoverOrder(service.id, mastership.ballot, move.target))
         return move.response
+
+    def _is_return(self, peer: NodeId, query: MoveQuery, mastership: Mastership, service: Service) -> bool:
+        """Return whether `peer` asks for a service that prefers it to the node where it runs."""
+        if peer != query.node:
+            return False
+        if service.preferred_node is not None or service.specification.volume is None:
+            return peer == service.preferred_node
+        is_stable = self._context.is_stable
+        return is_stable(peer) and not any(is_stable(node) for node in mastership.replicas if node != peer)
 
     def advance(self, mastership: Mastership, service: Service, now: Instant) -> NodeId | None:
         """Take the next step of the service's move, and return the node whose replica must make way."""

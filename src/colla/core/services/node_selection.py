@@ -141,6 +141,7 @@ class NodeSelector:
             available = self._prefer_data_nodes(mastership, service, verdicts, available, now)
         else:
             available = self._without_failed(mastership, available, stalled_only=True) or available
+            available = self._prefer_stable(mastership, available)
             prepared = self._list_prepared(service, best_spread(available))
             available = self._without_failed(mastership, prepared) or available
         chosen = choose_executor(available, self._context.rng, self._config.best_choices)
@@ -193,6 +194,17 @@ class NodeSelector:
         if self._without_failed(mastership, hopeful, stalled_only=True) or (hopeful and not untried):
             return free[:1]
         return untried or available
+
+    def _prefer_stable(
+        self, mastership: Mastership, verdicts: list[PlacementVerdict]
+    ) -> list[PlacementVerdict]:
+        """Leave the laptops out of `verdicts` if no stable node has a replica, and one could take it."""
+        is_stable = self._context.is_stable
+        if any(map(is_stable, mastership.occupied_nodes())):
+            return verdicts
+        stable = [verdict for verdict in verdicts if is_stable(verdict.node)]
+        is_usable = self._without_failed(mastership, stable) and not stable[0].missing_links
+        return stable if is_usable else verdicts
 
     def _list_prepared(self, service: Service, verdicts: list[PlacementVerdict]) -> list[PlacementVerdict]:
         """Return the `verdicts` of the standbys that have the packages or images of the current version."""

@@ -1,12 +1,14 @@
 """Planned switchovers: moves a service to a named node, for a user or because that node is its preferred one.
 
+A service with a volume and without a preferred node returns in the same way from a laptop to a stable node.
+
 The requester repeats a `MoveQuery` until the master reports a result. The master offers a replica to the
 target and treats the source as draining, so the move itself is that of a drain. The target is in no record,
 so an interrupted move cannot leave a service pinned.
 
 Invariants:
 - A move is a lease. It ends `move_lease_s` after the last query, and leaves no state that affects placement.
-- The master moves a service only for a member who may change it, or to its preferred node.
+- The master moves a service only for a member who may change it, or to a node that it prefers.
 - A move has one attempt. If that fails, the source keeps the service or is the first to get it back.
 - The wait for a return to the preferred node grows with each return that does not last, across restarts.
 """
@@ -29,11 +31,14 @@ from colla.core.services.catalog import ServiceCatalog
 from colla.core.services.discovery import UserAgent
 from colla.core.services.executor import Executor
 from colla.core.services.messages import MoveQuery, MoveResponse
+from colla.core.volumes.controller import VolumeSubsystem
 from colla.model.ids import NodeId, ServiceId
 from colla.model.service import Service
 
 RETURNS_PREFIX = "returns/"
 RETURN_CHECK_S = 1.0
+IDLE_RETURN_CHECK_S = 10.0
+"""The interval while no service waits to return."""
 RETURN_BACKOFF_FACTOR = 4
 MASTER_WAIT_S = 30.0
 """A requester gives up a move if no master has responded for this many seconds."""
@@ -73,8 +78,14 @@ class MoveRequester:
     """
 
     def __init__(
-        self, context: Context, catalog: ServiceCatalog, user: UserAgent, executor: Executor
+        self,
+        context: Context,
+        catalog: ServiceCatalog,
+        user: UserAgent,
+        executor: Executor,
+        volumes: VolumeSubsystem,
     ) -> None:
+        self._volumes = volumes
         self._catalog = catalog
         self._context = context
         self._user = user
@@ -134,13 +145,18 @@ class MoveRequester:
     def on_catalog_changed(self, services: Sequence[ServiceId], now: Instant) -> None:
         for key in services:
             service = self._context.catalog.service(key)
-            if service is not None and service.preferred_node == self._context.me:
+            if service is not None and self._may_prefer_this_node(service):
                 self._stable_since_s.setdefault(key, inf)
                 self._timer.set(now.boot_s + RETURN_CHECK_S, now)
             else:
                 self._stable_since_s.pop(key, None)
                 self._returning.pop(key, None)
                 self._forget_returns(key)
+
+    def _may_prefer_this_node(self, service: Service) -> bool:
+        if service.preferred_node is None:
+            return service.specification.volume is not None
+        return service.preferred_node == self._context.me
 
     @handles(NodeResumed)
     def on_resumed(self, gap_s: float, now: Instant) -> None:
@@ -152,7 +168,9 @@ class MoveRequester:
         if self._timer.consume(timer.epoch):
             for service in filter(None, map(self._context.catalog.service, list(self._stable_since_s))):
                 self._advance_return(service, now)
-                self._timer.set(now.boot_s + RETURN_CHECK_S, now)
+                is_waiting = service.id in self._returning or self._stable_since_s[service.id] < inf
+                interval_s = RETURN_CHECK_S if is_waiting or service.preferred_node else IDLE_RETURN_CHECK_S
+                self._timer.set(self._context.outbox.align_to_tick(now.boot_s + interval_s, now), now)
 
     def _advance_return(self, service: Service, now: Instant) -> None:
         context = self._context
@@ -185,6 +203,8 @@ class MoveRequester:
         """Return whether this node is ready for the service, and reaches it where it runs."""
         own = self._context.own
         version = service.specification.version
+        if service.preferred_node is None and not self._volumes.should_relieve_laptop(service, now):
+            return False
         if not service.active or own.disk_full or not self._executor.would_accept(service, now):
             return False
         self._user.watch(service.id, now)

@@ -531,6 +531,8 @@ class VolumeController:
         service = self.hosted_service()
         candidates = placement.online_candidates(self._context, service) if service else []
         kept = (configuration.previous or configuration.voter_set).voters
+        if self._context.own.stable and len(kept) >= placement.CONSISTENT_VOTERS_MIN:
+            candidates = [candidate for candidate in candidates if candidate.stable]
         return any(candidate.willing and candidate.node not in kept for candidate in candidates)
 
     # The work of every role.
@@ -1273,6 +1275,22 @@ class VolumeSubsystem:
         state = controller.primary_state if controller else None
         stored = dict.fromkeys((self._context.me, *standbys), 0)
         return state is not None and quorum.durable_segment(state.configuration, stored) == 0
+
+    def should_relieve_laptop(self, service: Service, now: Instant) -> bool:
+        """Return whether the primary is not stable, and this is the first stable voter that could be it."""
+        context = self._context
+        controller = self.controllers.get(service.id)
+        if controller is None or (configuration := controller.voter.state.configuration) is None:
+            return False
+        primary = controller.voter.leased_to(now)
+        # A primary that is short of room would pass the service back.
+        if primary is None or context.is_stable(primary) or controller.voter.contents.space != "ample":
+            return False
+        for node in filter(context.presence.is_present, configuration.voter_set.voters):
+            candidate = placement.describe_candidate(context, service, node)
+            if candidate is not None and candidate.stable and candidate.willing and candidate.can_run:
+                return node == context.me
+        return False
 
     def is_suspended(self, service: ServiceId, now: Instant) -> bool:
         """Return whether this node keeps the service's program stopped to replace the volume's contents."""

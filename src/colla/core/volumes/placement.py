@@ -3,7 +3,8 @@
 Stable nodes are preferred, then nodes at other sites, nodes that can run the program, nodes that already have
 a volume replica, and nodes of other members. A new node starts as a non-voter and gets a vote when it has
 caught up. With `min_replicas` 2, a voter keeps its vote until then, even if it is offline or wants to leave.
-With 1, it loses its vote at once, but keeps its data.
+With 1, it loses its vote at once, but keeps its data. A laptop never takes the vote of one of three or more
+voters that is stable and only switched off.
 
 Invariants: once placement has settled on three or more sites, no site has half of the votes. A healthy copy
 moves only for the sake of its site, only while no other copy does, and only to a node that has stayed online.
@@ -245,6 +246,7 @@ def plan_placement(
     primary_keeps_vote: bool = False,
     ineligible: Collection[NodeId] = (),
     silent: Sequence[VolumeCandidate] = (),
+    switched_off: Sequence[NodeId] = (),
     spreads_over_sites: bool = True,
 ) -> VolumePlacementPlan:
     """Decide which nodes should store a volume and which should vote, without side effects.
@@ -260,6 +262,7 @@ def plan_placement(
             data. The node that will replace it then gets the data, but no vote yet.
         ineligible: The voters that were removed from the group or are no longer allowed to run the service.
         silent: The copies that went offline so recently that only an equally good site may replace them.
+        switched_off: The stable voters that are offline or shutting down.
         spreads_over_sites: If false, the copies gather at the site that has the most voters.
     """
     primary = configuration.ballot.node
@@ -278,13 +281,19 @@ def plan_placement(
     pinned = [primary] if primary_keeps_vote and primary in current.voters else []
     keeps_voters = consistency == "consistent" and configuration.min_replicas > 1
     ranked = [*pinned, *(candidate.node for candidate in ready if keeps_voters or may_vote(candidate, ready))]
+    if keeps_voters and switched_off and len(current.voters) >= CONSISTENT_VOTERS_MIN:
+        # If laptops took these votes and went to sleep, the stable nodes would return to no quorum.
+        stable = (candidate.node for candidate in ready if candidate.stable)
+        ranked = [*pinned, *stable, *switched_off, *ranked]
     if keeps_voters:
         # The remaining voters keep the places that nobody is ready to take, those that store writes first.
         staying = (*(candidate.node for candidate in candidates if candidate.caught_up), *current.voters)
         ranked += (node for node in staying if node in current.voters and node not in ineligible)
     voters = list(dict.fromkeys(ranked))[:replica_count]
     if not voters:
-        voters = [candidate.node for candidate in candidates if candidate.node in current.voters] or [primary]
+        # When all lids close at once, the primary gets the only vote, so that it can continue alone.
+        kept = (candidate for candidate in candidates if candidate.stable or consistency == "consistent")
+        voters = [candidate.node for candidate in kept if candidate.node in current.voters] or [primary]
     if consistency == "consistent" and spreads_over_sites:
         voters = _limit_votes_per_site(voters, (*willing, *silent))
     # An odd number of voters needs no tie-breaker, so a new primary is no reason to reconfigure them.

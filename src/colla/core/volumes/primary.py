@@ -574,6 +574,7 @@ class PrimaryState:
             primary_keeps_vote=keeps_vote and not leaving,
             ineligible=self._list_ineligible(),
             silent=self._list_silent(service, online, leaving, now),
+            switched_off=self._list_switched_off(online, leaving, now),
             spreads_over_sites=service.spreads_over_sites,
         )
         self._apply_plan(service, configuration, plan, now)
@@ -637,8 +638,7 @@ class PrimaryState:
             entry = context.presence.entry(node)
             present = next((candidate for candidate in online if candidate.node == node), None)
             if present is not None:
-                # An announcement does not tell a shutdown from a drain, but the next acknowledgment does.
-                is_silent = not present.willing and (peer.leaving or not peer.trouble if peer else leaving)
+                is_silent = self._is_shutting_down(present, leaving)
             elif peer is not None and entry is not None:
                 # The failure detector's time matters because a new primary counts from its election.
                 offline_s = inf if context.presence.is_present(node) else entry.since_s
@@ -649,6 +649,32 @@ class PrimaryState:
             described = placement.describe_candidate(context, service, node) if is_silent else None
             if described is not None and described.stable and not context.disk_full(node):
                 found.append(described)
+        return found
+
+    def _is_shutting_down(self, candidate: placement.VolumeCandidate, leaving: bool) -> bool:
+        # An announcement does not tell a shutdown from a drain, but the next acknowledgment does.
+        peer = self._peers.get(candidate.node)
+        return not candidate.willing and (peer.leaving or not peer.trouble if peer else leaving)
+
+    def _list_switched_off(
+        self, online: list[placement.VolumeCandidate], leaving: bool, now: Instant
+    ) -> list[NodeId]:
+        """Return the voters that are silent or shutting down, except those that are known to be laptops."""
+        context = self._context
+        candidates = {candidate.node: candidate for candidate in online}
+        found = []
+        for node in self.configuration.voter_set.voters:
+            peer = self._peers.get(node)
+            is_laptop = context.presence.entry(node) is not None and not context.is_stable(node)
+            is_full = context.disk_full(node) or (peer is not None and peer.space == "full")
+            if is_laptop or is_full or not quorum.is_eligible_voter(context, self._voter.service, node):
+                continue
+            if node in candidates:
+                is_off = self._is_shutting_down(candidates[node], leaving)
+            else:
+                is_off = peer is not None and not self._is_stalled(node, now)
+            if is_off:
+                found.append(node)
         return found
 
     def _last_useful_s(self, node: NodeId, now: Instant) -> float:
