@@ -1545,6 +1545,9 @@ class VolumeSubsystem:
         cancels the handover instead. The returned event makes the other subsystems react to the change.
         """
         own = self._context.own
+        if own.must_hurry and not request.leaving:
+            # A sleep that is too short for `NodeResumed` is long enough for another node to take over.
+            self.awake_s = now.boot_s
         own.leaving = request.leaving
         own.must_hurry = request.leaving and not request.can_wait
         self._handover_requests.append(request_id)
