@@ -216,6 +216,17 @@ def test_laptop_whose_successor_sleeps_waits_for_it(how: str) -> None:
     family.assert_no_branch()
 
 
+def test_closing_the_last_lid_raises_no_alarm_about_unsent_writes() -> None:
+    family = Family(0, 2)
+    first, second = family.laptops
+    family.close_lids(second)
+    family.group.run(30.0)
+    family.close_lids(first)
+    controller = first.core.volumes.controllers[family.service]
+    assert controller.voter.has_unsent_writes
+    assert not controller.has_abandoned_writes
+
+
 def test_last_laptop_continues_after_all_lids_closed_at_once() -> None:
     family = Family(0, 3)
     family.close_lids(*family.laptops)

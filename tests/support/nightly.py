@@ -71,6 +71,7 @@ PARTS = {
         "tests/cluster/test_dashboard_phone.py",
         "tests/cluster/test_proxies_and_vpns.py",
     ),
+    "laptops": ("tests/cluster/test_laptops.py", "tests/scenarios/test_laptops.py"),
     "phones": ("tests/cluster/test_phones.py",),
     "monitoring": (
         "tests/cluster/test_alerts.py",

@@ -501,8 +501,22 @@ class VolumeController:
             is_unsent = voter.has_unsent_writes or self._program in LAUNCHED
         else:
             is_unsent = voter.has_unsent_writes and self.primary_state is None
-        return is_unsent or any(
-            branch.position == voter.state.unsent_branch for branch in voter.contents.branches
+        has_branch = any(branch.position == voter.state.unsent_branch for branch in voter.contents.branches)
+        return has_branch or (is_unsent and not self._is_awaited_by_laptops)
+
+    @property
+    def _is_awaited_by_laptops(self) -> bool:
+        """Whether all other copies are on sleeping laptops, which will wait for this node when they wake."""
+        context = self._context
+        configuration = self.voter.state.configuration
+        if configuration is None or configuration.voting != (context.me,) or self.hosted_service() is None:
+            return False
+        entries = [context.presence.entry(node) for node in configuration.non_voters]
+        return bool(entries) and all(
+            entry is not None
+            and not entry.announcement.stable
+            and not context.presence.is_present(entry.node)
+            for entry in entries
         )
 
     @property
@@ -587,6 +601,7 @@ class VolumeController:
     def _report_unsent_writes(self) -> None:
         context = self._context
         is_unsent = self.voter.has_unsent_writes and self.primary_state is None
+        is_unsent = is_unsent and not self._is_awaited_by_laptops
         if is_unsent and not self._has_reported_unsent and (known := context.catalog.service(self.service)):
             text = str(unsent_writes_warning(known.name, context.node_name(context.me)))
             context.outbox.notify("unsent_writes", text, service=self.service, node=context.me)

@@ -110,3 +110,20 @@ def test_node_offline_for_one_day_is_unstable_for_almost_a_week() -> None:
             hours.advance(now)
         days.append(hours.is_stable)
     assert days == [False] * 6 + [True]
+
+
+def test_answer_of_the_owner_holds_until_a_week_of_uptime_contradicts_it() -> None:
+    durable = DurableState({}, {})
+    now = Instant(0.0, 1e9)
+    days = []
+    for _ in range(8):
+        hours = UptimeTracker(CoreConfig(), durable)
+        days.append(hours.begin(now, is_usually_on=False))
+        for _ in range(864):
+            now = now.later(100.0)
+            hours.advance(now)
+        durable.apply([hours.to_write(now)])
+    assert days == [False] * 7 + [True]
+    after_holiday = now.later(3 * 86400.0)
+    assert not UptimeTracker(CoreConfig(), durable).begin(after_holiday, is_usually_on=False)
+    assert UptimeTracker(CoreConfig(), durable).begin(after_holiday, is_usually_on=True)
