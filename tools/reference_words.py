@@ -46,7 +46,7 @@ SETTINGS = {
     ),
     "lan_discovery": (
         "Whether to discover the group's nodes on the LAN by multicast DNS. A LAN gateway also responds to "
-        "the group's `.local` name."
+        "the group's `.local` names."
     ),
     "join_token": "The join token, until the group has admitted this node. It is empty afterward.",
     "peers": "The nodes to contact first, until the group has admitted this node.",

@@ -141,7 +141,7 @@ async def test_phone_has_access_until_its_token_is_revoked(lan: LanGroup, tmp_pa
             name,
             network.addresses["hall"],
         )
-        await eventually(lambda: python(*asking), "the group's name is answered")
+        await eventually(lambda: python(*asking), "the token's name is answered")
 
         await phone.evaluate(
             "fetch('/endless').then(got => { window.rest = got.text().catch(() => 'closed') })"

@@ -140,7 +140,8 @@ def _print_token(out: CommandOutput, response: TokenCreateResponse) -> None:
     if any(link.network == "lan_address" for link in response.links):
         out.note(
             "If a phone cannot find the .local name, open the fallback, and use its IP address in apps too. "
-            "It works only while that node is on and keeps its address."
+            "It works only while that node is on and keeps its address. If the phone has been on an "
+            "untrusted Wi-Fi, first close its browser's tabs and clear its data."
         )
     if token.operator_domain:
         out.note("Whoever has this link can act as you. Open it only in a browser, and never in an app.")

@@ -1,13 +1,15 @@
 """Access tokens on the LAN: authorizes the requests to the ports that `lan` has opened (decision 0167).
 
 The group's home port and the configured port accept a token and list its services. Each other port leads to
-one service, whatever the Host header says. Requests for a domain are left to `sign_in`.
+one service. The configured port leaves other host names to `sign_in`, and all other ports refuse them.
 
 Invariants:
 - Without a valid token, no response names the group or a service. Wrong, expired and revoked tokens get the
   same response.
 - Only a token's LAN password is accepted, and only directly from the LAN or at a named VPN address, never
   through a proxy. Replicas never see it, and a browser's cookie holds a session instead (`token_sessions`).
+- A token works only at its own name and at IP addresses, and no response reveals that name. What a stranger
+  has left in a browser for one token's name therefore cannot reach another token.
 - A session works at every LAN gateway of the group.
 - Cross-origin requests are rejected. Over plain HTTP, browsers send only `Origin`, so a request with a cookie
   but without `Origin` may only read.
@@ -20,9 +22,11 @@ from collections.abc import Mapping
 from ipaddress import ip_address
 
 from aiohttp import web
+from msgspec.structs import replace
 
 from colla.gateway.error_pages import (
     CROSS_SITE_REQUEST,
+    HOST_FOREIGN,
     GatewayErrorPage,
     GatewayRejectionError,
     make_error_response,
@@ -42,6 +46,7 @@ from colla.gateway.sign_in_pages import (
     make_home_page,
     make_icon,
     make_manifest,
+    make_page,
     make_service_icon,
     make_token_form,
 )
@@ -59,7 +64,7 @@ from colla.gateway.token_auth import (
 from colla.gateway.token_sessions import create_session, read_session
 from colla.gateway.visitors import UNKNOWN_ADDRESS, Visitor, has_proxy_headers
 from colla.model.ids import ServiceId
-from colla.model.lan import preferred_port
+from colla.model.lan import is_lan_name, preferred_port
 
 OUTSIDE_LAN = GatewayErrorPage(
     403,
@@ -69,6 +74,10 @@ OUTSIDE_LAN = GatewayErrorPage(
     "Connect to that network, or use the group's https address. For a VPN, the gateway's owner must name "
     "its address with --vpn-address.",
 )
+LAN_HOST_FOREIGN = replace(HOST_FOREIGN, hint="Use the address that came with your access token.")
+NAME_WITHOUT_TOKEN = """<p>This address does not work. Its access token may have expired or been revoked.</p>
+<p>Ask a member of the group for a new QR code, which leads to a new address. Then close this page, and remove
+it from your home screen.</p>"""
 
 
 class LanPortTable:
@@ -114,22 +123,36 @@ class LanSignIn:
         ip, port = request.get_extra_info("sockname", ("", 0))[:2]
         ip = ip.removeprefix("::ffff:")
         is_front = port == self._ports.front_port
-        if is_front and not (ip in self._ports.ips and self._names_this_machine(incoming)):
+        if is_front and not (ip in self._ports.ips and _names_this_machine(incoming)):
             return await self._https.authorize(incoming)
         if not _is_from_lan(request, incoming.visitor, via_vpn=ip in self._ports.vpn_ips):
             if is_front and incoming.target != TOKEN_PATH:
                 return None
             raise GatewayRejectionError(OUTSIDE_LAN)
+        if not _names_this_machine(incoming):
+            # The owner of any other name can point it here while their page is open (DNS rebinding).
+            raise GatewayRejectionError(LAN_HOST_FOREIGN)
         outcome = await self._authorize_on_lan(incoming, ip, port)
         if isinstance(outcome, web.Response) and self._must_close(incoming):
             outcome.force_close()
         return outcome
 
-    def _names_this_machine(self, incoming: IncomingRequest) -> bool:
-        """Return whether the request's host is the group's LAN name, an IP address or `localhost`."""
-        return incoming.host_name == self._tokens.lan_name or isinstance(
-            classify_host([incoming.host], public_only=True), FrontPageHost
-        )
+    def _authenticate(self, incoming: IncomingRequest, password: str) -> TokenHolder | None:
+        """Return the holder of the token with this LAN password, if it works at the request's host."""
+        holder = self._authenticator.authenticate(password)
+        if holder is not None and is_lan_name(incoming.host_name) and incoming.host_name != holder.lan_name:
+            return None
+        return holder
+
+    def _ask_for_password(
+        self, incoming: IncomingRequest, status: int, why: str, *, trusts_link: bool = True
+    ) -> web.Response:
+        """Return the form for a password, or a page without one if no token works at the request's host."""
+        name = incoming.host_name
+        if is_lan_name(name) and name not in self._tokens.list_lan_names(only_valid=True):
+            # A stranger's script at this name could read the next token's password as it is typed.
+            return make_page(403, "Scan a new code", NAME_WITHOUT_TOKEN, LAN_PAGE_HEADERS)
+        return make_token_form(status, why, LAN_PAGE_HEADERS, trusts_link=trusts_link)
 
     def _must_close(self, incoming: IncomingRequest) -> bool:
         """Return whether the client must not keep its connection for later requests.
@@ -137,7 +160,7 @@ class LanSignIn:
         A computer that loses power closes no connection. A phone that reused one would wait for minutes, and
         not look up the name again.
         """
-        return incoming.host_name == self._tokens.lan_name and not wants_websocket(incoming.request)
+        return is_lan_name(incoming.host_name) and not wants_websocket(incoming.request)
 
     async def _authorize_on_lan(
         self, incoming: IncomingRequest, ip: str, port: int
@@ -145,14 +168,14 @@ class LanSignIn:
         request = incoming.request
         is_home = port in (self._ports.front_port, self._tokens.home_port)
         if incoming.target == TOKEN_PATH:
-            return await self._handle_token_login(request)
+            return await self._handle_token_login(incoming)
         if is_home and incoming.target == ICON_PATH:
             return make_icon()
         cookie = read_session(self._tokens.session_key, request.cookies.get(self._cookie, "")).decode()
         passwords = list_passwords(request)
         passwords.append((cookie, "cookie"))
         for password, source in passwords:
-            if (holder := self._authenticator.authenticate(password)) is None:
+            if (holder := self._authenticate(incoming, password)) is None:
                 continue
             if is_home:
                 return await self._serve_home(incoming, holder, ip)
@@ -160,10 +183,10 @@ class LanSignIn:
             if service is not None and holder.may_use(service):
                 credential = self._authenticator.make_credential(password, source, service)
                 return self._authorize_service(incoming, service, credential)
-        return self._require_token(request)
+        return self._require_token(incoming)
 
     async def _serve_home(self, incoming: IncomingRequest, holder: TokenHolder, ip: str) -> web.Response:
-        host = incoming.host_name if incoming.host_name == self._tokens.lan_name else ip
+        host = incoming.host_name if is_lan_name(incoming.host_name) else ip
         urls = list_service_urls(self._ports.list_open(ip), holder, host)
         if incoming.target == MANIFEST_PATH:
             return make_manifest(holder.group)
@@ -178,7 +201,7 @@ class LanSignIn:
         visitor = incoming.visitor
         located = self._resolver.locate(self._ports.names.get(service, ""))
         if located is None or located.service != service:
-            return self._require_token(incoming.request)
+            return self._require_token(incoming)
         if is_forged(incoming, located, credential, visitor):
             raise GatewayRejectionError(CROSS_SITE_REQUEST)
         return self._authenticator.make_grant(
@@ -191,17 +214,19 @@ class LanSignIn:
             closes_connection=self._must_close(incoming),
         )
 
-    async def _handle_token_login(self, request: web.BaseRequest) -> web.Response:
+    async def _handle_token_login(self, incoming: IncomingRequest) -> web.Response:
+        request = incoming.request
         if request.method != "POST":
             # Over plain HTTP, a browser does not say whether a page opened the link (login CSRF).
             session = read_session(self._tokens.session_key, request.cookies.get(self._cookie, ""))
-            is_signed_in = self._authenticator.authenticate(session.decode()) is not None
-            return make_token_form(200, "", LAN_PAGE_HEADERS, trusts_link=not is_signed_in)
+            is_signed_in = self._authenticate(incoming, session.decode()) is not None
+            return self._ask_for_password(incoming, 200, "", trusts_link=not is_signed_in)
         fields = await read_form(request)
         password = fields.get("password", "").replace(" ", "")
-        holder = self._authenticator.authenticate(password)
+        holder = self._authenticate(incoming, password)
         if holder is None:
-            return make_token_form(403, TOKEN_INVALID, LAN_PAGE_HEADERS, trusts_link=False)
+            why = f"{TOKEN_INVALID} A password works only at the address that came with it."
+            return self._ask_for_password(incoming, 403, why, trusts_link=False)
         if fields.get("confirmed") == "no":
             return make_confirmation(holder.name, holder.member, password, "")
         reply = web.Response(status=303, headers=LAN_PAGE_HEADERS | {"Location": "/"})
@@ -214,11 +239,12 @@ class LanSignIn:
         attributes = f"Max-Age={int(holder.expires_s - time.time())}; Path=/; HttpOnly; SameSite=Lax"
         return "Set-Cookie", f"{self._cookie}={session}; {attributes}"
 
-    def _require_token(self, request: web.BaseRequest) -> web.Response:
+    def _require_token(self, incoming: IncomingRequest) -> web.Response:
+        request = incoming.request
         had_cookie = self._cookie in request.cookies
         if request.method in ("GET", "POST") and "text/html" in request.headers.get("Accept", ""):
             why = "Your access token is no longer valid, or does not include this service."
-            return make_token_form(403, why if had_cookie else "", LAN_PAGE_HEADERS)
+            return self._ask_for_password(incoming, 403, why if had_cookie else "")
         reply = make_error_response(request, TOKEN_REQUIRED)
         if not had_cookie:
             reply.headers["WWW-Authenticate"] = 'Basic realm="colla"'
@@ -238,6 +264,13 @@ def list_service_urls(names: Mapping[ServiceId, str], holder: TokenHolder, host:
         if holder.may_use(service)
     }
     return dict(sorted(urls.items()))
+
+
+def _names_this_machine(incoming: IncomingRequest) -> bool:
+    """Return whether the request's host is a group's or a token's LAN name, an IP address or `localhost`."""
+    return is_lan_name(incoming.host_name) or isinstance(
+        classify_host([incoming.host], public_only=True), FrontPageHost
+    )
 
 
 def _is_from_lan(request: web.BaseRequest, visitor: Visitor, *, via_vpn: bool) -> bool:

@@ -55,6 +55,7 @@ class TokenHolder(msgspec.Struct, frozen=True):
         group: The name of the group that issued the token.
         expires_s: When the token expires, in seconds since the Unix epoch.
         member: The name of the member who created the token.
+        lan_name: The only host name at which LAN gateways accept the token.
         sees_dashboard: Whether that member let the token open the dashboard.
         operator_host: The sign-in page at which the token may operate this node's dashboard, or "".
         issuer_may_use: Returns whether the member who created the token may use a service.
@@ -66,6 +67,7 @@ class TokenHolder(msgspec.Struct, frozen=True):
     services: tuple[ServiceId, ...]
     expires_s: float
     member: str = ""
+    lan_name: str = ""
     sees_dashboard: bool = False
     operator_host: str = ""
     issuer_may_use: Callable[[ServiceId], bool] = lambda service: True
@@ -93,7 +95,7 @@ class AccessTokenLookup(Protocol):
     session_key: bytes
     """32 secret bytes that encrypt LAN sessions. They are the same on all nodes of the group."""
     lan_name: str
-    """The group's multicast DNS name."""
+    """The group's multicast DNS name, at which no token works."""
     home_port: int
     """The port of the group's home page on every LAN gateway."""
 
@@ -118,6 +120,10 @@ class AccessTokenLookup(Protocol):
 
         The gateway opens a port on the LAN for each of them.
         """
+        ...
+
+    def list_lan_names(self, *, only_valid: bool) -> list[str]:
+        """Return the multicast DNS name of each token, or only of each valid one."""
         ...
 
     async def fetch_icon(self, name: str) -> str:

@@ -1,10 +1,11 @@
-"""The name and the ports at which devices on a LAN reach a group (decision 0167).
+"""The names and the ports at which devices on a LAN reach a group (decision 0167).
 
-Invariant: each value is a pure function of an ID, so all nodes agree on it, and it never changes.
+Invariant: each value is a pure function of IDs, so all nodes agree on it, and it never changes.
 """
 
 from __future__ import annotations
 
+import re
 from base64 import b32encode
 
 from colla.model.ids import GroupId, ServiceId, digest
@@ -12,11 +13,22 @@ from colla.model.ids import GroupId, ServiceId, digest
 # Both ranges are below the usual ephemeral ports, so outgoing connections do not take them.
 HOME_PORTS = range(19_200, 19_900)
 SERVICE_PORTS = range(20_000, 30_000)
+_LAN_NAME = re.compile(r"colla-[a-z2-7]{8}\.local")
 
 
 def derive_lan_name(group: GroupId) -> str:
     """Return the group's multicast DNS name, such as `colla-k3vq7wxa.local`. It reveals nothing about it."""
-    return f"colla-{b32encode(digest(b'colla lan name 1' + group)[:5]).decode().lower()}.local"
+    return _choose_name(b"colla lan name 1" + group)
+
+
+def derive_token_lan_name(group: GroupId, token_id: bytes) -> str:
+    """Return the only multicast DNS name at which an access token works. No other name helps to guess it."""
+    return _choose_name(b"colla token lan name 1" + group + token_id)
+
+
+def is_lan_name(name: str) -> bool:
+    """Return whether a lowercase host name has the form of a group's or a token's multicast DNS name."""
+    return _LAN_NAME.fullmatch(name) is not None
 
 
 def derive_home_port(group: GroupId) -> int:
@@ -27,6 +39,11 @@ def derive_home_port(group: GroupId) -> int:
 def preferred_port(service: ServiceId) -> int:
     """Return a service's TCP port on every LAN gateway. Port forwards also try it first."""
     return _choose_port(SERVICE_PORTS, service)
+
+
+def _choose_name(seed: bytes) -> str:
+    # One label only: names with a common parent below `local` could set each other's cookies.
+    return f"colla-{b32encode(digest(seed)[:5]).decode().lower()}.local"
 
 
 def _choose_port(ports: range, seed: bytes) -> int:

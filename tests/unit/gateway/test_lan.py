@@ -21,16 +21,19 @@ from colla.gateway.lan import LAN_ADDRESS, LanGateway
 from colla.gateway.lan_sign_in import list_service_urls
 from colla.gateway.listener import ListenerConfig
 from colla.gateway.sign_in_pages import TOKEN_PATH
-from colla.gateway.token_auth import TokenHolder
+from colla.gateway.token_auth import TOKEN_HEADER, TokenHolder
 from colla.gateway.token_sessions import create_session
 from colla.gateway.tunnels import SocketStream
 
 ON_LAN = "127.0.0.2"
 SECOND = "127.0.0.4"
-NAME = "colla-abcdefgh.local"
+GROUP_NAME = "colla-abcdefgh.local"
+NAME = "colla-ofsesame.local"
+OTHER_NAME = "colla-ofothers.local"
+ENDED_NAME = "colla-hasended.local"
 HOLDERS = {
-    "sesame": TokenHolder("<phone>", "circle", (b"wiki",), 1e10, has_lan_password=True),
-    "all": TokenHolder("all", "circle", (), 1e10, has_lan_password=True),
+    "sesame": TokenHolder("<phone>", "circle", (b"wiki",), 1e10, lan_name=NAME, has_lan_password=True),
+    "all": TokenHolder("all", "circle", (), 1e10, lan_name=OTHER_NAME, has_lan_password=True),
     "for-https": TokenHolder("all", "circle", (), 1e10),
 }
 BASIC = "Basic " + b64encode(b"me:sesame").decode()
@@ -60,7 +63,8 @@ async def lan(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Any]:
         make_caller=lambda *_: TokenCaller(b"proof"),
         list_accessible_services=lambda: opened,
         session_key=bytes(32),
-        lan_name=NAME,
+        lan_name=GROUP_NAME,
+        list_lan_names=lambda only_valid: [NAME, OTHER_NAME],
         fetch_icon=fetch_icon,
     )
     # Tests run in parallel, so they cannot use the fixed ports.
@@ -169,6 +173,27 @@ async def test_a_captured_password_or_cookie_is_useless_from_outside_the_lan(
     assert await is_refused(SECOND)
     monkeypatch.setattr("aiohttp.web.BaseRequest.remote", "192.88.99.1")  # A port that the router forwards.
     assert await is_refused(ON_LAN)
+
+
+@pytest.mark.parametrize("host", [NAME, GROUP_NAME, OTHER_NAME, ENDED_NAME, f"{OTHER_NAME.upper()}."])
+async def test_a_token_works_at_no_other_name_and_none_reveals_its_own(lan: Any, host: str) -> None:
+    for url in (lan.front, lan.home, lan.wiki.rstrip("/")):
+        for credential in ({"Cookie": lan.cookie}, {"Authorization": BASIC}, {TOKEN_HEADER: "sesame"}):
+            status, text = await send_request(url, Host=host, **credential)
+            assert (status, NAME in text) == ((200, True) if host == NAME else (401, False))
+        options: Any = {"headers": {"Host": host, "Origin": f"http://{host}"}, "allow_redirects": False}
+        async with aiohttp.request("POST", url + TOKEN_PATH, data={"password": "sesame"}, **options) as reply:
+            assert bool(reply.cookies) == (host == NAME)
+            assert NAME not in f"{reply.headers}{await reply.text()}"
+        for path in ("/", TOKEN_PATH):
+            _, page = await send_request(url + path, Host=host, Accept="text/html")
+            assert ("<form" in page) == (host not in (GROUP_NAME, ENDED_NAME))
+
+
+@pytest.mark.parametrize("host", ["evil.example", f"{NAME}.evil.example", f"a.{NAME}", "nas.local", "wiki"])
+async def test_foreign_host_names_are_refused(lan: Any, host: str) -> None:
+    for url in (lan.home, lan.wiki, lan.home + TOKEN_PATH):
+        assert (await send_request(url, Host=host, Authorization=BASIC))[0] == 421
 
 
 async def test_the_https_password_is_not_accepted_on_the_lan(lan: Any) -> None:

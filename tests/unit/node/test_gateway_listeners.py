@@ -43,7 +43,11 @@ from colla.node.ingress.service_access import GatewayListeners, parse_gateway_ad
 from colla.node.replicas.workload_api import EgressServer
 
 NO_TOKENS = SimpleNamespace(
-    multicast=False, list_accessible_services=dict, lan_name="colla-test.local", home_port=19_200
+    multicast=False,
+    list_accessible_services=dict,
+    list_lan_names=lambda only_valid: [],
+    lan_name="colla-test.local",
+    home_port=19_200,
 )
 
 

@@ -1,9 +1,9 @@
 """Runs the contributed LAN gateway, and builds the links with which phones reach a LAN's gateways.
 
 The gateway follows changes to the group's access tokens and to this node's addresses. All gateways of a LAN
-answer for the group's name (`lan_name`), and any one works.
+answer for the names of the group and its tokens (`lan_name`), and any one works.
 
-Invariant: a gateway that lacks one of the group's ports answers for the name only while no other one does.
+Invariant: a gateway that lacks one of the group's ports answers for the names only while no other one does.
 """
 
 from __future__ import annotations
@@ -114,6 +114,8 @@ class LanGatewayManager:
             else:
                 self._last_error = ""
             await self._responder.answer_with(await self._choose_answer())
+            # An ended token's name leads to a page that says what to do.
+            self._responder.set_unlisted_names(self._access_tokens.list_lan_names(only_valid=False))
 
     async def _choose_answer(self) -> str:
         ip = self.lan_ip if self._access_tokens.multicast else ""
@@ -140,7 +142,7 @@ class LanGatewayManager:
 async def build_lan_links(
     core: Core, tokens: NodeAccessTokens, manager: LanGatewayManager | None, password: str
 ) -> list[AccessLink]:
-    """Return how a device uses a token's LAN password: by the group's name, by an address, and in each VPN.
+    """Return how a device uses a token's LAN password: by the token's name, by an address, and in each VPN.
 
     This asks the LAN which gateways answer, so it takes about a second. The result is empty if the token is
     invalid, or if neither this node nor another one on its LAN is a gateway.
@@ -172,7 +174,7 @@ async def build_lan_links(
         # A gateway that lacks a port is silent while another answers, but would still take over.
         if len(others) + bool(own_ip) == 1:
             findings.append(_warn_about_single_gateway(answering[0]))
-        links.append(build("lan", tokens.lan_name, tokens.home_port, *findings))
+        links.append(build("lan", holder.lan_name, tokens.home_port, *findings))
         if others and (problems or not own_ip):
             links.append(build("lan_address", next(iter(others)), tokens.home_port))
         else:

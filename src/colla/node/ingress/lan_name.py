@@ -1,7 +1,10 @@
-"""The group's name on a LAN: answers for it by multicast DNS (RFC 6762), and finds out who else does.
+"""A group's names on a LAN: answers for them by multicast DNS (RFC 6762), and finds out who else does.
 
 Every LAN gateway answers with its own address only, so a failed node drops out by being silent. It sends no
 goodbye, and so the records live only for `TTL_S`.
+
+Invariant: a token's name is sent only in answer to a query for it. A gateway on a stranger's network
+therefore does not tell him the names, and tokens add no idle traffic.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ import asyncio
 import logging
 import secrets
 import socket
+from collections.abc import Iterable
 
 from zeroconf import Error as ZeroconfError
 from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
@@ -52,20 +56,37 @@ class LanNameResponder:
                 await before.async_close()
             if ip:
                 self._zeroconf = AsyncZeroconf(interfaces=[ip])
-                service = AsyncServiceInfo(
-                    SERVICE_TYPE,
-                    f"colla-{secrets.token_hex(4)}.{SERVICE_TYPE}",
-                    port=self._port,
-                    parsed_addresses=[ip],
-                    server=f"{self._name}.",
-                    host_ttl=TTL_S,
-                )
+                service = self._make_service(self._name, ip)
                 await (await self._zeroconf.async_register_service(service, cooperating_responders=True))
                 self.ip = ip
         except (OSError, ZeroconfError) as error:
             if str(error) != self._last_error:
                 log.info("cannot announce %s on this network: %s", self._name, error)
             self._last_error = str(error)
+
+    def set_unlisted_names(self, names: Iterable[str]) -> None:
+        """Also answer for exactly these names until `ip` changes, but neither announce nor list them."""
+        if self._zeroconf is None or not self.ip:
+            return
+        # zeroconf can register only services, which anyone can browse. It answers queries for an address from
+        # this index alone, and uses the index for nothing else.
+        servers = self._zeroconf.zeroconf.registry.servers
+        wanted = {f"{name}.": name for name in (self._name, *names)}
+        for server in servers.keys() - wanted:
+            del servers[server]
+        for server in wanted.keys() - servers:
+            service = self._make_service(wanted[server], self.ip)
+            servers[server] = {service.key: service}
+
+    def _make_service(self, name: str, ip: str) -> AsyncServiceInfo:
+        return AsyncServiceInfo(
+            SERVICE_TYPE,
+            f"colla-{secrets.token_hex(4)}.{SERVICE_TYPE}",
+            port=self._port,
+            parsed_addresses=[ip],
+            server=f"{name}.",
+            host_ttl=TTL_S,
+        )
 
 
 class _AnswerCollector(asyncio.DatagramProtocol):

@@ -37,7 +37,7 @@ from colla.model.errors import DECODE_ERRORS
 from colla.model.findings import Finding, Fix
 from colla.model.ids import KEY_BYTES, MemberId, NodeId, ServiceId, digest
 from colla.model.keys import SecretKey
-from colla.model.lan import derive_home_port, derive_lan_name
+from colla.model.lan import derive_home_port, derive_lan_name, derive_token_lan_name
 from colla.model.service import Service
 from colla.node.runner import now
 
@@ -176,6 +176,7 @@ class NodeAccessTokens:
         return TokenHolder(
             *(grant.name, group, grant.services, grant.expires_s, core.member_name(token.member)),
             sees_dashboard=token.opens_dashboard,
+            lan_name=derive_token_lan_name(core.identity.group, token.id),
             operator_host=domain.login_host if domain and operates else "",
             issuer_may_use=partial(self._may_use, token.member),
         )
@@ -202,6 +203,14 @@ class NodeAccessTokens:
             for service in core.catalog.services()
             if _has_pages(service) and any(holder.may_use(service.id) for holder in holders)
         }
+
+    def list_lan_names(self, *, only_valid: bool) -> list[str]:
+        core = self._core()
+        return [
+            derive_token_lan_name(core.identity.group, token.id)
+            for token in core.access_tokens.list_all(now())
+            if token.state == "valid" or not only_valid
+        ]
 
     # -- sessions over HTTPS
 

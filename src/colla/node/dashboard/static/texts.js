@@ -329,7 +329,8 @@ export const texts = {
       vpn: 'Link for the VPN',
       internet: 'Link for another domain',
     },
-    fallback: 'Scan this instead. It works only while that computer is on and keeps its address.',
+    fallback: 'Scan this instead. It works only while that computer is on and keeps its address. If the '
+      + 'phone has been on an untrusted Wi-Fi, first close its browser’s tabs and clear its data.',
     noLink: 'Open one of these addresses and enter the password. It is shown only once.',
     personal: 'This is my own device, so it may open my accounts in apps',
     noGateway: 'Phones cannot reach this node. The password works on any node that has a LAN gateway.',
