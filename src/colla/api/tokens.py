@@ -12,7 +12,8 @@ class TokenCreateRequest(msgspec.Struct, frozen=True):
 
     Attributes:
         name: A label for the token's holder.
-        services: The services that the token may access. If empty, it may access all, including future ones.
+        services: The services that the token may access. If empty, it may access all, including future ones,
+            except while their audience is restricted. With `dashboard`, there is no exception.
         ttl_s: The token's lifetime in seconds.
         personal: Whether single sign-on treats the holder as the member, and not as a user of its own.
         operator_domain: A domain at which the token may also make changes in the dashboard. The caller must
@@ -35,7 +36,7 @@ class AccessTokenInfo(msgspec.Struct, frozen=True):
     Attributes:
         name: A label for the token's holder.
         member: The member who created the token.
-        services: The services that the token may access. Empty means all.
+        services: The services that the token may access. Empty means what it does in `TokenCreateRequest`.
         status: `valid`, `expired`, `revoked` or `void`. A token is void if the node that created it is no
             longer in the group, or if two nodes claim to have created it.
         user: The user name with which single sign-on presents the holder to services.
@@ -59,7 +60,7 @@ class AccessTokenInfo(msgspec.Struct, frozen=True):
             return f"all services and the dashboard with changes at {self.operator_domain}"
         if self.dashboard:
             return "all services and the read-only dashboard"
-        return ", ".join(self.services) or "all services"
+        return ", ".join(self.services) or "all services without a restricted audience"
 
 
 class AccessLink(msgspec.Struct, frozen=True):

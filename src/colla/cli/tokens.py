@@ -51,7 +51,7 @@ async def create_token(
         list[str] | None,
         typer.Argument(
             metavar="SERVICE",
-            help="The services that the token may access. Default: all services.",
+            help="The services that the token may access. Default: all without a restricted audience.",
             autocompletion=complete_services,
         ),
     ] = None,

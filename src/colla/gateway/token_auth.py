@@ -5,7 +5,7 @@
 Invariants:
 - Replicas never see a token's password.
 - A token's LAN password is accepted only on the LAN, and its HTTPS password only over HTTPS.
-- A request in progress is aborted within `RECHECK_S` after its token has expired or been revoked.
+- A request in progress is aborted within `RECHECK_S` after its token has ended or lost the service.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ CredentialSource = Literal["header", "basic", "cookie"]
 
 
 class TokenHolder(msgspec.Struct, frozen=True):
-    """The holder of a valid access token. If `services` is empty, the token grants access to all services.
+    """The holder of a valid access token. If `services` is empty, only `is_admitted` limits it.
 
     Attributes:
         name: The token's name.
@@ -58,7 +58,7 @@ class TokenHolder(msgspec.Struct, frozen=True):
         lan_name: The only host name at which LAN gateways accept the token.
         sees_dashboard: Whether that member let the token open the dashboard.
         operator_host: The sign-in page at which the token may operate this node's dashboard, or "".
-        issuer_may_use: Returns whether the member who created the token may use a service.
+        is_admitted: Returns whether a service's audience admits the token and the member who created it.
         has_lan_password: Whether the holder has shown only the token's LAN password.
     """
 
@@ -70,12 +70,12 @@ class TokenHolder(msgspec.Struct, frozen=True):
     lan_name: str = ""
     sees_dashboard: bool = False
     operator_host: str = ""
-    issuer_may_use: Callable[[ServiceId], bool] = lambda service: True
+    is_admitted: Callable[[ServiceId], bool] = lambda service: True
     has_lan_password: bool = False
 
     def may_use(self, service: ServiceId) -> bool:
         """Return whether the token grants access to `service`."""
-        return (not self.services or service in self.services) and self.issuer_may_use(service)
+        return (not self.services or service in self.services) and self.is_admitted(service)
 
 
 class HostedService(NamedTuple):
@@ -166,7 +166,7 @@ class TokenCredential(NamedTuple):
     """A valid access token that a request has presented for one service.
 
     Attributes:
-        is_valid: Returns whether the token is still valid.
+        is_valid: Returns whether the token still opens the service.
     """
 
     caller: TokenCaller
@@ -201,8 +201,12 @@ class TokenAuthenticator:
 
     def make_credential(self, password: str, source: CredentialSource, service: ServiceId) -> TokenCredential:
         """Return the credential for a password that `authenticate` has accepted."""
-        caller = self._tokens.make_caller(password, service)
-        return TokenCredential(caller, source, lambda: self._tokens.find_holder(password) is not None)
+
+        def is_valid() -> bool:
+            holder = self._tokens.find_holder(password)
+            return holder is not None and holder.may_use(service)
+
+        return TokenCredential(self._tokens.make_caller(password, service), source, is_valid)
 
     def make_grant(
         self,

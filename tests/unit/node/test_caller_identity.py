@@ -28,9 +28,12 @@ from colla.node.ingress.service_access import NodeTunnels, _select_port, build_i
 ROLES = {b"anna": Role.MEMBER, b"ben": Role.MEMBER, b"ada": Role.ADMINISTRATOR, b"gil": Role.GUEST}
 """Each member owns one node, whose ID equals the member's."""
 TOKENS = {
-    member: SimpleNamespace(member=member, id=b"t", grant=SimpleNamespace(name="phone")) for member in ROLES
+    member: SimpleNamespace(
+        member=member, id=b"t", grant=SimpleNamespace(name="phone"), leaves_out=lambda _: False
+    )
+    for member in ROLES
 }
-"""Each member has issued one token, whose proof equals the member's ID."""
+"""Each member has issued one token for the shop, whose proof equals the member's ID."""
 BEN = b"ben".hex()
 GIL = b"gil".hex()
 EVERYONE = "anna ben ada gil"

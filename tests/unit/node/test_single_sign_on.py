@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 from unittest.mock import AsyncMock
 
@@ -10,16 +11,23 @@ from msgspec.structs import replace
 from sim_groups import start_sim_group
 
 from colla.core.contract.time import Instant
-from colla.core.members.access_tokens import CreateAccessToken, derive_token_key, make_gateway_proof
+from colla.core.members.access_tokens import (
+    CreateAccessToken,
+    derive_lan_password,
+    derive_token_key,
+    make_gateway_proof,
+)
 from colla.core.services.requests import ModifyService
 from colla.gateway.identity_proxy import IdentityProxyStream, RequestRejectedError
 from colla.gateway.interface import MEMBER_CALLER, TokenCaller
+from colla.gateway.token_auth import TokenAuthenticator
 from colla.gateway.tunnels import TunnelHeader
-from colla.model.ids import MemberId
+from colla.model.ids import MemberId, ServiceId
 from colla.model.service import Specification
 from colla.model.single_sign_on import find_single_sign_on_fault, make_token_user
 from colla.node.ingress.service_access import build_identity_headers
-from colla.node.ingress.single_sign_on import apply_trusted_header
+from colla.node.ingress.single_sign_on import _has_access, apply_trusted_header, describe_token_user
+from colla.node.ingress.token_lookup import NodeAccessTokens
 
 FORGED = b"GET / HTTP/1.1\r\nremote-USER: root\r\nRemote-Groups: admins\r\nRemote-Other: kept"
 
@@ -80,6 +88,51 @@ async def test_a_request_without_a_body_passes() -> None:
     stream.trusted_header = "Remote-User"
     await stream.write(b"GET / HTTP/1.1\r\n\r\n")
     replica.write.assert_called_once_with(b"GET / HTTP/1.1\r\nRemote-User: anna\r\n\r\n")
+
+
+def test_a_default_token_loses_a_service_whose_audience_is_restricted(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    for module in ("service_access", "single_sign_on", "token_lookup"):
+        monkeypatch.setattr(f"colla.node.ingress.{module}.now", lambda: Instant(0.0, 0.0))
+    group = start_sim_group(1, settle_s=1.0)
+    host = group[0]
+    core = host.core
+    request = group.make_create_request("diary", host, 1)
+    diary = group.call(host, request).service
+    tokens = NodeAccessTokens(lambda: core, multicast=False)
+
+    def issue(name: str, *services: ServiceId, **options: bool) -> Callable[[], list[bool]]:
+        """Create a token, and return a function that asks each place that checks it."""
+        https_key = derive_token_key(core.identity.group, name)
+        key = derive_token_key(core.identity.group, derive_lan_password(https_key))
+        group.call(host, CreateAccessToken(key, name, services, 60, https_key=https_key.public, **options))
+        session = tokens.issue_session(https_key.seed, diary, "")
+        in_progress = TokenAuthenticator(tokens).make_credential(name, "basic", diary)
+        user = describe_token_user(core, core.access_tokens.find_valid(key.public, Instant(0.0, 0.0)))
+
+        def reaches_replica() -> bool:
+            try:
+                build_identity_headers(core, host.node, TunnelHeader(diary, b"r", in_progress.caller))
+            except RequestRejectedError:
+                return False
+            return True
+
+        return lambda: [
+            tokens.find_holder(name).may_use(diary),
+            tokens.open_session(session, diary) is not None,
+            in_progress.is_valid(),
+            _has_access(core, core.catalog.service(diary), user),
+            reaches_replica(),
+        ]
+
+    default = issue("default")
+    personal = issue("personal", personal=True)
+    assert default() == personal() == [True] * 5
+    group.call(host, ModifyService(diary, replace(request.specification, audience=("mine",))))
+    assert default() == personal() == [False] * 5
+    assert tokens.list_accessible_services() == {}
+    assert issue("named", diary)() == issue("dashboard", personal=True, dashboard=True)() == [True] * 5
 
 
 def test_token_names_cannot_collide_with_members_or_each_other() -> None:

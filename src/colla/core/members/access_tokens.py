@@ -38,6 +38,7 @@ from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import KEY_BYTES, GroupId, MemberId, NodeId, ServiceId, digest
 from colla.model.keys import SecretKey, verify
 from colla.model.record import TOPIC_ACCESS_TOKENS, Record, RecordKey, encode_body
+from colla.model.service import ALL_MEMBERS, Service
 
 KIND_ISSUED = "issued"
 KIND_REVOKED = "revoked"
@@ -59,7 +60,7 @@ class AccessTokenBody(msgspec.Struct, frozen=True):
 
     Attributes:
         name: Who or what the token is for.
-        services: The services that it grants access to. Empty means all.
+        services: The services that it grants access to. Empty means all, but see `AccessToken.leaves_out`.
         expires_s: The expiry as Unix time.
         proof: A signature over the issuing node's id with the key derived from the password. It shows that
             the issuer knew the password.
@@ -106,8 +107,16 @@ class AccessToken(msgspec.Struct, frozen=True):
         return grant.personal and not grant.services and (grant.dashboard or bool(grant.operator_domain))
 
     def allows(self, service: ServiceId) -> bool:
-        """Return whether the token is valid and grants access to `service`."""
+        """Return whether the token is valid, and lists `service` or no service at all."""
         return self.state == "valid" and (not self.grant.services or service in self.grant.services)
+
+    def leaves_out(self, service: Service) -> bool:
+        """Return whether `service` has a restricted audience now, and the issuer has not included it.
+
+        The issuer includes it by listing it, or by letting the token open the dashboard.
+        """
+        is_restricted = ALL_MEMBERS not in (service.specification.audience or (ALL_MEMBERS,))
+        return is_restricted and service.id not in self.grant.services and not self.opens_dashboard
 
 
 class CreateAccessToken(WriteRequest, frozen=True):
@@ -118,7 +127,7 @@ class CreateAccessToken(WriteRequest, frozen=True):
     Attributes:
         key: The private key derived from the LAN password. Only its public half is stored.
         name: Who or what the token is for.
-        services: The services that it grants access to. Empty means all.
+        services: The services that it grants access to. Empty means all, but see `AccessToken.leaves_out`.
         lifetime_s: For how many seconds from now it is valid.
         personal: Whether it is for the member's own device.
         operator_domain: The domain at which it may make changes in the dashboard, or "".

@@ -580,6 +580,8 @@ def _identify_caller(
             if (token := core.access_tokens.verify_gateway_proof(shown, peer, target.id, now())) is None:
                 raise _refuse("This access token is not valid for this service. Ask a member for a new one.")
             _require_use(core, target, token.member, port)
+            if token.leaves_out(target):
+                raise _refuse("This service has a restricted audience. Ask for a token that names it.")
             return (
                 _format_member(core, token.member)
                 + _format_header("Token-Name", quote(token.grant.name))

@@ -219,7 +219,8 @@ class OidcProviders:
 def _has_access(core: Core, service: Service, user: SignedInUser) -> bool:
     member = MemberId(user.credential)
     if core.membership.member(member) is None:
-        if (token := core.access_tokens.find_valid(user.credential, now())) is None:
+        token = core.access_tokens.find_valid(user.credential, now())
+        if token is None or token.leaves_out(service):
             return False
         member = token.member
     return may_use(core.membership, service, member)

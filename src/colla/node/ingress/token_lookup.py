@@ -178,13 +178,15 @@ class NodeAccessTokens:
             sees_dashboard=token.opens_dashboard,
             lan_name=derive_token_lan_name(core.identity.group, token.id),
             operator_host=domain.login_host if domain and operates else "",
-            issuer_may_use=partial(self._may_use, token.member),
+            is_admitted=partial(self._may_use, token),
         )
 
-    def _may_use(self, member: MemberId, service_id: ServiceId) -> bool:
+    def _may_use(self, token: AccessToken, service_id: ServiceId) -> bool:
         core = self._core()
         service = core.catalog.service(service_id)
-        return service is not None and can_use(core, service, member)
+        if service is None or not can_use(core, service, token.member):
+            return False
+        return service.specification.public or not token.leaves_out(service)
 
     def make_caller(self, password: str, service: ServiceId) -> TokenCaller:
         core = self._core()
@@ -237,7 +239,7 @@ class NodeAccessTokens:
         token = core.access_tokens.verify_gateway_proof(
             proof, _ANY_GATEWAY, service, now(), by_https_key=True
         )
-        if token is None or not self._may_use(token.member, service):
+        if token is None or not self._may_use(token, service):
             return None
         own = token.id + signatures.get(core.identity.node[:NODE_PREFIX_BYTES], b"")
         # A wrong proof would make the gateway blame the replicas that refuse it.

@@ -314,7 +314,7 @@ export const texts = {
     device: 'Device name',
     example: 'my phone',
     scope: 'Services',
-    allServices: 'All services',
+    allServices: 'All but restricted apps',
     lifetime: 'Expires after',
     lifetimes: [[90, '3 months'], [1, '1 day'], [7, '1 week'], [365, '1 year']],
     identityHint: 'A token lets a phone or another device use these services under your name.',
@@ -338,8 +338,9 @@ export const texts = {
     views: 'may view the dashboard',
     operates: domain => `may make changes in the dashboard at ${domain}`,
     listTitle: 'Access tokens',
-    summary: ({ services, member }, date) =>
-      `${list(services) || 'All services'}, expires ${date}, created by ${member}`,
+    summary: ({ services, member, dashboard }, date) =>
+      `${list(services) || (dashboard ? 'All apps' : 'All but restricted apps')}, `
+      + `expires ${date}, created by ${member}`,
   },
   upgrade: {
     title: 'Upgrades',
