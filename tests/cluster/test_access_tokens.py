@@ -124,7 +124,8 @@ async def test_phone_has_access_until_its_token_is_revoked(lan: LanGroup, tmp_pa
         assert [token.services for token in await ben.ask(lambda client: client.list_tokens())] == [
             ("board",)
         ]
-        assert "board, expires" in await desk.inner_text("#tokens")
+        assert "board, lasts while it is used" in await desk.inner_text("#tokens")
+        assert "Not used yet" in await desk.inner_text("#tokens")
         assert link.startswith(f"http://{network.addresses['hall']}:8642/")
 
         phone = await browser(playwright, network.prefixes["phone"], tmp_path / "phone")
@@ -132,6 +133,7 @@ async def test_phone_has_access_until_its_token_is_revoked(lan: LanGroup, tmp_pa
         await phone.get_by_role("link", name="board").click()
         expected = '["ben", "Ben%27s", null]'
         await phone.get_by_text(expected).wait_for()
+        await desk.get_by_text("Last used around").wait_for()
         assert await phone.evaluate("fetch('/', {method: 'POST'}).then(got => got.text())") == expected
         asking = (
             network.prefixes["phone"],

@@ -465,6 +465,9 @@ WITHOUT_CASE = {
     "The problem needs a thief. `test_recovery_file.py` runs this command.": (
         "group recovery dismiss",
     ),
+    "The problem needs a lost node. `test_recovery_file.py` runs these commands.": (
+        "token renew", "token revoke",
+    ),
     "The problem needs a purge or a full node. `test_snapshot_attacks.py` runs this command.": (
         "snapshot rm --protected",
     ),

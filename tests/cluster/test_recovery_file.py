@@ -15,6 +15,7 @@ from real_nodes import FAILURE, RealNode, deploy, get_replica_locations, make_gr
 from waiting import eventually
 
 from colla.api.invites import InviteRequest
+from colla.api.tokens import TokenCreateRequest
 
 pytestmark = [pytest.mark.cluster, pytest.mark.nightly]
 
@@ -82,6 +83,44 @@ async def test_administrator_returns_on_a_new_computer(tmp_path: Path) -> None:
         for node in (ben, cleo):
             await eventually(lambda node=node: has_accepted(node))
             assert await is_warning(node, False)
+    finally:
+        for node in (*nodes, laptop):
+            node.cut_power()
+
+
+@needs_browser
+async def test_a_recovery_names_the_phones_that_it_signs_out_and_brings_them_back(tmp_path: Path) -> None:
+    anna, ben = nodes = await make_group(tmp_path, "hashing", 2)
+    laptop = RealNode(tmp_path, "laptop")
+    laptop.marks_commands = True
+    laptop.directory = laptop.home / "circle"
+    file = str(tmp_path / "circle.recovery")
+    try:
+        for name in ("grandma", "tablet", "unknown"):
+            await anna.ask(lambda client, name=name: client.create_token(TokenCreateRequest(name)))
+        await anna.run_colla("group", "recovery", "export", file)
+        anna.cut_power()
+        await laptop.run_colla("group", "recovery", "restore", "--no-lan", "--gateway-port", "0", file)
+        await eventually(lambda: laptop.ask(lambda client: client.list_tokens()))
+        removal = await laptop.run_colla("node", "rm", anna.name, "--yes")
+        assert "signs out these phones and devices: grandma, tablet, unknown" in removal.text
+        async with open_dashboard(laptop) as browser:
+            await browser.tab.get_by_role("link", name="Recovery", exact=True).click()
+            await browser.wait_for_text("Remove the lost computers")
+            warning = browser.tab.locator(".notice", has_text="The device grandma is signed out")
+            await warning.get_by_role("button", name="Renew").click()
+            await browser.check_accessibility("suspended-tokens")
+            await warning.get_by_role("button", name="Renew").click()
+            await warning.wait_for(state="detached")
+            await browser.tab.get_by_role("link", name="Members", exact=True).click()
+            await browser.wait_for_text("Not used yet")
+            await browser.check_accessibility("members-and-phones")
+        for verb in ("renew", "revoke"):
+            status = await laptop.run_colla("status", code=None)
+            await laptop.run_colla("token", verb, re.findall(rf"token {verb} (\w+)", status.text)[0])
+        assert "signed out" not in (await laptop.run_colla("status", code=None)).text
+        tokens = await ben.ask(lambda client: client.list_tokens())
+        assert [token.status for token in tokens] == ["valid", "valid", "revoked"]
     finally:
         for node in (*nodes, laptop):
             node.cut_power()

@@ -38,6 +38,7 @@ from colla.core.domains.registry import (
     PublishGateway,
     SetDomain,
 )
+from colla.core.members.access_tokens import CreateAccessToken, RenewAccessToken, derive_token_key
 from colla.core.objects.requests import PlaceObject
 from colla.core.records.topic import WALL_MS_MAX
 from colla.core.services.discovery import LocateService
@@ -257,6 +258,24 @@ def test_unsent_writes_are_reported_to_the_services_owner_while_their_node_is_of
     group.run(10.0)
     group[1].post(NodeInspected(()))
     expect(group, "Resolved: The unsent writes of wiki on n1 need no more attention")
+
+
+def test_the_end_of_a_token_is_announced_only_to_its_issuer_whose_node_is_off() -> None:
+    group = start_group(3)
+    key = derive_token_key(group[0].core.identity.group, "sesame")
+    group.call(group[0], CreateAccessToken(key, "visitor", (), 8 * 86400))
+    subscribe(group, group[0])
+    subscribe(group, group[1], f"{URL}-other")
+    group[0].stop()
+    expect_silence(group)
+    for host in group.hosts:
+        host.clock.jump(7 * 86400)
+    expect(group, "Alert: The access token for visitor needs attention")
+    group[0].start()
+    group.run(10.0)
+    group.call(group[0], RenewAccessToken(key.public))
+    expect(group, "Resolved: The access token for visitor was extended or has ended")
+    assert not list_titles(group, f"{URL}-other")
 
 
 def test_only_allowed_nodes_can_read_and_use_the_url() -> None:

@@ -21,7 +21,7 @@ from colla.core.contract.effects import DurableState
 from colla.core.contract.views import NodeAnnouncement, NodeIdentity
 from colla.core.domains.registry import CertificateBody, DomainOwnerBody, GatewayBody
 from colla.core.members import facts
-from colla.core.members.access_tokens import AccessTokenBody
+from colla.core.members.access_tokens import AccessTokenBody, TokenRenewalBody, TokenUseBody
 from colla.core.members.join_tokens import JoinTokenPayload
 from colla.core.members.public_relays import PublicRelaysBody
 from colla.core.members.releases import ReleaseBody
@@ -82,6 +82,8 @@ _TYPES: dict[str, Any] = {
     "record/signed": SignedRecord,
     "record/payload": RecordPayload,
     "record/access-token": AccessTokenBody,
+    "record/token-renewal": TokenRenewalBody,
+    "record/token-use": TokenUseBody,
     "record/domain-owner": DomainOwnerBody,
     "record/domain-settings": DomainSettings,
     "record/gateway": GatewayBody,

@@ -14,7 +14,7 @@ class TokenCreateRequest(msgspec.Struct, frozen=True):
         name: A label for the token's holder.
         services: The services that the token may access. If empty, it may access all, including future ones,
             except while their audience is restricted. With `dashboard`, there is no exception.
-        ttl_s: The token's lifetime in seconds.
+        ttl_s: The token's lifetime in seconds. Without one, it lasts until it has not been used for 90 days.
         personal: Whether single sign-on treats the holder as the member, and not as a user of its own.
         operator_domain: A domain at which the token may also make changes in the dashboard. The caller must
             own it, and only the caller's nodes may ever have been its gateways. It implies `dashboard`.
@@ -24,7 +24,7 @@ class TokenCreateRequest(msgspec.Struct, frozen=True):
 
     name: str
     services: tuple[str, ...] = ()
-    ttl_s: float = 90 * 24 * 3600.0
+    ttl_s: float | None = None
     personal: bool = False
     operator_domain: str = ""
     dashboard: bool = False
@@ -37,11 +37,14 @@ class AccessTokenInfo(msgspec.Struct, frozen=True):
         name: A label for the token's holder.
         member: The member who created the token.
         services: The services that the token may access. Empty means what it does in `TokenCreateRequest`.
-        status: `valid`, `expired`, `revoked` or `void`. A token is void if the node that created it is no
-            longer in the group, or if two nodes claim to have created it.
+        status: `valid`, `expired`, `revoked`, `suspended` or `void`. A token is suspended if the node that
+            created or last renewed it was removed. It is void if its member was, or if two nodes claim to
+            have created it.
         user: The user name with which single sign-on presents the holder to services.
         operator_domain: The domain at which the token may make changes in the dashboard, or empty.
         dashboard: Whether the token opens the dashboard.
+        sliding: Whether each use puts `expires_at_s` off.
+        used_at_s: When a gateway last reported its use, or 0. The true time can be up to an hour later.
     """
 
     id: str
@@ -53,6 +56,8 @@ class AccessTokenInfo(msgspec.Struct, frozen=True):
     user: str = ""
     operator_domain: str = ""
     dashboard: bool = False
+    sliding: bool = False
+    used_at_s: float = 0.0
 
     def describe_scope(self) -> str:
         """Return what the token opens, as a phrase such as `all services and the read-only dashboard`."""

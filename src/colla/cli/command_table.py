@@ -103,6 +103,7 @@ COMMANDS = {
     "domain unbind": "domains.unbind_host",
     "token create": "tokens.create_token",
     "token ls": "tokens.list_tokens",
+    "token renew": "tokens.renew_token",
     "token revoke": "tokens.revoke_token",
     "node ls": "nodes.list_nodes",
     "node rm": "nodes.remove_node",

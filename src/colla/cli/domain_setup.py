@@ -10,7 +10,7 @@ from colla.api.domains import DomainSetup, SetupStep
 from colla.api.services import ServiceInfo
 from colla.api.tokens import TokenCreateRequest
 from colla.cli.context import CommandContext, poll_until
-from colla.cli.output import format_qr_code, format_time
+from colla.cli.output import format_qr_code
 from colla.client.client import Client
 from colla.model.errors import CollaError
 
@@ -178,6 +178,6 @@ class DomainSetupGuide:
             out.print_verbatim(format_qr_code(link))
         out.print_pairs([("scan or open", link)])
         out.note(
-            f"It opens {response.token.describe_scope()} for {request.name} until "
-            f"{format_time(response.token.expires_at_s)}. It is shown only once. Keep it secret."
+            f"It opens {response.token.describe_scope()} for {request.name} for as long as it is used. "
+            "It is shown only once. Keep it secret."
         )

@@ -56,8 +56,13 @@ async def create_token(
         ),
     ] = None,
     expires: Annotated[
-        str, typer.Option("--expires", metavar="DURATION", help="How long it is valid, at most one year.")
-    ] = "90d",
+        str | None,
+        typer.Option(
+            "--expires",
+            metavar="DURATION",
+            help="How long it is valid, at most one year. Default: until it has not been used for 90 days.",
+        ),
+    ] = None,
     personal: Annotated[
         bool,
         typer.Option(
@@ -86,7 +91,7 @@ async def create_token(
         colla token create grandma photos calendar --expires 2w
         colla token create my-phone --operate anna.example
     """
-    ttl_s = parse_option(parse_duration, expires, "--expires")
+    ttl_s = None if expires is None else parse_option(parse_duration, expires, "--expires")
     dashboard = dashboard or bool(operator_domain)
     request = TokenCreateRequest(
         name, tuple(services or ()), ttl_s, personal or dashboard, operator_domain, dashboard
@@ -117,11 +122,15 @@ async def create_token(
         context.out.warn(*link.findings)
 
 
+def _describe_lifetime(token: AccessTokenInfo) -> str:
+    return "for as long as it is used" if token.sliding else f"until {format_time(token.expires_at_s)}"
+
+
 def _print_token(out: CommandOutput, response: TokenCreateResponse) -> None:
     token = response.token
     out.note(
         f"The token for {token.name} can access {token.describe_scope()} on your "
-        f"behalf until {format_time(token.expires_at_s)}. It is shown only once. Keep it secret."
+        f"behalf {_describe_lifetime(token)}. It is shown only once. Keep it secret."
     )
     if response.link and out.is_terminal:
         out.print_verbatim(format_qr_code(response.link))
@@ -167,27 +176,51 @@ async def list_tokens(
     context: CommandContext,
     include_all: Annotated[bool, typer.Option("--all", help="Include expired and revoked tokens.")] = False,
 ) -> None:
-    """List the access tokens of the group.
+    """List the access tokens of the group, and when each was last used, to within an hour.
 
     Examples:
         colla token ls --all
     """
     async with context.open_client() as client:
-        found = [item for item in await client.list_tokens() if include_all or item.status == "valid"]
+        tokens = await client.list_tokens()
+    found = [item for item in tokens if include_all or item.status in ("valid", "suspended")]
     context.out.print_rows(
-        found, ("TOKEN", "NAME", "STATUS", "SERVICES", "EXPIRES", "CREATED BY", "USER"), _format_row
+        found,
+        ("TOKEN", "NAME", "STATUS", "SERVICES", "LAST USED", "EXPIRES", "CREATED BY", "USER"),
+        _format_row,
     )
 
 
 def _format_row(item: AccessTokenInfo) -> tuple[str, ...]:
+    expiry = format_time(item.expires_at_s)
     return (
         shorten_id(item.id),
         item.name,
         item.status,
         item.describe_scope(),
-        format_time(item.expires_at_s),
+        format_time(item.used_at_s) if item.used_at_s else "never",
+        f"{expiry} if unused" if item.sliding and item.status == "valid" else expiry,
         item.member,
         item.user,
+    )
+
+
+async def renew_token(
+    context: CommandContext,
+    which: Annotated[str, typer.Argument(metavar="TOKEN", help="The name or ID of a token of yours.")],
+) -> None:
+    """Restart the lifetime of an access token. Its device needs no new code.
+
+    This also brings back a token that has expired, or that the removal of a node has suspended. If that node
+    may have been stolen, revoke the token instead, because the thief may have made or read it.
+
+    Examples:
+        colla token renew visitor
+    """
+    async with context.open_client() as client:
+        token = await client.renew_token(which)
+    context.out.print_result(
+        token, f"The token for {token.name} can access {token.describe_scope()} {_describe_lifetime(token)}."
     )
 
 

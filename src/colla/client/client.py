@@ -473,6 +473,14 @@ class Client:
         """Return the access tokens (passwords for devices without colla) of all members, oldest first."""
         return await self._call("GET", "tokens", tuple[AccessTokenInfo, ...])
 
+    async def renew_token(self, id_or_name: str) -> AccessTokenInfo:
+        """Restart the lifetime of an access token that this node's owner created. Its passwords stay.
+
+        Raises:
+            CollaError: `not_found`, `not_allowed`, or `bad_token` if it is revoked, among others.
+        """
+        return await self._call("POST", f"tokens/{_quote_segment(id_or_name)}/renewal", AccessTokenInfo)
+
     async def revoke_token(self, id_or_name: str) -> TokenRevokeResponse:
         """Revoke an access token (a password for a device without colla), so that it no longer works.
 

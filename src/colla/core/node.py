@@ -374,7 +374,9 @@ class Core:
         self.problems = ProblemRegistry(self.context, self.writes)
         self.dismissals = DismissalRegistry(self.context, self.writes)
         self.ownership = OwnershipWatch(self.context, self.catalog)
-        conditions = ConditionEvaluator(self.context, self.user, self.problems, self.domains, self.ownership)
+        conditions = ConditionEvaluator(
+            self.context, self.user, self.problems, self.domains, self.ownership, self.access_tokens
+        )
         self.alerts = AlertNotifier(
             self.context, self.subscriptions, conditions, self.dismissals, self.writes
         )

@@ -17,7 +17,6 @@ Invariants:
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping
 from ipaddress import ip_address
 
@@ -53,6 +52,7 @@ from colla.gateway.sign_in_pages import (
 from colla.gateway.stages.authorize import TokenGrant
 from colla.gateway.stages.identify import IncomingRequest, wants_websocket
 from colla.gateway.token_auth import (
+    COOKIE_LIFETIME_S,
     TOKEN_REQUIRED,
     AccessTokenLookup,
     TokenAuthenticator,
@@ -60,6 +60,7 @@ from colla.gateway.token_auth import (
     TokenHolder,
     is_forged,
     list_passwords,
+    wants_page,
 )
 from colla.gateway.token_sessions import create_session, read_session
 from colla.gateway.visitors import UNKNOWN_ADDRESS, Visitor, has_proxy_headers
@@ -177,12 +178,16 @@ class LanSignIn:
         for password, source in passwords:
             if (holder := self._authenticate(incoming, password)) is None:
                 continue
+            renewed = self._format_cookie(password) if source == "cookie" and wants_page(request) else ""
             if is_home:
-                return await self._serve_home(incoming, holder, ip)
+                reply = await self._serve_home(incoming, holder, ip)
+                if renewed:
+                    reply.headers.add("Set-Cookie", renewed)
+                return reply
             service = self._ports.service_by_address.get((ip, port))
             if service is not None and holder.may_use(service):
                 credential = self._authenticator.make_credential(password, source, service)
-                return self._authorize_service(incoming, service, credential)
+                return self._authorize_service(incoming, service, credential._replace(cookie=renewed))
         return self._require_token(incoming)
 
     async def _serve_home(self, incoming: IncomingRequest, holder: TokenHolder, ip: str) -> web.Response:
@@ -230,14 +235,13 @@ class LanSignIn:
         if fields.get("confirmed") == "no":
             return make_confirmation(holder.name, holder.member, password, "")
         reply = web.Response(status=303, headers=LAN_PAGE_HEADERS | {"Location": "/"})
-        reply.headers.add(*self._build_session_header(password, holder))
+        reply.headers.add("Set-Cookie", self._format_cookie(password))
         return reply
 
-    def _build_session_header(self, password: str, holder: TokenHolder) -> tuple[str, str]:
-        """Return the Set-Cookie header of a new session, which lasts as long as the token."""
+    def _format_cookie(self, password: str) -> str:
+        """Return the Set-Cookie value of a new session. Each page sets one, so that it lasts while used."""
         session = create_session(self._tokens.session_key, password.encode())
-        attributes = f"Max-Age={int(holder.expires_s - time.time())}; Path=/; HttpOnly; SameSite=Lax"
-        return "Set-Cookie", f"{self._cookie}={session}; {attributes}"
+        return f"{self._cookie}={session}; Max-Age={COOKIE_LIFETIME_S}; Path=/; HttpOnly; SameSite=Lax"
 
     def _require_token(self, incoming: IncomingRequest) -> web.Response:
         request = incoming.request

@@ -26,7 +26,6 @@ from __future__ import annotations
 
 import os
 import re
-import time
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 from urllib.parse import parse_qs, urlencode
@@ -60,6 +59,7 @@ from colla.gateway.sign_in_pages import (
 from colla.gateway.stages.authorize import TokenGrant
 from colla.gateway.stages.identify import IncomingRequest
 from colla.gateway.token_auth import (
+    COOKIE_LIFETIME_S,
     TOKEN_REQUIRED,
     AccessTokenLookup,
     HostedService,
@@ -68,6 +68,7 @@ from colla.gateway.token_auth import (
     TokenHolder,
     is_forged,
     list_passwords,
+    wants_page,
 )
 from colla.gateway.token_sessions import create_session, decode_cookie, encode_cookie, read_session
 from colla.model.ids import KEY_BYTES, ServiceId, digest
@@ -84,6 +85,8 @@ BROWSER_COOKIE = "__Secure-colla-browser"
 NONCE_COOKIE = "__Host-colla-nonce"
 SERVICE_COOKIE = "__Host-colla-session"
 NONCE_LIFETIME_S = 3600
+DOMAIN_SESSION_LIFETIME_S = 300 * 24 * 3600
+"""When a service's cookie ends, the browser passes the sign-in page, which renews its own cookies in time."""
 COOKIE_VALUES_MAX = 8
 """The most values of one cookie that are tried. A sibling service can add values of `BROWSER_COOKIE`."""
 RETURN_PATH_CHARACTERS_MAX = 2048
@@ -197,7 +200,12 @@ class HttpsSignIn:
             )
             session = next(filter(None, (read_session(key, cookie) for key in keys)), b"")
             if opened := self._tokens.open_session(session, service):
-                return self._make_session_credential(opened[1], session, service)
+                holder, caller = opened
+                holder.report_use()
+                credential = self._make_session_credential(caller, session, service)
+                if origin.login_host or not wants_page(request):
+                    return credential
+                return credential._replace(cookie=_format_session_cookie(origin, b"", session))
         return None
 
     def _make_session_credential(
@@ -256,7 +264,7 @@ class HttpsSignIn:
             why = "That access token does not include a service at this address."
             return pages.make_token_form(403, why, HTTPS_PAGE_HEADERS, trusts_link=False)
         session = self._tokens.issue_session(key, hosted.id, origin.name)
-        return _start_session(origin, b"", session, holder, return_path)
+        return _start_session(origin, b"", session, return_path)
 
     def _accept_session(
         self, request: web.BaseRequest, origin: _HttpsOrigin, hosted: HostedService | None, return_path: str
@@ -266,8 +274,8 @@ class HttpsSignIn:
             for browser_key in _list_browser_keys(request, origin) if origin.login_host else ():
                 key = _derive_key(browser_key, origin.name, digest(nonce))
                 session = read_session(key, request.query.get("session", ""))
-                if hosted and (opened := self._tokens.open_session(session, hosted.id)):
-                    return _start_session(origin, browser_key, session, opened[0], return_path)
+                if hosted and self._tokens.open_session(session, hosted.id):
+                    return _start_session(origin, browser_key, session, return_path)
         # Another redirect could loop forever in a browser that refuses cookies.
         body = '<p>It took too long, or this browser refuses cookies.</p><p><a href="/">Try again</a></p>'
         return pages.make_page(403, "The sign-in did not complete", body, HTTPS_PAGE_HEADERS)
@@ -277,13 +285,15 @@ class HttpsSignIn:
     async def _handle_dashboard(
         self, request: web.BaseRequest, target: str, origin: _HttpsOrigin
     ) -> web.StreamResponse:
-        key = decode_cookie(next(iter(_list_cookies(request, LOGIN_COOKIE)), ""))[KEY_BYTES:]
+        stored = decode_cookie(next(iter(_list_cookies(request, LOGIN_COOKIE)), ""))
+        key = stored[KEY_BYTES:]
 
         def find_access() -> tuple[str, bool] | None:
             """Return the token's member and whether it may only read, or None if it has no access."""
             holder = self._tokens.find_key_holder(key) if len(key) == KEY_BYTES else None
             if holder is None or not holder.sees_dashboard:
                 return None
+            holder.report_use()
             return holder.member, not (self.terminates_tls and holder.operator_host == origin.name)
 
         if is_cross_site_request(request.method, request.headers, request.headers.get("Host", "")):
@@ -298,7 +308,12 @@ class HttpsSignIn:
             connection.record_authenticated()
         credential = TokenCredential(TokenCaller(os.urandom(16)), "cookie", lambda: find_access() == access)
         with self._authenticator.abort_if_revoked(credential, request):
-            return await self.dashboard(request, "/" + target.removeprefix(DASHBOARD_PATH), *access)
+            reply = await self.dashboard(request, "/" + target.removeprefix(DASHBOARD_PATH), *access)
+        if wants_page(request) and not reply.prepared:
+            reply.headers.add(
+                "Set-Cookie", _format_cookie(LOGIN_COOKIE, encode_cookie(stored), COOKIE_LIFETIME_S)
+            )
+        return reply
 
     async def _handle_login_host(
         self, request: web.BaseRequest, path: str, origin: _HttpsOrigin
@@ -330,14 +345,15 @@ class HttpsSignIn:
             if submitted[0] != key:
                 browser_key = os.urandom(KEY_BYTES)
             key, holder = submitted
+        holder.report_use()
         reply = self._lead_on(request, origin, browser_key, key, holder)
         # Setting both cookies each time also repairs the one that a sibling service can displace.
-        lifetime_s = holder.expires_s - time.time()
         reply.headers.add(
-            "Set-Cookie", _format_cookie(LOGIN_COOKIE, encode_cookie(browser_key + key), lifetime_s)
+            "Set-Cookie", _format_cookie(LOGIN_COOKIE, encode_cookie(browser_key + key), COOKIE_LIFETIME_S)
         )
         reply.headers.add(
-            "Set-Cookie", _format_cookie(BROWSER_COOKIE, encode_cookie(browser_key), lifetime_s, domain)
+            "Set-Cookie",
+            _format_cookie(BROWSER_COOKIE, encode_cookie(browser_key), COOKIE_LIFETIME_S, domain),
         )
         return reply
 
@@ -424,11 +440,16 @@ def _handle_sign_out(request: web.BaseRequest, *expired_cookies: str) -> web.Res
 
 
 def _start_session(
-    origin: _HttpsOrigin, browser_key: bytes, session: bytes, holder: TokenHolder, return_path: str
+    origin: _HttpsOrigin, browser_key: bytes, session: bytes, return_path: str
 ) -> web.Response:
-    value = create_session(_derive_key(browser_key, origin.name), session)
-    cookie = _format_cookie(SERVICE_COOKIE, value, holder.expires_s - time.time())
+    cookie = _format_session_cookie(origin, browser_key, session)
     return _redirect(origin.build_url(origin.name, return_path), cookie)
+
+
+def _format_session_cookie(origin: _HttpsOrigin, browser_key: bytes, session: bytes) -> str:
+    value = create_session(_derive_key(browser_key, origin.name), session)
+    lifetime_s = DOMAIN_SESSION_LIFETIME_S if origin.login_host else COOKIE_LIFETIME_S
+    return _format_cookie(SERVICE_COOKIE, value, lifetime_s)
 
 
 def _derive_key(browser_key: bytes, host: str, challenge: bytes = b"") -> bytes:

@@ -128,8 +128,8 @@ def make_home_page(
     tiles = [_render_tile(name, url, SERVICE_ICON_PATH + quote(name)) for name, url in urls.items()]
     if has_dashboard:
         tiles.append(_render_tile("Dashboard", DASHBOARD_PATH, ICON_PATH))
-    until = time.strftime("%d %B %Y", time.localtime(holder.expires_s))
-    body = f"<p>For {escape(holder.name)}, until {until}.</p>"
+    until = time.strftime(", until %d %B %Y", time.localtime(holder.expires_s)) if holder.expires_s else ""
+    body = f"<p>For {escape(holder.name)}{until}.</p>"
     body += f"<ul>{''.join(tiles)}</ul>" if tiles else "<p>No apps are available yet.</p>"
     body += "<p>To keep this page at hand, choose <b>Add to Home Screen</b> in the browser's menu.</p>"
     head = f'{_APP_LINKS}<meta name="apple-mobile-web-app-title" content="{escape(holder.group)}">'

@@ -32,6 +32,8 @@ from colla.model.ids import ServiceId
 TOKEN_HEADER = "X-Colla-Access-Token"
 """The header in which an app sends a token's password if it needs `Authorization` for itself."""
 RECHECK_S = 2.0
+COOKIE_LIFETIME_S = 400 * 24 * 3600
+"""The most that browsers accept (RFC 6265bis). A cookie outlasts its token, which may be renewed."""
 
 
 TOKEN_REQUIRED = GatewayErrorPage(
@@ -53,25 +55,27 @@ class TokenHolder(msgspec.Struct, frozen=True):
     Attributes:
         name: The token's name.
         group: The name of the group that issued the token.
-        expires_s: When the token expires, in seconds since the Unix epoch.
+        expires_s: When the token expires, in seconds since the Unix epoch. None if it lasts while used.
         member: The name of the member who created the token.
         lan_name: The only host name at which LAN gateways accept the token.
         sees_dashboard: Whether that member let the token open the dashboard.
         operator_host: The sign-in page at which the token may operate this node's dashboard, or "".
         is_admitted: Returns whether a service's audience admits the token and the member who created it.
         has_lan_password: Whether the holder has shown only the token's LAN password.
+        report_use: Tells the group that a client has just presented the token.
     """
 
     name: str
     group: str
     services: tuple[ServiceId, ...]
-    expires_s: float
+    expires_s: float | None
     member: str = ""
     lan_name: str = ""
     sees_dashboard: bool = False
     operator_host: str = ""
     is_admitted: Callable[[ServiceId], bool] = lambda service: True
     has_lan_password: bool = False
+    report_use: Callable[[], None] = lambda: None
 
     def may_use(self, service: ServiceId) -> bool:
         """Return whether the token grants access to `service`."""
@@ -167,11 +171,13 @@ class TokenCredential(NamedTuple):
 
     Attributes:
         is_valid: Returns whether the token still opens the service.
+        cookie: The Set-Cookie value that restarts the lifetime of the browser's session, or "".
     """
 
     caller: TokenCaller
     source: CredentialSource
     is_valid: Callable[[], bool]
+    cookie: str = ""
 
 
 class TokenAuthenticator:
@@ -188,9 +194,12 @@ class TokenAuthenticator:
         self._recheck: asyncio.TimerHandle | None = None
 
     def authenticate(self, password: str) -> TokenHolder | None:
-        """Return the holder of the valid token that has this password, or None."""
+        """Return the holder of the valid token that has this password and report its use, or None."""
         holder = self._find_holder(password)
-        return holder if holder is not None and holder.has_lan_password == self._on_lan else None
+        if holder is None or holder.has_lan_password != self._on_lan:
+            return None
+        holder.report_use()
+        return holder
 
     def _find_holder(self, password: str) -> TokenHolder | None:
         return self._tokens.find_holder(password) if _PASSWORD.fullmatch(password) else None
@@ -230,6 +239,7 @@ class TokenAuthenticator:
             is_isolated=is_isolated,
             has_reusable_origin=has_reusable_origin,
             closes_connection=closes_connection,
+            cookie=credential.cookie,
         )
 
     @contextlib.contextmanager
@@ -257,6 +267,11 @@ class TokenAuthenticator:
         for transport, credential in self._active_requests.items():
             if credential.caller in ended:
                 transport.abort()
+
+
+def wants_page(request: web.BaseRequest) -> bool:
+    """Return whether a browser is loading a page, and not one of its many parts."""
+    return request.method == "GET" and "text/html" in request.headers.get("Accept", "")
 
 
 def list_passwords(request: web.BaseRequest) -> list[tuple[str, CredentialSource]]:

@@ -385,7 +385,10 @@ class NodeDaemon:
             self.node_events.publish,
             self.monitoring.add_metrics_page(dashboard.handle_request),
             NodeAccessTokens(
-                lambda: self.core, multicast=self.settings.current.lan_discovery, icons=dashboard.fetch_icon
+                lambda: self.core,
+                multicast=self.settings.current.lan_discovery,
+                icons=dashboard.fetch_icon,
+                post=self.runner.post,
             ),
             load_origin_history(self.directory),
             create_public_traffic(self.settings.current.public_gateway, self.directory),

@@ -108,6 +108,14 @@ async def send_request(url: str, method: str = "GET", **headers: str) -> tuple[i
         return answer.status, f"{answer.headers}{await answer.text()}"
 
 
+async def test_each_page_renews_the_browsers_cookie(lan: Any) -> None:
+    for url in (lan.home, lan.wiki):
+        _, page = await send_request(url, Cookie=lan.cookie, Accept="text/html")
+        assert f"Max-Age={400 * 86400};" in page
+        assert "Set-Cookie" not in (await send_request(url, Cookie=lan.cookie))[1]
+        assert "Set-Cookie" not in (await send_request(url, Authorization=BASIC, Accept="text/html"))[1]
+
+
 async def test_services_outside_the_token_are_not_disclosed(lan: Any) -> None:
     for url in (lan.front, lan.wiki, f"{lan.home}/manifest.webmanifest", f"{lan.home}/.colla/icons/wiki"):
         for headers in (

@@ -24,6 +24,8 @@ from yarl import URL
 from colla.core.contract.time import Instant
 from colla.core.domains.registry import SetDomain
 from colla.core.members.access_tokens import (
+    IDLE_LIFETIME_S,
+    LIFETIME_S_MAX,
     CreateAccessToken,
     RevokeAccessToken,
     derive_lan_password,
@@ -39,6 +41,7 @@ from colla.gateway.token_sessions import create_session, encode_cookie
 from colla.gateway.tunnels import SocketStream
 from colla.model.domains import DomainSettings, GroupDomain
 from colla.model.keys import SecretKey
+from colla.model.record import TOPIC_ACCESS_TOKENS
 from colla.node.ingress.token_lookup import _ANY_GATEWAY, NODE_PREFIX_BYTES, NodeAccessTokens
 from sim.group import SimGroup
 from sim.host import SimHost
@@ -189,7 +192,7 @@ async def club(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Club]:
 
     for host in made.group.hosts:
         node = make_node(host)
-        tokens = NodeAccessTokens(lambda host=host: host.core, multicast=False)
+        tokens = NodeAccessTokens(lambda host=host: host.core, multicast=False, post=host.post)
         made.sign_ins.append(HttpsSignIn(node, tokens))
         gateways.append(Gateway(node, node, Random(0), token_authorizer=made.sign_ins[-1]))
         config = ListenerConfig(port=0, public_only=True, proxies=("127.0.0.1",))
@@ -220,6 +223,48 @@ async def test_a_link_leads_to_the_home_page_and_a_session_works_at_every_gatewa
     club.set_gateways(club.group[2])
     phone.gateway = 2
     assert (await phone.open(f"{WIKI}/")).text.startswith("as grandma")
+
+
+async def test_every_way_of_presenting_a_token_counts_as_a_use(club: Club) -> None:
+    def list_used() -> list[str]:
+        club.group.run(1.0)
+        tokens = club.group[2].core.access_tokens.list_all(club.group[2].clock.now())
+        return [token.grant.name for token in tokens if token.used_s]
+
+    basic = "Basic " + b64encode(f"me:{club.create_token('calendar')}".encode()).decode()
+    assert list_used() == []
+    await Browser(club).send(f"{WIKI}/", Authorization=basic)
+    phone = await sign_in(club, "grandma")
+    await phone.open(f"{WIKI}/")
+    assert list_used() == ["calendar", "grandma"]
+    for gateway, url in ((1, WIKI), (2, LOGIN)):
+        phone.gateway = gateway
+        await phone.send(f"{url}/")
+        club.group.run(1.0)
+        records = club.group[0].core.record_set.all_records(TOPIC_ACCESS_TOKENS)
+        assert club.group[gateway].node in [record.log.node for record in records]
+
+
+async def test_a_browser_that_only_opens_a_bookmark_keeps_its_cookies(club: Club) -> None:
+    async def show_dashboard(*_: Any) -> web.Response:
+        return web.Response()
+
+    async def load_lifetime_s(url: str, cookie: str) -> int:
+        lines = "\n".join((await phone.send(url, **NAVIGATION)).headers.getall("Set-Cookie", ()))
+        (lifetime_s,) = re.findall(rf"{cookie}=[^;]+; Max-Age=(\d+)", lines)
+        return int(lifetime_s)
+
+    club.sign_ins[0].dashboard = show_dashboard
+    password = club.issue("mine", (), personal=True, dashboard=True)
+    phone = Browser(club)
+    await phone.follow_link(f"{LOGIN}/.colla/token", password)
+    await phone.follow_link(f"{OUTSIDE}/.colla/token", password)
+    assert await load_lifetime_s(f"{OUTSIDE}/", SERVICE_COOKIE) > LIFETIME_S_MAX
+    assert await load_lifetime_s(f"{LOGIN}/dashboard/", LOGIN_COOKIE) > LIFETIME_S_MAX
+    await phone.open(f"{WIKI}/")
+    login_url, session_url = phone.history[-3:-1]
+    session_s = await load_lifetime_s(session_url, SERVICE_COOKIE)
+    assert await load_lifetime_s(login_url, LOGIN_COOKIE) > session_s + IDLE_LIFETIME_S
 
 
 async def test_the_home_page_has_icons_only_for_the_holders_services(club: Club) -> None:
@@ -264,7 +309,7 @@ async def test_a_captured_lan_password_opens_nothing_over_https(club: Club) -> N
 
     assert await attack(password) == [True] * 6
     assert await attack(captured) == [False] * 6
-    tokens = NodeAccessTokens(lambda: club.group[1].core, multicast=False)
+    tokens = NodeAccessTokens(lambda: club.group[1].core, multicast=False, post=club.group[1].post)
     holder = tokens.find_holder(captured)
     assert holder.has_lan_password and not holder.sees_dashboard
     lan_cookie = f"colla-token-{tokens.lan_name[:-6]}={create_session(tokens.session_key, captured.encode())}"
@@ -390,7 +435,7 @@ async def test_a_sibling_service_gets_nothing(club: Club) -> None:
 async def test_the_node_of_a_replica_cannot_make_a_session_from_a_proof(club: Club) -> None:
     gateway = club.group[0]
     service = club.services[WIKI]
-    tokens = NodeAccessTokens(lambda: gateway.core, multicast=False)
+    tokens = NodeAccessTokens(lambda: gateway.core, multicast=False, post=gateway.post)
     password = club.create_token("grandma")
     thief = Browser(club)
     proof = tokens.make_caller(password, service).proof

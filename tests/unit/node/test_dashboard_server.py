@@ -122,6 +122,7 @@ WRITE_ROUTES = {
     "POST app-check",
     "GET tokens",
     "POST tokens",
+    "POST tokens/{id}/renewal",
     "DELETE tokens/{id}",
     # Alerts
     "GET alerts",

@@ -100,7 +100,7 @@ def test_a_default_token_loses_a_service_whose_audience_is_restricted(
     core = host.core
     request = group.make_create_request("diary", host, 1)
     diary = group.call(host, request).service
-    tokens = NodeAccessTokens(lambda: core, multicast=False)
+    tokens = NodeAccessTokens(lambda: core, multicast=False, post=lambda event: None)
 
     def issue(name: str, *services: ServiceId, **options: bool) -> Callable[[], list[bool]]:
         """Create a token, and return a function that asks each place that checks it."""

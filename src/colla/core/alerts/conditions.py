@@ -23,6 +23,7 @@ from colla.core.contract.events import EffectOutcome, PresenceChanged, ServiceRi
 from colla.core.contract.time import NEVER, Instant
 from colla.core.contract.views import PresenceChange
 from colla.core.domains.registry import DomainRegistry, IssuedCertificate
+from colla.core.members.access_tokens import AccessTokens
 from colla.core.services.discovery import UserAgent
 from colla.core.services.outages import has_majority
 from colla.core.services.ownership_watch import OwnershipWatch
@@ -119,7 +120,9 @@ class ConditionEvaluator:
         problems: ProblemRegistry,
         domains: DomainRegistry,
         ownership: OwnershipWatch,
+        tokens: AccessTokens,
     ) -> None:
+        self._tokens = tokens
         self._ownership = ownership
         self._domains = domains
         self._context = context
@@ -174,6 +177,7 @@ class ConditionEvaluator:
         conditions = [self._discount_if_cut_off(condition, now) for condition in conditions]
         conditions += self._evaluate_disks()
         conditions += self._evaluate_purges(now)
+        conditions += self._evaluate_tokens(now)
         conditions += filter(None, map(self._evaluate_problem, problems))
         return list({condition.key: condition for condition in conditions}.values())
 
@@ -400,6 +404,16 @@ class ConditionEvaluator:
             )
             key = make_alert_key("purged", service)
             yield AlertCondition(key, "purged", service, loss.name, loss.owners, True, 0.0, text)
+
+    def _evaluate_tokens(self, now: Instant) -> Iterator[AlertCondition]:
+        # A node that has been off for long needs the hold time to learn of the latest uses.
+        hold_s = self._config.hold_s
+        for token, warning in self._tokens.list_warnings(now):
+            key = make_alert_key("token", token.id, warning.code)
+            name = token.grant.name
+            yield AlertCondition(
+                key, "token", ServiceId(b""), name, (token.member,), True, hold_s, str(warning)
+            )
 
     def _evaluate_disks(self) -> Iterator[AlertCondition]:
         """Yield a condition for each node's disk. A full disk cannot hold the record that would report it."""

@@ -46,6 +46,7 @@ TITLES = {
     "job": ("The job {} failed", "The job {} no longer fails"),
     "certificate": ("The certificate for {} was not renewed", "The certificate for {} no longer fails"),
     "renewal": ("The certificates of {} are not being renewed", "The certificates of {} are renewed again"),
+    "token": ("The access token for {} needs attention", "The access token for {} was extended or has ended"),
     "upgrade": ("An upgrade to {} is available", "The upgrade to {} is no longer pending"),
 }
 """Cause -> the titles of the firing and the resolved alert. Entries with other causes are left alone."""

@@ -352,7 +352,7 @@ class AlertNotifier:
         others = {
             condition.key: condition
             for condition in conditions
-            if not (is_own_only or condition.cause == "upgrade")
+            if not (is_own_only or condition.cause in ("upgrade", "token"))
         }
         relevant = {key: self._silence(subscription, condition) for key, condition in (own | others).items()}
         existing = {condition.key for condition in conditions}
@@ -516,6 +516,7 @@ class AlertNotifier:
             and not (service.trashed_ms or self._conditions.has_stopped_backups(service, now)),
             "certificate": True,
             "upgrade": True,
+            "token": True,
             "snapshot": service is not None,
             "unsent": service is not None,
         }.get(entry.cause, False)

@@ -146,8 +146,8 @@ class QuotaConfig(msgspec.Struct, frozen=True):
 
     Each service has a separate quota of the same size.
     """
-    access_tokens: int = 1024
-    """The most access tokens that one node may issue or revoke, including expired ones."""
+    access_tokens: int = 2048
+    """The most access tokens that one node may issue or revoke, plus those whose use it records."""
     domain_subjects: int = 2048
     """The most domains and certificate names that one node may write records about, including former ones."""
     service_keys: int = 1024

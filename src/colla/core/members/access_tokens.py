@@ -5,9 +5,14 @@ domains. The *LAN password* is a hash of it, and works only at LAN gateways, whe
 key identifies the token. A record publishes both public keys, the scope and the expiry. The passwords are
 stored nowhere. See decision 0167.
 
+Without a chosen lifetime, a token has a sliding expiration: each gateway records when it last saw the token,
+so the issuer's nodes need not be online. A renewal restarts the lifetime and keeps the passwords.
+
 Invariants:
-- A token is valid while the issuing node belongs to the group or was retired, until it expires by the
-  verifier's clock or its issuer or an administrator revokes it.
+- A token is valid while the node that issued or last renewed it belongs to the group or was retired, until it
+  expires by the verifier's clock or its issuer or an administrator revokes it.
+- The issuer is warned before a token expires, and while it is suspended.
+- A gateway stores one record of use per token, and replaces it at most once in `USE_INTERVAL_S`.
 - Only someone who knows a password can write the record that issues a token. A token that two nodes issue is
   invalid.
 - The LAN password reveals nothing about the HTTPS password or its key.
@@ -18,6 +23,7 @@ Invariants:
 from __future__ import annotations
 
 from base64 import b32encode
+from collections import Counter
 from functools import lru_cache
 from typing import Annotated, ClassVar, Literal
 
@@ -27,14 +33,16 @@ from msgspec import Meta
 from colla.core.contract.config import QuotaConfig
 from colla.core.contract.context import Context
 from colla.core.contract.dispatch import handles
-from colla.core.contract.events import WriteRequest
+from colla.core.contract.events import CoreEvent, WriteRequest
 from colla.core.contract.roles import Permission
 from colla.core.contract.time import Instant
 from colla.core.members.membership import Membership
 from colla.core.records.gossip import RecordWriter
 from colla.core.records.record_set import RecordSet
-from colla.core.records.topic import RecordQuota
+from colla.core.records.topic import RecordQuota, undominated
+from colla.core.services.state_causes import format_period
 from colla.model.errors import DECODE_ERRORS, CollaError
+from colla.model.findings import Finding, Fix
 from colla.model.ids import KEY_BYTES, GroupId, MemberId, NodeId, ServiceId, digest
 from colla.model.keys import SecretKey, verify
 from colla.model.record import TOPIC_ACCESS_TOKENS, Record, RecordKey, encode_body
@@ -42,17 +50,27 @@ from colla.model.service import ALL_MEMBERS, Service
 
 KIND_ISSUED = "issued"
 KIND_REVOKED = "revoked"
+KIND_RENEWED = "renewed"
+KIND_USED = "used"
 NAME_CHARS_MAX = 64
 SERVICES_MAX = 32
 BODY_BYTES_MAX = 2048
 LIFETIME_S_MAX = 366 * 24 * 3600
+IDLE_LIFETIME_S = 90 * 24 * 3600
+"""How long after its last use a token without a chosen lifetime expires."""
+USE_INTERVAL_S = 3600
+NOTICE_S_MAX = 14 * 24 * 3600
+NOTICE_SHARE = 0.25
+"""The issuer is warned during this last share of a token's lifetime, but for at most `NOTICE_S_MAX`."""
+WARNINGS_PER_MEMBER_MAX = 16
 EXPIRES_S_MAX = 10**11
 """An upper limit for Unix time that every date library can represent."""
 PASSWORD_CHARS = 20
 """Base32 characters, which make 100 bits. Every member can test guesses offline."""
 PROOF_CACHE_SIZE = 256
 
-AccessTokenState = Literal["valid", "expired", "revoked", "void"]
+AccessTokenState = Literal["valid", "expired", "revoked", "suspended", "void"]
+UnixSeconds = Annotated[int, Meta(ge=0, le=EXPIRES_S_MAX)]
 
 
 class AccessTokenBody(msgspec.Struct, frozen=True):
@@ -61,23 +79,42 @@ class AccessTokenBody(msgspec.Struct, frozen=True):
     Attributes:
         name: Who or what the token is for.
         services: The services that it grants access to. Empty means all, but see `AccessToken.leaves_out`.
-        expires_s: The expiry as Unix time.
+        expires_s: The expiry as Unix time, unless a renewal or a use puts it off.
         proof: A signature over the issuing node's id with the key derived from the password. It shows that
             the issuer knew the password.
         personal: Whether it is for the issuer's own device, so that single sign-on presents it as the issuer.
         operator_domain: The domain at which it may make changes in the dashboard as the issuer, or "".
         dashboard: Whether it opens the read-only dashboard. An `operator_domain` implies that.
         https_key: The public key derived from the HTTPS password. If empty, the token works only on a LAN.
+        sliding: Whether it stays valid for `IDLE_LIFETIME_S` after each use.
     """
 
     name: Annotated[str, Meta(min_length=1, max_length=NAME_CHARS_MAX)]
     services: Annotated[tuple[ServiceId, ...], Meta(max_length=SERVICES_MAX)]
-    expires_s: Annotated[int, Meta(ge=0, le=EXPIRES_S_MAX)]
+    expires_s: UnixSeconds
     proof: bytes
     personal: bool = False
     operator_domain: str = ""
     dashboard: bool = False
     https_key: bytes = b""
+    sliding: bool = False
+
+
+class TokenRenewalBody(msgspec.Struct, frozen=True):
+    """The body of a `renewed` record.
+
+    Attributes:
+        issued: The digest of the record that issued the token, so that a stolen node cannot widen its scope.
+    """
+
+    issued: bytes
+    expires_s: UnixSeconds
+
+
+class TokenUseBody(msgspec.Struct, frozen=True):
+    """The body of a `used` record: when its author's gateway last accepted the token."""
+
+    used_s: UnixSeconds
 
 
 class AccessToken(msgspec.Struct, frozen=True):
@@ -87,10 +124,13 @@ class AccessToken(msgspec.Struct, frozen=True):
         id: The public key derived from the LAN password.
         grant: The token's name, its services and its expiry.
         member: The member who issued it.
-        state: `valid`, `expired`, `revoked` or `void`. It is void if the issuing node has left the group
-            without being retired, or if two nodes issued the same token.
+        state: A token is `suspended` if `node` has left the group without being retired. It is `void` if its
+            member has left, or if two nodes issued it.
         record: The record that issued it.
         revocation: The record that revoked it, or None.
+        renewal: The record that last renewed it, or None.
+        expires_s: When it expires unless it is renewed or used again, as Unix time.
+        used_s: When a gateway last recorded its use, as Unix time, or 0.
     """
 
     id: bytes
@@ -99,6 +139,19 @@ class AccessToken(msgspec.Struct, frozen=True):
     state: AccessTokenState
     record: Record
     revocation: Record | None
+    renewal: Record | None
+    expires_s: int
+    used_s: int
+
+    @property
+    def node(self) -> NodeId:
+        """The node that last renewed it, or else the one that issued it."""
+        return (self.renewal or self.record).log.node
+
+    @property
+    def lifetime_s(self) -> int:
+        """The lifetime with which it was issued."""
+        return min(max(self.grant.expires_s - self.record.stamp.wall_ms // 1000, 1), LIFETIME_S_MAX)
 
     @property
     def opens_dashboard(self) -> bool:
@@ -128,7 +181,7 @@ class CreateAccessToken(WriteRequest, frozen=True):
         key: The private key derived from the LAN password. Only its public half is stored.
         name: Who or what the token is for.
         services: The services that it grants access to. Empty means all, but see `AccessToken.leaves_out`.
-        lifetime_s: For how many seconds from now it is valid.
+        lifetime_s: For how many seconds from now it is valid, or None for as long as it is used.
         personal: Whether it is for the member's own device.
         operator_domain: The domain at which it may make changes in the dashboard, or "".
         dashboard: Whether it opens the read-only dashboard.
@@ -139,7 +192,7 @@ class CreateAccessToken(WriteRequest, frozen=True):
     key: SecretKey
     name: str
     services: tuple[ServiceId, ...]
-    lifetime_s: float
+    lifetime_s: float | None
     personal: bool = False
     operator_domain: str = ""
     dashboard: bool = False
@@ -154,6 +207,22 @@ class RevokeAccessToken(WriteRequest, frozen=True):
 
     record_topic: ClassVar[str] = TOPIC_ACCESS_TOKENS
     id: bytes
+
+
+class RenewAccessToken(WriteRequest, frozen=True):
+    """Request to restart the lifetime of the member's token `id`, even if it is expired or suspended.
+
+    The response is the number of nodes that store the renewal.
+    """
+
+    record_topic: ClassVar[str] = TOPIC_ACCESS_TOKENS
+    id: bytes
+
+
+class AccessTokenUsed(CoreEvent, frozen=True):
+    """A gateway of this node has accepted an access token."""
+
+    token_id: bytes
 
 
 def make_password(randomness: bytes) -> str:
@@ -198,7 +267,14 @@ def _gateway_statement(gateway: NodeId, service: ServiceId) -> bytes:
     return b"colla access token presented 1" + gateway + service
 
 
+def make_use_key(token_id: bytes) -> RecordKey:
+    """Return the key of a token's uses. Its subject is its own, so that uses never displace a revocation."""
+    return RecordKey(KIND_USED, b"use" + token_id)
+
+
 _decode = msgspec.msgpack.Decoder(AccessTokenBody).decode
+_decode_renewal = msgspec.msgpack.Decoder(TokenRenewalBody).decode
+_decode_use = msgspec.msgpack.Decoder(TokenUseBody).decode
 _verify_cached = lru_cache(PROOF_CACHE_SIZE)(verify)
 
 
@@ -217,9 +293,13 @@ def register_access_tokens(record_set: RecordSet, quotas: QuotaConfig) -> None:
 
 
 def _validate_record(record: Record) -> None:
-    if record.key.kind != KIND_ISSUED:
-        return
     try:
+        if record.key.kind == KIND_RENEWED:
+            _decode_renewal(record.body)
+        if record.key.kind == KIND_USED:
+            _decode_use(record.body)
+        if record.key.kind != KIND_ISSUED:
+            return
         grant = _decode(record.body)
     except DECODE_ERRORS as error:
         raise ValueError(f"malformed access token: {error}") from None
@@ -230,7 +310,7 @@ def _validate_record(record: Record) -> None:
 
 
 class AccessTokens:
-    """Issues, revokes, lists and verifies access tokens: passwords for devices without colla."""
+    """Issues, renews, revokes, lists and verifies access tokens: passwords for devices without colla."""
 
     def __init__(self, context: Context, membership: Membership, writes: RecordWriter) -> None:
         self._context = context
@@ -247,6 +327,37 @@ class AccessTokens:
     def find_valid(self, token_id: bytes, now: Instant) -> AccessToken | None:
         """Return the access token whose public key is `token_id`, or None if there is no valid one."""
         return next((token for token in self._find_by_id(token_id, now) if token.state == "valid"), None)
+
+    def list_warnings(self, now: Instant) -> list[tuple[AccessToken, Finding]]:
+        """Return the tokens that expire soon or are suspended, each with the warning for its issuer."""
+        found = []
+        counts = Counter[MemberId]()
+        for token in self.list_all(now):
+            if counts[token.member] < WARNINGS_PER_MEMBER_MAX and (warning := self._warn_about(token, now)):
+                counts[token.member] += 1
+                found.append((token, warning))
+        return found
+
+    def _warn_about(self, token: AccessToken, now: Instant) -> Finding | None:
+        name = token.grant.name
+        # Another member could create a token that shares a shorter prefix.
+        prefix = token.id.hex()[:16]
+        fixes = (Fix("renew_token", value=prefix), Fix("revoke_token", value=prefix))
+        if token.state == "suspended":
+            node = self._membership.name_of(token.node)
+            text = (
+                f"The device {name} is signed out, because its access token is from the removed node {node}."
+            )
+            hint = (
+                f"If {node} may have been stolen, a thief may have this token: revoke it and make a new one."
+            )
+            return Finding("warning", "token_suspended", text, hint, fixes)
+        left_s = token.expires_s - now.wall_s
+        if token.state != "valid" or left_s > min(token.lifetime_s * NOTICE_SHARE, NOTICE_S_MAX):
+            return None
+        condition = " unless it is used" if token.grant.sliding else ""
+        text = f"The access token for {name} expires in {format_period(left_s)}{condition}."
+        return Finding("warning", "token_expiring", text, fixes=fixes)
 
     def verify_gateway_proof(
         self, proof: bytes, gateway: NodeId, service: ServiceId, now: Instant, *, by_https_key: bool = False
@@ -273,7 +384,7 @@ class AccessTokens:
         }
         revocations = self._records.versions(TOPIC_ACCESS_TOKENS, RecordKey(KIND_REVOKED, token_id))
         found = []
-        for node, record in records.items():
+        for record in records.values():
             writer = self._membership.author_of(record)
             if writer is None:
                 continue
@@ -286,13 +397,47 @@ class AccessTokens:
                 ),
                 None,
             )
-            state: AccessTokenState = "valid" if now.wall_s < grant.expires_s else "expired"
+            renewal = self._find_renewal(record, writer.member)
+            expires_s = _decode_renewal(renewal.body).expires_s if renewal else grant.expires_s
+            used_s = self._find_last_use_s(token_id, now)
+            if grant.sliding and used_s:
+                expires_s = max(expires_s, used_s + IDLE_LIFETIME_S)
+            state: AccessTokenState = "valid"
             if revocation is not None:
                 state = "revoked"
-            elif len(records) > 1 or self._membership.sponsor_of(node) != writer.member:
+            elif len(records) > 1 or self._membership.member(writer.member) is None:
                 state = "void"
-            found.append(AccessToken(token_id, grant, writer.member, state, record, revocation))
+            elif now.wall_s >= expires_s:
+                state = "expired"
+            elif self._membership.sponsor_of((renewal or record).log.node) != writer.member:
+                state = "suspended"
+            found.append(
+                AccessToken(
+                    token_id, grant, writer.member, state, record, revocation, renewal, expires_s, used_s
+                )
+            )
         return found
+
+    def _find_renewal(self, issued: Record, issuer: MemberId) -> Record | None:
+        renewals = [
+            record
+            for record in self._records.versions(
+                TOPIC_ACCESS_TOKENS, RecordKey(KIND_RENEWED, issued.key.subject)
+            )
+            if (writer := self._membership.author_of(record))
+            and writer.member == issuer
+            and _decode_renewal(record.body).issued == issued.digest
+        ]
+        return undominated(renewals)[0] if renewals else None
+
+    def _find_last_use_s(self, token_id: bytes, now: Instant) -> int:
+        times_s = [
+            _decode_use(record.body).used_s
+            for record in self._records.versions(TOPIC_ACCESS_TOKENS, make_use_key(token_id))
+            if self._membership.author_of(record)
+        ]
+        # A gateway whose clock is further ahead would have refused the token, so such a time is forged.
+        return max((used_s for used_s in times_s if used_s <= now.wall_s + IDLE_LIFETIME_S), default=0)
 
     def _is_valid_revocation(self, record: Record, issuer: MemberId) -> bool:
         # Any current or former node of the issuer counts, so that removing that node cannot revive the token.
@@ -314,7 +459,8 @@ class AccessTokens:
         if not 0 < len(name) <= NAME_CHARS_MAX or not name.isprintable():
             hint = f"Use 1 to {NAME_CHARS_MAX} characters that describe who it is for."
             raise CollaError("bad_token", "The name of the access token is invalid.", hint)
-        if not 1 <= request.lifetime_s <= LIFETIME_S_MAX:
+        lifetime_s = IDLE_LIFETIME_S if request.lifetime_s is None else request.lifetime_s
+        if not 1 <= lifetime_s <= LIFETIME_S_MAX:
             raise CollaError(
                 "bad_token",
                 "An access token must be valid for between one second and one year.",
@@ -331,12 +477,13 @@ class AccessTokens:
             AccessTokenBody(
                 name,
                 request.services,
-                int(now.wall_s + request.lifetime_s),
+                int(now.wall_s + lifetime_s),
                 proof,
                 request.personal,
                 request.operator_domain,
                 request.dashboard,
                 request.https_key,
+                sliding=request.lifetime_s is None,
             )
         )
         self._writes.submit_for_request(
@@ -362,3 +509,51 @@ class AccessTokens:
         self._writes.submit_for_request(
             request_id, TOPIC_ACCESS_TOKENS, [(RecordKey(KIND_REVOKED, request.id), b"")], int, now
         )
+
+    @handles(RenewAccessToken)
+    def renew(self, request_id: int, request: RenewAccessToken, now: Instant) -> None:
+        """Write the record that restarts a token's lifetime, and makes the token depend on this node.
+
+        Raises:
+            CollaError: `not_allowed` unless the member is the issuer, `bad_token` if the token is revoked or
+                void, or `not_a_member`.
+        """
+        member = self._context.require_member()
+        token = next((token for token in self._find_by_id(request.id, now) if token.member == member), None)
+        if token is None:
+            raise CollaError(
+                "not_allowed", "You have no such access token.", "Ask the member who created it."
+            )
+        if token.state in ("revoked", "void"):
+            text = f"The access token cannot be renewed, because it is {token.state}."
+            raise CollaError("bad_token", text, "Create a new one with `colla token create NAME`.")
+        body = encode_body(TokenRenewalBody(token.record.digest, int(now.wall_s) + token.lifetime_s))
+        self._writes.submit_for_request(
+            request_id, TOPIC_ACCESS_TOKENS, [(RecordKey(KIND_RENEWED, request.id), body)], int, now
+        )
+
+    @handles(AccessTokenUsed)
+    def on_token_used(self, token_id: bytes, now: Instant) -> None:
+        """Record a token's use, unless this node has recorded a recent one or, by its clock, a later one."""
+        key = make_use_key(token_id)
+        own = self._list_own_records(key)
+        if any(now.wall_s < _decode_use(record.body).used_s + USE_INTERVAL_S for record in own):
+            return
+        if self.find_valid(token_id, now) is None or not (own or self._has_quota_for_use()):
+            return
+        try:
+            self._writes.submit(TOPIC_ACCESS_TOKENS, [(key, encode_body(TokenUseBody(int(now.wall_s))))], now)
+        except CollaError:
+            # The node has just started, is busy or has a full disk. The next use repeats the write, and if
+            # none succeeds, the issuer is warned before the token expires.
+            return
+
+    def _list_own_records(self, key: RecordKey) -> list[Record]:
+        records = self._records.versions(TOPIC_ACCESS_TOKENS, key)
+        return [record for record in records if record.log.node == self._context.me]
+
+    def _has_quota_for_use(self) -> bool:
+        """Return whether uses take under half of the quota. Others' tokens must leave room to revoke them."""
+        keys = self._records.keys(TOPIC_ACCESS_TOKENS, KIND_USED)
+        recorded = [key for key in keys if self._list_own_records(key)]
+        return len(recorded) < self._context.config.quotas.access_tokens // 2

@@ -22,12 +22,14 @@ MIB = 2**20
 
 
 def format_period(seconds: float) -> str:
-    """Return a duration in whole seconds, minutes or hours."""
+    """Return a duration in whole seconds, minutes, hours or days."""
     if seconds < 100:
         return f"{max(1, round(seconds))} s"
     if seconds < 7200:
         return f"{round(seconds / 60)} min"
-    return f"{round(seconds / 3600)} h"
+    if seconds < 2 * 86400:
+        return f"{round(seconds / 3600)} h"
+    return f"{int(seconds // 86400)} days"
 
 
 class StateCause(msgspec.Struct, frozen=True):

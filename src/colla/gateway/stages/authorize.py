@@ -70,6 +70,7 @@ class TokenGrant(msgspec.Struct, frozen=True):
         is_isolated: Whether other origins must be kept from embedding the response.
         has_reusable_origin: Whether the origin may have served another service before (`browser_state`).
         closes_connection: Whether the client is told not to reuse its connection.
+        cookie: A Set-Cookie value to add to the response, or "".
     """
 
     located: ResolvedService
@@ -81,6 +82,7 @@ class TokenGrant(msgspec.Struct, frozen=True):
     is_isolated: bool
     has_reusable_origin: bool
     closes_connection: bool = False
+    cookie: str = ""
 
 
 AccessGrant = MemberGrant | AnonymousGrant | TokenGrant

@@ -173,6 +173,8 @@ class RequestRouter:
         )
         if isinstance(headers, web.Response):
             return headers
+        if grant.cookie:
+            headers = [*headers, ("Set-Cookie", grant.cookie)]
         if grant.closes_connection:
             headers = [*headers, ("Connection", "close")]
         return ServiceDestination(

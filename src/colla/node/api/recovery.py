@@ -100,6 +100,8 @@ async def _activate_recovery_file(call: ApiCall[RecoveryFileText]) -> RecoverySt
         if recovery.used_file not in recovery.list_tokens():
             text = "The old file is of a lost group, so it cannot be revoked. It still opens the backups."
             findings.append(Finding("warning", "recovery_file_ended", text, "Destroy all copies of it."))
+            text = "Any phones of the lost group are signed out."
+            findings.append(Finding("warning", "phones_signed_out", text, "Add each of them to this group."))
         await recovery.finish()
     status = _describe_recovery(call.node)
     return RecoveryStatus(status.files, status.progress, tuple(findings))

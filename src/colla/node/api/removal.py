@@ -20,6 +20,7 @@ from colla.core.node import Core
 from colla.core.services import catalog_records
 from colla.core.services.name_claims import hash_name
 from colla.model.errors import CollaError
+from colla.model.findings import Finding
 from colla.model.ids import MemberId, NodeId
 from colla.model.record import TOPIC_ALERTS, TOPIC_CATALOG, TOPIC_DOMAINS
 from colla.node.api.audit import secret_rotation_warnings
@@ -112,10 +113,11 @@ async def _plan(call: ApiCall[Any], request: RemoveMember | RemoveNode) -> Remov
         raise CollaError("own_node", text, "Run `colla group leave` to take this node out of the group.")
     removed = [*_list_members_and_nodes(core, scope), *_list_invites(call, scope), *_list_files(core, scope)]
     to_review: tuple[RemovalItem, ...] = ()
+    findings = await warn_about_removal(call, scope.nodes)
     if not (isinstance(request, RemoveNode) and request.retire):
         removed += _list_credentials(core, scope)
         to_review = tuple(dict.fromkeys((*_list_people(core, scope), *_list_settings(core, scope))))
-    findings = await warn_about_removal(call, scope.nodes)
+        findings = (*findings, *_warn_about_phones(core, scope))
     if isinstance(request, RemoveNode):
         findings = (*findings, *warn_about_removed_files(core, scope.nodes))
     findings = (*findings, *(describe_ended_file(core, file) for file in scope.files))
@@ -153,13 +155,26 @@ def _list_files(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:
 def _list_credentials(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:
     """Yield the access tokens and releases that stop counting with the nodes that made them."""
     for token in core.access_tokens.list_all(now()):
-        if token.state == "valid" and token.record.log.node in scope.nodes:
+        if token.state == "valid" and token.node in scope.nodes:
             yield RemovalItem("token", token.grant.name, f"the access token {token.grant.name}")
     for release in core.releases.list_valid():
         if release.body.node in scope.nodes:
             body = release.body
             text = f"the release {body.version} for {body.platform}"
             yield RemovalItem("release", body.version, text)
+
+
+def _warn_about_phones(core: Core, scope: RemovalScope) -> Iterator[Finding]:
+    """Yield a warning if the removal suspends access tokens of members who stay."""
+    names = [
+        token.grant.name
+        for token in core.access_tokens.list_all(now())
+        if token.state == "valid" and token.node in scope.nodes and token.member not in scope.members
+    ]
+    if names:
+        text = f"The removal signs out these phones and devices: {', '.join(names)}."
+        hint = "If nothing was stolen, whoever added them can then renew their tokens, with no new code."
+        yield Finding("warning", "phones_signed_out", text, hint)
 
 
 def _list_affected_members(core: Core, scope: RemovalScope) -> list[MemberId]:

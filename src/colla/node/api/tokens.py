@@ -1,4 +1,4 @@
-"""API routes that create, list and revoke access tokens, and the tokens' audit log entries."""
+"""API routes that create, list, renew and revoke access tokens, and their warnings and audit log entries."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from colla.api.tokens import (
 from colla.core.members.access_tokens import (
     AccessToken,
     CreateAccessToken,
+    RenewAccessToken,
     RevokeAccessToken,
     derive_lan_password,
     derive_token_key,
@@ -26,6 +27,7 @@ from colla.core.node import Core
 from colla.gateway.sign_in_pages import TOKEN_PATH
 from colla.model.domains import GroupDomain
 from colla.model.errors import CollaError
+from colla.model.findings import Finding
 from colla.model.ids import short_id
 from colla.model.record import Record
 from colla.node.api.domains import require_domain
@@ -110,13 +112,35 @@ async def _revoke_token(call: ApiCall[None]) -> TokenRevokeResponse:
     return TokenRevokeResponse(found.grant.name, await call.submit(RevokeAccessToken(found.id)))
 
 
+@routes.post(
+    "tokens/{id}/renewal",
+    "not_found",
+    "not_allowed",
+    "bad_token",
+    "not_a_member",
+    *WRITE_ERRORS,
+    dashboard="write",
+)
+async def _renew_token(call: ApiCall[None]) -> AccessTokenInfo:
+    """Restart the lifetime of one of the caller's access tokens, even if it is expired or suspended."""
+    found = _find_token(call.core, call.path["id"])
+    await call.submit(RenewAccessToken(found.id))
+    return _describe_token(call.core, _find_token(call.core, found.id.hex()))
+
+
+def list_token_warnings(core: Core) -> list[Finding]:
+    """Return a warning for each access token of the local member that expires soon or is suspended."""
+    me = core.membership.owner_of(core.identity.node)
+    return [warning for token, warning in core.access_tokens.list_warnings(now()) if token.member == me]
+
+
 def _find_token(core: Core, text: str) -> AccessToken:
     tokens = core.access_tokens.list_all(now())
     me = core.membership.owner_of(core.identity.node)
     # Match the caller's own token names first, because other members can influence their token ids.
-    found = [
-        token for token in tokens if (token.grant.name, token.member, token.state) == (text, me, "valid")
-    ]
+    named = [token for token in tokens if (token.grant.name, token.member) == (text, me)]
+    found = [token for token in named if token.state == "valid"]
+    found = found or [token for token in named if token.state in ("suspended", "expired")]
     found = found or [
         token for token in tokens if len(text) >= ID_CHARS_MIN and token.id.hex().startswith(text)
     ]
@@ -140,19 +164,21 @@ def _describe_token(core: Core, token: AccessToken) -> AccessTokenInfo:
         token.grant.name,
         issuer,
         names,
-        token.grant.expires_s,
+        token.expires_s,
         token.state,
         user,
         token.grant.operator_domain,
         token.opens_dashboard,
+        sliding=token.grant.sliding,
+        used_at_s=token.used_s,
     )
 
 
 def token_audit_entries(core: Core) -> Iterator[tuple[Record, str, str]]:
-    """Yield an audit log entry for each creation or revocation of an access token (a password for a device).
+    """Yield an audit log entry for the creation, the last renewal and the revocation of each access token.
 
-    Each entry is the signed record of the change, which gives its time and author, the kind (`token_created`
-    or `token_revoked`), and a description for display.
+    Each entry is the signed record of the change, which gives its time and author, the kind (`token_created`,
+    `token_renewed` or `token_revoked`), and a description for display.
     """
     for token in core.access_tokens.list_all(now()):
         token_info = _describe_token(core, token)
@@ -162,6 +188,8 @@ def token_audit_entries(core: Core) -> Iterator[tuple[Record, str, str]]:
             "token_created",
             f"{token_info.member} created {description} for {token_info.describe_scope()}",
         )
+        if token.renewal is not None:
+            yield token.renewal, "token_renewed", f"{token_info.member} renewed {description}"
         if token.revocation is not None:
             writer = core.membership.author_of(token.revocation)
             yield (

@@ -23,6 +23,7 @@ from colla.api.tokens import AccessLink
 from colla.core.members.access_tokens import (
     PROOF_CACHE_SIZE,
     AccessToken,
+    AccessTokenUsed,
     derive_lan_password,
     derive_token_key,
     make_gateway_proof,
@@ -45,6 +46,8 @@ SESSION_CONTEXT = "colla access token sessions 1"
 SESSION_GATEWAYS_MAX = 8
 """The most gateways at which one session works. Each adds about 100 characters to the cookie."""
 NODE_PREFIX_BYTES = 8
+USE_REPORT_INTERVAL_S = 10.0
+"""How often the core hears of a token that is in constant use. It records far fewer of the uses."""
 SHARED_ORIGIN_WARNING = Finding(
     "warning",
     "shared_origin",
@@ -116,7 +119,8 @@ class NodeAccessTokens:
     """Looks up access tokens (passwords for devices without a node) for the gateways that serve other hosts.
 
     It implements `AccessTokenLookup`, which describes the methods. `multicast` is whether the owner allows
-    this node to announce itself in the LAN. `icons` implements `fetch_icon`.
+    this node to announce itself in the LAN. `icons` implements `fetch_icon`. `post` queues an event for the
+    core.
     """
 
     def __init__(
@@ -124,6 +128,7 @@ class NodeAccessTokens:
         core: Callable[[], Core],
         *,
         multicast: bool,
+        post: Callable[[AccessTokenUsed], None],
         icons: Callable[[str], Awaitable[str]] | None = None,
     ) -> None:
         group = core().identity.group
@@ -133,6 +138,8 @@ class NodeAccessTokens:
         self.home_port = derive_home_port(group)
         self._core = core
         self._icons = icons
+        self._post = post
+        self._next_report_s: dict[bytes, float] = {}
         self._key = lru_cache(PROOF_CACHE_SIZE)(partial(derive_token_key, group))
         self._make_proof = lru_cache(PROOF_CACHE_SIZE)(make_gateway_proof)
 
@@ -173,13 +180,21 @@ class NodeAccessTokens:
             and token.member == core.membership.owner_of(core.identity.node)
             and find_exposure(core, domain, token.member) is None
         )
+        expires_s = None if grant.sliding else token.expires_s
         return TokenHolder(
-            *(grant.name, group, grant.services, grant.expires_s, core.member_name(token.member)),
+            *(grant.name, group, grant.services, expires_s, core.member_name(token.member)),
+            report_use=partial(self._report_use, token.id),
             sees_dashboard=token.opens_dashboard,
             lan_name=derive_token_lan_name(core.identity.group, token.id),
             operator_host=domain.login_host if domain and operates else "",
             is_admitted=partial(self._may_use, token),
         )
+
+    def _report_use(self, token_id: bytes) -> None:
+        now_s = now().boot_s
+        if now_s >= self._next_report_s.get(token_id, now_s):
+            self._next_report_s[token_id] = now_s + USE_REPORT_INTERVAL_S
+            self._post(AccessTokenUsed(token_id))
 
     def _may_use(self, token: AccessToken, service_id: ServiceId) -> bool:
         core = self._core()

@@ -2,7 +2,6 @@
 
 import { encode, request } from './api.js'
 import { ActionButton, Copyable, ErrorNotice, Field, Form, QrCode } from './components.js'
-import { formatTime } from './texts.js'
 import { html, useEffect, useState } from './vendor/preact-htm.js'
 import { FindingNotice } from './warnings.js'
 
@@ -20,7 +19,7 @@ const labels = {
   create: 'Show the code',
   qrCode: 'QR code of the link',
   scan: 'Scan this with the phone. It is shown only once.',
-  scope: until => `It opens your services until ${until}, and can be revoked under Members.`,
+  scope: 'It opens your services for as long as it is used, and can be revoked under Members.',
   noApps: 'You may use none of the apps in this domain, so a phone of yours could open nothing.',
 }
 const CHECK_INTERVAL_MS = 5000
@@ -101,7 +100,7 @@ function PhoneCode({ setup }) {
       await request('DELETE', `tokens/${token.id}`)
       throw new Error(labels.noApps)
     }
-    setCode({ link, until: formatTime(token.expires_at_s), qr: await request('POST', 'qr', { text: link }) })
+    setCode({ link, qr: await request('POST', 'qr', { text: link }) })
   }
   return html`${setup.current === 'phone' && html`<${Form} submit=${labels.create} action=${create}>
       <${Field} label=${labels.holder} name="name" required maxlength="64" placeholder=${labels.example} />
@@ -109,6 +108,6 @@ function PhoneCode({ setup }) {
     <//>`}
     ${code && html`<div class="credential" role="status">
       <${QrCode} qr=${code.qr} label=${labels.qrCode} />
-      <div><b>${labels.scan}</b><${Copyable} text=${code.link} /><p>${labels.scope(code.until)}</p></div>
+      <div><b>${labels.scan}</b><${Copyable} text=${code.link} /><p>${labels.scope}</p></div>
     </div>`}`
 }

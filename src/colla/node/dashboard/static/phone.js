@@ -20,7 +20,7 @@ const labels = {
   scan: 'Scan this with your phone, then tap Dashboard. It is shown only once.',
   keepPrivate: 'Whoever has this link can act as you. Use it only in the browser, and never as an app’s '
     + 'password.',
-  expiry: 'It also opens your services, expires after 90 days, and can be revoked under Members.',
+  expiry: 'It also opens your services, lasts while it is used, and can be revoked under Members.',
 }
 
 export default function Phone({ status }) {

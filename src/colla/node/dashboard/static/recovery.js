@@ -7,6 +7,7 @@ import {
 import { RemovalButton } from './removal.js'
 import { BackupList } from './restore-backup.js'
 import { formatTime, list, texts } from './texts.js'
+import { TokenWarnings } from './tokens.js'
 import { html, useRef, useState } from './vendor/preact-htm.js'
 import { describeFinding, FindingNotice } from './warnings.js'
 
@@ -39,7 +40,8 @@ const labels = {
   use: 'Use a recovery file',
   progressSubtitle: 'Take these steps in order. You can leave this page and come back.',
   keysTitle: '1. Get your secrets back',
-  otherGroup: 'The file is of another group or member, so your apps and their secrets come from the backups.',
+  otherGroup: 'The file is of another group or member, so your apps and their secrets come from the backups. '
+    + 'The phones of a lost group are signed out, so add them again under Members.',
   secrets: names => `This computer can read the secrets and variables of ${list(names)}.`,
   noSecrets: 'None of your apps in the group has secrets.',
   secretsMissing: 'This computer cannot read all secrets of these apps yet. If that lasts, restore a backup '
@@ -193,6 +195,7 @@ function Steps({ progress, status, recovery, refresh, setOutcome }) {
           <${RemovalButton} path=${`nodes/${encode(node.node)}`} name=${node.name} mayRetire
             refresh=${refresh} />
         <//>`)}</ul>`}
+      <${TokenWarnings} ...${{ status, refresh }} />
       ${isNotLost && html`<p>${labels.notLost(progress.node)}</p>
         <${FileList} files=${recovery.files.filter(({ id }) => id === progress.id)}
           ...${{ refresh, setOutcome }} />`}

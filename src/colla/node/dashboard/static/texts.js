@@ -266,7 +266,6 @@ export const texts = {
     columns: ['Node', 'Connection', 'Contribution'],
     you: 'you',
     roles: { administrator: 'administrator', guest: 'guest' },
-    manage: 'Roles and removal',
     rolesHint: 'Administrators manage members and all services. Guests can only use services that name them.',
     roleNames: { administrator: 'Administrator', member: 'Member', guest: 'Guest' },
     roleOf: member => `Role of ${member}`,
@@ -310,16 +309,16 @@ export const texts = {
     summary: (inviter, time) => `Created by ${inviter}, expires ${time}`,
   },
   tokens: {
-    formTitle: 'New access token',
+    formTitle: 'Add a phone',
     device: 'Device name',
     example: 'my phone',
     scope: 'Services',
     allServices: 'All but restricted apps',
     lifetime: 'Expires after',
-    lifetimes: [[90, '3 months'], [1, '1 day'], [7, '1 week'], [365, '1 year']],
-    identityHint: 'A token lets a phone or another device use these services under your name.',
+    lifetimes: [[0, '3 months without use'], [1, '1 day'], [7, '1 week'], [90, '3 months'], [365, '1 year']],
+    identityHint: 'The phone gets an access token, with which it uses these services under your name.',
     gatewayHint: 'Creating one opens this node’s gateway to the LAN, for token holders and public services.',
-    create: 'Create token',
+    create: 'Add phone',
     qrCode: 'QR code of the access token',
     scan: 'Scan this with a phone on the same network. It is shown only once.',
     scanAnywhere: 'Scan this with a phone, or send the link privately. It is shown only once.',
@@ -337,10 +336,11 @@ export const texts = {
     passwordHint: 'In an app such as a calendar, enter any user name and this password:',
     views: 'may view the dashboard',
     operates: domain => `may make changes in the dashboard at ${domain}`,
-    listTitle: 'Access tokens',
-    summary: ({ services, member, dashboard }, date) =>
+    listTitle: 'Phones and other devices',
+    summary: ({ services, member, dashboard, sliding }, date) =>
       `${list(services) || (dashboard ? 'All apps' : 'All but restricted apps')}, `
-      + `expires ${date}, created by ${member}`,
+      + `${sliding ? 'lasts while it is used' : `expires ${date}`}, created by ${member}`,
+    lastUse: at_s => at_s ? `Last used around ${formatTime(at_s)}` : 'Not used yet',
   },
   upgrade: {
     title: 'Upgrades',

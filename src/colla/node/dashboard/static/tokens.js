@@ -10,9 +10,13 @@ const labels = texts.tokens
 const ALL_SERVICES = '*'
 const DAY_S = 86_400
 
+/** The warnings about the member's tokens that expire soon or are suspended. */
+export const TokenWarnings = ({ status, refresh }) => html`<${Findings} ...${{ status, refresh }}
+  findings=${status.findings.filter(({ code }) => ['token_expiring', 'token_suspended'].includes(code))} />`
+
 export function AccessTokens({ status, me, tokens, refresh }) {
   const valid = tokens.filter(token => token.status === 'valid')
-  return html`<div class="row">
+  return html`<${TokenWarnings} ...${{ status, refresh }} /><div class="row">
     <${TokenForm} ...${{ status, tokens, refresh }} />
     ${valid.length > 0 && html`<${TokenList} tokens=${valid} ...${{ me, refresh }} />`}
   </div>`
@@ -27,7 +31,7 @@ function TokenForm({ status, tokens, refresh }) {
     const response = await request('POST', 'tokens', {
       name: fields.get('device'),
       services: fields.get('service') === ALL_SERVICES ? [] : [fields.get('service')],
-      ttl_s: fields.get('days') * DAY_S,
+      ttl_s: fields.get('days') * DAY_S || null,
       personal: fields.has('personal'),
     })
     const addQrCode = async way =>
@@ -93,7 +97,8 @@ function TokenList({ tokens, me, refresh }) {
   return html`<${Card} title=${labels.listTitle} id="tokens">
     <${ErrorNotice} error=${error} />
     <ul class="list">${tokens.map(token => html`<li key=${token.id}>
-      <span>${token.name} <small>${describe(token)}</small></span>
+      <span>${token.name} <small>${labels.lastUse(token.used_at_s)}</small>
+        <small>${describe(token)}</small></span>
       ${canRevoke(token) && html`<button type="button" disabled=${busy} onClick=${() => revoke(token.id)}
         aria-label=${`${texts.revoke}: ${token.name}`}>${texts.revoke}</button>`}
     </li>`)}</ul>

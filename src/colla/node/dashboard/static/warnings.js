@@ -59,6 +59,8 @@ const labels = {
   allowEnvironment: kind => ['Allow it here', `Let this computer run services of the type “${kind}”?`],
   settings: 'Change what this node contributes',
   chooseService: 'Choose one service',
+  renewToken: ['Renew', 'Let whoever has this access token go on using it? The device needs no new code.'],
+  revokeToken: ['Revoke', 'Revoke this access token permanently?'],
   takeOwnership: 'Take ownership',
   restrictNodes: 'Restrict the nodes too',
   confirmRestrictNodes: service => `Keep ${service} off the nodes of members outside the audience?`,
@@ -145,6 +147,10 @@ const BUTTONS = {
   redeploy: () => link('#/deploy', labels.redeploy),
   upload_object: () => link('#/files', labels.upload),
   narrow_token: () => focusButton('#new-token select', labels.chooseService),
+  renew_token: ({ fix, ask }) =>
+    ask(...labels.renewToken, () => request('POST', `tokens/${encode(fix.value)}/renewal`)),
+  revoke_token: ({ fix, ask }) =>
+    ask(...labels.revokeToken, () => request('DELETE', `tokens/${encode(fix.value)}`)),
   invite: () => html`<${InviteButton} />`,
   invite_own_node: ({ isOwn, delegate }) =>
     isOwn ? html`<${InviteButton} ownNode />` : delegate('colla invite --my-node'),
