@@ -1006,7 +1006,7 @@ async def test_warnings_about_the_lan_gateway_and_tokens_have_buttons(club: Dash
         await club.visit("members")
         await club.fill({"Device name": "e-reader"})
         await tab.get_by_label("Expires after").select_option(label="1 day")
-        await club.button("Create token").click()
+        await club.button("Add phone").click()
         await club.button("Choose one service").click()
         assert await tab.evaluate("document.activeElement.name") == "service"
     (token,) = [token for token in await attic.ask(Client.list_tokens) if token.name == "e-reader"]
@@ -1111,8 +1111,11 @@ async def test_roles_change_and_members_and_nodes_are_removed(club: DashboardGro
     members = Client.list_members
     await club.visit("members", "cellar")
     await club.wait_for_text("3 members, 3 nodes")
-    assert await tab.get_by_text("Roles and removal").count() == 0
+    assert await tab.get_by_label("Role of").count() == 0
     await club.visit("members")
+    await club.button("Remove ben").wait_for()
+    assert await tab.locator("main").get_by_text("ben", exact=True).count() == 1
+    assert await tab.locator("main .card h2").first.inner_text() == "Add a phone"
     await tab.get_by_label("Role of ben").select_option("administrator")
     await club.confirm("Change role")
     await wait_for_api(

@@ -1,7 +1,7 @@
-// The Members view: a table of all members and their nodes, followed by roles, invites and access tokens.
+// The Members view: the phones, a table of all members with their roles and nodes, and the invites.
 
 import { encode, request, session } from './api.js'
-import { ActionButton, Card, describeNodeStatus, isUp, Item, listOrEmpty, serviceHref } from './components.js'
+import { ActionButton, describeNodeStatus, isUp, listOrEmpty, serviceHref } from './components.js'
 import { Invites } from './invites.js'
 import { RemovalButton } from './removal.js'
 import { texts } from './texts.js'
@@ -17,24 +17,23 @@ export function MembersView({ name, status, members: response, invites, tokens, 
   const me = members.find(member => member.me)
   // A member's row is replaced when the role changes, so the warnings about that change are kept here.
   const [findings, setFindings] = useState([])
+  const mayManage = !session.readOnly && me?.role === 'administrator' && members.length > 1
+  const drawActions = mayManage && (member =>
+    html`<${MemberActions} key=${member.role} ...${{ member, setFindings, refresh }} />`)
   return html`
     <h1>${members.length > 1 ? labels.title(members.length, nodeCount) : labels.onlyMember}</h1>
-    <${NodeTable} ...${{ status, members }} />
     ${!session.readOnly && html`
-      ${me?.role === 'administrator' && members.length > 1 && html`<${Card} title=${labels.manage}>
-        <p class="muted">${labels.rolesHint}</p>
-        <ul class="list divided">${members.map(member => html`
-          <${MemberActions} key=${member.id + member.role} ...${{ member, setFindings, refresh }} />`)}</ul>
-        <${Findings} ...${{ findings, status, refresh }} />
-      <//>`}
-      <${Invites} invites=${listOrEmpty(invites)} isLinked=${name === 'invite'} ...${{ status, refresh }} />
-      <${AccessTokens} tokens=${listOrEmpty(tokens)} ...${{ status, me, refresh }} />`}`
+      <${AccessTokens} tokens=${listOrEmpty(tokens)} ...${{ status, me, refresh }} />`}
+    <${NodeTable} ...${{ status, members, drawActions }} />
+    <${Findings} ...${{ findings, status, refresh }} />
+    ${!session.readOnly && html`
+      <${Invites} invites=${listOrEmpty(invites)} isLinked=${name === 'invite'} ...${{ status, refresh }} />`}`
 }
 
 function MemberActions({ member, setFindings, refresh }) {
   const [role, setRole] = useState(member.role)
   const path = `members/${encode(member.id)}`
-  return html`<${Item} title=${member.name} detail=${member.nodes.join(', ')}>
+  return html`<div class="buttons">
     <select aria-label=${labels.roleOf(member.name)} value=${role}
       onChange=${event => setRole(event.target.value)}>
       ${Object.entries(labels.roleNames).map(([key, name]) => html`<option value=${key}>${name}</option>`)}
@@ -45,10 +44,11 @@ function MemberActions({ member, setFindings, refresh }) {
         refresh=${refresh} />`
     : !member.me && html`
       <${RemovalButton} key="remove" name=${member.name} ...${{ path, refresh }} />`}
-  <//>`
+  </div>`
 }
 
-function NodeTable({ status, members }) {
+/** `drawActions` returns the controls of a member, and is false if the viewer may not manage members. */
+function NodeTable({ status, members, drawActions }) {
   const services = status.services.filter(service => service.active)
   // On a phone, `me` is the owner of the gateway.
   const isViewer = member => session.member ? member.name === session.member : member.me
@@ -59,15 +59,18 @@ function NodeTable({ status, members }) {
         <th scope="col" class="placement" key=${id}><a href=${serviceHref(name)}>${name}</a></th>`)}
     </tr></thead>
     ${members.map(member => html`<tbody key=${member.id}>
-      <tr><th scope="rowgroup" colspan=${labels.columns.length + services.length}>
-        ${member.name}
-        ${isViewer(member) && html` <span class="tag">${labels.you}</span>`}
-        ${labels.roles[member.role] && html` <span class="tag">${labels.roles[member.role]}</span>`}
-      </th></tr>
+      <tr><th scope="rowgroup" colspan=${labels.columns.length + services.length}><div class="member">
+        <span class="member-name">${member.name}
+          ${isViewer(member) && html` <span class="tag">${labels.you}</span>`}
+          ${!drawActions && labels.roles[member.role]
+            && html` <span class="tag">${labels.roles[member.role]}</span>`}
+        </span>
+        ${drawActions && drawActions(member)}
+      </div></th></tr>
       ${status.nodes.filter(node => node.member === member.name).map(node => html`
         <${NodeRow} key=${node.node} ...${{ node, services }} />`)}
     </tbody>`)}
-  </table></section>`
+  </table>${drawActions && html`<p class="muted">${labels.rolesHint}</p>`}</section>`
 }
 
 function NodeRow({ node, services }) {
