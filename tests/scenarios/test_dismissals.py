@@ -9,6 +9,7 @@ from sim_groups import start_sim_group
 from colla.api.services import FaultToleranceInfo
 from colla.core.alerts.dismissals import KIND_DISMISSAL, DismissalBody, DismissRisks, UndoDismissals
 from colla.core.alerts.problems import make_alert_key
+from colla.core.members.access_tokens import CreateAccessToken, RenewAccessToken, derive_token_key
 from colla.core.members.requests import RemoveNode
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.record import TOPIC_ALERTS, RecordKey, encode_body
@@ -97,3 +98,18 @@ def test_an_accepted_lack_of_a_spare_hides_no_failure(group: SimGroup) -> None:
     assert warns(RiskCause("service_down"))
     assert warns(RiskCause("node_setting", fixes=(Fix("resume_node"),)))
     assert warns(accepted.cause, warn_about_service("web", "single_disk", ""))
+
+
+def test_the_planned_end_of_a_token_is_dismissed_until_it_is_renewed(
+    group: SimGroup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host = group[0]
+    monkeypatch.setattr("colla.node.monitoring.dismissible.now", host.clock.now)
+    key = derive_token_key(host.core.identity.group, "sesame")
+    for request in (CreateAccessToken(key, "visitor", (), 100), RenewAccessToken(key.public)):
+        group.call(host, request)
+        group.run(80.0)
+        ((_, warning),) = host.core.access_tokens.list_warnings(host.clock.now())
+        assert is_shown(host, warning)
+        dismiss(group, host, warning)
+        assert not is_shown(host, warning)

@@ -77,8 +77,8 @@ OUTSIDE_LAN = GatewayErrorPage(
 )
 LAN_HOST_FOREIGN = replace(HOST_FOREIGN, hint="Use the address that came with your access token.")
 NAME_WITHOUT_TOKEN = """<p>This address does not work. Its access token may have expired or been revoked.</p>
-<p>Ask a member of the group for a new QR code, which leads to a new address. Then close this page, and remove
-it from your home screen.</p>"""
+<p>Ask a member of the group to renew it, or for a new QR code. A new code leads to a new address, so then
+close this page, and remove it from your home screen.</p>"""
 
 
 class LanPortTable:

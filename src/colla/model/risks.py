@@ -22,6 +22,7 @@ RiskKind = Literal[
     "exposed-secrets",
     "unsaved-files",
     "concurrent-changes",
+    "token-expiry",
     "new-node",
     "lost-service",
     "repaired-files",

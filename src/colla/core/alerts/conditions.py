@@ -412,7 +412,15 @@ class ConditionEvaluator:
             key = make_alert_key("token", token.id, warning.code)
             name = token.grant.name
             yield AlertCondition(
-                key, "token", ServiceId(b""), name, (token.member,), True, hold_s, str(warning)
+                key,
+                "token",
+                ServiceId(b""),
+                name,
+                (token.member,),
+                True,
+                hold_s,
+                str(warning),
+                risk=token.expiry_risk,
             )
 
     def _evaluate_disks(self) -> Iterator[AlertCondition]:

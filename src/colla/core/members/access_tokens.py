@@ -46,6 +46,7 @@ from colla.model.findings import Finding, Fix
 from colla.model.ids import KEY_BYTES, GroupId, MemberId, NodeId, ServiceId, digest
 from colla.model.keys import SecretKey, verify
 from colla.model.record import TOPIC_ACCESS_TOKENS, Record, RecordKey, encode_body
+from colla.model.risks import DismissibleRisk, RiskExtent
 from colla.model.service import ALL_MEMBERS, Service
 
 KIND_ISSUED = "issued"
@@ -152,6 +153,13 @@ class AccessToken(msgspec.Struct, frozen=True):
     def lifetime_s(self) -> int:
         """The lifetime with which it was issued."""
         return min(max(self.grant.expires_s - self.record.stamp.wall_ms // 1000, 1), LIFETIME_S_MAX)
+
+    @property
+    def expiry_risk(self) -> DismissibleRisk | None:
+        """What its issuer dismisses to let it end as planned. The end of a later lifetime is a new risk."""
+        if self.state != "valid":
+            return None
+        return DismissibleRisk("token-expiry", self.id, RiskExtent(self.expires_s), self.member)
 
     @property
     def opens_dashboard(self) -> bool:

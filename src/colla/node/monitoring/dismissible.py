@@ -34,6 +34,7 @@ RISK_KINDS: Final[dict[str, RiskKind]] = {
     "secrets_exposed": "exposed-secrets",
     "unpersisted_write": "unsaved-files",
     "concurrent_changes": "concurrent-changes",
+    "token_expiring": "token-expiry",
     "own_node_added": "new-node",
     "node_recovered": "new-node",
     "service_purged": "lost-service",
@@ -71,6 +72,11 @@ def identify_risk(core: Core, finding: Finding) -> DismissibleRisk | None:
     if kind == "one-administrator":
         node = find_irreplaceable_node(core.membership, now().wall_s)
         return DismissibleRisk(kind, node.id, _measure(core), node.member) if node else None
+    if kind == "token-expiry":
+        warnings = core.access_tokens.list_warnings(now())
+        return next(
+            (token.expiry_risk for token, warning in warnings if warning.fixes == finding.fixes), None
+        )
     if not finding.service:
         return DismissibleRisk(kind, b"", _measure(core))
     if (service := core.catalog.by_name(finding.service)) is None:

@@ -26,8 +26,8 @@ export function MembersView({ name, status, members: response, invites, tokens, 
       <${AccessTokens} tokens=${listOrEmpty(tokens)} ...${{ status, me, refresh }} />`}
     <${NodeTable} ...${{ status, members, drawActions }} />
     <${Findings} ...${{ findings, status, refresh }} />
-    ${!session.readOnly && html`
-      <${Invites} invites=${listOrEmpty(invites)} isLinked=${name === 'invite'} ...${{ status, refresh }} />`}`
+    ${!session.readOnly && html`<${Invites} invites=${listOrEmpty(invites)} isLinked=${name === 'invite'}
+      ...${{ status, refresh }} />`}`
 }
 
 function MemberActions({ member, setFindings, refresh }) {

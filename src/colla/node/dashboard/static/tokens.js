@@ -54,7 +54,7 @@ function TokenForm({ status, tokens, refresh }) {
       </select></label>
       <label class="choice"><input type="checkbox" name="personal" />${labels.personal}</label>
       <p class="muted">${labels.identityHint} ${needsGateway && labels.gatewayHint}</p>
-      <button disabled=${busy}>${labels.create}</button>
+      <button class="primary" disabled=${busy}>${labels.create}</button>
     </form>
     <${ErrorNotice} error=${error} />
     ${created && !hasEnded && html`<div role="status">
