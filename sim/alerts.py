@@ -16,7 +16,12 @@ from colla.core.alerts.conditions import (
 )
 from colla.core.contract.effects import DeliverAlert, SurveyServices
 from colla.core.contract.events import AlertDeliveryEnded, ServiceRisk, ServicesSurveyed
-from colla.core.services.fault_tolerance import GroupObservation, forecast_failure, list_missed_nodes
+from colla.core.services.fault_tolerance import (
+    GroupObservation,
+    forecast_failure,
+    is_spare_asleep,
+    list_missed_nodes,
+)
 from colla.core.volumes.requests import DescribeVolume
 from colla.model.ids import NodeId
 from colla.model.risks import DismissibleRisk, RiskExtent
@@ -115,6 +120,8 @@ class SimAlertService:
             blockers = [blocker for outcome, blocker in own if outcome == "stops"]
             if state.phase == "down" and not state.is_progressing:
                 risk = replace(risk, missed_nodes=list_missed_nodes(core.context, observed, known, ""))
+            elif blockers and is_spare_asleep(core.context, observed, known, blockers[0]):
+                risk = replace(risk, tolerance="spare_asleep")
             elif state.is_serving and blockers:
                 missed_nodes = list_missed_nodes(core.context, observed, known, blockers[0])
                 risk = replace(risk, missed_nodes=missed_nodes)

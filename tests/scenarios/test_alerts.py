@@ -323,6 +323,36 @@ def test_largest_log_fits_in_a_record() -> None:
     )
 
 
+def test_laptops_cause_an_alert_only_when_their_copies_are_a_week_old() -> None:
+    group = start_group(1)
+    laptops = [group.join(replace(WITH_EGRESS, usually_on=False)) for _ in range(2)]
+    group.deploy("wiki", 1, volume=VolumeSpec())
+    group.deploy("web", 2)
+    subscribe(group, group[0])
+    expect_silence(group)
+    for laptop in laptops:
+        laptop.suspend()
+    expect_silence(group, 300.0)
+    for host in group.hosts:
+        host.clock.jump(7 * 86400.0)
+    expect(group, *(OFFLINE.format(laptop.name) for laptop in laptops))
+    laptops[0].resume()
+    expect(group, *(BACK.format(laptop.name) for laptop in laptops))
+
+
+def test_beginning_of_the_full_guarantee_is_announced_once() -> None:
+    group = start_group(2)
+    group.deploy("wiki", 1, volume=VolumeSpec())
+    subscribe(group, group[0])
+    expect_silence(group)
+    group.join(WITH_EGRESS)
+    expect(group, "Notice: wiki now has the full guarantee")
+    assert "two of these computers must be on: n0, n1, n2" in group[0].alerts.delivered[-1].effect.text
+    subscribe(group, group[1], f"{URL}-later")
+    expect_silence(group)
+    assert not list_titles(group, f"{URL}-later")
+
+
 def test_sleeping_laptop_alerts_only_if_a_service_is_at_risk() -> None:
     group = start_group(4)
     laptop = group[3]

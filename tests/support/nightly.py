@@ -93,6 +93,7 @@ PARTS = {
     ),
     "dashboard": (
         "tests/cluster/test_dashboard_actions.py",
+        "tests/cluster/test_dashboard_laptops.py",
         "tests/cluster/test_dashboard_one_node.py",
         "tests/cluster/test_dashboard_snapshots.py",
     ),

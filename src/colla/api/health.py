@@ -10,7 +10,9 @@ from colla.api.services import FaultToleranceInfo
 from colla.model.findings import Finding, Fix
 from colla.model.service_state import ServiceState
 
-SafetyLevel = Literal["safe", "partly_safe", "unconfirmed", "no_spare", "changing", "down", "inactive"]
+SafetyLevel = Literal[
+    "safe", "basic", "partly_safe", "unconfirmed", "no_spare", "changing", "down", "inactive"
+]
 UNSPECIFIC_CODES = ("no_spare", "spare_unconfirmed")
 """The codes of causes that say no more than the summary of a service's fault tolerance."""
 
@@ -21,6 +23,7 @@ class ServiceSafety(msgspec.Struct, frozen=True):
     Attributes:
         level: A `safe` service would survive the failure of any one node with all its data. A `partly_safe`
             one would survive too, but may lose its latest writes, or needs a whole site or a public relay.
+            A `basic` one is as safe as fewer than three nodes that are usually on can make it.
             One with `no_spare` would stop, and for an `unconfirmed` one that is not known. The others do not
             serve: one that is `changing` is starting, restarting, updating, moving or restoring.
         text: The same as a short phrase, such as `No spare`.
@@ -59,6 +62,7 @@ class HealthResponse(msgspec.Struct, frozen=True):
         fault_tolerance: The details for each running service, with the forecasts for each node and site.
         dependencies: What else the failure of a node or a site would stop.
         dismissed: The warnings that are left out of `causes`, because a member has accepted their risk.
+        guarantees: What the services are promised. These findings need no attention.
     """
 
     causes: tuple[Finding, ...] = ()
@@ -66,3 +70,4 @@ class HealthResponse(msgspec.Struct, frozen=True):
     fault_tolerance: tuple[FaultToleranceInfo, ...] = ()
     dependencies: tuple[NodeDependency, ...] = ()
     dismissed: tuple[Finding, ...] = ()
+    guarantees: tuple[Finding, ...] = ()

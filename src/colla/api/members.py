@@ -57,6 +57,8 @@ class NodeSummary(msgspec.Struct, frozen=True):
         allows_administrator_exec: Whether administrators may do that in the services of others.
         recovered_by: The administrator who added it while its member had no node to confirm that, or empty.
         site: Its failure domain, or empty if it is unknown.
+        usually_on: Whether it counts as a computer that is on day and night.
+        is_answer_overridden: Whether its real uptime has decided that against its owner's answer.
     """
 
     node: str
@@ -85,6 +87,8 @@ class NodeSummary(msgspec.Struct, frozen=True):
     allows_administrator_exec: bool = False
     recovered_by: str = ""
     site: str = ""
+    usually_on: bool = True
+    is_answer_overridden: bool = False
 
 
 class GroupStatusResponse(msgspec.Struct, frozen=True):

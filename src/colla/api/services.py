@@ -281,6 +281,8 @@ class FaultToleranceInfo(msgspec.Struct, frozen=True):
     """The forecast for the failure of each whole site, by its name. `outcome` covers only single nodes."""
     cause: Finding | None = None
     """Why it has no spare and what to do, unless it survives."""
+    guarantee: Finding | None = None
+    """What its volume is promised, if at most three of the nodes that may store it are usually on."""
 
 
 class LogsQuery(msgspec.Struct, frozen=True):

@@ -50,6 +50,8 @@ async def note_fault_tolerance(context: CommandContext, client: Client, service:
         for finding in report.findings
         if report.outcome != "stops" or finding.code != "guarantee_pending"
     ]
+    if report.guarantee is not None and report.outcome == "survives":
+        findings.append(report.guarantee)
     context.out.note(f"{describe_tolerance(report.summary, cause, findings)} {later}".strip())
 
 

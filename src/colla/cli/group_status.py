@@ -146,6 +146,8 @@ def _show_status(context: CommandContext, report: GroupStatusResponse, health: H
         # The causes below explain the services that are down.
         if safety.state.message and safety.state.phase != "down":
             out.note(safety.state.describe(safety.service))
+    for guarantee in health.guarantees:
+        out.note(str(guarantee))
     for cause in health.causes:
         # Every group starts with one node, so that is nothing to warn about.
         is_expected = cause.status == "waiting" or cause.code == "single_node"

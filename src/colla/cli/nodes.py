@@ -34,6 +34,7 @@ NODE_COLUMNS = (
     "PATH",
     "VERSION",
     "SITE",
+    "USUALLY ON",
 )
 
 
@@ -78,6 +79,7 @@ def _format_node_row(node: NodeSummary) -> tuple[str, ...]:
     name = f"{node.name} (this node)" if node.me else node.name
     agents = "all" if len(node.agents) == len(ALL_AGENTS) else format_list(node.agents)
     connection = f"{node.path} by {node.forwarder}" if node.forwarder else node.path
+    usually_on = "yes" if node.usually_on else "no"
     if node.rtt_ms:
         connection = f"{connection} {node.rtt_ms:.0f} ms".strip()
     return (
@@ -93,6 +95,7 @@ def _format_node_row(node: NodeSummary) -> tuple[str, ...]:
         connection or "–",
         node.version or "–",
         node.site or "–",
+        f"{usually_on} (by its uptime)" if node.is_answer_overridden else usually_on,
     )
 
 

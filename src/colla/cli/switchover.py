@@ -67,6 +67,7 @@ async def move_service(
                 where = _describe_location(await _wait_until_running(client, name))
                 raise CollaError(error.code, f"{error.message} {where}", error.hint) from None
         report = await client.get_service(name)
+        stable = [listed.name for listed in await client.list_nodes() if listed.usually_on]
     context.out.print_result(
         report, f"Moved {moved.service} to {moved.node} in {format_duration(moved.duration_s)}."
     )
@@ -74,6 +75,11 @@ async def move_service(
         context.out.note(
             f"It will return to its preferred node, {report.preferred_node}. To prevent that, run "
             f"`colla service set {report.name} --prefer none`."
+        )
+    elif report.specification.volume and not report.preferred_node and stable and moved.node not in stable:
+        context.out.note(
+            f"{moved.node} is often off, so {report.name} will return to a computer that is usually on and "
+            f"can run it. To prevent that, run `colla service set {report.name} --prefer {moved.node}`."
         )
 
 

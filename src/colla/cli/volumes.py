@@ -117,7 +117,8 @@ async def inspect_volume(
         )
     if report.error:
         out.warn(report.error)
-    out.warn(*report.findings)
+    for finding in report.findings:
+        (out.note if finding.status == "ok" else out.warn)(str(finding))
 
 
 def _format_replica_status(report: VolumeStatusResponse, volume_replica: VolumeReplicaInfo) -> str:

@@ -362,6 +362,8 @@ class VolumeStatus(msgspec.Struct, frozen=True):
         single_disk_warning: Says that new writes are acknowledged from one disk, or is "" if they are not.
         silent_nodes: The nodes that may have the volume or vote on it, but are offline or did not respond.
         catch_up: The standby that will end `blocker` by catching up, as long as it advances.
+        stable_nodes: The nodes, online or not, that are usually on and store the volume or could.
+        laptop_copies: The standbys that are often off, and whose copies were current within the last week.
     """
 
     service: ServiceId
@@ -377,6 +379,18 @@ class VolumeStatus(msgspec.Struct, frozen=True):
     single_disk_warning: str = ""
     silent_nodes: tuple[NodeId, ...] = ()
     catch_up: CatchUp | None = None
+    stable_nodes: tuple[NodeId, ...] = ()
+    laptop_copies: tuple[NodeId, ...] = ()
+
+    @property
+    def voters(self) -> tuple[NodeId, ...]:
+        """The nodes that store the volume and vote."""
+        return tuple(replica.node for replica in self.replicas if replica.role == "voter")
+
+    @property
+    def has_full_guarantee(self) -> bool:
+        """Whether every acknowledged write is on a quorum, and on at least two disks."""
+        return self.consistency == "consistent" and self.min_replicas > 1
 
     @property
     def trouble(self) -> str:

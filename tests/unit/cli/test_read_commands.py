@@ -37,7 +37,7 @@ def test_members_in_a_pipe(colla: RunColla, node: Any) -> None:
 def test_node_ls_in_all_output_modes(colla: RunColla, node: Any) -> None:
     lines = colla("node", "ls").stdout.splitlines()
     assert [line.split("\t")[0] for line in lines] == ["nas (this node)", "vps", "old"]
-    assert lines[1].split("\t")[-3] == "direct 12 ms" and lines[2].split("\t")[2] == "offline"
+    assert lines[1].split("\t")[-4] == "direct 12 ms" and lines[2].split("\t")[2] == "offline"
     shown = colla("node", "ls", terminal=True).stdout
     assert "NODE" in shown and "\x1b[" in shown
     assert [listed["name"] for listed in json.loads(colla("node", "ls", "--json").stdout)] == [

@@ -27,6 +27,7 @@ from colla.core.members.access_tokens import AccessTokens
 from colla.core.services.discovery import UserAgent
 from colla.core.services.outages import has_majority
 from colla.core.services.ownership_watch import OwnershipWatch
+from colla.core.volumes.mode_switch import describe_full_guarantee, is_automatic
 from colla.model.availability import CLOCK_SKEW_MS
 from colla.model.domains import GroupDomain
 from colla.model.ids import MemberId, NodeId, ServiceId
@@ -196,6 +197,7 @@ class ConditionEvaluator:
             node.id
             for node in context.membership.nodes()
             if (entry := presence.entry(node.id)) is None or entry.announcement.stable
+            if not context.is_often_off(node.id)
         ]
         sees_half = context.me in usual and 2 * sum(map(presence.is_present, usual)) >= len(usual)
         return not (sees_half or has_majority(context))
@@ -252,11 +254,17 @@ class ConditionEvaluator:
         is_assessed = bool(risk.tolerance) and state.is_serving
         hold_s = config.slow_hold_s if risk.tolerance == "unverified" else config.hold_s
         is_covered = risk.tolerance == "intolerant" and self._is_due_to_departure(risk)
+        is_covered = is_covered or risk.tolerance == "spare_asleep"
         is_intolerant = risk.tolerance != "tolerant" if is_assessed and not is_covered else None
         yield make("tolerance", is_intolerant, hold_s, risk.cause or f"{risk.summary} {advice}")
         if service.volume_replicas:
             is_full = bool(risk.volume_warning) if is_assessed else None
             yield make("volume", is_full, config.hold_s, risk.volume_warning)
+        if service.volume_replicas and is_automatic(service):
+            volume = risk.volume
+            has_begun = volume.has_full_guarantee if volume and volume.primary else None
+            terms = describe_full_guarantee(self._context, volume.voters if volume else ())
+            yield make("guarantee", has_begun, config.hold_s, f"{terms}.")
         if service.volume_replicas > 1 and not (is_assessed and risk.single_disk_warning is None):
             is_single = bool(risk.single_disk_warning) if is_assessed else None
             text = f"No standby is current, so {risk.single_disk_warning}. {advice}"
@@ -271,7 +279,7 @@ class ConditionEvaluator:
         assessed = [
             (service, risk)
             for service, risk in risks
-            if risk.tolerance in ("tolerant", "intolerant") and risk.is_serving
+            if risk.tolerance in ("tolerant", "intolerant", "spare_asleep") and risk.is_serving
         ]
         # Whoever was told of the failure must be told of its end.
         everyone = tuple(member.id for member in context.membership.members())

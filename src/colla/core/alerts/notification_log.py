@@ -35,6 +35,7 @@ TITLES = {
     "down": ("{} is down", "{} is up again"),
     "offline": ("{} is offline", "{} is back or no longer needed"),
     "tolerance": ("{} no longer tolerates a node failure", "{} tolerates a node failure again"),
+    "guarantee": ("{} now has the full guarantee", "{} does not have the full guarantee"),
     "volume": ("The volume of {} is filling up", "The volume of {} has enough space again"),
     "redundancy": ("The writes of {} are on only one disk", "The writes of {} are on two disks again"),
     "disk": ("The disk of {} is filling up", "The disk of {} has enough space again"),
@@ -50,7 +51,11 @@ TITLES = {
     "upgrade": ("An upgrade to {} is available", "The upgrade to {} is no longer pending"),
 }
 """Cause -> the titles of the firing and the resolved alert. Entries with other causes are left alone."""
-SHARED_CAUSES = ("down", "offline", "tolerance", "redundancy")
+CHANGE_CAUSES = ("tolerance", "guarantee")
+"""The alerts that are sent only if the subscription has seen the opposite state before."""
+NOTICE_CAUSES = ("guarantee",)
+"""The alerts that are sent once and never resolved."""
+SHARED_CAUSES = ("guarantee", "down", "offline", "tolerance", "redundancy")
 """The alerts whose text can be about several services."""
 
 AlertKey = Annotated[bytes, Meta(min_length=ALERT_KEY_BYTES, max_length=ALERT_KEY_BYTES)]
@@ -62,7 +67,8 @@ class NotificationEntry(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         service: The service that it concerns, or empty.
         state: `ended` is like `ok`, but its subject is no longer watched instead of repaired. `exempt`
-            marks a service that has never tolerated a failure, and so cannot cease to.
+            marks a service that has never tolerated a failure, and so cannot cease to. It also marks a
+            notice that needs no further message.
         at_ms: When the message was sent, as Unix time in milliseconds, and later than the previous entry.
         node: The sender.
         queued_ms: Since when (Unix time) a message has been due to follow this entry, or 0. That message
@@ -83,6 +89,17 @@ class NotificationEntry(msgspec.Struct, frozen=True, array_like=True):
         return self.state == "firing"
 
     @property
+    def is_notice(self) -> bool:
+        return self.cause in NOTICE_CAUSES and self.state == "exempt"
+
+    @property
+    def heading(self) -> str:
+        """The word that begins a message about this state."""
+        if self.is_notice:
+            return "Notice"
+        return "Alert" if self.is_firing else "Resolved"
+
+    @property
     def is_queued(self) -> bool:
         return bool(self.queued_ms) and self.cause in TITLES
 
@@ -92,7 +109,7 @@ class NotificationEntry(msgspec.Struct, frozen=True, array_like=True):
         firing, resolved = TITLES.get(self.cause, ("{} has a problem", "{} no longer has a problem"))
         if self.state == "ended":
             return f'"{firing.format(self.label)}" no longer applies'
-        return (firing if self.is_firing else resolved).format(self.label)
+        return (firing if self.is_firing or self.is_notice else resolved).format(self.label)
 
 
 NotificationEntries = Annotated[tuple[NotificationEntry, ...], Meta(max_length=ENTRIES_MAX)]
@@ -129,7 +146,7 @@ def trim_entries(
 
     def rank(entry: NotificationEntry) -> tuple[bool, bool, int, bytes]:
         is_open = entry.is_firing or entry.is_queued
-        return is_open, entry.cause == "tolerance" and not is_removed(entry.service), entry.at_ms, entry.key
+        return is_open, entry.cause in CHANGE_CAUSES and not is_removed(entry.service), entry.at_ms, entry.key
 
     return tuple(sorted(entries, key=rank, reverse=True)[:ENTRIES_MAX])
 
@@ -137,7 +154,7 @@ def trim_entries(
 def format_message(group: str, sender: str, changes: Sequence[AlertChange]) -> tuple[str, str]:
     """Return the title and the plain text of one message about all `changes`, of which there is at least one.
 
-    Each change is one paragraph that starts with `Alert:` or `Resolved:`. A cause that several of them share
+    Each change is one paragraph that starts with its `heading`. A cause that several of them share
     is explained once.
     """
     changes = sorted(changes, key=lambda change: not change.entry.is_firing)
@@ -150,6 +167,6 @@ def format_message(group: str, sender: str, changes: Sequence[AlertChange]) -> t
         said.append(text)
         body = text if text.startswith(entry.title) else f"{entry.title}. {text}"
         body = f"{entry.title}." if is_repeated else body.rstrip()
-        lines.append(escape_controls(f"{'Alert' if entry.is_firing else 'Resolved'}: {body}"))
-    title = f"[{group}] {'' if first.is_firing else 'Resolved: '}{first.title}{more}"
+        lines.append(escape_controls(f"{entry.heading}: {body}"))
+    title = f"[{group}] {'' if first.is_firing or first.is_notice else 'Resolved: '}{first.title}{more}"
     return title, "\n\n".join([*lines, f"Sent by {sender}."])

@@ -356,7 +356,7 @@ class AlertNotifier:
         }
         relevant = {key: self._silence(subscription, condition) for key, condition in (own | others).items()}
         existing = {condition.key for condition in conditions}
-        self._note_tolerance(subscription, list(relevant.values()), now)
+        self._note_initial_states(subscription, list(relevant.values()), now)
         self._queue_forgotten(subscription, now)
         log = self.read_log(subscription)
         before = state.progress
@@ -452,23 +452,25 @@ class AlertNotifier:
                 not entry.service or catalog.service(entry.service) or catalog.is_removed(entry.service)
             )
             return is_firing if is_known else None
-        if condition.cause == "tolerance" and (entry is None or entry.state == "exempt"):
+        if condition.cause in logs.CHANGE_CAUSES and (entry is None or entry.state == "exempt"):
             return False
         return None if condition.is_failing is None else condition.is_failing != is_firing
 
-    def _note_tolerance(
+    def _note_initial_states(
         self, subscription: AlertSubscription, conditions: Sequence[AlertCondition], now: Instant
     ) -> None:
-        """Log which services have tolerated a failure, because only those can cause that alert."""
+        """Log which of the `CHANGE_CAUSES` have been absent, because only those can cause an alert."""
         log = self.read_log(subscription)
         for condition in conditions:
-            if condition.cause != "tolerance" or condition.is_failing is None:
+            if condition.cause not in logs.CHANGE_CAUSES or condition.is_failing is None:
                 continue
             entry = log.get(condition.key)
-            is_tolerant = not condition.is_failing or (
-                entry is None and self._conditions.may_have_been_tolerant(condition.service, now)
+            was_absent = not condition.is_failing or (
+                entry is None
+                and condition.cause == "tolerance"
+                and self._conditions.may_have_been_tolerant(condition.service, now)
             )
-            at_ms = logs.TOLERANT_MS if is_tolerant else logs.EXEMPT_MS
+            at_ms = logs.TOLERANT_MS if was_absent else logs.EXEMPT_MS
             if entry is None or entry.at_ms < at_ms:
                 label = logs.clip_label(condition.label)
                 node = NodeId(b"")
@@ -477,7 +479,7 @@ class AlertNotifier:
                     condition.cause,
                     condition.service,
                     label,
-                    "ok" if is_tolerant else "exempt",
+                    "ok" if was_absent else "exempt",
                     at_ms,
                     node,
                 )
@@ -502,7 +504,8 @@ class AlertNotifier:
         sentences = [condition.text if condition and condition.is_failing else _suggest_details(entry)]
         if (minutes := (now.wall_ms - entry.queued_ms) // 60_000) > 1:
             sentences.append(f"This message was due {minutes} minutes ago, but could not be delivered.")
-        return AlertChange(replace(self._follow(entry, now), state="firing"), " ".join(sentences).strip())
+        state = "exempt" if entry.cause in logs.NOTICE_CAUSES else "firing"
+        return AlertChange(replace(self._follow(entry, now), state=state), " ".join(sentences).strip())
 
     def _make_resolution(
         self, entry: NotificationEntry, condition: AlertCondition | None, exists: bool, now: Instant

@@ -64,6 +64,8 @@ class LocalNodeState:
         """Whether it is leaving and has only `hand_over_s` for that."""
         self.upgrading = False
         """Whether the node claims or holds the upgrade lock (see `presence/upgrade_lock.py`)."""
+        self.known_laptops: tuple[NodeId, ...] = ()
+        """The nodes that were often off when this node last heard of them."""
         self.stable = True
         """Whether this node is online nearly all the time (see `presence/last_seen.py`)."""
         self.chosen_site = ""
@@ -292,6 +294,15 @@ class Context:
         """Return whether the node has announced that it is usually on."""
         entry = self.presence.entry(node)
         return entry is not None and entry.announcement.stable
+
+    def is_often_off(self, node: NodeId) -> bool:
+        """Return whether the node's absence is expected, even if it has been off since this node started."""
+        entry = self.presence.entry(node)
+        if entry is None:
+            return node in self.own.known_laptops
+        contribution = entry.announcement.contribution
+        # A node that does not vote never announces that it is stable.
+        return not (entry.announcement.stable if contribution.is_voting else contribution.is_usually_on)
 
     def site_of(self, node: NodeId) -> str:
         """Return the site that the node last announced, or "" if it has announced none."""

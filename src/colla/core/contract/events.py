@@ -560,7 +560,8 @@ class ServiceRisk(msgspec.Struct, frozen=True):
     """What a survey found out about one active service.
 
     Attributes:
-        tolerance: The result of `classify_tolerance`, or "" if the service could not be assessed.
+        tolerance: The result of `classify_tolerance`, or "" if the service could not be assessed. It is
+            `spare_asleep` instead of `intolerant` if `is_spare_asleep` holds.
         summary: The same as a sentence.
         volume: The status of its volume, if it has one.
         volume_warning: A sentence that says that its volume is nearly full, or "".

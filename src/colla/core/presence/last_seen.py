@@ -30,6 +30,7 @@ from colla.model.ids import NodeId
 
 LAST_SEEN_ENTRY = "presence/seen"
 UPTIME_ENTRY = "presence/hours"
+LAPTOPS_ENTRY = "presence/laptops"
 GAPS_MAX = 256
 PHASE_TEXTS = {
     PresencePhase.SUSPECTED: "is suspected to be offline",
@@ -40,6 +41,13 @@ PHASE_TEXTS = {
 
 class LastSeenDue(Timer, frozen=True):
     """Timer to persist the last-seen times of the online nodes."""
+
+
+def _load_laptops(durable: DurableState) -> tuple[NodeId, ...]:
+    try:
+        return msgspec.msgpack.decode(durable.local_entries.get(LAPTOPS_ENTRY, b""), type=tuple[NodeId, ...])
+    except DECODE_ERRORS:
+        return ()
 
 
 class GroupAgent:
@@ -54,6 +62,7 @@ class GroupAgent:
         self._context = context
         self.last_seen = LastSeen(context.outbox, context.durable)
         self.uptime = UptimeTracker(context.config, context.durable)
+        context.own.known_laptops = _load_laptops(context.durable)
 
     def start(self, now: Instant) -> None:
         """Start the timer that periodically persists the last-seen times."""
@@ -110,7 +119,12 @@ class GroupAgent:
         me = self._context.me
         members = [info.id for info in self._context.membership.nodes()]
         self.uptime.advance(now)
-        self.last_seen.record([node for node in nodes if node != me], members, now, self.uptime.to_write(now))
+        writes = [self.uptime.to_write(now)]
+        laptops = tuple(filter(self._context.is_often_off, members))
+        if laptops != self._context.own.known_laptops:
+            self._context.own.known_laptops = laptops
+            writes.append(StoreLocalEntry(LAPTOPS_ENTRY, msgspec.msgpack.encode(laptops)))
+        self.last_seen.record([node for node in nodes if node != me], members, now, *writes)
 
     def _schedule(self, now: Instant) -> None:
         self._context.outbox.wake_in(self._context.config.presence.seen_interval_s, LastSeenDue(), now)

@@ -344,7 +344,8 @@ def list_missed_nodes(
     )
     lacks_voters = blocker in ("data", "quorum", "disks") or (not blocker and volume and volume.blocker)
     if lacks_voters and (missing := tuple(node for node in offline if node in voters)):
-        return missing
+        unexpected = tuple(node for node in missing if not context.is_often_off(node))
+        return unexpected if unexpected and blocker == "data" else missing
     if blocker == "data" and service.volume_replicas == 1:
         return ()
     if not blocker and any(
@@ -365,6 +366,22 @@ def list_missed_nodes(
     ]
     stable = [node for node in fit if (entry := presence.entry(node)) is None or entry.announcement.stable]
     return tuple(stable if stable or blocker in ("quorum", "disks") else fit)
+
+
+def is_spare_asleep(context: Context, observed: GroupObservation, service: Service, blocker: str) -> bool:
+    """Return whether a running service lacks a spare only because laptops are off, which is no fault.
+
+    That is never so for a volume that needs a quorum, or whose other copies are missing or a week old.
+    """
+    missed = list_missed_nodes(context, observed, service, blocker) if blocker in NODE_BLOCKERS else ()
+    if not missed or not all(map(context.is_often_off, missed)):
+        return False
+    volume = observed.volumes.get(service.id)
+    if volume is None:
+        return not service.volume_replicas
+    return not volume.voter_sets and (
+        blocker != "data" or any(node in missed for node in volume.laptop_copies)
+    )
 
 
 def is_current_replica(volume: VolumeStatus, replica: VolumeReplicaStatus) -> bool:

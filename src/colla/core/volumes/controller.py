@@ -1416,6 +1416,7 @@ class VolumeSubsystem:
             is_storing = controller.voter.replicating and not controller.disk_stall
             answer = replace(answer, is_storing=is_storing)
             answer = replace(answer, former_replicas=controller.voter.state.former_replicas)
+            answer = replace(answer, laptop_copies=controller.voter.list_recent_laptop_copies(now))
         if controller is not None and (primary_state := controller.primary_state) is not None:
             confirmed = VolumePosition(primary_state.ballot, max(0, primary_state.confirmed))
             closed = controller.gate.find_blocker(now.boot_s)

@@ -389,3 +389,5 @@ class VolumeStatusReply(PeerMessage, frozen=True, tag="vst!"):
     """The nodes that the sender has seen in `available` configurations."""
     catch_up: CatchUp | None = None
     """The standby that the sender, as the primary, waits for before it acknowledges writes."""
+    laptop_copies: Annotated[tuple[_Node, ...], Meta(max_length=LISTED_MAX)] = ()
+    """The nodes that are often off, and whose copies the sender has seen current within the last week."""

@@ -40,6 +40,15 @@ def format_node_names(context: Context, nodes: Iterable[NodeId]) -> str:
     return ", ".join(names[:NAMED_MAX]) + (", …" if len(names) > NAMED_MAX else "")
 
 
+def describe_full_guarantee(context: Context, voters: Sequence[NodeId]) -> str:
+    """Return what `consistent` mode with two disks gives and needs, as sentences without the last period."""
+    needed = "two" if len(voters) <= CONSISTENT_VOTERS_MIN else "a majority"
+    return (
+        f"No saved write is lost if one computer fails. In return, {needed} of these computers must be on: "
+        f"{format_node_names(context, voters)}"
+    )
+
+
 def is_automatic(service: Service) -> bool:
     """Return whether the volume began in `available` mode without its owner having chosen a mode."""
     return service.consistency == "available" and service.consistency_source == "default"
@@ -145,12 +154,15 @@ class ModeSwitch:
         self.blocker = why
         return False
 
-    def _describe_completion(self, service: Service) -> str:
+    def _describe_completion(self, service: Service, configuration: VolumeConfiguration) -> str:
         context = self._context
         text = (
             "the volume is now in consistent mode, which every allowed node that has stored it has "
             "acknowledged. Their responses wait until a quorum has stored the writes"
         )
+        if configuration.required_disks > 1:
+            terms = describe_full_guarantee(context, configuration.voter_set.voters)
+            text = f"the full guarantee has begun. {terms}"
         skipped = [
             node
             for node in self._holders
@@ -170,7 +182,7 @@ class ModeSwitch:
         every configuration of this primary must have been `consistent`.
         """
         if configuration.switch == "acknowledged":
-            text = self._describe_completion(service)
+            text = self._describe_completion(service, configuration)
             self._context.outbox.notify("volume_consistent", text, service=service.id, node=self._context.me)
             self.blocker = ""
             return "done" if service.consistency == "available" else ""

@@ -366,6 +366,9 @@ class PrimaryState:
         renewal = self._build_renewal(now)
         self._renewed_s = self._voter.primary_seen_s = now.boot_s
         self._voter.primary_reached_s = now.boot_s
+        for node in self._standbys:
+            if self.is_caught_up(node, now):
+                self._voter.record_current_copy(node, now)
         self._voter.record_progress(renewal, now)
         wanted = (*configuration.all_nodes, self._invited, self.successor)
         for node, peer in list(self._peers.items()):

@@ -553,14 +553,15 @@ class VolumeStatusCollector:
         warn = VolumeWarnings(self._context, service)
         is_single_disk = primary_response.is_single_disk and not problem
         single_disk = _describe_single_disk(self._context, primary) if is_single_disk else ""
-        findings = warn.about_single_disk(single_disk) if single_disk else []
+        status = self._add_uptime_facts(service, status, answers)
+        findings = warn.about_single_disk(single_disk, status) if single_disk else []
         if configuration is not None and not problem:
             findings += warn.about_voters(configuration, nodes_with_data)
         for replica in volume_replicas:
             findings += warn.about_halt(self._context.node_name(replica.node), replica.blocker)
         findings += warn.about_size(status.size_bytes / max(1, service.specification.volume.max_size_bytes))
         if configuration is not None and not in_force:
-            findings += warn.about_mode(configuration, primary_response)
+            findings += warn.about_mode(configuration, primary_response, len(status.stable_nodes))
         elif configuration is not None and min_replicas < service.desired_min_replicas:
             findings += warn.about_min_replicas(configuration)
         return msgspec.structs.replace(
@@ -572,6 +573,20 @@ class VolumeStatusCollector:
             min_replicas=min_replicas,
             single_disk_warning=single_disk,
             catch_up=primary_response.catch_up if problem else None,
+        )
+
+    def _add_uptime_facts(
+        self, service: Service, status: VolumeStatus, answers: Mapping[NodeId, VolumeStatusReply]
+    ) -> VolumeStatus:
+        context = self._context
+        holders = [replica.node for replica in status.replicas if replica.role in ("voter", "non_voter")]
+        candidates = placement.online_candidates(context, service)
+        able = dict.fromkeys((*holders, *(candidate.node for candidate in candidates if candidate.willing)))
+        recent = [node for answer in answers.values() for node in answer.laptop_copies]
+        return msgspec.structs.replace(
+            status,
+            stable_nodes=tuple(node for node in able if not context.is_often_off(node)),
+            laptop_copies=tuple(node for node in holders if node in recent and node != status.primary),
         )
 
 
@@ -586,8 +601,14 @@ class VolumeWarnings:
     def _warn(self, code: str, clause: str, *fixes: Fix, hint: str = "") -> list[Finding]:
         return [warn_about_service(self._name, code, f"{self._name}: {clause}.", *fixes, hint=hint)]
 
-    def about_single_disk(self, clause: str) -> list[Finding]:
+    def _note(self, code: str, clause: str) -> list[Finding]:
+        return [Finding("ok", code, f"{self._name}: {clause}.", service=self._name)]
+
+    def about_single_disk(self, clause: str, status: VolumeStatus) -> list[Finding]:
         """Warn that new writes are on one disk. Another node helps only if a second replica is wanted."""
+        has_stable_standby = any(node != status.primary for node in status.stable_nodes)
+        if status.consistency == "available" and status.laptop_copies and not has_stable_standby:
+            return self._note("single_disk", f"{clause}, until a laptop has caught up")
         fix = Fix("scale_volume", value="2") if self._service.volume_replicas < 2 else Fix("invite")
         return self._warn("single_disk", clause, fix)
 
@@ -635,7 +656,9 @@ class VolumeWarnings:
             fix = Fix("show_nodes")
         return self._warn("guarantee_pending", f"{GUARANTEE_NOT_IN_FORCE} It rises to 2 once {when}", fix)
 
-    def about_mode(self, configuration: VolumeConfiguration, primary: VolumeStatusReply) -> list[Finding]:
+    def about_mode(
+        self, configuration: VolumeConfiguration, primary: VolumeStatusReply, stable_count: int
+    ) -> list[Finding]:
         """Say why a volume is not in `consistent` mode, unless its owner chose `available`."""
         if self._service.consistency == "available" and not mode_switch.is_automatic(self._service):
             return []
@@ -654,6 +677,9 @@ class VolumeWarnings:
             action = "show_nodes"
         count = str(placement.CONSISTENT_VOTERS_MIN) if action == "scale_volume" else ""
         text = f"{GUARANTEE_NOT_IN_FORCE} Its volume becomes consistent automatically, but {why}"
+        is_small = stable_count < placement.CONSISTENT_VOTERS_MIN and not configuration.consistent
+        if is_small and mode_switch.is_automatic(self._service):
+            return self._note("guarantee_pending", text)
         return self._warn("guarantee_pending", text, *([Fix(action, value=count)] if action else []))
 
 

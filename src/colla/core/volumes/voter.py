@@ -50,6 +50,10 @@ from colla.model.volume import (
     VolumePosition,
 )
 
+COPY_AGE_S_MAX = 7 * 86400
+"""For this long after it was last current, the copy on a sleeping laptop is no cause for a warning."""
+COPY_AGE_STEP_S = 3600
+"""The precision of that age, which limits the writes to disk."""
 ENTRY_PREFIX = "voter/"
 
 ExclusionPhase = Literal["", "uncompared", "compared"]
@@ -73,6 +77,8 @@ class StoredVoterState(msgspec.Struct, frozen=True, array_like=True):
         unsent_branch: The position of the latest branch that holds such writes.
         exclusion: Set from when this node learns that it is disallowed until it next follows or becomes a
             primary. It is `compared` once a primary or a local branch has all the local writes.
+        laptop_copies: For other nodes that are often off, the Unix time in seconds at which this node last
+            saw that their copy was current.
     """
 
     promised: VolumeBallot = NO_VOLUME_BALLOT
@@ -85,6 +91,7 @@ class StoredVoterState(msgspec.Struct, frozen=True, array_like=True):
     sent_segment: int | None = None
     unsent_branch: VolumePosition = NO_POSITION
     exclusion: ExclusionPhase = ""
+    laptop_copies: dict[NodeId, int] = {}
 
 
 class VolumeVoter:
@@ -323,9 +330,25 @@ class VolumeVoter:
             (*lineage[:-1], ballot_range) if lineage is known else lineage for lineage in self.state.lineages
         )
         self.state = replace(self.state, lineages=lineages)
+        self.record_current_copy(ballot.node, now)
         first = ballot_range.answers and not known[-1].answers
         if at_once or first or now.boot_s - self._stored_s >= self._config.progress_persist_interval_s:
             self.store(self.state, now)
+
+    def record_current_copy(self, node: NodeId, now: Instant) -> None:
+        """Remember that `node` has the latest writes now, if it is a laptop. `record_progress` stores it."""
+        configuration = self.state.configuration
+        if configuration is None or node == self._context.me or not self._context.is_often_off(node):
+            return
+        if abs(now.wall_s - self.state.laptop_copies.get(node, 0)) >= COPY_AGE_STEP_S:
+            times = self.state.laptop_copies | {node: int(now.wall_s)}
+            listed = {holder: at_s for holder, at_s in times.items() if holder in configuration.data_nodes}
+            self.state = replace(self.state, laptop_copies=listed)
+
+    def list_recent_laptop_copies(self, now: Instant) -> tuple[NodeId, ...]:
+        """Return the laptops whose copies this node has seen current within `COPY_AGE_S_MAX`."""
+        times = self.state.laptop_copies
+        return tuple(node for node, at_s in times.items() if abs(now.wall_s - at_s) < COPY_AGE_S_MAX)
 
     def status(self, awake_s: float, now: Instant) -> VoterStatus:
         """Return what this node reports about its copy of the volume in elections and status queries.

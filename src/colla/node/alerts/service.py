@@ -147,9 +147,11 @@ class AlertService:
             if report is None or (service.volume_replicas and volume is None):
                 risks.append(ServiceRisk(service.id, volume=volume, is_serving=is_serving))
                 continue
-            tolerance = classify_tolerance(
+            tolerance: str = classify_tolerance(
                 (forecast.outcome, forecast.blocked_by) for forecast in report.forecasts.values()
             )
+            if report.cause is not None and report.cause.code == "spare_asleep":
+                tolerance = "spare_asleep"
             findings = [finding for finding in report.findings if finding.code in FULLNESS_CODES]
             findings += [finding for finding in shortages if report.service in finding.services]
             fullness = " ".join(map(str, findings))

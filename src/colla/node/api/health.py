@@ -52,6 +52,8 @@ SHARED_TEXTS: Final = {
     "relay_needed": "{} depend on a public relay, and would be interrupted if the relays failed.",
     "single_disk": "{} store new writes on only one disk.",
     "guarantee_pending": "{} may lose the latest writes if a node fails.",
+    "basic_guarantee": "{} have fewer than three computers that are usually on.",
+    "full_guarantee": "{} have the full guarantee.",
     "nodes_often_offline": "{} depend on nodes that are often offline.",
     "replicas_missing": "{} have fewer replicas than they should.",
     "backups_missed": "{} have missed several backups.",
@@ -66,6 +68,9 @@ SAFETY_TEXTS: Final[dict[str, tuple[SafetyLevel, str]]] = {
     "site_needed": ("partly_safe", "Depends on one site"),
     "relay_needed": ("partly_safe", "Depends on a relay"),
     "lossy": ("partly_safe", "May lose its latest writes"),
+    "basic": ("basic", "Has a spare, which may lag"),
+    "spare_asleep": ("basic", "No spare until a laptop wakes"),
+    "copy_asleep": ("basic", "New writes on one disk until a laptop wakes"),
     "unknown": ("unconfirmed", "Spare not confirmed"),
     "stops": ("no_spare", "No spare"),
     "single_disk": ("no_spare", "No spare, and only one disk"),
@@ -153,16 +158,26 @@ async def _assess_health(call: ApiCall[None], dismissals: DismissalFilter) -> He
     causes.sort(key=lambda cause: (URGENCY.index(cause.status), cause.code not in CAUSE_CODES))
     here = core.node_name(core.identity.node)
     return HealthResponse(
-        tuple(_localize(cause, here) for cause in causes),
+        tuple(_localize(cause, here) for cause in causes if cause.status != "ok"),
         tuple(safeties),
         reports,
         list_dependencies(call.node),
         (*group_by_cause(core.context, observed, accepted), *merge_findings(dismissed)),
+        guarantees=tuple(merge_findings(_list_guarantees(reports))),
     )
+
+
+def _list_guarantees(reports: Iterable[FaultToleranceInfo]) -> Iterator[Finding]:
+    """Yield what each service is promised, unless a warning says that it lacks the spare for that."""
+    for report in reports:
+        if report.guarantee and (report.cause is None or report.cause.status != "warning"):
+            yield report.guarantee
 
 
 def is_redundant(finding: Finding, risk: ServiceAtRisk | None) -> bool:
     """Return whether a finding adds nothing to what is shown about the `risk` of its service."""
+    if risk is not None and risk.cause.code == "spare_asleep":
+        return finding.code in DETAIL_CODES  # That cause is not shown.
     # A mere doubt about the spare is shown calmly, so it must not replace a known danger to the data.
     if risk is None or (risk.effect == "unknown" and finding.code == "single_disk"):
         return finding.code in DETAIL_CODES
@@ -178,10 +193,16 @@ def _assess_safety(name: str, state: ServiceState, report: FaultToleranceInfo | 
 def _classify(report: FaultToleranceInfo) -> str:
     """Return the key in `SAFETY_TEXTS` for a running service."""
     codes = [finding.code for finding in report.findings]
+    if report.cause is not None and report.cause.code == "spare_asleep":
+        return "copy_asleep" if "single_disk" in codes else "spare_asleep"
     if report.outcome != "survives":
         return "single_disk" if report.outcome == "stops" and "single_disk" in codes else report.outcome
     if any(forecast.data_loss not in ("", "none") for forecast in report.forecasts.values()):
-        return "lossy"
+        is_basic = report.guarantee is not None and report.guarantee.code == "basic_guarantee"
+        is_flawed = any(
+            finding.status != "ok" and finding.code in SYMPTOM_CODES for finding in report.findings
+        )
+        return "basic" if is_basic and not is_flawed else "lossy"
     if "relay_needed" in codes:
         return "relay_needed"
     return "site_needed" if "site_needed" in codes else "survives"

@@ -50,7 +50,7 @@ from colla.core.services.requests import ModifyService, ServiceWritten, SetDeleg
 from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix, warn_about_service
-from colla.model.ids import MemberId, NodeId
+from colla.model.ids import MemberId, NodeId, ServiceId
 from colla.model.keys import SecretKey
 from colla.model.service_state import list_container_warnings
 from colla.model.text import ELSEWHERE, escape_controls
@@ -126,7 +126,7 @@ async def list_findings(call: ApiCall[None], services: tuple[ServiceInfo, ...]) 
         *secret_rotation_warnings(core),
         *list_name_conflicts(core),
         *(finding for schedule in node.backups.list_schedules() for finding in schedule.findings),
-        *_list_service_warnings(services, alone=len(core.membership.nodes()) == 1),
+        *_list_service_warnings(core, services),
         *list_network_warnings(node),
         *(node.gateway.lan_gateway.list_findings() if node.gateway.lan_gateway else ()),
         *node.https.list_warnings(),
@@ -197,12 +197,21 @@ def _check_ownership_and_writes(core: Core) -> list[Finding]:
     return warnings
 
 
-def _list_service_warnings(services: tuple[ServiceInfo, ...], *, alone: bool) -> list[Finding]:
+def _count_expected_replicas(core: Core, service: ServiceInfo) -> int:
+    """Return how many replicas should be ready, apart from those that only a sleeping laptop could run."""
+    if len(core.membership.nodes()) == 1:
+        return 1
+    asleep = sum(map(core.context.is_often_off, core.presence.absent()))
+    awake = len(core.context.executors_for(ServiceId(bytes.fromhex(service.id))))
+    return min(service.desired_replicas, max(1, awake, service.desired_replicas - asleep))
+
+
+def _list_service_warnings(core: Core, services: tuple[ServiceInfo, ...]) -> list[Finding]:
     warnings = []
     for service in services:
         name = service.name
         running = len(service.locations)
-        wanted = 1 if alone else service.desired_replicas
+        wanted = _count_expected_replicas(core, service)
         if service.active and service.secrets_missing:
             fix = Fix("set_secrets", value=" ".join(service.secrets_missing))
             warnings.append(
@@ -263,6 +272,7 @@ def _describe_node(node: NodeComponents, info: NodeInfo) -> NodeSummary:
     phase = entry.phase if entry is not None else PresencePhase.OFFLINE
     recoverer = core.membership.roster.recovered_by(info.id)
     since_s = boot_to_unix_s(entry.since_s) if entry is not None else 0.0
+    usually_on = not core.context.is_often_off(info.id)
     return NodeSummary(
         node=info.id.hex(),
         name=info.name,
@@ -282,6 +292,8 @@ def _describe_node(node: NodeComponents, info: NodeInfo) -> NodeSummary:
         disk_bytes=contribution.disk_bytes,
         labels={key: value for key, value in contribution.labels if not key.startswith("colla.")},
         site=contribution.site,
+        usually_on=usually_on,
+        is_answer_overridden=entry is not None and usually_on != contribution.is_usually_on,
         path=_describe_path(path),
         forwarder=core.node_name(path.forwarder) if path is not None and path.forwarder else "",
         rtt_ms=float(path.rtt_ms) if path is not None else 0.0,

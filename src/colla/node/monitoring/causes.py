@@ -21,6 +21,7 @@ from colla.core.services.fault_tolerance import (
     NODE_BLOCKERS,
     GroupObservation,
     find_refusal,
+    is_spare_asleep,
     list_missed_nodes,
 )
 from colla.core.volumes.placement import CONSISTENT_VOTERS_MIN, describe_candidate
@@ -29,7 +30,7 @@ from colla.model.findings import Finding, FindingStatus, Fix
 from colla.model.ids import NodeId, ServiceId
 from colla.model.runtimes import explain_runtime_search, find_missing_runtimes, format_missing_runtimes
 from colla.model.service import Service
-from colla.node.monitoring.connectivity import choose_cause, describe_silence, format_names
+from colla.node.monitoring.connectivity import NAMED_MAX, choose_cause, describe_silence, format_names
 
 RiskCode = Literal[
     "computer_offline",
@@ -38,6 +39,8 @@ RiskCode = Literal[
     "addresses_invalid",
     "nodes_offline",
     "site_offline",
+    "spare_asleep",
+    "copy_outdated",
     "single_node",
     "few_nodes",
     "few_volume_replicas",
@@ -57,6 +60,8 @@ EFFECTS: Final[dict[RiskEffect, tuple[FindingStatus, str, str]]] = {
     "unknown": ("warning", "may have no spare", "may have no spare"),
 }
 """The status of each effect and its wording for one and for several services, most urgent first."""
+CALM_STATUSES: Final[dict[RiskCode, FindingStatus]] = {"spare_unconfirmed": "waiting", "spare_asleep": "ok"}
+"""The causes that end by themselves."""
 REFUSAL_FIXES: Final[dict[str, tuple[str, Fix]]] = {
     "paused": ("is paused", Fix("resume_node")),
     "no_egress": ("does not allow Internet access", Fix("allow_egress")),
@@ -143,7 +148,17 @@ def _find_obstacle(
     nodes = context.membership.nodes()
     if len(nodes) == 1:
         return RiskCause("single_node", "This group has only one node", fixes=(Fix("invite"),))
+    if is_spare_asleep(context, observed, service, blocker):
+        return RiskCause("spare_asleep", "Laptops are off or asleep")
     if blocker and (offline := list_missed_nodes(context, observed, service, blocker)):
+        volume = observed.volumes.get(service.id)
+        if (
+            blocker == "data"
+            and volume
+            and not volume.laptop_copies
+            and all(map(context.is_often_off, offline))
+        ):
+            return RiskCause("copy_outdated", offline=offline)
         return RiskCause("nodes_offline", offline=offline)
     if blocker in ("unverified", "unprepared"):
         clause = "No other node has confirmed yet that it could take over"
@@ -223,9 +238,14 @@ def group_by_cause(
     for cause, affected in groups.items():
         offline = dict.fromkeys(node for risk in affected for node in risk.cause.offline)
         is_down = affected[0].effect == "down"
-        findings.append(
-            _describe(_describe_offline(context, observed, offline, is_down) if offline else cause, affected)
-        )
+        worded = cause
+        if cause.code == "copy_outdated":
+            names = " or ".join(sorted(map(context.node_name, offline))[:NAMED_MAX])
+            clause = "No second computer has a copy from the last seven days"
+            worded = replace(cause, clause=clause, hint=f"Switch on {names} until it has caught up.")
+        elif offline:
+            worded = _describe_offline(context, observed, offline, is_down)
+        findings.append(_describe(worded, affected))
     return findings
 
 
@@ -254,7 +274,7 @@ def _describe(cause: RiskCause, affected: Sequence[ServiceAtRisk]) -> Finding:
     conjunction = "each because" if len(affected) > 1 else "because"
     because = f", {conjunction} {cause.reason}" if cause.reason else ""
     text = f"{cause.clause}, so {effects}." if cause.clause else f"{effects}{because}."
-    status = "waiting" if cause.code == "spare_unconfirmed" else EFFECTS[affected[0].effect][0]
+    status = CALM_STATUSES.get(cause.code, EFFECTS[affected[0].effect][0])
     names = [risk.name for risk in affected]
     subject = (cause.clause and affected[0].dependency) or names[0]
     fixes = tuple(fix if fix.node else replace(fix, service=subject) for fix in cause.fixes)

@@ -225,11 +225,13 @@ def describe_silence(
 
 
 def explain_isolation(core: Core, links: Links) -> Finding | None:
-    """Return why no other node answers, or None if one does or the group has no other."""
+    """Return why no other node answers, or None if one does or all others may simply be asleep."""
     absent = core.presence.absent()
     if core.context.online_peers() or not absent:
         return None
     cause = choose_cause(diagnose_offline_nodes(core, links).values())
+    if cause in ("nodes_offline", "addresses_invalid") and all(map(core.context.is_often_off, absent)):
+        return None
     names = sorted(map(core.node_name, absent))
     clause, hint = describe_silence(cause, names, links.describe_network().relay_failures)
     return Finding("warning", cause, f"{clause}.", hint)

@@ -41,6 +41,7 @@ from colla.model.volume import VolumeStatus
 from colla.node.links import Links
 from colla.node.monitoring.causes import find_risk, group_by_cause
 from colla.node.monitoring.connectivity import describe_relayed_links, diagnose_offline_nodes
+from colla.node.monitoring.guarantees import describe_guarantee
 from colla.node.monitoring.standbys import describe_standbys, list_standbys, list_volume_nodes
 from colla.node.replicas.rpc import ReplicaRpc
 from colla.node.runner import CoreClient, now
@@ -116,7 +117,7 @@ async def describe_fault_tolerance(
         for forecast in forecast_failure(core.context, observed, node):
             by_service.setdefault(forecast.service, {})[node] = forecast
         await asyncio.sleep(0)  # A large group must not stall the node.
-    fragile = forecast_without_unstable_nodes(core.context, observed)
+    fragile = _find_unexpected_dependence(core, observed)
     services = [service for service in core.catalog.services() if service.id in by_service]
     reports = await run_all(
         *(
@@ -140,6 +141,15 @@ async def describe_fault_tolerance(
         replace(report, findings=(*report.findings, *relay_warnings.get(report.service, ())))
         for report in sorted(completed, key=lambda report: report.service)
     )
+
+
+def _find_unexpected_dependence(core: Core, observed: GroupObservation) -> dict[ServiceId, Blocker]:
+    """Return the services that need laptops, except where the group has nothing else and one is enough."""
+    fragile = forecast_without_unstable_nodes(core.context, observed)
+    if not all(core.context.is_often_off(node.id) for node in core.membership.nodes()):
+        return fragile
+    volumes = observed.volumes
+    return {key: blocker for key, blocker in fragile.items() if key in volumes and volumes[key].voter_sets}
 
 
 def _warn_about_relay_failure(core: Core, observed: GroupObservation) -> dict[str, tuple[Finding]]:
@@ -393,6 +403,7 @@ async def _describe_tolerance(
         volume_nodes=tuple(sorted(map(node_name, list_volume_nodes(observed, service)))),
         standby_summary=describe_standbys(name, standbys),
         cause=group_by_cause(local.core.context, observed, [risk])[0] if risk else None,
+        guarantee=describe_guarantee(local.core.context, service, name, volume, needs_laptop=bool(unstable)),
     )
 
 
@@ -407,6 +418,8 @@ async def _check_volume(local: ObservingNode, service: Service, volume: VolumeSt
     if has_standby or "guarantee_pending" in by_code:
         codes += ["single_disk", "guarantee_pending"]
     shown = [by_code[code] for code in codes if code in by_code]
+    # `describe_guarantee` speaks for a small group.
+    shown = [finding for finding in shown if (finding.status, finding.code) != ("ok", "guarantee_pending")]
     halted = [finding for finding in volume.findings if finding.code == "volume_halted"]
     return [*halted, *over_limit, *shown]
 

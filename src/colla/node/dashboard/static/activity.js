@@ -10,6 +10,7 @@ const PRESENCE_KINDS = ['node_online', 'node_offline', 'node_left']
 const SERVICE_ID = /^[0-9a-f]{32}$/
 // Events of these kinds are shown with the text that the API provides.
 const VERBATIM_KINDS = [
+  'volume_consistent',
   'created', 'updated', 'renamed', 'activated', 'deactivated', 'scaled', 'service_removed',
   'service_transferred', 'forced_failover', 'unpersisted_write', 'service_degraded', 'release_failed',
   'joined', 'left', 'role_changed', 'member_removed', 'node_removed', 'volume_moving', 'primary_changed',

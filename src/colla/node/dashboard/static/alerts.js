@@ -41,7 +41,8 @@ const labels = {
   alertList: 'Latest alerts',
   noAlerts: 'Nothing has been reported.',
   sent: one =>
-    `${one.is_firing ? 'Firing' : 'Resolved'}, sent by ${one.sender} ${formatTime(one.sent_s)}`,
+    `${one.is_firing ? 'Firing' : one.cause === 'guarantee' ? 'Notice' : 'Resolved'}, `
+      + `sent by ${one.sender} ${formatTime(one.sent_s)}`,
   open: name => `Open ${name}`,
   change: 'Add or change a URL',
   test: 'Send a test',

@@ -26,7 +26,7 @@ export default function Nodes({ status, refresh }) {
   const newest = status.nodes.map(releaseOf).sort(compareVersions).at(-1)
   const behind = status.nodes.filter(node => node.version && compareVersions(releaseOf(node), newest) < 0)
   const describe = node => [node.member, node.version ? `colla ${node.version}` : labels.unknown,
-    node.platform,
+    node.platform, texts.nodeStatus.uptime(node.usually_on, node.is_answer_overridden),
     node.python && `Python ${node.python}`, describeNodeStatus(node)].filter(Boolean).join(' · ')
   const mayRemove = node => !node.me && (me?.role === 'administrator' || node.member === me?.name)
   return html`

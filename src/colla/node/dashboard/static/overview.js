@@ -20,7 +20,9 @@ const PHASES = {
   running: 'good', stopped: '',
 }
 /** The same for the safety of a running app: its `SafetyLevel`, or `checking` until the node reports one. */
-const SAFETIES = { no_spare: 'warn', unconfirmed: 'warn', checking: '', partly_safe: 'warn', safe: 'good' }
+const SAFETIES = {
+  no_spare: 'warn', unconfirmed: 'warn', checking: '', partly_safe: 'warn', basic: '', safe: 'good',
+}
 const SYMBOLS = {
   good: 'M12 3 5 6v6c0 4.5 3 7.5 7 9 4-1.5 7-4.5 7-9V6ZM9 12l2.2 2.2L15 10',
   warn: 'M12 4 3 20h18ZM12 10v4.5M12 17.2v.1',
@@ -89,7 +91,8 @@ export function Overview({ status, activity, refresh }) {
   const findings = (error ? status.findings : health?.causes || [])
     .filter(({ code }) => ![...UPGRADE_CODES, ...LOSS_CODES].includes(code))
   // Only the most urgent finding may push the apps down, and only if an app's tile shows its effect.
-  const isUrgent = apps.some(app => app.safety !== 'safe' && findings[0]?.services.includes(app.service.name))
+  const isUrgent = apps.some(app => !['safe', 'basic'].includes(app.safety)
+    && findings[0]?.services.includes(app.service.name))
   const { nodes } = status
   return html`
     <h1 aria-live="polite" aria-atomic="true"><em class=${severity}>${headline}</em> ${detail}</h1>
@@ -110,6 +113,7 @@ export function Overview({ status, activity, refresh }) {
     <${UpgradeNotice} ...${{ status, refresh }} />
     <${SiteDiagram} tolerance=${health?.fault_tolerance} dependencies=${health?.dependencies}
       ...${{ nodes, apps, clicked, select }} />
+    ${health?.guarantees?.map(({ text, hint }) => html`<p class="muted">${text} ${hint}</p>`)}
     <${Findings} findings=${findings.slice(isUrgent ? 1 : 0)} ...${{ status, refresh }} />
     <${DismissedFindings} findings=${health?.dismissed || []} ...${{ status, refresh }} />
     <${Card} title=${labels.activity}><${Activity} entries=${activity} /><//>`

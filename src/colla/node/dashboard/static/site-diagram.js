@@ -142,12 +142,15 @@ function NodeTile({ node, running, standbys, stored, incoming, isSelected, selec
   const emptyLabel = acceptsReplicas(node) ? labels.idle : labels.notContributing
   const caption = isSelected ? texts.forecast.assumedDown : describeNodeStatus(node) || isEmpty && emptyLabel
   const isImpaired = node.status === 'suspected' || node.paused || node.draining
-  const severity = isSelected ? '' : !isUp(node) ? 'bad' : isImpaired ? 'warn' : 'good'
+  const uptime = (!node.usually_on || node.is_answer_overridden)
+    && ` · ${texts.nodeStatus.uptime(node.usually_on, node.is_answer_overridden)}`
+  const isAsleep = !isUp(node) && !node.usually_on
+  const severity = isSelected || isAsleep ? '' : !isUp(node) ? 'bad' : isImpaired ? 'warn' : 'good'
   const action = isSelected ? texts.forecast.close : texts.forecast.open
   return html`<article class=${`node ${isSelected || !isUp(node) ? 'down' : ''}`} aria-label=${node.name}>
     <header>
       <h3><i class=${`dot ${severity}`}></i>${node.name}</h3>
-      <small>${node.member}${node.me && !session.member ? ` · ${texts.thisNode}` : ''}</small>
+      <small>${node.member}${node.me && !session.member ? ` · ${texts.thisNode}` : ''}${uptime}</small>
       <button type="button" class="what-if" disabled=${node.status !== 'online'}
         aria-label=${`${node.name}: ${action}`}
         onClick=${() => select(isSelected ? '' : node.name)}>${action}</button>

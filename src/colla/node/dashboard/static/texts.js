@@ -109,6 +109,8 @@ export const texts = {
     suspected: 'not responding',
     paused: 'paused',
     draining: 'draining',
+    uptime: (usuallyOn, isMeasured) =>
+      `${usuallyOn ? 'usually on' : 'often off'}${isMeasured ? ', by its uptime' : ''}`,
   },
   phase: phase => capitalize(phase) + (['running', 'down', 'stopped'].includes(phase) ? '' : '…'),
   overview: {
@@ -126,6 +128,7 @@ export const texts = {
       no_spare: (names, all) => `${ofAll(names, all, 'has', 'have')} no spare.`,
       unconfirmed: (names, all) => `${ofAll(names, all, 'may', 'may')} not survive a node failure.`,
       checking: () => '',
+      basic: () => '',
       partly_safe: (names, all) => `${ofAll(names, all, 'is', 'are')} only partly protected.`,
       safe: (names, all) => `${ofAll(names, all, 'can', 'can')} survive a node failure.`,
     },
@@ -361,6 +364,10 @@ export const texts = {
     notContributing: node => `${node} is not contributing.`,
     paused: node => `${node} is paused.`,
     draining: node => `${node} is draining.`,
+    uptime: 'Day and night',
+    usuallyOn: 'This computer is usually on',
+    usuallyOnHint: 'Apps prefer computers that are on day and night. One that sleeps still keeps copies.',
+    overridden: usuallyOn => `Its real uptime makes it count as ${usuallyOn ? 'usually on' : 'often off'}.`,
     subtitle: 'These settings apply to this node, and only you can change them.',
     pause: 'Pause',
     pauseHint: 'Replicas on this node stop immediately and restart on other nodes.',

@@ -64,11 +64,22 @@ export default function ThisNode({ status, refresh }) {
           ? html`<ul class="chips">${running.map(({ id, name }) => html`
               <li key=${id}><a class="chip" href=${serviceHref(name)}>${name}</a></li>`)}</ul>`
           : html`<p class="muted">${labels.nothingRunning}</p>`}<//>
+        <${Uptime} ...${{ contribution, update }} summary=${status.nodes.find(one => one.me)} />
         <${VersionCard} upgrade=${status.upgrade} />
         <${LeaveGroup} group=${node.group_name} />
       </div>
     </div>`
 }
+
+const Uptime = ({ contribution, summary, update }) => html`<${Card} title=${labels.uptime}>
+  <label class="choice">
+    <input type="checkbox" checked=${contribution.usually_on !== false}
+      onChange=${event => update({ usually_on: event.target.checked })} />
+    ${labels.usuallyOn}
+  </label>
+  <p class="muted">
+    ${summary?.is_answer_overridden ? labels.overridden(summary.usually_on) : labels.usuallyOnHint}</p>
+<//>`
 
 function ResourceLimits({ contribution, resources, update }) {
   const diskBytes = resources.disk_free_bytes + contribution.disk_bytes

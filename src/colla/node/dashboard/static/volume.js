@@ -37,7 +37,7 @@ export function Volume({ service, status, risks, refresh }) {
     <//>`
   }
   // A start or a change passes through states that need no warning, and the page already shows `risks`.
-  const findings = volume.findings
+  const findings = volume.findings.filter(finding => finding.status !== 'ok')
     .filter(({ code }) => !service.state.is_progressing && !risks.some(risk => risk.code === code))
   return html`<${VolumeReplicas} ...${{ service, volume, findings, status, refresh }} />`
 }

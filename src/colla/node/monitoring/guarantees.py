@@ -1,0 +1,51 @@
+"""Says what a service with a volume is promised, which depends on how many of its nodes are usually on.
+
+These findings have the status `ok`, because a small group is no fault.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from colla.core.contract.context import Context
+from colla.core.volumes.mode_switch import describe_full_guarantee, is_automatic
+from colla.core.volumes.placement import CONSISTENT_VOTERS_MIN
+from colla.model.findings import Finding
+from colla.model.service import Service
+from colla.model.volume import VolumeStatus
+
+LIMITS: Final = "If a computer fails, the writes that no other has copied yet are lost."
+OUTLOOK: Final = "Three computers that stay on get the full guarantee, so that one failure loses nothing."
+
+
+def describe_guarantee(
+    context: Context, service: Service, name: str, volume: VolumeStatus | None, *, needs_laptop: bool
+) -> Finding | None:
+    """Return what the service `name` is promised, or None in a larger group or while its mode changes.
+
+    Args:
+        needs_laptop: Whether the service would stop without the nodes that are often off.
+    """
+    if volume is None:
+        return None
+    stable = sorted(map(context.node_name, volume.stable_nodes))
+    if volume.has_full_guarantee and len(stable) == CONSISTENT_VOTERS_MIN:
+        hint = f"{describe_full_guarantee(context, volume.voters)}."
+        return Finding("ok", "full_guarantee", f"{name} has the full guarantee.", hint, service=name)
+    if volume.voter_sets or service.consistency == "consistent" or len(stable) >= CONSISTENT_VOTERS_MIN:
+        return None
+    sentences = []
+    if not stable:
+        sentences.append(
+            "An app passes to another laptop that is awake when a lid closes, and the one that ran it last "
+            "can always continue."
+        )
+    elif len(stable) == 1 and not needs_laptop:
+        sentences.append(f"{stable[0]} keeps apps running, and laptops get a copy whenever they are awake.")
+    elif not needs_laptop:
+        sentences.append(f"{' and '.join(stable)} copy each other's data, and need no laptop to be awake.")
+    sentences.append(LIMITS)
+    if is_automatic(service):
+        sentences.append(OUTLOOK)
+    text = f"{name} has fewer than three computers that are usually on."
+    return Finding("ok", "basic_guarantee", text, " ".join(sentences), service=name)

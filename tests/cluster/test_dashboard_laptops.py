@@ -1,0 +1,51 @@
+"""What the terminal and the dashboard tell a family with one desktop and two laptops."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from dashboard_browser import needs_browser, open_dashboard
+from msgspec.structs import replace
+from waiting import eventually
+from wiki_club import STORING, start_club
+
+pytestmark = [pytest.mark.cluster, pytest.mark.nightly, needs_browser]
+
+UNRELATED_CODES = ("administrator", "no_backup", "no_recovery_file")
+
+
+async def test_family_is_told_its_guarantee_and_not_warned_at_night(tmp_path: Path) -> None:
+    async with start_club(tmp_path) as club:
+        attic = club.nodes["attic"]
+        await club.colla("laptop", "node contribute --contribute all --no-usually-on")
+        bag = await club.join("bag", "ben", replace(STORING, usually_on=False))
+        await club.create_wiki(copies=1)
+
+        async def is_calm(safety: str) -> bool:
+            health = await attic.ask(lambda client: client.get_health())
+            warnings = [cause for cause in health.causes if cause.code not in UNRELATED_CODES]
+            return health.services[0].text.startswith(safety) and not warnings
+
+        await eventually(lambda: is_calm("Has a spare, which may lag"))
+        listed = await club.colla("attic", "node ls")
+        assert (listed.count("\tyes\n"), listed.count("\tno\n")) == (1, 2)
+        assert "wiki will return" in await club.colla("attic", "service move wiki bag")
+        laptops = (club.nodes["laptop"], bag)
+        for laptop in laptops:
+            await laptop.stop()
+        await eventually(lambda: is_calm("New writes on one disk until a laptop wakes"))
+        assert (await club.colla("attic", "status")).count("attic keeps apps running") == 1
+        async with open_dashboard(attic) as browser:
+            await browser.wait_for_text("Three computers that stay on get the full guarantee")
+            await browser.check_accessibility("a family at night")
+            for laptop in laptops:
+                await laptop.up()
+            await club.colla("laptop", "node contribute --usually-on")
+            await browser.open(bag, "settings")
+            await browser.tab.get_by_label("This computer is usually on").click()
+            await eventually(lambda: is_calm("Safe if"))
+            await browser.open(attic)
+            await browser.wait_for_text("wiki has the full guarantee")
+            await browser.wait_for_text("the full guarantee has begun")
+        assert "two of these computers must be on: attic, bag, laptop" in await club.colla("attic", "status")

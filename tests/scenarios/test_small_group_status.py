@@ -1,0 +1,115 @@
+"""A group with laptops is told what it is promised, and is warned only if something is wrong."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import NamedTuple
+from unittest.mock import AsyncMock, patch
+
+import pytest
+from msgspec.structs import replace
+from sim_groups import start_sim_group
+
+from colla.core.contract.views import ElectionKind
+from colla.model.service import VolumeSpec
+from colla.node.api.health import SAFETY_TEXTS, _classify
+from colla.node.monitoring.fault_tolerance import describe_fault_tolerance
+from colla.node.volumes.snapshots.rpc import SnapshotResponse
+from sim.consistency import watch_active_services
+from sim.fault_tolerance import observe_group
+from sim.group import DEFAULT_CONTRIBUTION, SimGroup
+
+DESKTOP = DEFAULT_CONTRIBUTION
+LAPTOP = replace(DESKTOP, usually_on=False)
+DAY_S = 86400.0
+ONE_DISK = "New writes on one disk until a laptop wakes"
+
+
+class ShownStatus(NamedTuple):
+    warnings: dict[str, str]
+    safety: str
+    promise: str
+
+
+def start_family(desktops: int, laptops: int) -> SimGroup:
+    first, *others = [DESKTOP] * desktops + [LAPTOP] * laptops
+    group = start_sim_group(1, 1, ElectionKind.HASHING, contribution=first)
+    group.deploy("wiki", 1, volume=VolumeSpec())
+    for contribution in others:
+        group.join(contribution)
+    group.run(20.0)
+    return group
+
+
+async def read_status(group: SimGroup) -> ShownStatus:
+    """Let the group settle, and return what its first node says about the wiki."""
+    for _ in range(4):
+        watch_active_services(group, renew=True)
+        group.run(10.0)
+    node = SimpleNamespace(core=group[0].core, snapshot_service=None)
+    with patch(
+        "colla.node.monitoring.fault_tolerance.fetch_capture_report",
+        AsyncMock(return_value=SnapshotResponse()),
+    ):
+        (report,) = await describe_fault_tolerance(node, observe_group(group, group[0]))
+    findings = filter(None, (report.cause, *report.findings))
+    warnings = {finding.code: str(finding) for finding in findings if finding.status != "ok"}
+    return ShownStatus(warnings, SAFETY_TEXTS[_classify(report)][1], str(report.guarantee))
+
+
+@pytest.mark.parametrize(
+    ("desktops", "promise"),
+    [
+        (0, "when a lid closes"),
+        pytest.param(1, "n0 keeps apps running", marks=pytest.mark.standard),
+        (2, "n0 and n1 copy"),
+    ],
+)
+async def test_sleeping_laptops_cause_no_warning(desktops: int, promise: str) -> None:
+    group = start_family(desktops, 3 - desktops)
+    day = await read_status(group)
+    assert not day.warnings and promise in day.promise and "Three computers that stay on" in day.promise
+    for laptop in group.hosts[max(1, desktops) :]:
+        laptop.suspend()
+        night = await read_status(group)
+        assert not night.warnings and night.promise == day.promise
+    assert (night.safety == ONE_DISK) == (desktops < 2)
+
+
+async def test_copies_are_outdated_after_a_week_even_if_the_desktop_restarts() -> None:
+    group = start_family(1, 2)
+    group.crash(group[1], group[2])
+    group.run(30.0)
+    group.crash(group[0])
+    group.restart(group[0])
+    for host in group.hosts:
+        host.clock.jump(6 * DAY_S)
+    assert (await read_status(group))[:2] == ({}, ONE_DISK)
+    for host in group.hosts:
+        host.clock.jump(DAY_S)
+    assert "Switch on n1 or n2" in (await read_status(group)).warnings["copy_outdated"]
+    group.restart(group[1])
+    assert not (await read_status(group)).warnings
+
+
+async def test_app_that_no_laptop_has_copied_causes_a_warning() -> None:
+    group = start_sim_group(1, 1, ElectionKind.HASHING)
+    laptop = group.join(LAPTOP)
+    group.run(10.0)
+    group.crash(laptop)
+    group.run(20.0)
+    group.deploy("wiki", 1, volume=VolumeSpec())
+    assert "copy_outdated" in (await read_status(group)).warnings
+
+
+async def test_sleeping_laptop_does_not_excuse_a_missing_desktop() -> None:
+    group = start_family(2, 1)
+    group.crash(group[1], group[2])
+    assert (await read_status(group)).warnings["nodes_offline"].startswith("n1 is offline")
+
+
+async def test_third_desktop_brings_the_full_guarantee() -> None:
+    group = start_family(2, 1)
+    group.join(DESKTOP)
+    status = await read_status(group)
+    assert not status.warnings and "two of these computers must be on: n0, n1, n3" in status.promise
