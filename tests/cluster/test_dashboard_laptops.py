@@ -39,6 +39,8 @@ async def test_family_is_told_its_guarantee_and_not_warned_at_night(tmp_path: Pa
         async with open_dashboard(attic) as browser:
             await browser.wait_for_text("Three computers that stay on get the full guarantee")
             await browser.check_accessibility("a family at night")
+            await browser.open(attic, "settings/nodes")
+            await browser.wait_for_text("often off")
             for laptop in laptops:
                 await laptop.up()
             await club.colla("laptop", "node contribute --usually-on")

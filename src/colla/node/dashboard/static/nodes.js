@@ -3,7 +3,7 @@
 import { encode } from './api.js'
 import { Card, describeNodeStatus, Item, listOrEmpty, usePoll, Warning } from './components.js'
 import { RemovalButton } from './removal.js'
-import { list } from './texts.js'
+import { list, texts } from './texts.js'
 import { UpgradeNotice } from './upgrade.js'
 import { html } from './vendor/preact-htm.js'
 import { AskToUpgrade } from './warnings.js'
