@@ -193,7 +193,7 @@ async def take_home_screenshot(club: DashboardGroup, victim: str) -> None:
         await club.button("Install").click()
         await club.wait_for_text("is ready.")
     await club.visit("")
-    await club.wait_for_text("They can survive a node failure.")
+    await club.wait_for_text("They can survive a computer failure.")
     await club.tab.locator(".app img").nth(1).wait_for()
     await club.button(f"{victim}: What if it fails?").click()
     await club.tab.locator(".forecast").wait_for()
@@ -241,7 +241,7 @@ async def record(club: DashboardGroup, victim: str) -> tuple[list[tuple[float, b
     """
     await club.set_screen("light", WIDTH, HEIGHT)
     await club.visit("")
-    await club.wait_for_text("They can survive a node failure.")
+    await club.wait_for_text("They can survive a computer failure.")
     await club.tab.locator(".app img").nth(1).wait_for()
     await club.tab.mouse.move(0, 0)
     shown = [(0.0, await club.tab.screenshot())]

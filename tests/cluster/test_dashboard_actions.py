@@ -658,7 +658,7 @@ async def check_names_that_a_service_claims(club: DashboardGroup, tmp_path: Path
         club, Client.list_services, lambda found: all(service.name != "shop" for service in found)
     )
     await club.visit("")
-    await club.wait_for_text("ben on cellar purged the service shop")
+    await club.wait_for_text("ben on cellar purged the app shop")
     assert removed.id not in await club.tab.locator(".activity").inner_text()
 
 

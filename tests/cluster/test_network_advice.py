@@ -90,7 +90,7 @@ async def create_token(home: Home) -> str:
 async def test_closed_homes_are_told_which_part_of_the_network_has_failed(internet: HomeInternet) -> None:
     home, *others = await internet.start_group(HomeKind.CLOSED, HomeKind.CLOSED, HomeKind.CARRIER_NAT)
     await start_wiki(internet)
-    await wait_for_health(home, set(), "Safe if a node fails")
+    await wait_for_health(home, set(), "Safe if a computer fails")
     assert "relay" not in await read_output(home, "doctor")
 
     home.unplug()
@@ -106,7 +106,7 @@ async def test_closed_homes_are_told_which_part_of_the_network_has_failed(intern
     await asyncio.gather(*(other.node.up() for other in others))
     await internet.wait_for_paths("direct")
     internet.stop_relays()
-    await wait_for_health(home, {"relays_down"}, "Safe if a node fails")
+    await wait_for_health(home, {"relays_down"}, "Safe if a computer fails")
     assert "the next restart or new address" in await read_output(home, "status")
     home.renumber()
     await expect_cause(home, "no_relay", NO_RELAY)

@@ -96,7 +96,7 @@ async def test_a_token_works_behind_the_proxy_and_the_program_sees_the_visitor(
     for url in (WIKI, f"https://login.{DOMAIN}"):
         await eventually(lambda url=url: responds(internet, url), f"the proxy serves {url}")
     untrusted = json.loads(await follow_guide(internet, f"{create_token} --json"))["password"]
-    assert "No such service" in (await internet.fetch(WIKI, "-u", f"me:{untrusted}")).stdout
+    assert "No such app" in (await internet.fetch(WIKI, "-u", f"me:{untrusted}")).stdout
 
     await follow_guide(internet, contribute)
     password = re.findall(rf"{WIKI}/\.colla/token#(\S+)", await follow_guide(internet, create_token))[0]
@@ -152,7 +152,7 @@ async def test_a_token_works_in_a_vpn_only_at_the_named_address(internet: SmallI
     await follow_guide(internet, "colla node contribute --gateway 0.0.0.0:8642")
     await connect_wireguard(internet, {"vps": address, "visitor": "100.64.0.2"})
     await eventually(lambda: responds(internet, f"http://{address}:8642"), "the VPN is up")
-    assert "public services" in (await internet.fetch(f"http://{address}:8642/.colla/token")).stdout
+    assert "public apps" in (await internet.fetch(f"http://{address}:8642/.colla/token")).stdout
 
     await follow_guide(internet, contribute)
     created = json.loads(await follow_guide(internet, f"{create_token} --json"))

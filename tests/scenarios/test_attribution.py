@@ -113,7 +113,7 @@ def test_a_silent_purge_is_an_event_and_alerts_the_owner(is_owner_online: bool) 
     (alert,) = service.list_purge_alerts()
     assert f"Alert: web was purged by someone else. {service.signer} purged it." in alert
     texts = list_texts(group, service.owner, "service_removed")
-    assert texts == ["web expired", f"{service.signer} purged the service web"]
+    assert texts == ["web expired", f"{service.signer} purged the app web"]
     group.crash(service.owner)
     group.restart(service.owner)
     assert service.list_purge_alerts() == [alert]

@@ -126,7 +126,7 @@ async def test_service_that_needs_nodes_that_are_often_offline_is_found() -> Non
     assert not (await sleep_and_report(group[0])).findings, "the other executor stays on"
     report = await sleep_and_report(group[1])
     assert report.outcome == "survives" and report.often_offline_nodes == ("n0", "n1")
-    assert "often offline (n0, n1): without them, no other node can run it." in report.findings[0].text
+    assert "often offline (n0, n1): without them, no other computer can run it." in report.findings[0].text
 
 
 @pytest.mark.parametrize(
@@ -317,8 +317,8 @@ async def test_service_survives_only_if_those_that_it_uses_do() -> None:
     group.run(15.0)
     reports = await describe(group)
     assert [report.outcome for report in reports] == ["stops", "stops", "stops", "unknown", "survives"]
-    assert reports[0].summary.startswith("a would stop if n0 failed: it depends on c (no other node")
-    assert reports[3].summary.endswith("it depends on x (no replica is running).")
+    assert reports[0].summary.startswith("a would stop if n0 failed: it depends on c (no other computer")
+    assert reports[3].summary.endswith("it depends on x (it is not running).")
 
 
 async def test_standby_counts_only_while_it_is_prepared_within_its_contribution(
@@ -336,7 +336,7 @@ async def test_standby_counts_only_while_it_is_prepared_within_its_contribution(
         observed = with_report(group, group[1], services=preparer.report_readiness({}).services)
         return (await describe(group, observed))[0].summary
 
-    assert (await summarize()).startswith("a may stop if n0 failed: its standbys are not ready yet.")
+    assert (await summarize()).startswith("a may stop if n0 failed: its spare computers are not ready yet.")
     for expected in ("n1: It broke.", *["survives the failure of any one node."] * 2):
         await preparer.prepare_due()
         assert (await summarize()).endswith(expected) and preparer.list_pinned()

@@ -344,7 +344,7 @@ def test_each_group_event_is_recorded_once(new_scenario):
     kinds = [kind for kind, _, _ in events_seen["n0"]]
     assert kinds.count("joined") == 5 and kinds.count("created") == 1
     texts = [text for _, text, _ in events_seen["n0"]]
-    assert "m4 joined with n4" in texts and "m0 added the node n5" in texts
+    assert "m4 joined with n4" in texts and "m0 added the computer n5" in texts
     assert "repaired" in kinds and "replica_ready" in kinds
 
 

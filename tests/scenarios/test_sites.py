@@ -196,7 +196,7 @@ async def test_silent_site_keeps_its_voter_for_a_while_and_the_report_then_warns
     report = await wiki.report()
     (finding,) = report.findings
     assert (report.outcome, finding.code) == ("survives", "site_needed")
-    assert finding.text.startswith("wiki would stop if the site a failed: its volume would have no quorum")
+    assert finding.text.startswith("wiki would stop if the site a failed: too few of its computers")
     assert finding.text.endswith("A forced failover may lose its latest writes.")
     assert {site: forecast.outcome for site, forecast in report.site_forecasts.items()} == {
         "a": "stops",
@@ -236,7 +236,10 @@ async def test_spread_over_nodes_keeps_the_volume_on_the_lan_and_the_report_says
     assert wiki.voters == "aaa" and wiki.targets <= set(wiki.at("a"))
     report = await wiki.report()
     assert not report.findings and report.site_forecasts["a"].outcome == "stops"
-    assert "wiki would stop if the site a failed: no other online node has its volume." in report.summary
+    assert (
+        "wiki would stop if the site a failed: no other online computer has a copy of its data."
+        in report.summary
+    )
     assert '`spread = "nodes"` keeps its volume at one site' in report.summary
 
 

@@ -60,7 +60,7 @@ _SCRIPT = """(async () => {
 _PAGE = (
     '<!doctype html><html lang="en"><meta charset="utf-8"><title>Loading · colla</title>'
     '<noscript><meta http-equiv="refresh" content="0"></noscript>'
-    "<p>This address now belongs to another service. The data of the previous one is being removed from this "
+    "<p>This address now belongs to another app. The data of the previous one is being removed from this "
     f"browser.</p><script>{_SCRIPT}</script></html>"
 )
 _SCRIPT_HASH = b64encode(hashlib.sha256(_SCRIPT.encode()).digest()).decode()
@@ -160,7 +160,7 @@ class BrowserStateCleaner:
                 return _make_clearing_page(request, name, cookies)
             return [("Clear-Site-Data", _CLEAR_STORAGE), ("Cache-Control", "no-store"), renewal]
         if presented and request.headers.get("Sec-Fetch-Site") == "same-origin":
-            text = "This address now belongs to another service. Reload the page.\n"
+            text = "This address now belongs to another app. Reload the page.\n"
             return web.Response(
                 status=409, text=text, headers=_HEADERS | {"X-Colla-Error": "service_changed"}
             )

@@ -28,6 +28,8 @@ PAGE_HEADERS = {
     "X-Content-Type-Options": "nosniff",
     "X-Frame-Options": "DENY",
 }
+DETAILS_RELOAD_S = 10
+"""A reload folds a page's details again, so it must leave time to read them."""
 
 _STYLE = """
 :root{color-scheme:light dark;--ink:#1d2430;--soft:#677084;--line:#dfe3ea;--page:#f6f7f9}
@@ -51,6 +53,7 @@ class GatewayErrorPage(msgspec.Struct, frozen=True):
         details: Why each attempt to reach a replica failed.
         retry_after_s: The seconds after which the client should try again, or None.
         is_undelivered: Whether the request certainly has not reached the service.
+        cause: Why the service does not run, in technical terms, or "". A browser shows it only on request.
     """
 
     status: int
@@ -61,6 +64,7 @@ class GatewayErrorPage(msgspec.Struct, frozen=True):
     details: tuple[str, ...] = ()
     retry_after_s: int | None = None
     is_undelivered: bool = False
+    cause: str = ""
 
 
 class GatewayRejectionError(Exception):
@@ -75,28 +79,28 @@ def render_public_front_page() -> str:
     """Return the HTML front page that other machines see, which reveals nothing about the group."""
     return render_page(
         "Gateway",
-        "<h1>colla gateway</h1><p>This node serves a group's public services. Open a service by its "
-        "host name.</p>",
+        "<h1>colla gateway</h1><p>This computer serves a group's public apps. Open an app at its "
+        "own address.</p>",
     )
 
 
 def render_error_html(error_page: GatewayErrorPage, method: str) -> str:
     """Render an error as HTML, for a request with this HTTP method."""
     # Refresh only GET requests, because a refresh would submit a form again.
-    reload = error_page.retry_after_s is not None and method == "GET"
+    reload_s = error_page.retry_after_s if method == "GET" else None
     body = f"<h1>{escape(error_page.title)}</h1><p>{escape(error_page.text)}</p>"
-    if reload:
+    if reload_s is not None:
         body += "<p>This page tries again by itself.</p>"
     elif error_page.is_undelivered and method not in SAFE_METHODS:
         body += "<p>What you sent has not been saved. To send it again, reload this page in a moment.</p>"
     if error_page.hint:
         body += f"<p>{escape(error_page.hint)}</p>"
-    if error_page.details:
-        lines = "".join(
-            f"<p><code>{escape(_replace_unprintable(line))}</code></p>" for line in error_page.details
-        )
-        body += f"<details><summary>Failed attempts</summary>{lines}</details>"
-    return render_page(error_page.title, body, error_page.retry_after_s if reload else None)
+    if details := [line for line in (error_page.cause, *error_page.details) if line]:
+        lines = "".join(f"<p><code>{escape(_replace_unprintable(line))}</code></p>" for line in details)
+        body += f"<details><summary>Technical details</summary>{lines}</details>"
+        if reload_s is not None:
+            reload_s = max(reload_s, DETAILS_RELOAD_S)
+    return render_page(error_page.title, body, reload_s)
 
 
 def render_error_text(error_page: GatewayErrorPage) -> str:
@@ -104,6 +108,7 @@ def render_error_text(error_page: GatewayErrorPage) -> str:
     parts = [
         error_page.title,
         error_page.text,
+        error_page.cause,
         error_page.hint,
         *("- " + _replace_unprintable(line) for line in error_page.details),
     ]
@@ -115,7 +120,7 @@ def render_error_json(error_page: GatewayErrorPage) -> str:
     return json.dumps(
         {
             "code": error_page.code,
-            "message": f"{error_page.title}: {error_page.text}",
+            "message": f"{error_page.title}: {error_page.text} {error_page.cause}".strip(),
             "hint": error_page.hint,
         }
     )
@@ -154,22 +159,22 @@ HOST_MALFORMED = GatewayErrorPage(
     400,
     "host_malformed",
     "Invalid Host header",
-    "The Host header is missing, repeated or malformed, so the request cannot be routed to a service.",
-    "Send exactly one Host header, such as SERVICE.localhost.",
+    "The Host header is missing, repeated or malformed, so the request cannot be routed to an app.",
+    "Send exactly one Host header, such as APP.localhost.",
 )
 LOGIN_REQUIRED = GatewayErrorPage(
     403,
     "login_required",
     "Login required",
-    "This address is private to the user who runs this node, and this browser or program is not logged in.",
+    "This address is private to the user who runs colla here, and this browser or program is not logged in.",
     "If you are that user, run `colla dashboard --login` and open the link that it prints.",
 )
 CROSS_SITE_REQUEST = GatewayErrorPage(
     403,
     "cross_site_request",
     "Cross-site request blocked",
-    "A page from another site sent this request. Other sites cannot access the group's private services.",
-    "Open the service at its own address. To allow that site, the owner can add it to `allowed_origins` "
+    "A page from another site sent this request. Other sites cannot access the group's private apps.",
+    "Open the app at its own address. To allow that site, the owner can add it to `allowed_origins` "
     "in colla.toml.",
 )
 UPLOAD_FAILED = GatewayErrorPage(
@@ -184,7 +189,7 @@ HOST_FOREIGN = GatewayErrorPage(
     "host_foreign",
     "Unknown host",
     "This gateway does not serve the requested host.",
-    "Open http://SERVICE.localhost at the gateway's port, or see its front page at http://localhost.",
+    "Open http://APP.localhost at the gateway's port, or see its front page at http://localhost.",
 )
 
 BUSY_RETRY_AFTER_S = 5
@@ -198,7 +203,7 @@ TOO_MANY_DOWNLOADS = GatewayErrorPage(
     502,
     "too_many_downloads",
     "Too many downloads",
-    "The service has handled the request, but your address has too many downloads to receive the response.",
+    "The app has handled the request, but your address has too many downloads to receive the response.",
     "Wait until other downloads have ended. Check the request's effect before you repeat it.",
 )
 
@@ -220,8 +225,8 @@ def unknown_service_page(route: HostRoute, services: Sequence[ListedService]) ->
     name = route.host_name if isinstance(route, ServiceHost) else ""
     similar = difflib.get_close_matches(name, [service.host_name for service in services], n=3)
     hint = f"Did you mean {' or '.join(similar)}?" if similar else "Check the spelling of the name."
-    text = "There is no service with that name here."
-    return GatewayErrorPage(404, "service_unknown", "No such service", text, hint)
+    text = "There is no app with that name here."
+    return GatewayErrorPage(404, "service_unknown", "No such app", text, hint)
 
 
 def inactive_service_page(located: ResolvedService, show_details: bool) -> GatewayErrorPage:
@@ -233,8 +238,8 @@ def inactive_service_page(located: ResolvedService, show_details: bool) -> Gatew
     return GatewayErrorPage(
         503,
         "service_inactive",
-        f"{located.name} is not active",
-        "The service is deactivated, so no replica is running.",
+        f"{located.name} is stopped",
+        "The app stays off until its owner starts it.",
         hint,
     )
 
@@ -260,24 +265,24 @@ def _describe_upstream_error(failure: UpstreamError, show_details: bool) -> Gate
     cause = ""
     if show_details and state.message:
         # Another node or a program wrote this text, and curl prints the page on a terminal.
-        cause = " " + _replace_unprintable(" ".join(state.describe(name).split()))
+        cause = _replace_unprintable(" ".join(state.describe(name).split()))
     match failure.kind:
         case "no_replica":
-            text = "No replica is running at the moment."
-            return GatewayErrorPage(503, failure.kind, title, text + cause, why, (), RETRY_AFTER_S)
+            text = "No computer that runs this app is available at the moment."
+            return GatewayErrorPage(503, failure.kind, title, text, why, (), RETRY_AFTER_S, cause=cause)
         case "replacement_late":
-            text = "Your request has waited for a minute, but the service is not ready yet."
-            return GatewayErrorPage(503, failure.kind, title, text + cause, why, (), RETRY_AFTER_S)
+            text = "Your request has waited for a minute, but the app is not ready yet."
+            return GatewayErrorPage(503, failure.kind, title, text, why, (), RETRY_AFTER_S, cause=cause)
         case "too_many_waiting":
-            text = "The service is not ready yet, and too many requests are already waiting for it."
-            return GatewayErrorPage(503, failure.kind, title, text + cause, why, (), BUSY_RETRY_AFTER_S)
+            text = "The app is not ready yet, and too many requests are already waiting for it."
+            return GatewayErrorPage(503, failure.kind, title, text, why, (), BUSY_RETRY_AFTER_S, cause=cause)
         case "all_failed":
-            text = "The service's replicas could not be reached. The group is looking for a replacement."
+            text = "The app could not be reached. colla is looking for another computer to run it."
             return GatewayErrorPage(
                 502, failure.kind, f"{name} is not responding", text, why, details, RETRY_AFTER_S
             )
         case "timed_out":
-            text = "The service's replicas took too long to respond."
+            text = "The app took too long to respond."
             if show_details:
                 text += " If the program needs more time, deploy it with a larger --request-timeout."
             return GatewayErrorPage(
@@ -285,12 +290,12 @@ def _describe_upstream_error(failure: UpstreamError, show_details: bool) -> Gate
             )
         case "interrupted":
             text = (
-                "The connection to the replica was lost. The request may or may not have taken effect, so "
+                "The connection to the app was lost. The request may or may not have taken effect, so "
                 "it was not retried."
             )
             if failure.located.stateful:
                 text = (
-                    "The write was not confirmed. It may or may not have been stored, so it was not retried."
+                    "Your change was not confirmed. It may or may not have been saved, so it was not retried."
                 )
             return GatewayErrorPage(
                 502,

@@ -247,7 +247,7 @@ class LanSignIn:
         request = incoming.request
         had_cookie = self._cookie in request.cookies
         if request.method in ("GET", "POST") and "text/html" in request.headers.get("Accept", ""):
-            why = "Your access token is no longer valid, or does not include this service."
+            why = "Your access token is no longer valid, or does not include this app."
             return self._ask_for_password(incoming, 403, why if had_cookie else "")
         reply = make_error_response(request, TOKEN_REQUIRED)
         if not had_cookie:

@@ -261,7 +261,7 @@ class HttpsSignIn:
             return submitted
         key, holder = submitted
         if hosted is None or not holder.may_use(hosted.id):
-            why = "That access token does not include a service at this address."
+            why = "That access token does not include an app at this address."
             return pages.make_token_form(403, why, HTTPS_PAGE_HEADERS, trusts_link=False)
         session = self._tokens.issue_session(key, hosted.id, origin.name)
         return _start_session(origin, b"", session, return_path)
@@ -382,8 +382,8 @@ class HttpsSignIn:
         challenge = decode_cookie(request.query.get("challenge", ""))
         if host not in usable or len(challenge) != KEY_BYTES:
             body = (
-                "<p>Your access token does not include a service at that address.</p>"
-                '<p><a href="/">Show my services</a></p>'
+                "<p>Your access token does not include an app at that address.</p>"
+                '<p><a href="/">Show my apps</a></p>'
             )
             return pages.make_page(403, "Not available", body, HTTPS_PAGE_HEADERS)
         session = self._tokens.issue_session(key, usable[host].id, host)

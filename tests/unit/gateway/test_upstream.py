@@ -165,7 +165,7 @@ async def test_stateful_service_retries_only_safe_methods(access, group, method)
     )
     async with access.ask("/", method) as answer:
         text = await answer.text()
-    assert "may or may not have been stored" in text if method in ("PUT", "DELETE") else text == "again"
+    assert "may or may not have been saved" in text if method in ("PUT", "DELETE") else text == "again"
 
 
 async def test_a_post_is_never_sent_twice(access, group):

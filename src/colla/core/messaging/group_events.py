@@ -945,7 +945,7 @@ def _service_change_event(context: Context, me: MemberId, request: Any) -> Group
         case SetActive(service=service, active=False) if request.trashed_ms:
             return GroupEvent(
                 "deactivated",
-                f"{who} removed {_service_name(context, service)}, which keeps its volume for now",
+                f"{who} removed {_service_name(context, service)}, which keeps its data for now",
                 service,
                 member=me,
             )
@@ -953,10 +953,10 @@ def _service_change_event(context: Context, me: MemberId, request: Any) -> Group
             done = "activated" if active else "deactivated"
             return GroupEvent(done, f"{who} {done} {_service_name(context, service)}", service, member=me)
         case SetReplicas(service=service, replicas=replicas):
-            text = f"{who} scaled {_service_name(context, service)} to {replicas} replicas"
+            text = f"{who} set the number of copies of {_service_name(context, service)} to {replicas}"
             return GroupEvent("scaled", text, service, member=me)
         case SetAllowedNodes(service=service, runs_on=runs_on):
-            whom = "any member" if runs_on.allows_any else "only the listed nodes"
+            whom = "any member" if runs_on.allows_any else "only the listed computers"
             return GroupEvent(
                 "runs_on_changed",
                 f"{who} allowed {whom} to run {_service_name(context, service)}",
@@ -964,15 +964,13 @@ def _service_change_event(context: Context, me: MemberId, request: Any) -> Group
                 member=me,
             )
         case ForceFailover(service=service, node=node):
-            text = (
-                f"{who} forced a failover of {_service_name(context, service)} to {context.node_name(node)}"
-            )
+            text = f"{who} forced {_service_name(context, service)} to move to {context.node_name(node)}"
             return GroupEvent("forced_failover", text, service, node, me)
         case SetJob(service=service, name=name, job=job):
             text = f"{who} {'set' if job else 'removed'} the job {name} of {_service_name(context, service)}"
             return GroupEvent("updated", text, service, member=me)
         case SetPreferredNode(service=service):
-            text = f"{who} changed the preferred node of {_service_name(context, service)}"
+            text = f"{who} changed the preferred computer of {_service_name(context, service)}"
             return GroupEvent("updated", text, service, member=me)
         case _:
             return None
@@ -990,7 +988,9 @@ def _membership_change_event(context: Context, me: MemberId, request: Any) -> Gr
                 "member_removed", f"{who} removed {_member_name(context, member)}{why}", member=member
             )
         case RemoveNode(node=node):
-            return GroupEvent("node_removed", f"{who} removed the node {context.node_name(node)}", node=node)
+            return GroupEvent(
+                "node_removed", f"{who} removed the computer {context.node_name(node)}", node=node
+            )
         case RenameMember(member=member, name=name):
             return GroupEvent(
                 "renamed", f"{_member_name(context, member)} was renamed to {name}", member=member
@@ -1020,7 +1020,7 @@ def event_for_node_event(context: Context, kind: str, node_event: LocalEvent) ->
                 info for info in context.membership.nodes() if info.member == owner and info.id != about
             ]
             who = _member_name(context, owner) if owner is not None else "somebody"
-            text = f"{who} added the node {node}" if others else f"{who} joined with {node}"
+            text = f"{who} added the computer {node}" if others else f"{who} joined with {node}"
         case "role_changed":
             text = (
                 f"{_member_name(context, owner or MemberId(b''))} was promoted to administrator because "

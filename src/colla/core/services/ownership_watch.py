@@ -140,7 +140,7 @@ class OwnershipWatch:
             return  # Its records have ceased to count, which nobody signed.
         node = tombstone.log.node
         signer = _describe_signer(self._context, node, author.member)
-        text = f"{signer} purged the service {service.name}"
+        text = f"{signer} purged the app {service.name}"
         self._context.outbox.notify("service_removed", text, service=service.id, node=node)
         trashed_s = now.wall_s - service.trashed_ms / 1000 + TRASH_SLACK_S
         is_due = before.is_trashed_by_owner and trashed_s >= self._context.config.volumes.trash_retention_s

@@ -112,7 +112,7 @@ class Starting(PlannedChange, frozen=True):
 
     @property
     def summary(self) -> str:
-        return "its first replica is not ready yet"
+        return "it is not ready yet"
 
 
 class Restarting(PlannedChange, frozen=True):
@@ -147,7 +147,7 @@ class Moving(PlannedChange, frozen=True):
 
     @property
     def summary(self) -> str:
-        return f"{self.target or 'another node'} is taking over"
+        return f"{self.target or 'another computer'} is taking over"
 
 
 class NodeWithdrawing(PlannedChange, frozen=True):
@@ -170,7 +170,7 @@ class Restoring(PlannedChange, frozen=True):
 
     @property
     def summary(self) -> str:
-        return "the contents of its volume are being replaced"
+        return "its data is being replaced"
 
 
 # Why a service went down.
@@ -300,7 +300,7 @@ class CatchingUp(StateCause, frozen=True):
 
     @property
     def summary(self) -> str:
-        return f"its volume is waiting for {self.node} to catch up"
+        return f"it is waiting for {self.node} to catch up"
 
     @property
     def message(self) -> str:
@@ -314,7 +314,7 @@ class CatchingUp(StateCause, frozen=True):
 
     @property
     def advice(self) -> str:
-        return "Wait, and keep its nodes on. It continues by itself, with all acknowledged writes."
+        return "Wait, and keep its computers on. It continues by itself, with all acknowledged writes."
 
 
 class Recovering(StateCause, frozen=True):

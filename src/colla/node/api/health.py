@@ -64,10 +64,10 @@ SHARED_TEXTS: Final = {
 }
 """How to word the findings with these codes once for several services."""
 SAFETY_TEXTS: Final[dict[str, tuple[SafetyLevel, str]]] = {
-    "survives": ("safe", "Safe if a node fails"),
+    "survives": ("safe", "Safe if a computer fails"),
     "site_needed": ("partly_safe", "Depends on one site"),
     "relay_needed": ("partly_safe", "Depends on a relay"),
-    "lossy": ("partly_safe", "May lose its latest writes"),
+    "lossy": ("partly_safe", "May lose its latest changes"),
     "basic": ("basic", "Has a spare, which may lag"),
     "spare_asleep": ("basic", "No spare until a laptop wakes"),
     "copy_asleep": ("basic", "New writes on one disk until a laptop wakes"),

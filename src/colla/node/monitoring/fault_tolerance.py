@@ -53,29 +53,28 @@ NODES_ASKED_MAX: Final = 32
 """In a larger group, the other nodes count as silent, so no service is assumed to move there."""
 NODES_NAMED_MAX: Final = 3
 STOP_REASONS: Final = {
-    "capacity": "no other node can run it",
-    "platform": "its files are not built for the platform of any other node that could run it",
-    "runtime": "no other node that could run it has its runtime",
-    "files": "no other online node has its files",
-    "secrets": "no other online node has the keys to its secrets",
-    "master": "no other node that is allowed to run it is a dispatcher",
-    "data": "no other online node has its volume",
-    "quorum": "its volume would have no quorum (too few of its nodes online) until a node returns or its "
-    "owner forces a failover",
-    "disks": "its volume needs two disks for each write, and no second node would store them",
-    "links": "some of the remaining nodes could not reach it",
-    "gateway": "no other node serves it to the public",
+    "capacity": "no other computer can run it",
+    "platform": "its files are not built for the platform of any other computer that could run it",
+    "runtime": "no other computer that could run it has its runtime",
+    "files": "no other online computer has its files",
+    "secrets": "no other online computer has the keys to its secrets",
+    "master": "no other computer that is allowed to run it would start it",
+    "data": "no other online computer has a copy of its data",
+    "quorum": "too few of its computers would be online, until one returns or its owner forces it to move",
+    "disks": "it needs two disks for each change, and no second computer would store them",
+    "links": "some of the remaining computers could not reach it",
+    "gateway": "no other computer serves it to the public",
 }
 DOUBT_REASONS: Final = {
     "dns": "nothing would take that gateway's address out of DNS, so some browsers would wait or give up",
-    "platform": "the other nodes have a processor architecture on which it has not run",
-    "links": "some of the remaining nodes may not reach each other",
-    "unverified": "no other node has confirmed that it could take over. A node may be busy or still be "
+    "platform": "the other computers have a processor architecture on which it has not run",
+    "links": "some of the remaining computers may not reach each other",
+    "unverified": "no other computer has confirmed that it could take over. One may be busy or still be "
     "copying data",
-    "space": "too few of the remaining nodes have room for its volume",
-    "unprepared": "its standbys are not ready yet",
-    "not_running": "no replica is running",
-    "": "other services may use up the remaining capacity first",
+    "space": "too few of the remaining computers have room for its data",
+    "unprepared": "its spare computers are not ready yet",
+    "not_running": "it is not running",
+    "": "other apps may use up the remaining capacity first",
 }
 PAUSE_BLOCKERS: Final = (
     "capacity",

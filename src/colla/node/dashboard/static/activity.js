@@ -12,8 +12,8 @@ const SERVICE_ID = /^[0-9a-f]{32}$/
 const VERBATIM_KINDS = [
   'volume_consistent',
   'created', 'updated', 'renamed', 'activated', 'deactivated', 'scaled', 'service_removed',
-  'service_transferred', 'forced_failover', 'unpersisted_write', 'service_degraded', 'release_failed',
-  'joined', 'left', 'role_changed', 'member_removed', 'node_removed', 'volume_moving', 'primary_changed',
+  'service_transferred', 'forced_failover', 'joined', 'left', 'role_changed', 'member_removed',
+  'node_removed',
 ]
 
 export class ActivityFeed {
@@ -67,8 +67,11 @@ function summarize(events) {
       // A service also reports `repaired` after its first start and after a restore.
       if (isDegraded[service]) add(labels.repaired(service))
       isDegraded[service] = false
-    } else if (VERBATIM_KINDS.includes(kind)) {
+    } else if (Object.hasOwn(labels.reworded, kind)) {
       if (kind === 'service_degraded') isDegraded[service] = true
+      const text = labels.reworded[kind](service, node, event.about_member)
+      if (text !== previous?.text) add(text)
+    } else if (VERBATIM_KINDS.includes(kind)) {
       add(toSentence(event.text))
     }
   }

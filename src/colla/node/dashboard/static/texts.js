@@ -42,9 +42,9 @@ const formatLag = seconds => seconds < 120 ? `${Math.round(seconds)} s` : `${Mat
 
 // The keys are the values of `data_loss` in a failure forecast.
 const DATA_LOSS = {
-  none: 'No acknowledged writes are lost.',
-  last_writes: 'The most recent writes may be lost.',
-  replication_lag: 'The standbys are behind, so writes that they have not received are lost.',
+  none: 'No saved changes are lost.',
+  last_writes: 'The most recent changes may be lost.',
+  replication_lag: 'The other copies are behind, so changes that they have not received are lost.',
 }
 
 /** Describe what would happen to one service, without naming it. */
@@ -52,13 +52,13 @@ function describeOutcome(
   { outcome, reason, remaining_nodes, candidate_nodes, capacity_contended, data_loss }) {
   const blocker = reason && toSentence(capitalize(reason)), loss = DATA_LOSS[data_loss]
   if (outcome !== 'survives') return `${outcome === 'stops' ? 'goes down' : 'may go down'}. ${blocker}`
-  const caveat = capacity_contended ? ', unless other services use up the capacity first' : ''
+  const caveat = capacity_contended ? ', unless other apps use up the capacity first' : ''
   const target = `on ${list(candidate_nodes, 'or')}${caveat}`
   if (remaining_nodes.length) {
-    const replacement = candidate_nodes.length ? `A new replica starts ${target}.` : ''
+    const replacement = candidate_nodes.length ? `A new copy starts ${target}.` : ''
     return `keeps running on ${list(remaining_nodes)}. ${blocker || loss || replacement}`
   }
-  if (loss) return `is unavailable for a few seconds, then fails over and runs ${target}. ${loss}`
+  if (loss) return `is unavailable for a few seconds, then continues ${target}. ${loss}`
   return `is briefly unavailable, then restarts ${target}.`
 }
 
@@ -93,14 +93,14 @@ export const texts = {
   scaleUp: 'Add a replica',
   scaleDown: 'Remove a replica',
   gatewayNode: 'serves this page',
-  thisNode: 'this node',
+  thisNode: 'this computer',
   cores: cpus => count(cpus, 'core'),
   notFound: 'Page not found.',
-  unreachable: 'The local node is not responding. Check that it is running with “colla status”.',
-  unexpectedResponse: status => `The node sent an unexpected response (HTTP ${status}). Reload the page.`,
+  unreachable: 'colla is not responding. Check that it is running with “colla status”.',
+  unexpectedResponse: status => `colla sent an unexpected response (HTTP ${status}). Reload the page.`,
   nodeStopped: {
-    message: 'The local node is not running.',
-    hint: 'Services on other nodes keep running. Start it with “colla up”, and the dashboard will reconnect.',
+    message: 'colla is not running on this computer.',
+    hint: 'Apps on other computers keep running. Start it with “colla up”, and the dashboard will reconnect.',
   },
   nodeStatus: {
     offline: since => since ? `offline since ${since}` : 'offline',
@@ -126,14 +126,14 @@ export const texts = {
       isAll && names.length > 1 ? 'All apps are running.' : `${theseApps(names, 'is', 'are')} running.`,
     details: {
       no_spare: (names, all) => `${ofAll(names, all, 'has', 'have')} no spare.`,
-      unconfirmed: (names, all) => `${ofAll(names, all, 'may', 'may')} not survive a node failure.`,
+      unconfirmed: (names, all) => `${ofAll(names, all, 'may', 'may')} not survive a computer failure.`,
       checking: () => '',
       basic: () => '',
       partly_safe: (names, all) => `${ofAll(names, all, 'is', 'are')} only partly protected.`,
-      safe: (names, all) => `${ofAll(names, all, 'can', 'can')} survive a node failure.`,
+      safe: (names, all) => `${ofAll(names, all, 'can', 'can')} survive a computer failure.`,
     },
-    summary: (apps, online, nodes) => `${apps ? `${count(apps, 'app')} · ` : ''}`
-      + `${online < nodes ? `${online} of ` : ''}${count(nodes, 'node')} online`,
+    summary: (apps, online, all) => `${apps ? `${count(apps, 'app')} · ` : ''}`
+      + `${online < all ? `${online} of ` : ''}${count(all, 'computer')} online`,
     checking: 'Checking…',
     open: app => `Open ${app}`,
     manage: 'Manage',
@@ -143,13 +143,13 @@ export const texts = {
     noActivity: 'No activity yet.',
   },
   diagram: {
-    title: 'Nodes',
+    title: 'Computers',
     invite: 'Invite a friend',
     site: name => `Site: ${name}`,
     noSite: 'Site unknown',
     runs: 'Runs',
-    standby: 'Standby for',
-    stores: 'Stores the data of',
+    standby: 'Spare for',
+    stores: 'Has a copy of',
     idle: 'idle',
     notContributing: 'not contributing',
   },
@@ -171,7 +171,17 @@ export const texts = {
     shutDown: node => `${node} was shut down.`,
     backOnline: node => `${node} is back online.`,
     running: (service, nodes) => `${service} is running on ${list(nodes)}.`,
-    repaired: service => `${service} has all its replicas again.`,
+    repaired: service => `${service} is running everywhere it should again.`,
+    // By the kind of an event whose own text is too technical. `colla events` shows that text.
+    reworded: {
+      volume_moving: (app, node, member) =>
+        `${node} is getting a copy of ${app}, which ${member || 'its owner'} can read.`,
+      primary_changed: (app, node, member) =>
+        `${node}, a computer of ${member || 'a former member'}, took over ${app}.`,
+      service_degraded: app => `${app} could not start everywhere it should run.`,
+      release_failed: app => `The new version of ${app} failed.`,
+      unpersisted_write: app => `${app} wrote files that are lost when it moves or is updated.`,
+    },
   },
   service: {
     running: nodes => `Running on ${list(nodes)}.`,
@@ -355,7 +365,7 @@ export const texts = {
     consent: 'It will run in your account on this computer, so accept it only if you trust its publisher.',
     actions: { offered: 'Accept and upgrade', failed: 'Try again' },
     restarting: {
-      message: 'The local node is restarting to upgrade.',
+      message: 'colla is restarting to upgrade.',
       hint: 'The dashboard reconnects when it is back, within about two minutes.',
     },
   },
