@@ -208,7 +208,7 @@ async def test_a_terminal_opens_only_while_the_nodes_owner_allows_it(club: Dashb
     await club.wait_for_text("The message was sent to ben.")
     assert "does not allow commands" in await tab.evaluate(open_directly, GUESTBOOK)
 
-    await club.visit("messages", "cellar")
+    await club.visit("settings/messages", "cellar")
     await club.wait_for_text("colla node contribute --exec")
     await club.visit("settings", "cellar")
     await tab.get_by_label("Allow commands and terminals").click()
@@ -774,7 +774,7 @@ async def test_files_are_uploaded_downloaded_and_removed(club: DashboardGroup, t
     (tmp_path / "minutes.html").write_bytes(content)
     (tmp_path / "covers").mkdir()
     (tmp_path / "covers" / "one.txt").write_text("one")
-    await club.visit("files")
+    await club.visit("settings/files")
     await tab.get_by_label("File", exact=True).set_input_files(tmp_path / "minutes.html")
     await club.fill({"Store as": "2026/May & June.html"})
     await club.button("Upload").click()
@@ -785,7 +785,7 @@ async def test_files_are_uploaded_downloaded_and_removed(club: DashboardGroup, t
     await club.button("Download covers").wait_for()
     await club.check_accessibility("files")
 
-    await club.visit("files", "cellar")
+    await club.visit("settings/files", "cellar")
     async with tab.expect_download() as download:
         await club.button("Download 2026/May & June.html").click()
     assert (await (await download.value).path()).read_bytes() == content
@@ -794,7 +794,7 @@ async def test_files_are_uploaded_downloaded_and_removed(club: DashboardGroup, t
     with tarfile.open(await (await download.value).path()) as archive:
         assert archive.extractfile("covers/one.txt").read() == b"one"
 
-    await club.visit("files")
+    await club.visit("settings/files")
     await tab.get_by_label("Name starts with").fill("cov")
     await club.button("Download 2026/May & June.html").wait_for(state="detached")
     await club.confirm("Remove covers")
@@ -807,11 +807,11 @@ async def test_files_are_uploaded_downloaded_and_removed(club: DashboardGroup, t
 
 async def test_messages_are_sent_read_and_answered(club: DashboardGroup) -> None:
     tab = club.tab
-    await club.visit("messages")
+    await club.visit("settings/messages")
     await club.fill({"Message": "The attic is <img src=x onerror=alert(1)> on Sunday."})
     await club.button("Send").click()
     await club.wait_for_text("You to everyone")
-    await club.visit("messages", "kitchen-pi")
+    await club.visit("settings/messages", "kitchen-pi")
     await club.wait_for_text("<img src=x onerror=alert(1)>")
     await club.button("Mark as read").click()
     await club.button("Mark as read").wait_for(state="detached")
@@ -819,7 +819,7 @@ async def test_messages_are_sent_read_and_answered(club: DashboardGroup) -> None
     await tab.keyboard.type("Thanks for the warning.")
     await club.button("Send").click()
     await club.wait_for_text("You to anna")
-    await club.visit("messages")
+    await club.visit("settings/messages")
     await club.wait_for_text("Thanks for the warning.")
     await club.wait_for_text("read by cleo")
     await tab.get_by_label("To", exact=True).select_option("ben")
@@ -956,7 +956,7 @@ async def test_warnings_about_nodes_have_buttons_that_fix_them(club: DashboardGr
         await club.visit("settings/nodes")
         await club.confirm("Ask ben")
         await club.wait_for_text("The message was sent to ben.")
-    await club.visit("messages", "cellar")
+    await club.visit("settings/messages", "cellar")
     await club.wait_for_text("cellar runs an old version of colla.")
 
 

@@ -338,7 +338,7 @@ async def test_an_unreachable_node_stores_a_plain_file_and_invites_a_guest(tmp_p
         async with one_node(tmp_path, "static") as club:
             tab = club.tab
             flyer = {"name": "flyer.txt", "mimeType": "text/plain", "buffer": b"Come along"}
-            await club.visit("files")
+            await club.visit("settings/files")
             await tab.get_by_label("File", exact=True).set_input_files(flyer)
             await tab.get_by_label("Encrypt it").uncheck()
             await club.button("Upload").click()

@@ -1,4 +1,4 @@
-// The Files view: the files and directories that the group stores under names.
+// The Shared files tab: the files and directories that the group stores under names.
 
 import { download, encode, request } from './api.js'
 import { ActionButton, Card, Field, Form, Item, Loaded, usePoll } from './components.js'
@@ -7,8 +7,7 @@ import { count, formatSize, formatTime } from './texts.js'
 import { html, useState } from './vendor/preact-htm.js'
 
 const labels = {
-  title: 'Files',
-  subtitle: 'The group keeps copies of these on several nodes.',
+  subtitle: 'The group keeps copies of these files on several computers.',
   list: 'Stored files',
   filter: 'Name starts with',
   empty: 'No files found.',
@@ -52,7 +51,7 @@ export default function Files({ status }) {
           action=${() => request('DELETE', `objects?name=${encode(name)}`)} />`}
     <//>`
   }
-  return html`<h1>${labels.title}</h1><p class="subtitle">${labels.subtitle}</p>
+  return html`<p class="muted">${labels.subtitle}</p>
     <div class="row">
       <${Card} title=${labels.list}>
         <div class="toolbar"><input type="search" aria-label=${labels.filter} placeholder=${labels.filter}

@@ -1,4 +1,4 @@
-// The Messages view: the messages that this member has received and sent.
+// The Messages tab: the messages that this member has received and sent.
 
 import { request } from './api.js'
 import { ActionButton, Card, Field, Form, listOrEmpty, Loaded, usePoll } from './components.js'
@@ -6,8 +6,7 @@ import { formatTime, list } from './texts.js'
 import { html, useRef, useState } from './vendor/preact-htm.js'
 
 const labels = {
-  title: 'Messages',
-  subtitle: 'Messages are encrypted for their recipients, who get them when a node of theirs is online.',
+  subtitle: 'Messages are encrypted for their recipients, who get them when a computer of theirs is online.',
   list: 'Received and sent',
   empty: 'No messages yet.',
   received: ({ sender, to }) => to.length ? sender : `${sender} to everyone`,
@@ -75,7 +74,7 @@ export default function Messages() {
     </div>`}
   </li>`
   const others = listOrEmpty(members).filter(member => !member.me).map(({ name }) => [name, name])
-  return html`<h1>${labels.title}</h1><p class="subtitle">${labels.subtitle}</p>
+  return html`<p class="muted">${labels.subtitle}</p>
     <div class="row">
       <${Card} title=${labels.list}><${Loaded} value=${response}>${messages => !messages.length
         ? html`<p class="muted">${labels.empty}</p>` : html`

@@ -58,4 +58,6 @@ export const SETTINGS_TABS = [
   { id: 'usage', label: 'Usage', file: './usage.js' },
   { id: 'domains', label: 'Domains', file: './domains.js', readable: true },
   { id: 'phone', label: 'Phone', file: './phone.js' },
+  { id: 'files', label: 'Shared files', file: './files.js' },
+  { id: 'messages', label: 'Messages', file: './messages.js' },
 ]

@@ -70,9 +70,8 @@ const ofAll = (names, all, singular, plural) =>
 
 export const texts = {
   views: {
-    overview: 'Home', deploy: 'Add an app', members: 'Members', settings: 'Settings', files: 'Shared files',
-    messages: 'Messages', snapshots: 'Snapshots', 'restore-backup': 'Restore from a backup',
-    recovery: 'Recovery',
+    overview: 'Home', deploy: 'Add an app', members: 'Members', settings: 'Settings',
+    snapshots: 'Snapshots', 'restore-backup': 'Restore from a backup', recovery: 'Recovery',
   },
   broughtBack: (bytes, { at_s }) => `It has ${formatSize(bytes)} of data from ${formatTime(at_s)}.`,
   showSnapshots: 'Show snapshots',

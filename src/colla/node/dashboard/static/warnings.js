@@ -145,7 +145,7 @@ const allow = (field, command) => change(CONSENTS[field], { [field]: true }, com
  */
 const BUTTONS = {
   redeploy: () => link('#/deploy', labels.redeploy),
-  upload_object: () => link('#/files', labels.upload),
+  upload_object: () => link('#/settings/files', labels.upload),
   narrow_token: () => focusButton('#new-token select', labels.chooseService),
   renew_token: ({ fix, ask }) =>
     ask(...labels.renewToken, () => request('POST', `tokens/${encode(fix.value)}/renewal`)),
