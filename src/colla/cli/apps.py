@@ -78,7 +78,7 @@ async def list_apps(
         bool, typer.Option("--verbose", "-v", help="Show the images, volumes and settings of the app WORD.")
     ] = False,
 ) -> None:
-    """List colla's starter apps, the recommended apps, and the other apps of the added catalogs.
+    """List colla's starter apps, some well-known apps, and the other apps of the added catalogs.
 
     Examples:
         colla app ls
@@ -104,7 +104,7 @@ async def list_apps(
             item.category,
             format_requirements(item),
             _format_volumes(item),
-            f"Recommended. {item.slogan}" if _get_needs(item) else item.slogan,
+            f"Untested. {item.slogan}" if _get_needs(item) else item.slogan,
         ),
     )
     if any(map(_get_needs, found)):

@@ -16,7 +16,7 @@ import msgspec
 
 import colla.model  # noqa: F401 - it makes msgspec safe in threads
 
-UNTESTED_NOTE: Final = "The real images of the recommended apps are untested on colla."
+UNTESTED_NOTE: Final = "Only the starter apps are tested. The others are untested on colla."
 """Remove this, here and in the dashboard and the guide, once the workflow's job `apps` has passed."""
 HOME_NETWORK_NOTE: Final = (
     "Apps for one home's network, such as Home Assistant and Pi-hole, are not what colla is for: a service "
@@ -38,6 +38,7 @@ class AppNeeds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         memory_note: Where `memory_mib` comes from. `volume_note` does the same for `volume_gib`.
         https: What the sources say about HTTPS.
         platforms: The only platforms that it supports, or none if it has no known restriction.
+        logo_color: The background of its logo in the dashboard's `vendor/logos`, or "" if it has none there.
     """
 
     slogan: str
@@ -52,6 +53,7 @@ class AppNeeds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     volume_note: str = "estimated"
     https: Literal["required", "recommended", "optional"] = "optional"
     platforms: tuple[str, ...] = ()
+    logo_color: str = ""
 
 
 @functools.cache

@@ -103,7 +103,7 @@ def test_a_name_alone_does_not_make_an_app_recommended(colla: Any, catalog: Path
         catalog, {"a": "image: a", "immich": "image: b", "vaultwarden": "image: vaultwarden/server"}
     )
     lines = colla("app", "ls", "--from", catalog).stdout.splitlines()
-    listed = [(line.split("\t")[0], "Recommended" in line) for line in lines]
+    listed = [(line.split("\t")[0], "Untested" in line) for line in lines]
     assert listed == [("vaultwarden", True), ("a", False), ("immich", False)]
 
 

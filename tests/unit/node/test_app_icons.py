@@ -99,6 +99,16 @@ async def test_every_starter_app_has_an_icon(tmp_path: Path) -> None:
         assert (await AppIconCache(tmp_path).fetch_data_url(app)).startswith("data:image/svg+xml;base64,")
 
 
+async def test_well_known_apps_have_licensed_logos_without_a_catalog(tmp_path: Path) -> None:
+    cache = AppIconCache(tmp_path)
+    apps = [app for app in AppCatalogStore(tmp_path).list_summaries() if not app.starter]
+    shown = {app.name for app in apps if await cache.fetch_data_url(app)}
+    assert shown == set(read_recommendations()) - {"mattermost"}
+    assert shown == {path.stem for path in app_icons.LOGO_DIRECTORY.glob("*.svg")}
+    licenses = (app_icons.LOGO_DIRECTORY.parent / "LICENSES.txt").read_text("utf-8")
+    assert [name for name in shown if f"\n{name}.svg: " not in licenses] == []
+
+
 def test_the_icons_of_coolify_are_in_its_public_directory() -> None:
     url = find_icon_url(make_app(COOLIFY_URL, "svgs/ghost.svg"))
     assert url == "https://raw.githubusercontent.com/coollabsio/coolify/HEAD/public/svgs/ghost.svg"

@@ -29,9 +29,10 @@ import aiohttp
 
 from colla.files.atomic_file import write_atomically
 from colla.http.trusted_roots import load_trusted_roots
-from colla.project.app_catalog import CATALOGS_DIRECTORY, CatalogApp, find_icon_url
+from colla.project.app_catalog import CATALOGS_DIRECTORY, CatalogApp, RecommendedApp, find_icon_url
 from colla.project.starter_apps import get_recipe_directory
 
+LOGO_DIRECTORY: Final = Path(__file__).parent / "static" / "vendor" / "logos"
 ICON_BYTES_MAX: Final = 512 << 10
 CACHE_BYTES_MAX: Final = 32 << 20
 CACHE_FILES_MAX: Final = 2000
@@ -113,6 +114,8 @@ class AppIconCache:
         """Return the app's icon as a `data:` URL, or "" if it has none or the icon is not available."""
         if app.starter:
             content = await asyncio.to_thread((get_recipe_directory(app.name) / app.icon).read_bytes)
+        elif isinstance(app, RecommendedApp) and app.needs.logo_color:
+            content = await asyncio.to_thread(_draw_logo, app)
         else:
             url = find_icon_url(app)
             content = await self._fetch(url) if url and _has_fixed_server(url) else b""
@@ -145,6 +148,16 @@ class AppIconCache:
             total_bytes += status.st_size
             if total_bytes > CACHE_BYTES_MAX or count > CACHE_FILES_MAX:
                 file.unlink(missing_ok=True)
+
+
+def _draw_logo(app: RecommendedApp) -> bytes:
+    """Return an SVG of the app's included logo in white on its own color, which suits both themes."""
+    logo = (LOGO_DIRECTORY / f"{app.name}.svg").read_text("utf-8")
+    return (
+        '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 48 48">'
+        f'<rect width="48" height="48" fill="{app.needs.logo_color}"/>'
+        f'<svg x="8" y="8" width="32" height="32" fill="#fff">{logo}</svg></svg>'
+    ).encode()
 
 
 def _read_cached(path: Path) -> tuple[bytes, bool]:

@@ -43,8 +43,8 @@ function Icon({ name, path }) {
 }
 
 /** The icon of an app in the catalog. */
-export const AppIcon = ({ app }) =>
-  html`<${Icon} name=${app.name} path=${app.icon && `app-catalog/apps/${encode(app.name)}/icon`} />`
+export const AppIcon = ({ app }) => html`<${Icon} name=${app.name}
+  path=${(app.icon || app.needs?.logo_color) && `app-catalog/apps/${encode(app.name)}/icon`} />`
 
 /** The icon of a service. The ID in the path keeps a later service of the same name from inheriting it. */
 export const ServiceIcon = ({ service: { id, name, origins } }) =>

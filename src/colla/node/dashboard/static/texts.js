@@ -436,14 +436,14 @@ export const texts = {
   appCatalog: {
     search: 'Search apps',
     summary: ({ memory_bytes, starter, needs }) => [
-      starter ? 'Starter app' : needs ? 'Recommended' : 'Container',
+      starter ? 'Starter app' : 'Untested',
       `${formatSize(memory_bytes)} memory`,
       needs?.internet === 'required' && 'Internet',
       needs?.https === 'required' && 'HTTPS',
     ].filter(Boolean).join(' · '),
-    untested: 'The real images of the recommended apps are untested on colla.',
+    untested: 'Only the starter apps are tested. The others are untested on colla.',
     homeNetwork: 'Apps for one home’s network, such as Home Assistant and Pi-hole, are not what colla is '
-      + 'for: a service moves between homes, and cannot reach their devices.',
+      + 'for: an app moves between homes, and cannot reach their devices.',
     needs: needs => [
       ['Memory', `${formatSize(needs.memory_mib * 2 ** 20)} (${needs.memory_note})`],
       ['Volume size', `${formatSize(needs.volume_gib * 2 ** 30)} (${needs.volume_note})`],
