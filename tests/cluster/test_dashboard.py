@@ -370,14 +370,14 @@ async def test_a_release_runs_only_after_one_click(club: DashboardGroup, tab: Pa
     version = (await cellar.ask(lambda client: client.get_node())).version
     await tab.get_by_title(version).first.wait_for()
     await club.visit("", "cellar")
-    await wait_for_text(tab, "anna has published colla 9.1 from the node attic.")
+    await wait_for_text(tab, "anna has published colla 9.1 from the computer attic.")
     for path, body in (("upgrade/policy", {"policy": "automatic"}), ("releases", {"paths": [str(release)]})):
         url = urljoin(tab.url, f"/api/{path}")
         response = await tab.request.post(url, data=body, headers={"X-Colla-Dashboard": "1"})
         assert "no such route" in await response.text()
     assert not (tmp_path / "release.sh.ran").exists()
     await button(tab, "Accept and upgrade").click()
-    await wait_for_text(tab, "This node upgrades to colla 9.1")
+    await wait_for_text(tab, "This computer upgrades to colla 9.1")
     # The browser would log the failed requests while the node restarts.
     await tab.goto("about:blank")
 
@@ -388,7 +388,7 @@ async def test_a_release_runs_only_after_one_click(club: DashboardGroup, tab: Pa
     await club.visit("settings", "cellar")
     await wait_for_text(tab, "while starting: broken on purpose.")
     await button(tab, "Try again").click()
-    await wait_for_text(tab, "This node upgrades to colla 9.1")
+    await wait_for_text(tab, "This computer upgrades to colla 9.1")
     await tab.goto("about:blank")
     await eventually(has_rolled_back)
 

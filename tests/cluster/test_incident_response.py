@@ -107,7 +107,7 @@ async def accept_release(incident: Incident, publisher: RealNode) -> None:
     await publisher.ask(lambda client: client.publish_release([bundle]))
 
     async def is_offered() -> bool:
-        return f"from the node {publisher.name}" in (await incident.attic.ask(Client.get_upgrade)).text
+        return f"from the computer {publisher.name}" in (await incident.attic.ask(Client.get_upgrade)).text
 
     await eventually(is_offered)
     offer = (await incident.attic.ask(Client.get_upgrade)).offer

@@ -21,6 +21,7 @@ from colla.core.services import state_causes
 from colla.gateway import browser_state, error_pages, lan_sign_in, sign_in, sign_in_pages
 from colla.node.api.health import SAFETY_TEXTS
 from colla.node.dashboard.server import STATIC_DIRECTORY
+from colla.node.install.upgrades.report import describe_upgrade
 from colla.node.monitoring.fault_tolerance import DOUBT_REASONS, STOP_REASONS
 
 TECHNICAL_TERM = re.compile(
@@ -87,6 +88,7 @@ def test_what_the_node_words_for_the_home_page_is_plain() -> None:
     sources = [
         *state_causes.PlannedChange.__subclasses__(),
         state_causes.CatchingUp,
+        describe_upgrade,
         group_events._service_change_event,
         group_events._membership_change_event,
         group_events.event_for_node_event,

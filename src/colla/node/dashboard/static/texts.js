@@ -96,7 +96,7 @@ export const texts = {
   cores: cpus => count(cpus, 'core'),
   notFound: 'Page not found.',
   unreachable: 'colla is not responding. Check that it is running with “colla status”.',
-  unexpectedResponse: status => `colla sent an unexpected response (HTTP ${status}). Reload the page.`,
+  unexpectedResponse: status => `The response was unexpected (HTTP ${status}). Reload the page.`,
   nodeStopped: {
     message: 'colla is not running on this computer.',
     hint: 'Apps on other computers keep running. Start it with “colla up”, and the dashboard will reconnect.',

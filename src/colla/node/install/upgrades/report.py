@@ -62,18 +62,18 @@ def describe_upgrade(node: UpgradingNode) -> UpgradeStatus:
     release = describe_release(core, published) if published else None
     offered = f"colla {offer.version} is already installed on this computer."
     if release is not None:
-        offered = f"{release.publisher} has published colla {offer.version} from the node {release.node}."
+        offered = f"{release.publisher} has published colla {offer.version} from the computer {release.node}."
     others = ", ".join(map(core.node_name, core.upgrade_lock.waiting_for))
     when = f"after {others}" if others else "shortly"
     texts: dict[str, str] = {
         "offered": offered,
-        "declined": f"{offered} This node is set to never upgrade.",
+        "declined": f"{offered} This computer is set to never upgrade.",
         "failed": f"The upgrade to colla {offer.version} was rolled back. {upgrader.state.failure}",
-        "downloading": f"This node cannot install colla {offer.version} yet. {upgrader.error}"
+        "downloading": f"This computer cannot install colla {offer.version} yet. {upgrader.error}"
         if upgrader.error
-        else f"This node is downloading colla {offer.version}.",
-        "waiting": f"This node upgrades to colla {offer.version} {when}.",
-        "draining": f"This node is draining, and then restarts with colla {offer.version}.",
+        else f"This computer is downloading colla {offer.version}.",
+        "waiting": f"This computer upgrades to colla {offer.version} {when}.",
+        "draining": f"This computer hands its apps over, and restarts with colla {offer.version}.",
     }
     if core.own.leaving and any(
         controller.is_sending_last_writes(now()) for controller in core.volumes.controllers.values()
