@@ -10,6 +10,7 @@ import inspect
 import json
 import re
 import subprocess
+import textwrap
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -18,6 +19,7 @@ from nodejs import find_nodejs
 
 from colla.core.messaging import group_events
 from colla.core.services import state_causes
+from colla.core.volumes import mode_switch
 from colla.gateway import browser_state, error_pages, lan_sign_in, sign_in, sign_in_pages
 from colla.node.api.health import SAFETY_TEXTS
 from colla.node.dashboard.server import STATIC_DIRECTORY
@@ -56,7 +58,7 @@ def run_script(script: str, argument: object = None) -> list[str]:
 
 def list_phrases(source: Any) -> Iterator[str]:
     """Yield the strings of a module, class or function that contain a space, except its docstrings."""
-    nodes = list(ast.walk(ast.parse(inspect.getsource(source))))
+    nodes = list(ast.walk(ast.parse(textwrap.dedent(inspect.getsource(source)))))
     docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
     for node in nodes:
         if isinstance(node, ast.Constant) and node not in docstrings and " " in str(node.value):
@@ -89,6 +91,8 @@ def test_what_the_node_words_for_the_home_page_is_plain() -> None:
         *state_causes.PlannedChange.__subclasses__(),
         state_causes.CatchingUp,
         describe_upgrade,
+        mode_switch.ModeSwitch._describe_completion,
+        mode_switch.describe_full_guarantee,
         group_events._service_change_event,
         group_events._membership_change_event,
         group_events.event_for_node_event,
@@ -100,8 +104,9 @@ def test_what_the_node_words_for_the_home_page_is_plain() -> None:
 
 def test_the_activity_list_does_not_repeat_the_reports_of_the_core() -> None:
     event = {"at_s": 1, "service": "wiki", "about_node": "cellar", "about_member": "ben", "text": "0 MiB"}
-    # These two are about members, and `event_for_node_event` words them.
-    kinds = sorted(set(group_events.GROUP_EVENT_KINDS.values()) - {"joined", "role_changed"})
+    # The previous test covers the texts of these kinds.
+    plain = {"joined", "role_changed", "volume_consistent"}
+    kinds = sorted(set(group_events.GROUP_EVENT_KINDS.values()) - plain)
     lines = run_script(LIST_ACTIVITY, [event | {"kind": kind} for kind in (*kinds, "primary_changed")])
     assert [line for line in lines if "MiB" in line] == []
     assert "cellar is getting a copy of wiki, which ben can read." in lines

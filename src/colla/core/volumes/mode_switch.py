@@ -157,8 +157,8 @@ class ModeSwitch:
     def _describe_completion(self, service: Service, configuration: VolumeConfiguration) -> str:
         context = self._context
         text = (
-            "the volume is now in consistent mode, which every allowed node that has stored it has "
-            "acknowledged. Their responses wait until a quorum has stored the writes"
+            "it is now in consistent mode, which every allowed computer that has stored it has "
+            "acknowledged. Their responses wait until enough of them have stored a change"
         )
         if configuration.required_disks > 1:
             terms = describe_full_guarantee(context, configuration.voter_set.voters)
@@ -172,7 +172,7 @@ class ModeSwitch:
             return text
         return (
             f"{text}. The switch did not wait for {format_node_names(context, skipped)}. A removed or "
-            "disallowed node can acknowledge writes by itself until it learns of its exclusion"
+            "disallowed computer can acknowledge writes by itself until it learns of its exclusion"
         )
 
     def advance(self, service: Service, configuration: VolumeConfiguration) -> SwitchPhase:
