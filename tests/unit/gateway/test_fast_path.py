@@ -354,7 +354,7 @@ async def test_both_paths_forward_and_respond_alike(open_access, group, general,
 
 @pytest.mark.parametrize("target", ["/b", "/slow"])
 async def test_a_revoked_token_loses_its_route_and_its_handed_off_request(group, connect, general, target):
-    valid = [SimpleNamespace(may_use=lambda service: True, has_lan_password=False)]
+    valid = [SimpleNamespace(may_use=lambda service: True, has_lan_password=False, report_use=lambda: None)]
     tokens = SimpleNamespace(
         find_login_host=lambda name: "",
         find_hosted=lambda name: SimpleNamespace(id=group.service, name="blog", public=False),
