@@ -45,6 +45,9 @@ def run_on_terminal(node: RealNode, *words: str) -> str:
 async def test_create_group_and_deploy_site_with_default_answers(tmp_path: Path) -> None:
     (bwrap := tmp_path / "bwrap").write_text(FORBIDDEN)
     bwrap.chmod(0o755)
+    # Enter runs the setup command, which must not change this computer.
+    for root_shell in ("sh", "sudo"):
+        (tmp_path / root_shell).symlink_to("/bin/false")
     (site := tmp_path / "site").mkdir()
     (site / "index.html").write_text("hello")
     attic = RealNode(tmp_path, "attic")
@@ -60,14 +63,16 @@ async def test_create_group_and_deploy_site_with_default_answers(tmp_path: Path)
         )
         assert (
             "What should this node contribute" in output
-            and "Run the setup command now? [y/N]" in output
+            and "Run the setup command now? [Y/n]" in output
             and "apparmor_parser" in output
         )
         assert "What is your name" in output and "use your Internet connection? [y/N]" in output
         assert "Is this computer usually on?" in output
         assert "Use public relays?" in output and "A relay learns" in output
         assert "process" not in (await attic.ask(lambda client: client.get_node())).contribution.environments
-        bwrap.unlink()
+        assert "The setup command failed" in output
+        for name in ("bwrap", "sh", "sudo"):
+            (tmp_path / name).unlink()
         assert "warning" not in await asyncio.to_thread(run_on_terminal, attic, "deploy", str(site))
         assert await fetch_front_page(attic, "site") == "hello"
         assert "warning" not in await asyncio.to_thread(run_on_terminal, attic, "status")

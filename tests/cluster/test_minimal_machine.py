@@ -1,4 +1,4 @@
-"""A minimal Debian joins, runs the one command that colla prints, and takes over a friend's Compose app."""
+"""A minimal Debian joins with the default answers, and takes over a friend's Compose app."""
 
 from __future__ import annotations
 
@@ -89,11 +89,12 @@ async def join_and_set_up(group: MachineGroup) -> None:
     await group.shell("rm /etc/subuid /etc/subgid; passwd --delete root", user="root")
     seen = await group.accept_invite()
     print(seen)
-    (command,) = (line.strip() for line in seen.splitlines() if "apt-get" in line)
-    assert "Run the setup command now? [y/N]" in seen and "circle" not in command
-    assert await group.shell(LIST_TOOLS) == "", "the default answer installs nothing"
+    commands = [line for line in seen.splitlines() if "apt-get install" in line]
+    assert "Run the setup command now? [Y/n]" in seen and not any("circle" in line for line in commands)
+    tools = [Path(path).name for path in (await group.shell(LIST_TOOLS)).split()]
+    assert tools == ["bwrap", "fusermount3", "podman"]
     pid = await group.shell(f"cat {DIRECTORY}/node.pid")
-    print((await group.shell(command, typed="\n"))[-2000:])
+    print((await group.shell("colla doctor || true", typed="\n\n"))[-2000:])
 
     async def is_equipped() -> bool:
         checks = json.loads(await group.shell("colla doctor --json || true"))
@@ -106,7 +107,7 @@ async def join_and_set_up(group: MachineGroup) -> None:
     assert await group.shell(f"cat {DIRECTORY}/node.pid") == pid
 
 
-async def test_one_command_lets_a_minimal_debian_take_over_a_compose_app(tmp_path: Path) -> None:
+async def test_default_answers_let_a_minimal_debian_take_over_a_compose_app(tmp_path: Path) -> None:
     async with machine_group(tmp_path, 1, "minimal") as group:
         (attic,) = group.nodes
         try:

@@ -42,7 +42,7 @@ class MachineGroup(WikiCluster):
     async def accept_invite(self) -> str:
         """Paste an invite into a terminal of the machine and accept every default. Return what Ben sees."""
         line = ((await self.nodes[0].run_colla("invite")).stdout).strip()
-        seen = await self.shell(line, typed="\n" * 10)
+        seen = await self.shell(line, typed="\n" * 14)
         await self.wait_for_machine()
         return seen
 

@@ -41,7 +41,7 @@ PARTS = {
         "tests/conformance/environments/test_docker.py",
     ),
     "machine": ("tests/cluster/test_machine.py",),
-    "host-setup": ("tests/cluster/test_minimal_machine.py",),
+    "host-setup": ("tests/cluster/test_minimal_machine.py", "tests/cluster/test_missing_tools.py"),
     "upgrades": (
         "tests/cluster/test_upgrades.py",
         "tests/cluster/test_upgrades_in_machine.py",

@@ -20,7 +20,14 @@ from colla.api.paths import (
 from colla.cli.autostart import check_autostart
 from colla.cli.command import VerboseOption, read_node_identity
 from colla.cli.context import CommandContext
-from colla.cli.host_setup import offer_setup, plan_setup
+from colla.cli.host_setup import (
+    OPTIONAL_TOOLS,
+    PROGRAM_TOOLS,
+    list_setup_checks,
+    offer_setup,
+    plan_containers,
+    plan_tools,
+)
 from colla.cli.output import MIB, format_count, format_size, format_time
 from colla.client.client import Client
 from colla.model.errors import CollaError
@@ -65,7 +72,7 @@ async def show_version(context: CommandContext) -> None:
 async def doctor(context: CommandContext, verbose: VerboseOption = False) -> None:
     """Check this node and its connections for problems. The exit code is 1 if it finds any.
 
-    If tools are missing, it prints one command that installs them, and on a terminal offers to run it. With
+    If tools are missing, it prints the command that installs them, and on a terminal offers to run it. With
     --verbose, the output also lists the checks that passed.
 
     Examples:
@@ -74,18 +81,17 @@ async def doctor(context: CommandContext, verbose: VerboseOption = False) -> Non
     """
     directory = context.find_group_directory()
     lines = [*run_local_checks(directory)]
+    plans = [plan_tools(*PROGRAM_TOOLS, *OPTIONAL_TOOLS)]
     pid = None
     try:
         async with Client(directory) as client:
             pid = (await client.get_node()).pid
             lines.append(Finding("ok", "node", f"The node is running (process {pid})."))
             lines += await client.run_diagnostics()
-            setup = await plan_setup(context.out, client)
+            plans.append(await plan_containers(context.out, client, accepts_docker=False))
     except CollaError as error:
         lines.append(Finding("problem", "node", error.message, error.hint))
-        setup = await plan_setup(context.out, None)
-    # A table would wrap the command, which could then not be pasted.
-    lines += setup.list_checks(setup.command if context.out.json else "Run the command below.")
+    lines += list_setup_checks(context.out, plans)
     lines.append(check_autostart(directory, pid))
     if context.out.json:
         context.out.print_json(lines)
@@ -93,7 +99,8 @@ async def doctor(context: CommandContext, verbose: VerboseOption = False) -> Non
         context.out.print_checks(lines)
     else:
         _show_failed_checks(context, lines)
-    await offer_setup(context.out, setup, may_ask=True)
+    for plan in plans:
+        await offer_setup(context.out, plan, may_ask=True)
     problems = dict.fromkeys(line.code for line in lines if line.status == "problem")
     if problems:
         raise CollaError(

@@ -13,6 +13,7 @@ from colla.api.members import GroupStatusResponse, NodeSummary
 from colla.api.services import ServiceInfo
 from colla.cli.context import CommandContext
 from colla.cli.fault_tolerance import describe_dependencies
+from colla.cli.host_setup import show_setup_command
 from colla.cli.output import format_count, format_duration, format_list, format_size
 from colla.client.client import Client
 from colla.model.contribution import AgentKind
@@ -157,6 +158,7 @@ def _show_status(context: CommandContext, report: GroupStatusResponse, health: H
             omitted.append("dismiss")
         fixes = tuple(fix for fix in cause.fixes if fix.action not in omitted)
         (out.note if is_expected else out.warn)(str(msgspec.structs.replace(cause, fixes=fixes)))
+        show_setup_command(out, cause, report.node.contribution)
     dependencies = describe_dependencies(health.dependencies) if len(report.nodes) > 1 else []
     for text in (*dependencies, *_describe_forwarding(report)):
         out.note(text, "dim")

@@ -50,7 +50,7 @@ class PackageManager(msgspec.Struct, frozen=True):
 
     Attributes:
         install: The shell command to which the names of the packages are appended.
-        podman_packages: The packages of rootless Podman. All others have the same name everywhere.
+        podman_packages: The arguments for rootless Podman. Other packages have the same name everywhere.
     """
 
     install: str
@@ -60,8 +60,17 @@ class PackageManager(msgspec.Struct, frozen=True):
 PACKAGE_MANAGERS: Final = {
     # With --no-remove, a conflict cannot uninstall Docker.
     "debian": PackageManager(
-        "apt-get update && apt-get install -y --no-install-recommends --no-remove",
-        ("podman", "catatonit", "uidmap", "dbus-user-session", "fuse-overlayfs", "passt", "slirp4netns"),
+        "apt-get update && apt-get install -y --no-remove",
+        (
+            "--no-install-recommends",
+            "podman",
+            "catatonit",
+            "uidmap",
+            "dbus-user-session",
+            "fuse-overlayfs",
+            "passt",
+            "slirp4netns",
+        ),
     ),
     # Without strict=0, Red Hat's systems would install nothing, because only EPEL has restic.
     "fedora": PackageManager("dnf install -y --setopt=strict=0"),

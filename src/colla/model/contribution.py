@@ -189,6 +189,12 @@ class Contribution(msgspec.Struct, frozen=True):
         ]
 
     @property
+    def offers_programs(self) -> bool:
+        """Whether the owner wants programs or containers to run on this computer, now or with a sandbox."""
+        has_environment = "process" in self.environments or "container" in self.environments
+        return self.has_agent(AgentKind.EXECUTOR) and (has_environment or self.awaits_sandbox is True)
+
+    @property
     def allows_egress(self) -> bool:
         """Whether services on this node may reach the Internet."""
         return self.egress is True

@@ -16,6 +16,8 @@ RiskKind = Literal[
     "no-backup",
     "nearby-backup",
     "relay",
+    "no-sandbox",
+    "no-podman",
     "one-address",
     "one-administrator",
     "no-recovery-file",

@@ -22,6 +22,7 @@ from colla.model.risks import EVENT_KINDS, RiskKind
 from colla.model.service_state import ServicePhase, ServiceState
 from colla.node.api.fault_tolerance import list_dependencies
 from colla.node.api.members import list_findings
+from colla.node.api.missing_tools import is_explained_by, list_tool_warnings
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
 from colla.node.api.services import list_services
 from colla.node.monitoring.causes import ServiceAtRisk, group_by_cause, list_risks
@@ -133,6 +134,7 @@ async def _assess_health(call: ApiCall[None], dismissals: DismissalFilter) -> He
     services, observed, shortages = await run_all(
         list_services(call), observe_group(call.node), call.node.space.list_warnings()
     )
+    tools, declined = dismissals.split_findings(await list_tool_warnings(call.node))
     own, reports = await run_all(list_findings(call, services), describe_fault_tolerance(call.node, observed))
     findings = [*own, *(finding for report in reports for finding in report.findings)]
     explained = [finding.service for finding in findings if finding.code in CAUSE_CODES]
@@ -151,18 +153,19 @@ async def _assess_health(call: ApiCall[None], dismissals: DismissalFilter) -> He
     shown, dismissed = dismissals.split_findings(shown)
     unexplained, accepted = dismissals.split_services(unexplained, by_name)
     causes = group_by_cause(core.context, observed, unexplained)
+    here = core.node_name(core.identity.node)
+    causes = [*tools, *(cause for cause in causes if not is_explained_by(cause, tools, here))]
     # Why this node is cut off is said once, together with its effect on the services if it has any.
     stated = [cause.code for cause in causes if cause.code in OFFLINE_CAUSES]
     causes += merge_findings(finding for finding in shown if finding.code not in stated)
     causes += shortages
     causes.sort(key=lambda cause: (URGENCY.index(cause.status), cause.code not in CAUSE_CODES))
-    here = core.node_name(core.identity.node)
     return HealthResponse(
         tuple(_localize(cause, here) for cause in causes if cause.status != "ok"),
         tuple(safeties),
         reports,
         list_dependencies(call.node),
-        (*group_by_cause(core.context, observed, accepted), *merge_findings(dismissed)),
+        (*group_by_cause(core.context, observed, accepted), *merge_findings(dismissed), *declined),
         guarantees=tuple(merge_findings(_list_guarantees(reports))),
     )
 

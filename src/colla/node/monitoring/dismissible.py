@@ -28,6 +28,8 @@ RISK_KINDS: Final[dict[str, RiskKind]] = {
     "backup_at_same_site": "nearby-backup",
     "relayed_links": "relay",
     "relay_needed": "relay",
+    "sandbox_missing": "no-sandbox",
+    "podman_missing": "no-podman",
     "single_address": "one-address",
     "administrator": "one-administrator",
     "no_recovery_file": "no-recovery-file",
@@ -69,6 +71,8 @@ def identify_risk(core: Core, finding: Finding) -> DismissibleRisk | None:
         return DismissibleRisk(kind, digest(msgspec.msgpack.encode(event)))
     if kind == "relay":
         return DismissibleRisk(kind, b"", _measure(core, 1 if finding.code == "relay_needed" else 0))
+    if kind in ("no-sandbox", "no-podman"):
+        return DismissibleRisk(kind, core.identity.node, _measure(core, len(finding.services)))
     if kind == "one-administrator":
         node = find_irreplaceable_node(core.membership, now().wall_s)
         return DismissibleRisk(kind, node.id, _measure(core), node.member) if node else None
