@@ -472,7 +472,7 @@ WITHOUT_CASE = {
         "snapshot rm --protected",
     ),
     "`test_quiet_status.py` runs these commands.": (
-        "dismiss", "dismiss --undo",
+        "dismiss", "dismiss --undo", "backup enable --all --to", "secret set --generate",
     ),
     "The problem needs systemd. `test_machine.py` runs this command.": ("node autostart",),
     "The problem needs restic and a schedule. `test_backups.py` runs these commands.": (

@@ -405,7 +405,7 @@ async def back_up_at_bens(cluster: BackupCluster) -> tuple[RealNode, RealNode, s
     desk = await cluster.join("desk", attic, everything(("process",)), "anna")
     await eventually(lambda: sees_nodes(desk, 2))
     await cluster.deploy(desk, "--runs-on mine")
-    assert "colla backup enable wiki --to member:ben" in (await desk.run_colla("status")).output
+    assert "colla backup enable --all --to member:ben" in (await desk.run_colla("status")).output
     assert "no_backup" not in await list_codes(attic)
     key = (
         (await desk.run_colla("backup", "enable", "wiki", "--to", "member:ben", merge=True)).output

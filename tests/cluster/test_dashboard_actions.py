@@ -381,6 +381,7 @@ async def turn_on_backups_with_saved_key(club: DashboardGroup, repository: Backu
     """Turn on backups to an existing repository, first with a wrong key and then with the right one."""
     tab = club.tab
     await tab.locator(".card", has_text="Turn on backups").get_by_label("Where").select_option("")
+    await tab.get_by_label("Back up all my apps").uncheck()
     await tab.get_by_text("I already have backups there").click()
     await club.fill({"Repository": repository.address, "Backup key": "not the right key"})
     await tab.get_by_text("I already have backups there").click()
@@ -399,6 +400,7 @@ async def test_a_volume_is_backed_up_restored_and_rolled_back(club: DashboardGro
     await club.visit("service/diary")
     await tab.get_by_role("link", name="Set up a backup").click()
     await tab.get_by_label("Where").select_option("")
+    await tab.get_by_label("Back up all my apps").uncheck()
     await club.fill({"Repository": "not a repository"})
     await club.button("Turn on backups").click()
     await tab.get_by_role("alert").wait_for()
@@ -489,6 +491,7 @@ async def test_a_newcomer_restores_yesterday_and_backs_up_to_a_friend(
 
     await club.button("Take a snapshot").click()
     await club.wait_for_text("The snapshot was taken.")
+    await tab.get_by_label("Back up all my apps").uncheck()
     await club.button("Turn on backups").click()
     await club.button("I have saved it").click()
     await club.find_moments("ben’s node cellar").wait_for()

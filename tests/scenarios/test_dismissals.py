@@ -98,6 +98,12 @@ def test_an_accepted_lack_of_a_spare_hides_no_failure(group: SimGroup) -> None:
     assert warns(RiskCause("service_down"))
     assert warns(RiskCause("node_setting", fixes=(Fix("resume_node"),)))
     assert warns(accepted.cause, warn_about_service("web", "single_disk", ""))
+    assert not warns(accepted.cause, Finding("ok", "single_disk", "The laptops are asleep."))
+    group.call(group[0], UndoDismissals("no-spare"))
+    alone = replace(accepted, cause=RiskCause("single_node"))
+    group.call(group[0], DismissRisks("no-spare", (identify_missing_spare(core, alone, report),)))
+    assert not warns(alone.cause)
+    assert warns(accepted.cause)
 
 
 def test_the_planned_end_of_a_token_is_dismissed_until_it_is_renewed(

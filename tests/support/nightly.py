@@ -98,7 +98,11 @@ PARTS = {
         "tests/cluster/test_dashboard_snapshots.py",
     ),
     "backups": ("tests/cluster/test_backups.py", "tests/unit/node/backups/"),
-    "recovery": ("tests/cluster/test_recovery.py", "tests/cluster/test_recovery_file.py"),
+    "recovery": (
+        "tests/cluster/test_quiet_status.py",
+        "tests/cluster/test_recovery.py",
+        "tests/cluster/test_recovery_file.py",
+    ),
     "sites": ("tests/cluster/test_sites.py", "tests/scenarios/test_sites.py"),
     "kubernetes": ("tests/cluster/test_kubernetes.py", "tests/cluster/test_node_image.py"),
     "demo": ("tests/cluster/test_demo.py",),

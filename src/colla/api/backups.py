@@ -79,11 +79,13 @@ class BackupEnableResponse(msgspec.Struct, frozen=True):
     Attributes:
         has_recovery_file: Whether the caller's recovery file opens the repository, so that the caller need
             not keep `backup_key`.
+        left_out: After a request for all services, those that keep a choice of their own.
     """
 
     schedule: BackupScheduleInfo
     backup_key: str
     has_recovery_file: bool = False
+    left_out: tuple[str, ...] = ()
 
     def __repr__(self) -> str:
         return f"BackupEnableResponse({self.schedule})"

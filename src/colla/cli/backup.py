@@ -28,6 +28,7 @@ from colla.cli.context import CommandContext
 from colla.cli.output import (
     format_count,
     format_duration,
+    format_list,
     format_size,
     format_time,
     parse_duration,
@@ -50,6 +51,14 @@ KeyFileOption = Annotated[
     str, typer.Option("--key-file", metavar="FILE", help="A file with the backup key, or - for stdin.")
 ]
 OptionalServiceArgument = Annotated[str, typer.Argument(metavar="[SERVICE]", help="The name of the service.")]
+AllOption = Annotated[
+    bool, typer.Option("--all", help="All your services, also later ones, except those backed up elsewhere.")
+]
+
+
+def _check_selection(name: str, for_all: bool) -> None:
+    if bool(name) == for_all:
+        raise CollaError("bad_usage", "It is not clear which services are meant.", "Name one, or pass --all.")
 
 
 def _read_key(key_file: str) -> str:
@@ -102,16 +111,23 @@ def _parse_interval(text: str) -> float:
     return interval_s
 
 
+def _describe_schedule(subject: str, schedule: BackupScheduleInfo) -> str:
+    return (
+        f"{subject} will be backed up to {schedule.repository} every {format_duration(schedule.interval_s)}."
+    )
+
+
 async def enable_backups(
     context: CommandContext,
-    name: ServiceArgument,
     address: Annotated[str, typer.Option("--to", metavar="REPOSITORY", help=REPOSITORY_HELP)],
+    name: OptionalServiceArgument = "",
+    for_all: AllOption = False,
     every: Annotated[
         str, typer.Option("--every", metavar="DURATION", help="The time between backups.")
     ] = "1d",
     key_file: KeyFileOption = "",
 ) -> None:
-    """Schedule encrypted backups of a service.
+    """Schedule encrypted backups of a service, or of all your services.
 
     Each backup holds the volume, the program, the settings and the secrets. Your own nodes make them with
     restic. With member:NAME, a node of that member stores them, and cannot read them. For S3, set
@@ -120,20 +136,26 @@ async def enable_backups(
 
     Examples:
         colla backup enable photos --to member:ben
-        colla backup enable wiki --to /mnt/disk/wiki
+        colla backup enable --all --to /mnt/disk/backups
         colla backup enable photos --to s3:https://s3.example.org/photos --every 12h
     """
+    _check_selection(name, for_all)
     interval_s = parse_option(_parse_interval, every, "--every")
     repository = _describe_repository(address, _read_key(key_file) if key_file else "")
     async with context.open_client() as client:
-        with context.out.show_progress(f"{name}: opening the repository"):
-            enabled = await client.enable_backups(name, BackupEnableRequest(repository, interval_s))
+        with context.out.show_progress("Opening the repository"):
+            request = BackupEnableRequest(repository, interval_s)
+            enabled = await (
+                client.enable_all_backups(request) if for_all else client.enable_backups(name, request)
+            )
     context.out.warn(*enabled.schedule.findings)
     if context.out.json:
         context.out.print_json(enabled)
         return
-    first = "" if enabled.schedule.last_backup_s else " The first backup starts now."
-    text = f"{name} will be backed up to {enabled.schedule.repository} every {format_duration(interval_s)}."
+    first = "" if enabled.schedule.last_backup_s or for_all else " The first backup starts now."
+    text = _describe_schedule(name or "Your services, also later ones,", enabled.schedule)
+    if enabled.left_out:
+        text += f" Your earlier choice still holds for {format_list(enabled.left_out)}."
     if enabled.has_recovery_file:
         context.out.note(f"{text}{first} Your recovery file opens the backups.")
         if not address.startswith(("member:", "node:")):
@@ -146,15 +168,25 @@ async def enable_backups(
     context.out.print_verbatim(enabled.backup_key)
 
 
-async def disable_backups(context: CommandContext, name: ServiceArgument) -> None:
+async def disable_backups(
+    context: CommandContext, name: OptionalServiceArgument = "", for_all: AllOption = False
+) -> None:
     """Stop the backups of a service. The existing backups stay in the repository.
 
     This also ends the warning that a service at one site has no backup.
 
     Examples:
         colla backup disable wiki
+        colla backup disable --all
     """
+    _check_selection(name, for_all)
     async with context.open_client() as client:
+        if for_all:
+            stopped = await client.disable_all_backups()
+            context.out.warn(*(finding for schedule in stopped for finding in schedule.findings))
+            names = format_list([*(schedule.service for schedule in stopped), "later services"])
+            context.out.print_result(stopped, f"Disabled the backups of {names}.")
+            return
         schedule = await client.disable_backups(name)
     context.out.warn(*schedule.findings)
     kept = f" {schedule.repository} is unchanged." if schedule.repository else ""
@@ -231,10 +263,11 @@ async def list_backups(
         return
     async with context.open_client() as client:
         schedules = await client.list_backup_schedules()
-    if not schedules:
-        context.out.note(
-            "You have no backups. Enable them with `colla backup enable SERVICE --to REPOSITORY`."
-        )
+        default = await client.get_default_backup_schedule()
+    if default.interval_s:
+        context.out.note(_describe_schedule("Your new services", default))
+    elif not schedules:
+        context.out.note("You have no backups. Enable them with `colla backup enable --all --to REPOSITORY`.")
     context.out.print_rows(
         schedules,
         ("SERVICE", "REPOSITORY", "EVERY", "LAST BACKUP", "VERIFIED", "DATA READ", "STATUS"),

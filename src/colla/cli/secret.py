@@ -42,6 +42,7 @@ async def set_secrets(
     env_file: Annotated[
         Path | None, typer.Option("--env-file", help="Read secrets from a file of NAME=VALUE lines.")
     ] = None,
+    generate: Annotated[bool, typer.Option("--generate", help="Make a random value for each NAME.")] = False,
     wait: WaitOption = True,
     timeout: TimeoutOption = WAIT_S,
 ) -> None:
@@ -55,8 +56,16 @@ async def set_secrets(
         pass show shop/mail | colla secret set shop MAIL_PASSWORD
         colla secret set shop TLS_KEY --file key.pem
         colla secret set shop --env-file secrets.env
+        colla secret set wiki SECRET_KEY --generate
     """
-    values = read_secret_values(names or [], file, env_file)
+    if not generate:
+        values = read_secret_values(names or [], file, env_file)
+    elif names and not (file or env_file):
+        from colla.project.starter_apps import generate_secret
+
+        values = {check_secret_name(name): generate_secret() for name in names}
+    else:
+        raise CollaError("bad_usage", "--generate needs names, and reads no file.", "Name only the secrets.")
     async with context.open_client() as client:
         before = await _get_deployed_service(client, service)
         change = await client.set_secrets(service, values)

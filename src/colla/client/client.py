@@ -1354,6 +1354,20 @@ class Client:
         path = f"services/{_quote_segment(name)}/backup-schedule"
         return await self._call("DELETE", path, BackupScheduleInfo, timeout_s=TRANSFER_TIMEOUT_S)
 
+    async def enable_all_backups(self, request: BackupEnableRequest) -> BackupEnableResponse:
+        """Like `enable_backups`, for all present and later services of the local member."""
+        path = "default-backup-schedule"
+        return await self._call("POST", path, BackupEnableResponse, request, timeout_s=TRANSFER_TIMEOUT_S)
+
+    async def disable_all_backups(self) -> tuple[BackupScheduleInfo, ...]:
+        """Undo `enable_all_backups`, and return the stopped schedules. Raises `CollaError` (`no_backup`)."""
+        path = "default-backup-schedule"
+        return await self._call("DELETE", path, tuple[BackupScheduleInfo, ...], timeout_s=TRANSFER_TIMEOUT_S)
+
+    async def get_default_backup_schedule(self) -> BackupScheduleInfo:
+        """Return the schedule that the local member's new services get. Its interval is 0 for none."""
+        return await self._call("GET", "default-backup-schedule", BackupScheduleInfo)
+
     async def list_backup_schedules(self) -> tuple[BackupScheduleInfo, ...]:
         """Return the backup schedules of the local member's services."""
         return await self._call("GET", "backup-schedules", tuple[BackupScheduleInfo, ...])

@@ -2,7 +2,7 @@
 
 A recipe is an ordinary project in `colla/recipes/NAME`, with a `colla.toml` and a `requirements.lock`. Its
 `app.toml` and `icon.svg` describe it in the app catalog. Each secret that its `colla.toml` requires is
-generated when it is installed.
+generated when it is installed, and a new value must do no harm.
 
 Recipes install from PyPI, because Python is the only runtime that every node has.
 
@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import hashlib
 import secrets
+import tomllib
 from collections.abc import Collection
 from pathlib import Path
 from typing import Final
@@ -23,6 +24,7 @@ from msgspec.structs import replace
 
 from colla.files.source_files import walk
 from colla.model.errors import CollaError
+from colla.model.service import AppOrigin
 from colla.project.deploy_plan import DeployOptions, DeployPlan
 from colla.project.redeploy import DeployedService, plan_redeploy
 
@@ -99,4 +101,20 @@ def plan_starter_app(name: str, options: DeployOptions, service: DeployedService
 
 def generate_secrets(plan: DeployPlan, present: Collection[str]) -> dict[str, str]:
     """Return random values for the secrets that a starter app requires and that are not among `present`."""
-    return {name: secrets.token_urlsafe(40) for name in plan.specification.secrets if name not in present}
+    return {name: generate_secret() for name in plan.specification.secrets if name not in present}
+
+
+def generate_secret() -> str:
+    """Return 320 random bits as text."""
+    return secrets.token_urlsafe(40)
+
+
+def list_replaceable_secrets(app: AppOrigin | None) -> list[str]:
+    """Return the secrets of an installed app that are known to take a new random value without harm.
+
+    Only starter apps have any. Another app's generated secret may open its database or decrypt its data.
+    """
+    if app is None or app.catalog or app.name not in read_recipes():
+        return []
+    settings = tomllib.loads((get_recipe_directory(app.name) / "colla.toml").read_text(encoding="utf-8"))
+    return list(settings.get("secrets", ()))

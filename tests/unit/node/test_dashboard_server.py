@@ -84,6 +84,9 @@ WRITE_ROUTES = {
     "DELETE services/{name}/domains/{domain}",
     # Backups
     "GET backup-schedules",
+    "GET default-backup-schedule",
+    "POST default-backup-schedule",
+    "DELETE default-backup-schedule",
     "POST dismissals/{name}",
     "DELETE dismissals/{name}",
     "POST services/{name}/backup-schedule",

@@ -8,6 +8,7 @@ from colla.core.node import Core
 from colla.core.services.catalog import may_change
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import NodeId
+from colla.model.service import Service
 from colla.node.api.public_relays import relay_audit_entries
 from colla.node.api.routes import ApiCall, RouteTable
 from colla.node.api.tokens import token_audit_entries
@@ -73,14 +74,26 @@ def secret_rotation_warnings(core: Core) -> tuple[Finding, ...]:
             secret.name: removed_nodes_with_secret(roster, service, secret, recipients)
             for secret in service.secrets
         }
-        names = " ".join(name for name, nodes in exposed_to.items() if nodes)
+        names = [name for name, nodes in exposed_to.items() if nodes]
         if names and may_change(core.membership, me, service.owner):
             node_names = ", ".join(
                 sorted({roster.unique_names[node] for nodes in exposed_to.values() for node in nodes})
             )
             display_name = core.display_name(service)
             text = f"Secrets of {display_name} were readable on nodes that have left the group: {node_names}."
-            fix = Fix("set_secrets", value=names)
-            hint = "If another system accepts one of them, change it there first."
-            warnings.append(warn_about_service(display_name, "secrets_exposed", text, fix, hint=hint))
+            fixes, hint = _advise_rotation(service, names)
+            warnings.append(warn_about_service(display_name, "secrets_exposed", text, *fixes, hint=hint))
     return tuple(warnings)
+
+
+def _advise_rotation(service: Service, names: list[str]) -> tuple[list[Fix], str]:
+    """Return the fixes and the hint for replacing the secrets `names`."""
+    from colla.project.starter_apps import list_replaceable_secrets
+
+    replaceable = list_replaceable_secrets(service.origins.app)
+    generated = " ".join(name for name in names if name in replaceable)
+    fixes = [Fix("generate_secrets", value=generated)] if generated else []
+    if chosen := " ".join(name for name in names if name not in replaceable):
+        hint = "If its database or another system accepts one of them, change it there first."
+        return [*fixes, Fix("set_secrets", value=chosen)], hint
+    return fixes, "colla can make new ones, and the app keeps its data."

@@ -38,6 +38,7 @@ from colla.core.services.requests import (
     SetSecrets,
 )
 from colla.core.volumes.requests import DescribeVolume
+from colla.model.contribution import AgentKind
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import NodeId, ServiceId, check_name
@@ -100,14 +101,25 @@ async def _make_target(
 
 async def list_missing_backup_warnings(call: ApiContext) -> list[Finding]:
     """Return a warning for each of the member's volumes that is at one site and has no backup at another."""
-    me = call.core.membership.owner_of(call.core.identity.node)
-    services = [
-        service
-        for service in call.core.catalog.services()
-        if service.owner == me and service.specification.volume and not service.trashed_ms
-    ]
+    services = [service for service in call.node.backups.list_own_services() if not service.trashed_ms]
     checked = await run_all(*(_check_backup_site(call, service) for service in services))
     return [warning for warnings in checked for warning in warnings]
+
+
+def _list_possible_hosts(call: ApiContext) -> list[str]:
+    """Return the names of the other members who have an online node that contributes storage."""
+    core = call.core
+    storing = [
+        core.membership.owner_of(entry.node)
+        for entry in filter(None, map(core.presence.entry, core.context.online_peers()))
+        if entry.announcement.contribution.has_agent(AgentKind.REPOSITORY)
+    ]
+    me = core.context.require_member()
+    return [
+        member.name
+        for member in core.membership.members()
+        if member.id != me and member.id in storing and member.has_permission(Permission.OFFER)
+    ]
 
 
 async def _check_backup_site(call: ApiContext, service: Service) -> list[Finding]:
@@ -121,6 +133,8 @@ async def _check_backup_site(call: ApiContext, service: Service) -> list[Finding
     has_plan = call.node.backups.has_plan(service.id) or core.problems.find_backup_deadline(service, now())
     if backup_node is None and (has_plan or core.problems.find_stopped_backups(service, now())):
         return []
+    if call.node.backups.awaits_default(service):
+        return []
     status: VolumeStatus = await call.submit(DescribeVolume(service.id))
     holders = [replica.node for replica in status.replicas if replica.role in ("voter", "non_voter")]
     sites = set(map(core.context.site_of, [*holders, backup_node] if backup_node else holders)) - {""}
@@ -128,19 +142,17 @@ async def _check_backup_site(call: ApiContext, service: Service) -> list[Finding
         return []
     name = core.display_name(service)
     if backup_node is None:
-        friends = [
-            member.name
-            for member in core.membership.members()
-            if member.id != service.owner and member.has_permission(Permission.OFFER)
-        ]
+        friends = _list_possible_hosts(call)
         friend = friends[0] if len(friends) == 1 else "NAME"
         text = f"All copies of the volume of {name} are at one site, and it has no backup."
-        fix = Fix("start_backups", value=f"member:{friend}" if friends else "DIRECTORY")
-        return [warn_about_service(name, "no_backup", text, fix, Fix("disable_backups"))]
+        fix = Fix("back_up_all", value=f"member:{friend}" if friends else "DIRECTORY")
+        return [warn_about_service(name, "no_backup", text, fix)]
     where = "go to that site too" if core.context.site_of(backup_node) else "may go to that site too"
     text = f"All copies of the volume of {name} are at one site, and its backups {where}."
     hint = "A fire or a theft could take both. Choose a member at another site, or a server on the Internet."
-    fix = Fix("start_backups", value="REPOSITORY")
+    fix = Fix(
+        "back_up_all" if call.node.backups.follows_default(service) else "start_backups", value="REPOSITORY"
+    )
     return [warn_about_service(name, "backup_at_same_site", text, fix, hint=hint)]
 
 
@@ -178,6 +190,37 @@ async def _enable_backups(call: ApiCall[BackupEnableRequest]) -> BackupEnableRes
             warning = warn_about_service(info.service, "backup_host_allowed", text, hint=hint)
             info = replace(info, findings=(*info.findings, warning))
     return BackupEnableResponse(info, plan.target.backup_key, has_file)
+
+
+@routes.get("default-backup-schedule", dashboard="write")
+async def _get_default_schedule(call: ApiCall[None]) -> BackupScheduleInfo:
+    """Get the schedule that the caller's new services get. Its interval is 0 if they get none."""
+    backups = call.node.backups
+    if (plan := backups.get_default_plan()) is None:
+        return BackupScheduleInfo("", "")
+    return BackupScheduleInfo("", backups.format_address(plan.target.repository), plan.interval_s)
+
+
+@routes.post("default-backup-schedule", *_RESTIC_ERRORS, *WRITE_ERRORS, dashboard="write")
+async def _enable_all_backups(call: ApiCall[BackupEnableRequest]) -> BackupEnableResponse:
+    """Schedule backups of all the caller's services that have a volume, including later ones."""
+    backups = call.node.backups
+    target = await _make_target(call, call.body.repository, create=True)
+    plan = await backups.enable_all(target, call.body.interval_s)
+    has_file = await _open_to_recovery_files(call, target.repository)
+    left_out = sorted(
+        call.core.display_name(service)
+        for service in backups.list_own_services()
+        if not (service.trashed_ms or backups.follows_default(service))
+    )
+    info = BackupScheduleInfo("", backups.format_address(target.repository), plan.interval_s)
+    return BackupEnableResponse(info, plan.target.backup_key, has_file, tuple(left_out))
+
+
+@routes.delete("default-backup-schedule", "no_backup", *WRITE_ERRORS, dashboard="write")
+async def _disable_all_backups(call: ApiCall[None]) -> tuple[BackupScheduleInfo, ...]:
+    """Stop the backups of later services and of those that use the same repository, and list the latter."""
+    return tuple(map(call.node.backups.describe_schedule, await call.node.backups.disable_all()))
 
 
 async def _open_to_recovery_files(call: ApiContext, repository: str) -> bool:

@@ -382,6 +382,9 @@ class RecoveryService:
             ended = [file for file in self.list_tokens() if file not in valid]
             passwords = {file: self._state.passwords.get(file, "") for file in valid}
             wanted, due_s = self._checked.get(address, (None, 0.0))
+            is_routine = not is_forced and wanted in (None, (passwords, ended))
+            if is_routine and self._backups.find_sleeping_host(address):
+                return
             if is_forced or wanted != (passwords, ended) or time.monotonic() >= due_s:
                 pause_s = await self._change_keys(address, passwords, ended)
                 self._checked[address] = (passwords, ended), time.monotonic() + pause_s

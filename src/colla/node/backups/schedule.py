@@ -17,11 +17,13 @@ from msgspec.structs import replace
 from colla.api.backups import HOSTED_RETENTION_DAYS, BackupInfo
 from colla.http.destinations import may_be_public_name
 from colla.model.encryption import CONTENT_KEY_BYTES
-from colla.model.ids import NodeId, digest
+from colla.model.ids import NodeId, ServiceId, digest
 from colla.node.backups.retention import has_recent_clock_jump, select_retained
 from colla.node.volumes.snapshots.retention import DAY_S, WEEK_S
 
 PLAN_VERSION: Final = 3
+ALL_SERVICES: Final = ServiceId(b"\0")
+"""The ID under which a member's default plan is stored. Each service without a plan gets a copy of it."""
 RETRY_S: Final = 900.0
 """The longest pause after a failed run."""
 TAKEOVER_S: Final = 3600.0
@@ -65,6 +67,8 @@ class BackupPlan(msgspec.Struct, frozen=True):
         status_key: The random key that encrypts the statuses of runs. It changes with the repository.
         service_name: The name that the service had then, by which the plan is found after a purge.
         restored_from: The hexadecimal ID of the lost service whose backups this one continues, if any.
+        inherited_ms: When it was copied from the default plan, or 0. The copy keeps `changed_ms`, so that it
+            never replaces a later choice that this node has yet to hear of.
     """
 
     target: BackupTarget
@@ -75,6 +79,7 @@ class BackupPlan(msgspec.Struct, frozen=True):
     format_version: int = PLAN_VERSION
     service_name: str = ""
     restored_from: str = ""
+    inherited_ms: int = 0
 
 
 class BackupRunStatus(msgspec.Struct, frozen=True, array_like=True):
@@ -138,7 +143,8 @@ def is_on_own_network(repository: str) -> bool:
 def find_due_s(plan: BackupPlan, runs: RunStatuses, now_s: float) -> float:
     """Return when the next backup is or was due. The first one is due when the plan is set."""
     succeeded_s = find_last_success(runs, now_s)[0]
-    return succeeded_s + plan.interval_s if succeeded_s else _if_past(plan.changed_ms / 1000, now_s)
+    set_s = (plan.inherited_ms or plan.changed_ms) / 1000
+    return succeeded_s + plan.interval_s if succeeded_s else _if_past(set_s, now_s)
 
 
 def find_last_check_s(runs: RunStatuses, now_s: float) -> float:

@@ -2,7 +2,7 @@
 
 Invariants:
 - A node backs up only services that its member owns, and only to a repository that this member chose.
-- Only `enable` creates a repository. A run on a disk that is not mounted fails.
+- Only `enable` and `enable_all` create a repository. A run on a disk that is not mounted fails.
 - A run counts as a backup only after restic has stored all of its files, and has no problem only if a
   check afterward found the whole repository intact, with every backup that the run before had left there.
 """
@@ -50,7 +50,7 @@ from colla.node.backups.restic import (
     check_target,
     generate_backup_key,
 )
-from colla.node.backups.schedule import BackupPlan, BackupRunStatus, BackupTarget, RunStatuses
+from colla.node.backups.schedule import ALL_SERVICES, BackupPlan, BackupRunStatus, BackupTarget, RunStatuses
 from colla.node.backups.sources import BackupSources
 from colla.node.backups.verification import RepositoryHealth, select_subset, verify_repository
 from colla.node.links.peer_rpc import PeerRpc
@@ -121,6 +121,7 @@ class BackupService:
         self.repository_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._ticks: Counter[ServiceId] = Counter()
         self._due_ticks: Counter[ServiceId] = Counter()
+        self._undecided_ticks: Counter[ServiceId] = Counter()
         self._sharing_errors: dict[ServiceId, CollaError] = {}
         self._abandoned = [*self._directory.glob(f"{RESTORE_PREFIX}*"), *self._directory.glob("cache/*/")]
 
@@ -273,24 +274,126 @@ class BackupService:
             restored_from: As in `BackupPlan`.
         """
         self._require_owner(service)
+        return await self._enable(service.id, target, interval_s, restored_from)
+
+    async def _enable(
+        self,
+        service: ServiceId,
+        target: BackupTarget,
+        interval_s: float,
+        restored_from: str = "",
+        *,
+        followers: Sequence[Service] = (),
+    ) -> BackupPlan:
         if _is_inside(target.repository, self._directory.parent):
             text = f"{target.repository} is inside this node's data directory, and would be lost with it."
             raise CollaError("bad_option", text, "Choose a directory on another disk.")
         async with self._coordinator.hold_lock(ENABLING_LOCK, ENABLING_WAIT_S):
             # Another node may have just set a plan that has the repository's key.
-            for planned in self._list_planned_services():
-                if planned.id == service.id or planned.id not in self._sharing_errors:
-                    await self._synchronize(planned.id)
-            before = self.store.plans.get(service.id)
+            for planned in self._list_plan_ids():
+                if planned == service or planned not in self._sharing_errors:
+                    await self._synchronize(planned)
+            before = self.store.plans.get(service)
             if before and before.target.repository == target.repository and not target.credentials:
                 target = replace(target, credentials=before.target.credentials)
             target, is_new = await self._open_or_create(target, before.target.backup_key if before else "")
-            plan = self._make_plan(service.id, target, interval_s)
-            if not is_new and self._can_keep_runs(service.id, target.repository):
-                plan = replace(plan, status_key=self.store.plans[service.id].status_key)
-            plan = replace(plan, restored_from=restored_from or plan.restored_from)
-            await self._set_plan(service.id, plan)
+            # The default plan changes last, so that repeating an interrupted call finds the other followers.
+            for changed in (*(follower.id for follower in followers), service):
+                plan = self._make_plan(changed, target, interval_s)
+                if not is_new and self._can_keep_runs(changed, target.repository):
+                    plan = replace(plan, status_key=self.store.plans[changed].status_key)
+                plan = replace(plan, restored_from=restored_from or plan.restored_from)
+                await self._set_plan(changed, plan)
         return plan
+
+    async def enable_all(self, target: BackupTarget, interval_s: float) -> BackupPlan:
+        """Like `enable`, for the member's present and later services. Return the default plan.
+
+        A service that is backed up to a place of its own keeps that. One whose backups were disabled stays
+        without them only if the default plan is enabled already.
+        """
+        for planned in self._list_plan_ids():
+            await self._synchronize(planned)
+
+        def is_included(service: Service) -> bool:
+            plan = self.store.plans.get(service.id)
+            if plan and plan.interval_s:
+                return self.follows_default(service) or plan.target.repository == target.repository
+            if plan is None and self.store.has_plan(service.id):
+                return False  # This node cannot read where its backups go.
+            return self.get_default_plan() is None or self._is_undecided(service)
+
+        followers = list(filter(is_included, self.list_own_services()))
+        if not target.credentials:
+            target = replace(target, credentials=self.store.find_credentials(target.repository))
+        return await self._enable(ALL_SERVICES, target, interval_s, followers=followers)
+
+    async def disable_all(self) -> list[Service]:
+        """Disable the default plan and the backups of the services that follow it. Return those services."""
+        for planned in self._list_plan_ids():
+            await self._synchronize(planned)
+        if (default := self.get_default_plan()) is None:
+            hint = "To stop those of one service, run `colla backup disable SERVICE`."
+            raise CollaError("no_backup", "You have not enabled backups of all your services.", hint)
+        followers = list(filter(self.follows_default, self.list_own_services()))
+        for service in followers:
+            await self.disable(service)
+        target = replace(default.target, credentials={})
+        await self._set_plan(ALL_SERVICES, self._make_plan(ALL_SERVICES, target, 0.0))
+        return followers
+
+    def list_own_services(self) -> list[Service]:
+        """Return the local member's services that have a volume, including those in the trash."""
+        services = self._core().catalog.services()
+        return [service for service in services if self._is_owned(service) and service.specification.volume]
+
+    def get_default_plan(self) -> BackupPlan | None:
+        """Return the plan that the member's new services get, or None if they get none."""
+        plan = self.store.plans.get(ALL_SERVICES)
+        return plan if plan and plan.interval_s else None
+
+    def follows_default(self, service: Service) -> bool:
+        """Return whether the service is backed up to the repository of the default plan."""
+        plan = self.store.plans.get(service.id)
+        default = self.get_default_plan()
+        return bool(
+            plan and default and plan.interval_s and plan.target.repository == default.target.repository
+        )
+
+    def awaits_default(self, service: Service) -> bool:
+        """Return whether one of the member's services is about to get the default plan."""
+        is_current = self.get_default_plan() is not None and ALL_SERVICES not in self._sharing_errors
+        # A service that is being restored is inactive, and must not get a backup of half its volume.
+        return is_current and service.active and self._is_undecided(service)
+
+    def _is_undecided(self, service: Service) -> bool:
+        is_known = self._core().problems.find_backup_deadline(service, now()) is not None
+        return not is_known and not self.store.has_plan(service.id)
+
+    async def _inherit_default(self, service: Service) -> None:
+        """Give the service the default plan, once this node has had time to hear of another choice."""
+        default = self.get_default_plan()
+        if default is None or not self.awaits_default(service):
+            self._undecided_ticks.pop(service.id, None)
+            return
+        self._undecided_ticks[service.id] += 1
+        me = self._core().identity.node
+        # The node that set the default goes first, because only it is known to reach the repository.
+        if self._undecided_ticks[service.id] > SETTLE_TICKS * (1 if default.node == me else 2):
+            plan = replace(default, node=me, service_name=service.name, inherited_ms=int(time.time() * 1000))
+            await self._set_plan(service.id, plan)
+
+    def find_sleeping_host(self, repository: str) -> NodeId | None:
+        """Return the node that stores a repository, if it is offline and not usually on."""
+        hosted = self._find_hosted(BackupTarget(repository, ""))
+        core = self._core()
+        if (
+            hosted is None
+            or core.membership.node(hosted.node) is None
+            or core.presence.is_present(hosted.node)
+        ):
+            return None
+        return hosted.node if core.context.is_often_off(hosted.node) else None
 
     def _can_keep_runs(self, service: ServiceId, repository: str) -> bool:
         """Return whether the backups of earlier runs are in `repository`, and no pause has followed them."""
@@ -386,12 +489,18 @@ class BackupService:
         while True:
             await sleep_until_tick(TICK_S)
             core = self._core()
-            planned = [service.id for service in self._list_planned_services()]
+            planned = self._list_plan_ids()
             for service in dict.fromkeys([*planned, *self.store.plans]) if core.joined else ():
                 try:
                     await self._tend(service, time.time())
                 except CollaError as error:
                     log.warning("cannot maintain the backups of %s: %s", service.hex(), error)
+
+    def _list_plan_ids(self) -> list[ServiceId]:
+        core = self._core()
+        has_default = core.membership.owner_of(core.identity.node) and self.store.has_plan(ALL_SERVICES)
+        planned = [service.id for service in self._list_planned_services()]
+        return [ALL_SERVICES, *planned] if has_default else planned
 
     def _list_planned_services(self) -> list[Service]:
         core = self._core()
@@ -413,6 +522,9 @@ class BackupService:
         if service_id not in self._sharing_errors or not self._ticks[service_id] % SHARING_RETRY_TICKS:
             await self._synchronize(service_id)
         await self._stop_outdated_run(service_id)
+        if service_id == ALL_SERVICES:
+            for own in self.list_own_services():
+                await self._inherit_default(own)
         service = core.catalog.service(service_id)
         plan = self.store.plans.get(service_id)
         if service is None or plan is None or service_id in self._running:
@@ -426,6 +538,8 @@ class BackupService:
         rank = schedule.rank_nodes(plan, runs, nodes, now_s).index(me)
         online = [node for node in nodes if node != me and core.presence.is_present(node)]
         is_due = not service.trashed_ms and schedule.is_run_due(plan, runs, me, rank, online, now_s)
+        if self.find_sleeping_host(plan.target.repository):
+            is_due = False  # The run starts when that node wakes, and only a long wait is reported.
         self._due_ticks[service_id] = self._due_ticks[service_id] + 1 if is_due else 0
         if self._due_ticks[service_id] > rank * SETTLE_TICKS:
             self._start_run(service, plan)
@@ -742,6 +856,8 @@ class BackupService:
             findings = warn("backups_stopped", text, "disable_backups")
         elif missed >= schedule.MISSED_RUNS_WARNED:
             cause = f"One is running on {core.node_name(running[0])}." if running else error
+            if host := self.find_sleeping_host(plan.target.repository):
+                cause = f"{core.node_name(host)} stores them and is offline. Switch it on."
             text = f"{missed} scheduled backups were missed. {cause}".strip()
             findings = warn("backups_missed", text, "show_backups" if cause else "run_backup")
         elif problem and (problem[1].is_lost or not (succeeded_s and problem[1].failed_s)):

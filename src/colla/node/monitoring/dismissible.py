@@ -97,9 +97,14 @@ def identify_missing_spare(
     is_paused = any(fix.action == "resume_node" for fix in at_risk.cause.fixes)
     if service is None or report is None or is_paused or at_risk.cause.code not in LASTING_CAUSES:
         return None
-    # The warning about the spare replaces that about the disk, so it must return in its place.
-    has_one_disk = any(finding.code == "single_disk" for finding in report.findings)
-    return DismissibleRisk("no-spare", service.id, _measure(core, 1 if has_one_disk else 0), service.owner)
+    # The warning about the spare replaces that about the disk, so it must return in its place. The
+    # status is `ok` if the other disks are only asleep.
+    has_one_disk = any(
+        finding.code == "single_disk" and finding.status != "ok" for finding in report.findings
+    )
+    # Whoever accepts having one node expects a spare as soon as there is a second.
+    subject = service.id + b"alone" if at_risk.cause.code == "single_node" else service.id
+    return DismissibleRisk("no-spare", subject, _measure(core, 1 if has_one_disk else 0), service.owner)
 
 
 def _measure(core: Core, level: int = 0) -> RiskExtent:

@@ -1,7 +1,9 @@
 // The card that sets up the backups of a stateful service and shows their state. `restore.js` lists them.
 
 import { request, servicePath } from './api.js'
-import { ActionButton, Card, Copyable, Field, Form, Loaded, Properties, Warning } from './components.js'
+import {
+  ActionButton, Card, Copyable, Field, Form, Loaded, Properties, usePoll, Warning,
+} from './components.js'
 import { count, formatSize, formatTime } from './texts.js'
 import { html, useState } from './vendor/preact-htm.js'
 import { describeFinding } from './warnings.js'
@@ -31,6 +33,12 @@ const labels = {
   backupKey: 'Backup key',
   wrongKey: 'That place already has backups, perhaps of an app that was removed. Enter the backup key that '
     + 'you saved for them, use your recovery file under Recovery, or choose another place.',
+  all: 'Back up all my apps, also later ones',
+  allHint: 'An app that is backed up to another place keeps that place.',
+  later: 'New apps',
+  laterValue: 'Backed up here too',
+  disableAll: 'Turn off for all apps',
+  confirmDisableAll: 'Stop backing up your apps to this place? The existing backups are kept.',
   enable: 'Turn on backups',
   change: 'Change the schedule',
   save: 'Save schedule',
@@ -55,6 +63,8 @@ const labels = {
   confirmDisable: 'Stop making backups? The existing ones are kept.',
 }
 
+const DEFAULT_PATH = 'default-backup-schedule'
+
 /** Return the node that stores a repository, if its address is `node:NAME`. */
 const findHost = (repository, status) => status.nodes.find(node => repository === `node:${node.name}`)
 
@@ -63,11 +73,15 @@ export function describeRepository(repository, status) {
   return host ? labels.friendNode(host.name, host.member) : repository
 }
 
-export function Backups({ service, status, volume, seesBackups, schedules, schedule, refresh }) {
+export function Backups({ service, status, volume, seesBackups, schedules, schedule, refresh: refreshOwn }) {
   const [enabled, setEnabled] = useState(null)
+  const [shared, refreshShared] = usePoll(seesBackups ? DEFAULT_PATH : '')
+  const refresh = () => Promise.all([refreshOwn(), refreshShared()])
   if (!seesBackups) return html`<${Card} title=${labels.title}><p>${labels.notOwner(service.owner)}</p><//>`
   const path = servicePath(service.name)
-  const form = html`<${ScheduleForm} ...${{ path, status, volume, schedule, setEnabled, refresh }} />`
+  const isShared = schedule.interval_s > 0 && schedule.repository === shared?.repository
+  const forAll = isShared || !(schedule.interval_s || shared?.interval_s)
+  const form = html`<${ScheduleForm} ...${{ path, status, volume, schedule, forAll, setEnabled, refresh }} />`
   return html`<${Card} title=${schedule.interval_s || !schedules ? labels.title : labels.offTitle}>
     ${enabled?.has_recovery_file && schedule.interval_s > 0 && html`<div class="notice good" role="status">
       ${labels.opened} ${!findHost(enabled.schedule.repository, status) && labels.noteAddress}</div>`}
@@ -76,13 +90,13 @@ export function Backups({ service, status, volume, seesBackups, schedules, sched
       <div class="buttons"><a class="button" href="#/recovery">${labels.saveRecovery}</a>
         <button type="button" onClick=${() => setEnabled(null)}>${labels.keySaved}</button></div>
     </div>`}
-    <${Loaded} value=${schedules}>${() => schedule.interval_s
-      ? html`<${Schedule} ...${{ path, status, schedule, form, refresh }} />`
+    <${Loaded} value=${shared && schedules}>${() => schedule.interval_s
+      ? html`<${Schedule} ...${{ path, status, schedule, isShared, form, refresh }} />`
       : html`<p>${labels.off}</p>${form}`}<//>
   <//>`
 }
 
-function Schedule({ path, status, schedule, form, refresh }) {
+function Schedule({ path, status, schedule, isShared, form, refresh }) {
   const run = { action: () => request('POST', `${path}/backups`), done: labels.ran, refresh }
   const problem = schedule.findings.map(describeFinding).join(' ') || schedule.error
   return html`
@@ -94,11 +108,14 @@ function Schedule({ path, status, schedule, form, refresh }) {
       [labels.verified, formatTime(schedule.last_verified_s) || labels.never],
       [labels.sampled, formatTime(schedule.last_check_s) || labels.never],
       [labels.next, schedule.running_on ? labels.running(schedule.running_on) : formatTime(schedule.due_s)],
+      ...isShared ? [[labels.later, labels.laterValue]] : [],
     ]} />
     <div class="buttons">
       <${ActionButton} label=${labels.run} ...${run} />
       <${ActionButton} label=${labels.disable} question=${labels.confirmDisable} refresh=${refresh}
         action=${() => request('DELETE', `${path}/backup-schedule`)} />
+      ${isShared && html`<${ActionButton} label=${labels.disableAll} question=${labels.confirmDisableAll}
+        refresh=${refresh} action=${() => request('DELETE', DEFAULT_PATH)} />`}
     </div>
     <details class="spaced"><summary>${labels.change}</summary>${form}</details>`
 }
@@ -124,7 +141,7 @@ function sharesSite(member, volume, { nodes }) {
 const listIntervals = ({ interval_s }) => !interval_s || labels.intervals.some(([one]) => one === interval_s)
   ? labels.intervals : [[interval_s, labels.otherInterval(interval_s)], ...labels.intervals]
 
-function ScheduleForm({ path, status, volume, schedule, setEnabled, refresh }) {
+function ScheduleForm({ path, status, volume, schedule, forAll, setEnabled, refresh }) {
   const friends = listFriends(status, schedule.repository)
   const external = findHost(schedule.repository, status) ? '' : schedule.repository || ''
   const [chosen, choose] = useState(external ? '' : friends[0]?.member ?? '')
@@ -132,9 +149,9 @@ function ScheduleForm({ path, status, volume, schedule, setEnabled, refresh }) {
   const friend = friends.find(({ member }) => member === chosen)
   const caveat = friend && sharesSite(chosen, volume, status) ? ` ${labels.sameSite(chosen)}` : ''
   const places = [...friends.map(({ member }) => [member, labels.friend(member)]), ['', labels.elsewhere]]
-  const save = async ({ address = friend.address, interval_s, backup_key, ...credentials }, form) => {
+  const save = async ({ address = friend.address, interval_s, backup_key, all, ...credentials }, form) => {
     const given = Object.fromEntries(Object.entries(credentials).filter(([, value]) => value))
-    const response = await request('POST', `${path}/backup-schedule`,
+    const enable = target => request('POST', target,
       { repository: { address, backup_key, credentials: given }, interval_s: Number(interval_s) })
       .catch(error => {
         if (error.code !== 'wrong_key') throw error
@@ -142,7 +159,10 @@ function ScheduleForm({ path, status, volume, schedule, setEnabled, refresh }) {
         form.querySelector('details').open = true
         throw Object.assign(error, { hint: labels.wrongKey })
       })
-    setEnabled(response)
+    const response = all && await enable(DEFAULT_PATH)
+    // This form overrides an earlier choice for its own app.
+    const isDone = response && !response.left_out.some(name => servicePath(name) === path)
+    setEnabled(isDone ? response : await enable(`${path}/backup-schedule`))
   }
   return html`<${Form} submit=${schedule.interval_s ? labels.save : labels.enable} action=${save} keep
     refresh=${refresh}>
@@ -157,6 +177,7 @@ function ScheduleForm({ path, status, volume, schedule, setEnabled, refresh }) {
       <${Field} label=${labels.secretKey} name="AWS_SECRET_ACCESS_KEY" type="password" />`}
     <${Field} label=${labels.interval} name="interval_s" options=${listIntervals(schedule)}
       initial=${schedule.interval_s || 86400} />
+    <${Field} label=${labels.all} hint=${labels.allHint} name="all" type="checkbox" initial=${forAll} />
     <details><summary>${labels.existing}</summary>
       <${Field} label=${labels.backupKey} name="backup_key" type="password" />
     </details>

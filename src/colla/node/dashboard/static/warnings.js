@@ -30,6 +30,8 @@ const labels = {
   upgradeRequest: node => `${node} runs an old version of colla. Please run “colla upgrade” there.`,
   why: 'Find out why',
   setSecrets: 'Set secrets',
+  generate: 'Make new secrets',
+  confirmGenerate: (service, names) => `Give ${names} a new random value? ${service} restarts.`,
   backups: 'Open backups',
   alerts: 'Open alerts',
   roles: 'Choose another administrator',
@@ -230,6 +232,8 @@ const BUTTONS = {
     ask(labels.undoDismissal, '', () => request('DELETE', `dismissals/${encode(fix.value)}`)),
 }
 
+const generateSecret = () =>
+  Array.from(crypto.getRandomValues(new Uint8Array(40)), byte => byte.toString(16).padStart(2, '0')).join('')
 const showBackups = ({ name }) => link(serviceHref(name, 'backups'), labels.backups)
 const showSecrets = ({ name, ifAllowed }) =>
   ifAllowed(link(serviceHref(name, 'variables'), labels.setSecrets))
@@ -244,10 +248,14 @@ const SERVICE_BUTTONS = {
   show_logs: ({ name }) => link(serviceHref(name, 'logs'), labels.serviceLogs),
   show_versions: ({ name }) => link(serviceHref(name, 'versions'), labels.versions),
   set_secrets: showSecrets,
+  generate_secrets: ({ fix: { value }, name, path, ask, ifAllowed }) => ifAllowed(
+    ask(labels.generate, labels.confirmGenerate(name, value), () => request('POST', `${path}/secrets`,
+      { secrets: Object.fromEntries(value.split(' ').map(secret => [secret, generateSecret()])) }))),
   make_secret: showSecrets,
   show_backups: showBackups,
   run_backup: showBackups,
   start_backups: showBackups,
+  back_up_all: showBackups,
   enable_backups: showBackups,
   disable_backups: ({ name, path, ask }) => ask(labels.disableBackups, labels.confirmDisableBackups(name),
     () => request('DELETE', `${path}/backup-schedule`)),
