@@ -23,7 +23,7 @@ from math import inf
 
 from colla.core.contract.effects import Effect, Respond
 from colla.core.contract.events import CoreEvent, LinkClosed, RequestReceived, StopRequested
-from colla.core.services.requests import ModifyService
+from colla.core.services.requests import ModifyService, SetConsistency
 from colla.core.volumes.requests import DescribeVolume, HandOverVolumes
 from colla.model.contribution import AgentKind
 from colla.model.ids import ServiceId
@@ -49,6 +49,12 @@ def wants_two_disks(volume: VolumeSpec | None) -> bool:
     if volume is None or (volume.consistency == "available" and volume.consistency_source != "default"):
         return False
     return volume.min_replicas != 1 and volume.replicas >= (2 if volume.min_replicas == 2 else 3)
+
+
+def _lowers_settings(request: ModifyService | SetConsistency) -> bool:
+    if isinstance(request, SetConsistency):
+        return request.mode == "available"
+    return not wants_two_disks(request.specification.volume)
 
 
 class DiskCountCheck(HostObserver):
@@ -85,9 +91,9 @@ class DiskCountCheck(HostObserver):
             request = event.request
             if isinstance(request, HandOverVolumes):
                 self._stopping[host] = host.start_count
-            elif isinstance(request, ModifyService) and request.service == self._service:
+            elif isinstance(request, ModifyService | SetConsistency) and request.service == self._service:
                 self._complete_s = {}
-                if not wants_two_disks(request.specification.volume):
+                if _lowers_settings(request):
                     self.promised_s = {}
                     self._is_lowering = True
                     self._lowering_requests[host, event.id] = host.start_count

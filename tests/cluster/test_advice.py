@@ -461,6 +461,9 @@ WITHOUT_CASE = {
         "node drain", "service set --owner",
         "failover --force", "restore --from",
     ),
+    "The problem needs nodes that sleep. `test_volume_remedies.py` runs these commands.": (
+        "failover", "volume set --consistency",
+    ),
     "The problem needs an attacker. `test_incident_response.py` runs this command.": ("invite confirm",),
     "The problem needs a thief. `test_recovery_file.py` runs this command.": (
         "group recovery dismiss",

@@ -88,7 +88,7 @@ async def test_desktop_serves_whichever_laptops_sleep_and_no_laptop_starts_alone
             assert await cluster.write(desktop)
             assert not await cluster.write(ben)
             await asyncio.sleep(1.0)
-        await cluster.wait_for_volume(ben, lambda volume: "colla failover wiki" in volume.error)
+        await cluster.wait_for_volume(ben, lambda volume: volume.error_code == "may_have_run_elsewhere")
         cluster.network.heal()
         await assert_no_branch(cluster)
         assert await cluster.wait_for_primary(1) is desktop

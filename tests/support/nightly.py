@@ -77,6 +77,7 @@ PARTS = {
         "tests/cluster/test_alerts.py",
         "tests/cluster/test_metrics.py",
         "tests/cluster/test_standbys.py",
+        "tests/cluster/test_volume_remedies.py",
     ),
     "processes": (
         "tests/cluster/test_release_command.py",

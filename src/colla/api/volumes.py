@@ -5,7 +5,8 @@ from __future__ import annotations
 import msgspec
 
 from colla.api.protocol import ApiError
-from colla.model.findings import Finding
+from colla.model.findings import Finding, Fix
+from colla.model.volume import Consistency
 
 
 class VolumeReplicaInfo(msgspec.Struct, frozen=True):
@@ -52,6 +53,9 @@ class VolumeStatusResponse(msgspec.Struct, frozen=True):
         purge_at_s: When the volume will be purged (Unix time), or 0 unless the service was removed.
         min_replicas: How many disks must hold a write now before a response acknowledges it.
         key_count: How many keys the service's key-value store has. They are not part of the volume.
+        error_code: A stable name for `error`, such as `no_quorum` or `may_have_run_elsewhere`.
+        remedy: What a person can do to end `error` without the offline nodes.
+        failover_node: The node to which a change to `available` mode would force a failover now, or empty.
     """
 
     service: str
@@ -75,6 +79,9 @@ class VolumeStatusResponse(msgspec.Struct, frozen=True):
     purge_at_s: float = 0.0
     min_replicas: int = 1
     key_count: int = 0
+    error_code: str = ""
+    remedy: Fix | None = None
+    failover_node: str = ""
 
 
 class VolumeImportRequest(msgspec.Struct, frozen=True):
@@ -141,6 +148,18 @@ class VolumeResizeResponse(msgspec.Struct, frozen=True):
     service: str
     size_bytes: int
     findings: tuple[Finding, ...] = ()
+
+
+class VolumeConsistencyRequest(msgspec.Struct, frozen=True):
+    """A request to set the consistency mode of a volume.
+
+    Attributes:
+        failover_node: The `failover_node` of the volume's status, as consent to a forced failover to that
+            node. It is ignored if none is needed anymore.
+    """
+
+    consistency: Consistency
+    failover_node: str = ""
 
 
 class DirectoryImportRequest(msgspec.Struct, frozen=True):

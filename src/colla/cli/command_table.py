@@ -43,7 +43,7 @@ SERVICE_COMMANDS = {
     "run": "jobs.run_once",
     "port-forward": "service_access.port_forward",
     "drill": "switchover.drill",
-    "failover": "volumes.force_failover",
+    "failover": "volumes.fail_over",
 }
 COMMANDS = {
     **SERVICE_COMMANDS,

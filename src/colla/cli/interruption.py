@@ -54,6 +54,12 @@ CHANGES: Final = {
     f"POST {_SERVICE}/volume/clone": ChangeTexts(
         "cloning of {name}", "Find the clone with `colla ls`, and remove it with `colla rm CLONE --purge`."
     ),
+    f"POST {_SERVICE}/volume/consistency": ChangeTexts(
+        "change of the mode of {name}", "`colla volume inspect {name}` shows the mode that is in force."
+    ),
+    f"POST {_SERVICE}/volume/start-from-copy": ChangeTexts(
+        "start of {name}", "Changes that you make in it may conflict with those made elsewhere."
+    ),
     f"POST {_SERVICE}/volume/failover": ChangeTexts(
         "failover of {name}",
         "Writes that only the offline nodes have are saved as a snapshot when those nodes return. "

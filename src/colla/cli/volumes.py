@@ -29,6 +29,7 @@ from colla.client.client import Client
 from colla.model.errors import CollaError
 from colla.model.service import VOLUME_REPLICAS_MAX
 from colla.model.text import ELSEWHERE
+from colla.model.volume import Consistency
 from colla.tasks import run_all
 
 CONSISTENCY_MODES = {
@@ -116,7 +117,7 @@ async def inspect_volume(
             ),
         )
     if report.error:
-        out.warn(report.error)
+        out.warn(f"{report.error}. {report.remedy}" if report.remedy else report.error)
     for finding in report.findings:
         (out.note if finding.status == "ok" else out.warn)(str(finding))
 
@@ -147,19 +148,66 @@ async def configure_volume(
             "--replicas", metavar="COUNT", min=1, max=VOLUME_REPLICAS_MAX, help="How many nodes store it."
         ),
     ] = None,
+    consistency: Annotated[
+        Consistency | None,
+        typer.Option("--consistency", metavar="MODE", help="`consistent` or `available`."),
+    ] = None,
+    yes: YesOption = False,
 ) -> None:
-    """Set the size limit of a service's volume, or the number of nodes that store it.
+    """Set a volume's size limit, its mode, or the number of nodes that store it.
 
     A new size needs no restart, and later deploys keep it, even if colla.toml has another one. A volume
     cannot shrink below the size of its data. A new number of nodes restarts the program.
 
+    The mode `available` keeps the service running on one computer, even if it is already waiting for the
+    others. The command says what that risks before it asks. Later deploys keep the mode.
+
     Examples:
         colla volume set photos --size 200G
         colla volume set wiki --replicas 2
+        colla volume set wiki --consistency available
     """
-    if bool(size) == bool(replicas):
-        raise typer.BadParameter("pass either --size or --replicas")
-    await (_scale_volume(context, name, replicas) if replicas else _resize_volume(context, name, size))
+    if sum(map(bool, (size, replicas, consistency))) != 1:
+        raise typer.BadParameter("pass one of --size, --replicas and --consistency")
+    if consistency == "available":
+        await _make_available(context, name, yes)
+    elif consistency == "consistent":
+        await _make_consistent(context, name)
+    elif replicas:
+        await _scale_volume(context, name, replicas)
+    else:
+        await _resize_volume(context, name, size)
+
+
+async def _make_available(context: CommandContext, name: str, yes: bool) -> None:
+    async with context.open_client() as client:
+        report = await client.get_volume(name)
+        context.out.note(
+            f"{name} will save changes without waiting for a second computer. If the computer that runs it "
+            "breaks, the changes that no other one has copied are lost. If computers that cannot reach each "
+            "other both run it, one side's changes become a snapshot and are not merged."
+        )
+        if report.failover_node:
+            context.out.note(_format_failover_risk(report, report.failover_node))
+        context.confirm(f"Keep {name} running on one computer?", yes)
+        with context.out.show_progress(f"{name}: changing the mode"):
+            change = await client.set_consistency(name, "available", report.failover_node)
+            await wait_until_serving(context, client, await client.get_service(name), require_new=False)
+    context.out.print_result(
+        change,
+        f"{name} now needs only one computer. "
+        f"To undo this, run `colla volume set {name} --consistency consistent`.",
+    )
+
+
+async def _make_consistent(context: CommandContext, name: str) -> None:
+    async with context.open_client() as client:
+        change = await client.set_consistency(name, "consistent")
+    context.out.print_result(
+        change,
+        f"{name} becomes consistent once the nodes that store it are online, and then stops while too few of "
+        f"them are. Run `colla volume inspect {name}` to see the progress.",
+    )
 
 
 async def _scale_volume(context: CommandContext, name: str, replicas: int) -> None:
@@ -320,7 +368,7 @@ async def _choose_file_name(
     return base if is_file else f"{base}.tar"
 
 
-async def force_failover(
+async def fail_over(
     context: CommandContext,
     name: ServiceArgument,
     node_name: Annotated[
@@ -332,21 +380,33 @@ async def force_failover(
         ),
     ] = "",
     force: Annotated[
-        bool, typer.Option("--force", help="Accept that acknowledged writes may be lost. Required.")
+        bool, typer.Option("--force", help="Accept that acknowledged writes may be lost.")
     ] = False,
     yes: YesOption = False,
 ) -> None:
-    """Continue a service whose volume waits for nodes that are permanently lost.
+    """Continue a service whose volume waits for offline nodes.
 
-    Use this only if the missing nodes are really down. If they are merely unreachable, they may still be
+    A laptop that wakes alone waits for the computers that may have run the service since. Any member can then
+    start it from the laptop's copy, without --force. If both sides write, the one with more writes wins.
+
+    Use --force only if the missing nodes are really down. If they are merely unreachable, they may still be
     running the service. Writes that only they have are missing afterwards. New writes are on one disk until a
-    second node has caught up. Without --force, the command only shows what is at risk.
+    second node has caught up. The command first shows what is at risk.
 
     Examples:
+        colla failover wiki
         colla failover wiki --force
     """
     async with context.open_client() as client:
         report = await client.get_volume(name)
+        if report.error_code in ("just_resumed", "newer_data_offline") and not force:
+            text = f"Nothing was changed, because {name} may still start by itself: {report.error}."
+            raise CollaError("not_ready", text, "Try again in a minute.")
+        if report.error_code == "may_have_run_elsewhere":
+            if not force:
+                await _start_from_copy(context, client, report, node_name, yes)
+                return
+            context.out.warn(f"--force sets aside all newer writes. `colla failover {name}` is safer.")
         node_name = node_name or next((item.node for item in report.replicas if item.newest), "")
         if not node_name:
             hint = (
@@ -355,7 +415,10 @@ async def force_failover(
             )
             raise CollaError("not_found", f"No online node has the volume of {name}.", hint)
         if report.error or not report.primary:
-            context.out.note(_format_failover_risk(report, node_name))
+            context.out.note(
+                f"{_format_failover_risk(report, node_name)} min_replicas will be 1, so new writes are on "
+                "one disk until a second node has caught up."
+            )
             if not force:
                 text = "Nothing was changed, because a forced failover can lose acknowledged writes."
                 raise CollaError("bad_usage", text, "Pass --force to accept this risk.")
@@ -372,10 +435,32 @@ async def force_failover(
     context.out.print_result(change, f"{name} now continues from the data on {node_name}.")
 
 
+async def _start_from_copy(
+    context: CommandContext, client: Client, report: VolumeStatusResponse, node_name: str, yes: bool
+) -> None:
+    name = report.service
+    if node_name:
+        raise typer.BadParameter("omit it, and run the command on that node", param_hint="--node")
+    if report.remedy and report.remedy.node:
+        raise CollaError("no_local_copy", f"This node has no copy of {name}.", str(report.remedy))
+    at_s = next((item.written_at_s for item in report.replicas if item.newest), None)
+    contents = f"the changes up to {format_time(at_s)}" if at_s else "no changes"
+    offline = format_list([item.node for item in report.replicas if not item.online], "another computer")
+    context.out.note(
+        f"The copy of {name} here has {contents}. Newer ones may be on {offline}. If both "
+        "sides make changes, the side with more of them wins when they meet again. The other side's changes "
+        "become a snapshot and are not merged."
+    )
+    context.confirm(f"Start {name} from this copy?", yes)
+    with context.out.show_progress(f"{name}: starting"):
+        report = await client.start_from_copy(name)
+        await wait_until_serving(context, client, await client.get_service(name), require_new=False)
+    context.out.print_result(report, f"{name} now continues from the data on {report.primary}.")
+
+
 def _format_failover_risk(report: VolumeStatusResponse, node_name: str) -> str:
-    one_disk = "min_replicas will be 1, so new writes are on one disk until a second node has caught up."
     if report.primary == node_name and all(item.online for item in report.replicas):
-        return f"{node_name} has every acknowledged write. {one_disk}"
+        return f"{node_name} has every acknowledged write."
     at_s = next(
         (item.written_at_s for item in report.replicas if item.node == node_name and item.has_data), None
     )
@@ -389,5 +474,5 @@ def _format_failover_risk(report: VolumeStatusResponse, node_name: str) -> str:
     )
     return (
         f"{node_name} has {data_text}. Acknowledged writes may be missing, if only {others} stored them. "
-        f"If those nodes return, their data is saved as a snapshot and is not merged. {one_disk}"
+        f"If those nodes return, such writes are saved as a snapshot and are not merged."
     )

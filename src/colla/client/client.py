@@ -178,6 +178,7 @@ from colla.api.volumes import (
     DirectoryImportRequest,
     InitialImportRequest,
     VolumeCloneRequest,
+    VolumeConsistencyRequest,
     VolumeExportRequest,
     VolumeExportResponse,
     VolumeFailoverRequest,
@@ -191,6 +192,7 @@ from colla.http.head import HEAD_END, HttpResponseHead, encode_head, parse_respo
 from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
 from colla.model.findings import Finding
+from colla.model.volume import Consistency
 from colla.platforms.local_sockets import open_local_connection
 
 UPDATE_ATTEMPTS_MAX = 10
@@ -1337,6 +1339,30 @@ class Client:
         """
         path = f"services/{_quote_segment(name)}/volume/failover"
         return await self._call("POST", path, ServiceChangeResponse, VolumeFailoverRequest(node))
+
+    async def set_consistency(
+        self, name: str, consistency: Consistency, failover_node: str = ""
+    ) -> ServiceChangeResponse:
+        """Set the mode of a service's volume. `available` is in force on return, and `consistent` later.
+
+        Raises:
+            CollaError: `not_confirmed` if the change needs a forced failover, and `failover_node` is not the
+                one that `get_volume` names. `not_ready` if the mode is saved, but is not in force yet.
+        """
+        path = f"services/{_quote_segment(name)}/volume/consistency"
+        request = VolumeConsistencyRequest(consistency, failover_node)
+        return await self._call("POST", path, ServiceChangeResponse, request, timeout_s=2 * REQUEST_TIMEOUT_S)
+
+    async def start_from_copy(self, name: str) -> VolumeStatusResponse:
+        """Let a volume with the error `may_have_run_elsewhere` continue from this node's copy.
+
+        Any member may. If both sides write, the one with fewer writes becomes a snapshot when they meet.
+
+        Raises:
+            CollaError: `no_local_copy` or `no_primary`, among others.
+        """
+        path = f"services/{_quote_segment(name)}/volume/start-from-copy"
+        return await self._call("POST", path, VolumeStatusResponse, timeout_s=2 * REQUEST_TIMEOUT_S)
 
     # -- backups
 

@@ -28,6 +28,8 @@ FixAction = Literal[
     "bind_host",
     "resize_volume",
     "scale_volume",
+    "make_available",
+    "start_from_copy",
     "discard_writes",
     "show_diverged",
     "take_snapshot",
@@ -104,6 +106,10 @@ FIX_SENTENCES: Final[dict[FixAction, str]] = {
     "bind_host": "To allow that, the domain's owner runs `colla domain bind {value} {service}`.",
     "resize_volume": "To enlarge the volume, run `colla volume set {service} --size SIZE`.",
     "scale_volume": "Run `colla volume set {service} --replicas {value}`.",
+    "make_available": "To keep {service} running on one computer, its owner runs "
+    "`colla volume set {service} --consistency available`.",
+    "start_from_copy": "To start from a copy that may be outdated, use the dashboard or run "
+    "`colla failover {service}`{where}.",
     "discard_writes": "To discard the unsaved writes, run `colla restart {service}`.",
     "show_diverged": "Run `colla snapshot ls {service}` while that node is online.",
     "take_snapshot": "To try again, run `colla snapshot create {service}`.",

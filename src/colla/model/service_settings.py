@@ -47,6 +47,7 @@ JOB_PREFIX: Final = "jobs."
 AUDIENCE: Final = "audience"
 ACCESS_SETTINGS: Final = ("public", "public_ports", "expose", "allowed_origins", "used_by")
 """The settings, besides the audience and the allowed nodes, that an earlier version never widens."""
+VOLUME_CONSISTENCY: Final = "volume.consistency"
 VOLUME_PATHS: Final = "volume.paths"
 VOLUME_SIZE: Final = "volume.max_size_bytes"
 OWN_RECORD_SETTINGS: Final = ("replicas", "runs_on")
@@ -59,7 +60,7 @@ FLAG_NAMES: Final = {
     "limits.memory_bytes": "memory",
     "oidc_redirects": "oidc-redirect",
     "public_ports": "public-port",
-    "volume.consistency": "consistency",
+    VOLUME_CONSISTENCY: "consistency",
     VOLUME_PATHS: "volume",
 }
 """The flags whose names cannot be derived from the name of their setting."""
@@ -302,6 +303,9 @@ def revert_update(
             for name, value in asdict(earlier).items()
             if name not in ("paths", "imports") and getattr(volume, name) == getattr(outcome.volume, name)
         }
+        if not {"consistency", "consistency_source"} <= reverted.keys():  # Together they are one choice.
+            reverted.pop("consistency", None)
+            reverted.pop("consistency_source", None)
         volume = replace(volume, **reverted)
 
     def is_reverted(path: str) -> bool:

@@ -364,6 +364,7 @@ class VolumeStatus(msgspec.Struct, frozen=True):
         catch_up: The standby that will end `blocker` by catching up, as long as it advances.
         stable_nodes: The nodes, online or not, that are usually on and store the volume or could.
         laptop_copies: The standbys that are often off, and whose copies were current within the last week.
+        remedy: What a person can do to end `blocker` without the offline nodes.
     """
 
     service: ServiceId
@@ -381,6 +382,7 @@ class VolumeStatus(msgspec.Struct, frozen=True):
     catch_up: CatchUp | None = None
     stable_nodes: tuple[NodeId, ...] = ()
     laptop_copies: tuple[NodeId, ...] = ()
+    remedy: Fix | None = None
 
     @property
     def voters(self) -> tuple[NodeId, ...]:

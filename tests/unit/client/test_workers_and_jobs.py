@@ -11,7 +11,14 @@ from colla.cron import load_time_zone
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, ObjectId
 from colla.model.processes import get_main_worker
-from colla.model.service import AllowedNodes, JobSpec, SettingOrigins, SignedSpecification, Specification
+from colla.model.service import (
+    AllowedNodes,
+    JobSpec,
+    SettingOrigins,
+    SignedSpecification,
+    Specification,
+    VolumeSpec,
+)
 from colla.model.service_settings import ServiceSettings, UpdateOutcome, revert_update
 from colla.project.deploy_plan import DeployOptions, plan_deploy
 from colla.project.diagnosis import diagnose_failure
@@ -100,6 +107,25 @@ def test_a_workers_error_is_not_blamed_for_the_exit_of_the_program() -> None:
     specification = Specification("it", "process", workers={"bot": ("x",), "mail": ("y",)})
     lines = [f"{name} | ModuleNotFoundError: No module named '{name}lib'" for name in ("bot", "mail")]
     assert "botlib" in diagnose_failure(lines, specification).text
+
+
+def test_a_rollback_leaves_a_mode_that_the_owner_has_chosen_since() -> None:
+    def make(volume: VolumeSpec, *flags: str) -> ServiceSettings:
+        specification = SignedSpecification(
+            "it",
+            "process",
+            volume=volume,
+            owner=MemberId(b""),
+            version=1,
+            object=ObjectId(b""),
+            object_bytes=0,
+        )
+        return ServiceSettings(specification, 1, SettingOrigins("files", flags))
+
+    automatic = VolumeSpec(consistency="available", consistency_source="default")
+    current = make(VolumeSpec(consistency="available", consistency_source="owner"), "volume.consistency")
+    outcome = UpdateOutcome(1, AllowedNodes(), automatic)
+    assert revert_update(current, make(automatic), outcome, b"ada") == current
 
 
 def test_a_rollback_restores_the_jobs_of_files_and_leaves_those_of_commands() -> None:

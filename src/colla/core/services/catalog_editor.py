@@ -74,6 +74,7 @@ from colla.model.service_settings import (
     AUDIENCE,
     FLAG,
     JOB_PREFIX,
+    VOLUME_CONSISTENCY,
     VOLUME_SIZE,
     ServiceSettings,
     UpdateOutcome,
@@ -81,6 +82,7 @@ from colla.model.service_settings import (
     with_setting,
 )
 from colla.model.text import ELSEWHERE
+from colla.model.volume import Consistency
 
 UNKNOWN_ORIGINS = SettingOrigins()
 ID_TRIES_MAX = 64
@@ -298,15 +300,17 @@ class CatalogEditor:
         Raises:
             CollaError: Any error of `modify`.
         """
-        entry = self._require_changeable_entry(service, author)
-        replace = msgspec.structs.replace
-        resized = with_setting(entry.service.specification, VOLUME_SIZE, size_bytes)
-        resized = replace(resized, version=entry.version, runs_on=AllowedNodes())
-        self._check_change(resized, author, service)
-        origins = entry.service.origins
-        origins = replace(origins, flags=tuple(sorted({*origins.flags, VOLUME_SIZE})))
-        body = entry.make_body(resized, origins)
-        return [(RecordKey(KIND_SPEC, service), encode_body(body))]
+        return self._set_flag(service, VOLUME_SIZE, size_bytes, author)
+
+    def set_consistency(self, service: ServiceId, mode: Consistency, author: MemberId) -> RecordItems:
+        """Return the records that set the mode of the service's volume, as a flag that deploys keep.
+
+        The version stays the same, and the mode no longer changes by itself.
+
+        Raises:
+            CollaError: Any error of `modify`.
+        """
+        return self._set_flag(service, VOLUME_CONSISTENCY, mode, author)
 
     def set_audience(self, service: ServiceId, audience: tuple[str, ...], author: MemberId) -> RecordItems:
         """Return the records that set who may use the service, as a flag that deploys keep.
@@ -316,14 +320,18 @@ class CatalogEditor:
         Raises:
             CollaError: Any error of `modify`.
         """
+        return self._set_flag(service, AUDIENCE, audience, author)
+
+    def _set_flag(self, service: ServiceId, path: str, value: object, author: MemberId) -> RecordItems:
         entry = self._require_changeable_entry(service, author)
         replace = msgspec.structs.replace
-        after = replace(
-            entry.service.specification, audience=audience, version=entry.version, runs_on=AllowedNodes()
-        )
+        after = with_setting(entry.service.specification, path, value)
+        if path == VOLUME_CONSISTENCY:
+            after = with_setting(after, "volume.consistency_source", "owner")
+        after = replace(after, version=entry.version, runs_on=AllowedNodes())
         self._check_change(after, author, service)
         origins = entry.service.origins
-        origins = replace(origins, flags=tuple(sorted({*origins.flags, AUDIENCE})))
+        origins = replace(origins, flags=tuple(sorted({*origins.flags, path})))
         return [(RecordKey(KIND_SPEC, service), encode_body(entry.make_body(after, origins)))]
 
     def set_job(self, service: ServiceId, name: str, job: JobSpec | None, author: MemberId) -> RecordItems:

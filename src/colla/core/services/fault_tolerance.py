@@ -572,6 +572,8 @@ class _SurvivingGroup:
             for volume_replica in replicas
         ):
             return "data"
+        if self._strict and not volume.voter_sets and not self._continues_unasked(volume, replicas):
+            return "data"
         votes = [volume_replica.node for volume_replica in replicas]
         voter_sets = (VoterSet(voters, "consistent", witness) for voters, witness in volume.voter_sets)
         if not all(quorum.has_quorum(voter_set, votes) for voter_set in voter_sets):
@@ -583,6 +585,19 @@ class _SurvivingGroup:
             return "disks"
         # Lack of room is only a doubt, because a full node still serves reads, and another may replace it.
         return "space" if self._strict and not _has_room(volume, replicas, host) else ""
+
+    def _continues_unasked(self, volume: VolumeStatus, replicas: Sequence[VolumeReplicaStatus]) -> bool:
+        """Return whether an `available` volume would continue on `replicas` without a user's consent.
+
+        A laptop takes over only if it is up to date, and votes or follows a stable voter (`VolumeVoter`).
+        """
+        is_stable = self._context.is_stable
+        holders = [replica for replica in replicas if replica.role in ("voter", "non_voter")]
+        if any(replica.node == volume.primary or is_stable(replica.node) for replica in holders):
+            return True
+        has_stable_voter = any(other.role == "voter" and is_stable(other.node) for other in volume.replicas)
+        current = [replica for replica in holders if is_current_replica(volume, replica)]
+        return any(has_stable_voter or replica.role == "voter" for replica in current)
 
     # Executors.
 

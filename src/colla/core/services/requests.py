@@ -44,6 +44,7 @@ from colla.model.service import (
     VolumeOrigin,
 )
 from colla.model.service_settings import ServiceSettings
+from colla.model.volume import Consistency
 
 FIRST_EPOCH_MAX = 2**30
 """A volume's first epoch is a random number up to this, so that concurrent deploys choose different ones."""
@@ -117,6 +118,17 @@ class ResizeVolume(WriteRequest, frozen=True):
 
     service: ServiceId
     size_bytes: int
+
+
+class SetConsistency(WriteRequest, frozen=True):
+    """A request to set the mode of a service's volume. Response: `ServiceWritten`.
+
+    With `failover_node`, the same write forces a failover, so an interruption leaves both or neither.
+    """
+
+    service: ServiceId
+    mode: Consistency
+    failover_node: NodeId | None = None
 
 
 class SetAudience(WriteRequest, frozen=True):
@@ -204,6 +216,7 @@ ServiceChangeRequest = (
     | SetActive
     | SetReplicas
     | ResizeVolume
+    | SetConsistency
     | SetSecrets
     | RemoveSecrets
     | RemoveService
@@ -339,6 +352,8 @@ class ServiceRequests:
                 return self._editor.scale(service, replicas, me)
             case ResizeVolume(size_bytes=size_bytes):
                 return self._editor.resize_volume(service, size_bytes, me)
+            case SetConsistency():
+                return self._set_consistency(request, me, now)
             case SetAudience(audience=audience):
                 return self._editor.set_audience(service, audience, me)
             case SetJob(name=name, job=job):
@@ -404,6 +419,13 @@ class ServiceRequests:
         return specification, self._origin(
             epoch, placement.choose_bootstrap_node(candidates, self._context.me)
         )
+
+    def _set_consistency(self, request: SetConsistency, author: MemberId, now: Instant) -> RecordItems:
+        items = self._editor.set_consistency(request.service, request.mode, author)
+        if request.failover_node is None:
+            return items
+        service = self._catalog.require_changeable(request.service, author)
+        return items + self._force_failover(service, request.failover_node, now)
 
     def _force_failover(self, service: Service, node: NodeId, now: Instant) -> RecordItems:
         if not service.volume_replicas:

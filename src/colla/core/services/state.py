@@ -69,7 +69,7 @@ def _find_volume_cause(context: Context, volume: VolumeStatus | None) -> StateCa
         return None
     if volume.catch_up is not None:
         return causes.CatchingUp(context.node_name(volume.catch_up.node), volume.catch_up)
-    return causes.VolumeUnavailable(volume.trouble)
+    return causes.VolumeUnavailable(volume.trouble, volume.remedy)
 
 
 def _describe_withdrawal(context: Context, node: NodeId) -> str:

@@ -11,6 +11,7 @@ from typing import ClassVar
 import msgspec
 
 from colla.model.availability import join_causes
+from colla.model.findings import Fix
 from colla.model.service_state import STATE_TEXT_CHARS_MAX, ServicePhase, ServiceState
 from colla.model.volume import CatchUp
 
@@ -280,14 +281,19 @@ class ReplicaWaiting(StateCause, frozen=True):
 
 
 class VolumeUnavailable(StateCause, frozen=True):
-    """The volume is not writable. `trouble` says why and what to do, as in `VolumeStatus`."""
+    """The volume is not writable. `trouble` and `remedy` are those of `VolumeStatus`."""
 
     reason = "volume_unavailable"
     trouble: str
+    remedy: Fix | None = None
 
     @property
     def message(self) -> str:
         return self.trouble
+
+    @property
+    def advice(self) -> str:
+        return str(self.remedy or "")
 
 
 class CatchingUp(StateCause, frozen=True):

@@ -28,6 +28,7 @@ from colla.core.volumes.messages import (
     VoterStatus,
 )
 from colla.core.volumes.mode_switch import format_node_names
+from colla.core.volumes.remedies import find_remedy
 from colla.core.volumes.requests import DescribeVolume
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix, FixAction, warn_about_service
@@ -145,7 +146,7 @@ def _describe_no_quorum(context: Context, service: Service, missing: Iterable[No
         return f"too few of its volume replicas respond (silent, but not known to be offline: {names})"
     return (
         f"no quorum of its volume replicas is online (missing: {names}). Switch the missing nodes on. If "
-        f"they are only unreachable, they may still be running the service. To continue without them, {hint}"
+        f"they are only unreachable, they may still be running the service. If they are lost, {hint}"
     )[:REASON_CHARS_MAX]
 
 
@@ -215,10 +216,7 @@ def _wait_for_possible_successors(
     online = eligible_online_nodes(context, service.id)
     if all(node in online and context.can_reach(node) and not context.disk_full(node) for node in silent):
         return VolumeBlocker("newer_data_offline", f"waiting for {names}, which may have newer data")
-    text = (
-        f"its latest data may be on a computer that is off or out of reach ({names}). To start from an older "
-        f"copy, whose changes may conflict with those made there, run `colla failover {service.name}`"
-    )
+    text = f"its latest data may be on a computer that is off or out of reach ({names})"
     return VolumeBlocker("may_have_run_elsewhere", text[:REASON_CHARS_MAX])
 
 
@@ -564,7 +562,7 @@ class VolumeStatusCollector:
             findings += warn.about_mode(configuration, primary_response, len(status.stable_nodes))
         elif configuration is not None and min_replicas < service.desired_min_replicas:
             findings += warn.about_min_replicas(configuration)
-        return msgspec.structs.replace(
+        status = msgspec.structs.replace(
             status,
             consistency="available" if configuration and not in_force else writes,
             blocker=problem,
@@ -574,6 +572,8 @@ class VolumeStatusCollector:
             single_disk_warning=single_disk,
             catch_up=primary_response.catch_up if problem else None,
         )
+        remedy = find_remedy(self._context, _format_service_name(self._context, service), status)
+        return msgspec.structs.replace(status, remedy=remedy)
 
     def _add_uptime_facts(
         self, service: Service, status: VolumeStatus, answers: Mapping[NodeId, VolumeStatusReply]
@@ -590,13 +590,17 @@ class VolumeStatusCollector:
         )
 
 
+def _format_service_name(context: Context, service: Service) -> str:
+    owner = context.membership.member(service.owner)
+    return service.format_name(owner.name) if owner else service.name
+
+
 class VolumeWarnings:
     """Words the findings about one service's volume. Each method returns an empty list if all is well."""
 
     def __init__(self, context: Context, service: Service) -> None:
         self._service = service
-        owner = context.membership.member(service.owner)
-        self._name = service.format_name(owner.name) if owner else service.name
+        self._name = _format_service_name(context, service)
 
     def _warn(self, code: str, clause: str, *fixes: Fix, hint: str = "") -> list[Finding]:
         return [warn_about_service(self._name, code, f"{self._name}: {clause}.", *fixes, hint=hint)]
@@ -638,11 +642,8 @@ class VolumeWarnings:
             hint = "Add a volume replica, or set min_replicas = 1 under [volume]."
             found += self._warn("two_voters", text, Fix("invite"), hint=hint)
         elif configuration.consistent and len(voting) < placement.CONSISTENT_VOTERS_MIN and len(disks) > 1:
-            text = (
-                "automatic failover needs three nodes that accept the service and are usually online, or "
-                'consistency = "available" under [volume]'
-            )
-            found += self._warn("no_automatic_failover", text, Fix("invite"))
+            text = "automatic failover needs three nodes that accept the service and are usually online"
+            found += self._warn("no_automatic_failover", text, Fix("invite"), Fix("make_available"))
         return found
 
     def about_min_replicas(self, configuration: VolumeConfiguration) -> list[Finding]:

@@ -19,6 +19,7 @@ from colla.model.service_settings import (
     FLAG,
     OWN_RECORD_SETTINGS,
     SITE_REPLICAS,
+    VOLUME_CONSISTENCY,
     VOLUME_PATHS,
     VOLUME_SIZE,
     ServiceSettings,
@@ -35,7 +36,6 @@ from colla.model.service_settings import (
 from colla.node.api.audience import MEMBER_PREFIX, format_audience
 from colla.node.api.routes import ApiContext, NodeComponents
 
-CONSISTENCY = "volume.consistency"
 ANY = "any"
 """The keyword of a `runs_on` list that allows every node."""
 NODE_PREFIX = "node:"
@@ -74,11 +74,11 @@ def merge_request(
     if requested.volume and not set(requested.volume.paths) <= set(given_paths) and VOLUME_PATHS not in kept:
         kept.append(VOLUME_PATHS)
     if requested.volume and requested.volume.consistency_source == "owner":
-        is_unspecified = CONSISTENCY not in kept and "consistency" in body.volume_unspecified
-        if is_unspecified and (CONSISTENCY in unset or origins.source == asked.source == FILES):
+        is_unspecified = VOLUME_CONSISTENCY not in kept and "consistency" in body.volume_unspecified
+        if is_unspecified and (VOLUME_CONSISTENCY in unset or origins.source == asked.source == FILES):
             requested = with_setting(requested, "volume.consistency_source", "default")
         elif is_unspecified and asked.source == FILES:
-            kept.append(CONSISTENCY)
+            kept.append(VOLUME_CONSISTENCY)
     replicas, replicas_origin = merge_setting(
         (current.replicas, origins.replicas),
         (body.replicas, FLAG if "replicas" in asked.flags else asked.source),

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from colla.api.services import RollbackRequest, RollbackResponse, ServiceChangeResponse
 from colla.api.volumes import (
     VolumeCloneRequest,
+    VolumeConsistencyRequest,
     VolumeExportRequest,
     VolumeExportResponse,
     VolumeFailoverRequest,
@@ -34,10 +35,12 @@ from colla.core.services.requests import (
     RemoveService,
     ServiceWritten,
     SetActive,
+    SetConsistency,
     SetSecrets,
     UpdateService,
 )
-from colla.core.volumes.requests import DescribeVolume, ForceFailover
+from colla.core.volumes.remedies import choose_failover_node
+from colla.core.volumes.requests import DescribeVolume, ForceFailover, StartFromLocalCopy
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, warn_about_service
 from colla.model.ids import NodeId
@@ -209,6 +212,7 @@ async def _get_volume(call: ApiCall[None]) -> VolumeStatusResponse:
     capture = await fetch_capture_report(call.node.snapshot_service, service.id, volume_status.primary)
     before = core.catalog.previous_specification(service.id, with_volume=True)
     rollback_snapshot = await _find_rollback_snapshot(call, service, volume_status)
+    failover_node = choose_failover_node(core.context, volume_status)
     return VolumeStatusResponse(
         service=core.display_name(service),
         consistency=volume_status.consistency,
@@ -230,6 +234,9 @@ async def _get_volume(call: ApiCall[None]) -> VolumeStatusResponse:
         purge_at_s=purge_at_s(service),
         min_replicas=volume_status.min_replicas,
         key_count=len(core.names.list_key_values(service.id)),
+        error_code=volume_status.blocker.code if volume_status.blocker else "",
+        remedy=volume_status.remedy,
+        failover_node=core.node_name(failover_node) if failover_node else "",
     )
 
 
@@ -697,3 +704,57 @@ async def _force_failover(call: ApiCall[VolumeFailoverRequest]) -> ServiceChange
         )
     written: ServiceWritten = await call.submit(ForceFailover(service.id, node))
     return ServiceChangeResponse(service.id.hex(), name, written.copies)
+
+
+@routes.post(
+    "services/{name}/volume/consistency",
+    *("not_found", "no_volume", "not_owner", "not_confirmed", "not_ready", "busy", "canceled", *WRITE_ERRORS),
+    dashboard="write",
+)
+async def _set_consistency(call: ApiCall[VolumeConsistencyRequest]) -> ServiceChangeResponse:
+    """Set the mode of a volume, which deploys keep. For `available`, wait until it is in force."""
+    core = call.core
+    service = call.resolve_service()
+    _require_volume(service)
+    core.catalog.require_changeable(service.id, core.context.require_member())
+    name = core.display_name(service)
+    mode = call.body.consistency
+    node = None
+    if mode == "available":
+        node = choose_failover_node(core.context, await fetch_volume_status(call, service))
+    if node is not None and core.node_name(node) != call.body.failover_node:
+        text = f"Nothing was changed, because {name} now needs a forced failover to {core.node_name(node)}."
+        raise CollaError("not_confirmed", text, "Try again to see what that risks.")
+    written: ServiceWritten = await call.submit(SetConsistency(service.id, mode, node))
+    if mode == "available":
+        await _wait_until_available(call, service)
+    return ServiceChangeResponse(service.id.hex(), name, written.copies)
+
+
+async def _wait_until_available(call: ApiContext, service: Service) -> None:
+    """Wait until the volume needs no quorum. Raises `CollaError` (`not_ready`) after a minute."""
+    deadline_s = time.monotonic() + PRIMARY_WAIT_S
+    while (status := await fetch_volume_status(call, service)).voter_sets:
+        if time.monotonic() > deadline_s:
+            cause = status.trouble or "its nodes have not confirmed the change"
+            text = f"The new mode of {service.name} is saved, but is not in force yet: {cause}."
+            raise CollaError("not_ready", text, "Try again, or switch on the nodes that are offline.")
+        await asyncio.sleep(PRIMARY_POLL_S)
+
+
+@routes.post(
+    "services/{name}/volume/start-from-copy",
+    *("not_found", "no_volume", "no_local_copy", "no_primary", "canceled"),
+    dashboard="write",
+)
+async def _start_from_copy(call: ApiCall[None]) -> VolumeStatusResponse:
+    """Let an `available` volume continue from this node's copy, and wait until it is writable."""
+    service = call.resolve_service()
+    _require_volume(service)
+    blocker = (await fetch_volume_status(call, service)).blocker
+    # The consent lasts until the node sleeps, so it must not be given for a wait that has already ended.
+    if blocker is not None and blocker.code == "may_have_run_elsewhere":
+        call.operation.commit()
+        await call.submit(StartFromLocalCopy(service.id))
+    await wait_for_primary(call, service)
+    return await _get_volume(call)

@@ -92,13 +92,15 @@ class RiskCause(msgspec.Struct, frozen=True):
 class ServiceAtRisk(msgspec.Struct, frozen=True):
     """A service that is down or would not certainly survive a failure, by its display name.
 
-    `dependency` is the service that it uses, if the cause lies there.
+    `dependency` is the service that it uses, if the cause lies there. `remedy` would let it do without the
+    offline nodes.
     """
 
     name: str
     effect: RiskEffect
     cause: RiskCause
     dependency: str = ""
+    remedy: Fix | None = None
 
 
 def list_risks(
@@ -124,12 +126,15 @@ def find_risk(
     """Return why the active service `name` is down or has no spare, or None if it survives `forecasts`."""
     explain = (Fix("explain_service"),)
     state = observed.states.get(service.id)
+    volume = observed.volumes.get(service.id)
     if state is not None and state.phase == "down":
+        remedy = volume.remedy if volume else None
         # While the group is getting the service back by itself, nobody needs to look after the offline nodes.
         if not state.is_progressing and (offline := list_missed_nodes(context, observed, service, "")):
-            return ServiceAtRisk(name, "down", RiskCause("nodes_offline", offline=offline))
-        cause = RiskCause("service_down", hint=state.advice, fixes=explain, reason=state.message)
-        return ServiceAtRisk(name, "down", cause)
+            return ServiceAtRisk(name, "down", RiskCause("nodes_offline", offline=offline), remedy=remedy)
+        hint = "" if state.advice == str(remedy) else state.advice
+        cause = RiskCause("service_down", hint=hint, fixes=explain, reason=state.message)
+        return ServiceAtRisk(name, "down", cause, remedy=remedy)
     if state is None or not state.is_serving:
         return None
     failing = [forecast for forecast in forecasts if forecast.outcome != "survives"]
@@ -138,7 +143,10 @@ def find_risk(
     used = context.catalog.by_name(worst.dependency) if worst.dependency else None
     found = _find_obstacle(context, observed, used or service, worst)
     cause = found or RiskCause("no_spare", fixes=explain, reason=worst.reason)
-    return ServiceAtRisk(name, "stops" if worst.outcome == "stops" else "unknown", cause, worst.dependency)
+    risk = ServiceAtRisk(name, "stops" if worst.outcome == "stops" else "unknown", cause, worst.dependency)
+    if worst.blocked_by in ("quorum", "disks") and any(map(context.is_often_off, cause.offline)):
+        return replace(risk, remedy=Fix("make_available", worst.dependency or name))
+    return risk
 
 
 def _find_obstacle(
@@ -278,5 +286,6 @@ def _describe(cause: RiskCause, affected: Sequence[ServiceAtRisk]) -> Finding:
     names = [risk.name for risk in affected]
     subject = (cause.clause and affected[0].dependency) or names[0]
     fixes = tuple(fix if fix.node else replace(fix, service=subject) for fix in cause.fixes)
+    fixes = (*dict.fromkeys(risk.remedy for risk in affected if risk.remedy), *fixes)
     only = names[0] if len(names) == 1 else ""
     return Finding(status, cause.code, text, cause.hint, fixes, only, cause.node, tuple(names))

@@ -384,7 +384,7 @@ async def _describe_tolerance(
     findings = await _check_volume(local, service, volume) if volume else []
     findings += [_describe_unsupported(name, service, unsupported)] if unsupported else []
     findings += _check_runtimes(local.core, service)
-    findings += [_describe_unstable(name, unstable, without_unstable)] if unstable else []
+    findings += [_describe_unstable(name, unstable, without_unstable, volume)] if unstable else []
     findings += _check_jobs(local, service)
     risk = find_risk(local.core.context, observed, service, name, infos.values())
     standbys = list_standbys(local.core, observed, service)
@@ -448,7 +448,9 @@ def _describe_unprepared(core: Core, observed: GroupObservation, service: Servic
     return "".join(f" {node}: {text}" for _, node, text in reasons[:NODES_NAMED_MAX])
 
 
-def _describe_unstable(display_name: str, nodes: list[str], blocker: Blocker) -> Finding:
+def _describe_unstable(
+    display_name: str, nodes: list[str], blocker: Blocker, volume: VolumeStatus | None
+) -> Finding:
     """Return a warning that the service needs nodes that are often offline."""
     more = f" and {len(nodes) - NODES_NAMED_MAX} more" if len(nodes) > NODES_NAMED_MAX else ""
     named = ", ".join(nodes[:NODES_NAMED_MAX]) + more
@@ -456,6 +458,8 @@ def _describe_unstable(display_name: str, nodes: list[str], blocker: Blocker) ->
         f"{display_name} depends on nodes that are often offline ({named}): "
         f"without them, {STOP_REASONS[blocker]}."
     )
+    if volume and volume.voter_sets and (blocker in ("quorum", "disks") or not volume.stable_nodes):
+        return warn_about_service(display_name, "nodes_often_offline", text, Fix("make_available"))
     hint = "It needs a node that stays on."
     return warn_about_service(display_name, "nodes_often_offline", text, Fix("invite"), hint=hint)
 

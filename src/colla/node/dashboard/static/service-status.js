@@ -74,7 +74,7 @@ function Problems({ service, nodes, status, refresh }) {
     html`<button type="button" disabled=${busy} onClick=${() => run(action)}>${label}</button>`
   const needsSecrets = service.secrets_missing.length > 0
   const isDegraded = service.active && !service.state.is_progressing && !needsSecrets
-    && nodes.length < service.desired_replicas
+    && nodes.length < service.desired_replicas && service.state.reason !== 'volume_unavailable'
   const hasFewNodes = status.nodes.filter(isUp).length <= service.desired_replicas
   const isSuspended = status.node.contribution.paused || status.node.contribution.draining
   if (session.readOnly) return null

@@ -20,8 +20,10 @@ function describeState(service) {
 /** The cause of the service's phase and the advice, in the node's own words. */
 function StateCause({ state }) {
   if (!state.message) return null
+  // The volume's card offers its advice as a button.
+  const advice = state.reason === 'volume_unavailable' ? '' : state.advice
   return html`<p class="service-cause" role="status">
-    ${capitalize(toSentence(state.message))} ${state.advice}${' '}
+    ${capitalize(toSentence(state.message))} ${advice}${' '}
     <span class="muted">${labels.since(formatTime(state.since_ms / 1000))}</span>
   </p>`
 }

@@ -266,6 +266,9 @@ export const texts = {
     },
     desired: replicas => `Desired volume replicas: ${replicas}`,
     showNodes: 'Show nodes',
+    makeConsistent: 'Save each change on two computers',
+    confirmConsistent: 'This begins once all these computers are on. The app then stops while most of them '
+      + 'are off. Continue?',
     failover: node => `Force failover to ${node}`,
     confirmFailover: (node, time, offline) => `${node} has the writes up to ${time}. Later writes on `
       + `${list(offline)} may be missing. They are kept as a snapshot if their node returns. `

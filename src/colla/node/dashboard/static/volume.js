@@ -4,9 +4,11 @@ import { request, servicePath, session } from './api.js'
 import { Card, ConfirmButton, ErrorNotice, ReplicaStepper, useAction } from './components.js'
 import { capitalize, formatSize, formatTime, texts, toSentence } from './texts.js'
 import { html, useEffect, useRef, useState } from './vendor/preact-htm.js'
-import { Findings, InviteButton } from './warnings.js'
+import { Findings, Fixes, InviteButton } from './warnings.js'
 
 const VOLUME_REPLICAS_MAX = 7
+/** With these errors, a forced failover is not needed, and would let an outdated copy win. */
+const OUTDATED_COPY_CODES = ['may_have_run_elsewhere', 'newer_data_offline', 'just_resumed']
 
 /**
  * Fetch the volume status of each stateful service whenever `status` changes.
@@ -65,16 +67,22 @@ function VolumeReplicas({ service, volume, findings, status, refresh }) {
   const newest = volume.replicas.find(replica => replica.newest)
   const offlineVoters = volume.replicas
     .filter(replica => !replica.online && replica.role === 'voter').map(replica => replica.node)
+  const mayForce = service.can_modify && newest && offlineVoters.length > 0
+    && !OUTDATED_COPY_CODES.includes(volume.error_code)
+  const { consistency, consistency_source: source } = service.specification.volume
+  const mayRequireQuorum = service.can_modify && consistency === 'available' && source !== 'default'
+    && volume.replicas.length > 2
   const formatMessage = text => capitalize(toSentence(text))
   return html`<${Card} title=${labels.title}>
     <${ErrorNotice} error=${error} />
     ${volume.error && !service.state.is_progressing && html`<div class="notice bad">
       <b>${formatMessage(volume.error)}</b>
-      ${!session.readOnly && !(service.can_modify && newest && offlineVoters.length)
-        && html`<div class="buttons">
+      ${volume.remedy && html`<div class="buttons"><${Fixes} ...${{ status, refresh }} fallback=${false}
+        finding=${{ text: formatMessage(volume.error), hint: '', fixes: [volume.remedy] }} /></div>`}
+      ${!session.readOnly && !mayForce && !volume.remedy && html`<div class="buttons">
         <a class="button" href="#/settings/nodes">${labels.showNodes}</a><${InviteButton} />
       </div>`}
-      ${service.can_modify && newest && offlineVoters.length > 0 && html`<div class="buttons">
+      ${mayForce && html`<div class="buttons">
         <${ConfirmButton} label=${labels.failover(newest.node)} busy=${busy}
           question=${labels.confirmFailover(newest.node, formatTime(newest.written_at_s), offlineVoters)}
           onConfirm=${() => post('volume/failover', { node: newest.node })} />
@@ -88,6 +96,10 @@ function VolumeReplicas({ service, volume, findings, status, refresh }) {
     <p class="muted">
       ${labels.size(formatSize(volume.size_bytes))} ${labels.consistency[volume.consistency]}
     </p>
+    ${mayRequireQuorum && html`<div class="buttons">
+      <${ConfirmButton} label=${labels.makeConsistent} question=${labels.confirmConsistent} busy=${busy}
+        onConfirm=${() => post('volume/consistency', { consistency: 'consistent' })} />
+    </div>`}
     <${ReplicaStepper} count=${desired} max=${VOLUME_REPLICAS_MAX} label=${labels.desired(desired)}
       editable=${service.can_modify} busy=${busy} onChange=${replicas => post('scale', { replicas })} />
   <//>`

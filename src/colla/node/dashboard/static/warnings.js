@@ -47,6 +47,16 @@ const labels = {
   confirmDiscard: service => `Restart ${service}? What it wrote since its volume became full is lost.`,
   scale: replicas => `Use ${replicas} volume replicas`,
   confirmScale: (service, replicas) => `Store the volume of ${service} on ${replicas} nodes?`,
+  makeAvailable: service => `Keep ${service} running on one computer`,
+  confirmAvailable: service => `${service} will save changes without waiting for a second computer. If the `
+    + 'computer that runs it breaks, the changes that no other one has copied are lost. If computers that '
+    + 'cannot reach each other both run it, one side’s changes become a snapshot and are not merged.',
+  failoverRisk: node => ` It continues from the copy on ${node} now. Changes that only the offline computers `
+    + 'have will be missing, and become a snapshot when those return.',
+  startFromCopy: service => `Start ${service} from this copy`,
+  confirmStartFromCopy: service => `The copy of ${service} on this computer may be outdated. `
+    + 'If there are changes both here and on another computer, the side with more of them wins when '
+    + 'they meet again. The other side’s changes become a snapshot and are not merged.',
   snapshot: 'Take a snapshot',
   confirmSnapshot: service => `Take a snapshot of ${service} now?`,
   changePort: 'Change the port',
@@ -280,6 +290,12 @@ const SERVICE_BUTTONS = {
   scale_volume: ({ fix: { value }, name, path, specification: { volume }, ask, ifAllowed }) =>
     Number(value) > volume?.replicas && ifAllowed(ask(labels.scale(value), labels.confirmScale(name, value),
       () => request('POST', `${path}/scale`, { replicas: Number(value) }))),
+  make_available: ({ fix: { value: node }, name, path, ask, ifAllowed }) => ifAllowed(ask(
+    labels.makeAvailable(name), labels.confirmAvailable(name) + (node ? labels.failoverRisk(node) : ''),
+    () => request('POST', `${path}/volume/consistency`, { consistency: 'available', failover_node: node }))),
+  start_from_copy: ({ fix, name, path, ask }) => !fix.node
+    && ask(labels.startFromCopy(name), labels.confirmStartFromCopy(name),
+      () => request('POST', `${path}/volume/start-from-copy`)),
   discard_writes: ({ name, path, ask, ifAllowed }) =>
     ifAllowed(ask(labels.discard, labels.confirmDiscard(name), () => request('POST', `${path}/restart`))),
   take_snapshot: ({ name, path, ask, ifAllowed }) =>
