@@ -192,6 +192,7 @@ from colla.http.head import HEAD_END, HttpResponseHead, encode_head, parse_respo
 from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
 from colla.model.findings import Finding
+from colla.model.risks import EVENT_KINDS
 from colla.model.volume import Consistency
 from colla.platforms.local_sockets import open_local_connection
 
@@ -667,6 +668,8 @@ class Client:
         Raises:
             CollaError: `not_found` if there is no such warning.
         """
+        if name not in EVENT_KINDS:
+            return await self._call("POST", f"dismissals/{_quote_segment(name)}", tuple[Finding, ...])
         return await self._call("POST", f"node/dismissals/{_quote_segment(name)}", tuple[Finding, ...])
 
     async def undo_dismissals(self, name: str) -> None:

@@ -106,8 +106,8 @@ async def _dismiss(call: ApiCall[None]) -> tuple[Finding, ...]:
 
 
 @routes.post("dismissals/{name}", "not_found", "not_allowed", *WRITE_ERRORS, dashboard="write")
-async def _dismiss_remotely(call: ApiCall[None]) -> tuple[Finding, ...]:
-    """Dismiss warnings from another device, except for those about past events."""
+async def _dismiss_risks(call: ApiCall[None]) -> tuple[Finding, ...]:
+    """Dismiss warnings, except for those about past events. Another device may do this too."""
     # An intruder can issue himself an operator token.
     if (kind := _parse_kind(call.path["name"])) in EVENT_KINDS:
         text = "This warning can be dismissed only at the computer that shows it."
