@@ -25,6 +25,7 @@ from colla.api.backups import (
 )
 from colla.cli.command import ServiceArgument, YesOption, parse_option
 from colla.cli.context import CommandContext
+from colla.cli.host_setup import offer_restic
 from colla.cli.output import (
     format_count,
     format_duration,
@@ -143,6 +144,7 @@ async def enable_backups(
     interval_s = parse_option(_parse_interval, every, "--every")
     repository = _describe_repository(address, _read_key(key_file) if key_file else "")
     async with context.open_client() as client:
+        await offer_restic(context.out)
         with context.out.show_progress("Opening the repository"):
             request = BackupEnableRequest(repository, interval_s)
             enabled = await (

@@ -31,7 +31,7 @@ CONTRIBUTE_CONTAINERS: Final = ("node", "contribute", "--environments", "+contai
 PROGRAM_TOOLS: Final = ("sandbox", "fuse")
 CONTAINER_TOOLS: Final = ("podman", "memory_cgroup")
 OPTIONAL_TOOLS: Final = ("git", "restic")
-"""Only `colla doctor` offers these, because a node runs every app without them."""
+"""A new node is not offered these, because it runs every app without them."""
 
 
 class SetupPlan(msgspec.Struct, frozen=True):
@@ -132,6 +132,14 @@ async def report_setup(out: CommandOutput, client: Client | None, *, may_ask: bo
         if await report(plan_tools(*PROGRAM_TOOLS)) and not plan_tools("sandbox").missing:
             await _wait_for_sandbox(out, client)
         await report(await plan_containers(out, client, accepts_docker=True))
+
+
+async def offer_restic(out: CommandOutput) -> None:
+    """Offer to install restic, as `offer_setup` does, if this computer lacks it."""
+    plan = plan_tools("restic")
+    for item in plan.missing:
+        out.note(item.text)
+    await offer_setup(out, plan, may_ask=True)
 
 
 async def _wait_for_sandbox(out: CommandOutput, client: Client) -> None:

@@ -218,3 +218,10 @@ async def test_offer_needs_consent_and_checks_the_outcome(
     output = capsys.readouterr().err
     assert computer.sudo_log.exists() == runs
     assert ("warning" in output) == runs and "The tools are installed" not in output
+
+
+@pytest.mark.usefixtures("computer", "node")
+def test_enabling_backups_offers_only_restic(colla: RunColla) -> None:
+    command = find_command(colla("backup", "enable", "--all", "--to", "member:ben"))
+    assert "restic" in command
+    assert "bubblewrap" not in command
