@@ -393,7 +393,9 @@ async def test_offline_nodes_are_one_cause() -> None:
     assert await list_causes(group) == ["n2 is offline, so 5 apps have no spare. Switch it on."]
     group.crash(group[1])
     (cause,) = await list_causes(group)
-    assert cause.startswith("n1 and n2 are offline, so 5 apps are down. Switch them on. Run `colla why")
+    assert cause.startswith("n1 and n2 are offline, so 5 apps are down. Switch them on. To keep a running")
+    assert cause.count("--consistency available") == 3
+    assert "Run `colla why" in cause
 
 
 async def test_fix_is_for_the_used_service_that_lacks_the_spare() -> None:

@@ -286,6 +286,7 @@ def _describe(cause: RiskCause, affected: Sequence[ServiceAtRisk]) -> Finding:
     names = [risk.name for risk in affected]
     subject = (cause.clause and affected[0].dependency) or names[0]
     fixes = tuple(fix if fix.node else replace(fix, service=subject) for fix in cause.fixes)
-    fixes = (*dict.fromkeys(risk.remedy for risk in affected if risk.remedy), *fixes)
+    remedies = list(dict.fromkeys(risk.remedy for risk in affected if risk.remedy))
+    fixes = (*remedies[:NAMED_MAX], *fixes)
     only = names[0] if len(names) == 1 else ""
     return Finding(status, cause.code, text, cause.hint, fixes, only, cause.node, tuple(names))
