@@ -1,16 +1,20 @@
-"""The starter wiki fits a phone, and keeps every edit when two people save at once."""
+"""The starter wiki fits a phone, shows text as typed, and keeps every edit when two people save at once."""
 
 from __future__ import annotations
 
 import asyncio
 import base64
 import html
+import os
 import re
+import uuid
 from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
 
 import aiohttp
 import pytest
 from dashboard_browser import needs_browser, open_browser
+from playwright.async_api import Locator
 from recipe_process import run_recipe
 
 pytestmark = pytest.mark.nightly
@@ -171,3 +175,98 @@ async def test_the_text_begins_at_the_top_of_a_phone_and_no_page_is_wider(wiki: 
             response = await tab.goto(f"{wiki}/{path}")
             assert response and response.ok, path
             assert await tab.evaluate("document.documentElement.scrollWidth") <= 375, path
+
+
+@asynccontextmanager
+async def show_text(
+    wiki: str, anna: aiohttp.ClientSession, text: str, button: str = "Save changes"
+) -> AsyncIterator[Locator]:
+    """Type `text` into a new page on a phone, press `button`, and yield the formatted text."""
+    slug = f"page-{uuid.uuid4().hex}"
+    form = await open_form(anna, "/_create/") | {"title": "Notes", "slug": slug}
+    assert await submit(anna, "/_create/", form) is None
+    async with open_browser() as browser:
+        await browser.tab.context.set_extra_http_headers({"X-Remote-User": "anna"})
+        # In a tab of its own, because Chromium logs an error for a pattern in django-wiki's form.
+        tab = await browser.tab.context.new_page()
+        await tab.set_viewport_size({"width": 390, "height": 740})
+        await tab.goto(f"{wiki}/{slug}/_edit/")
+        await tab.locator(".markItUpContainer textarea").fill(text)
+        await tab.get_by_role("button", name=button).first.click()
+        frame = tab.frame_locator("[name=previewWindow]") if button == "Preview" else tab
+        await frame.locator(".wiki-article").wait_for()
+        if screenshots := os.environ.get("COLLA_SCREENSHOTS"):
+            await tab.wait_for_load_state()
+            await tab.screenshot(
+                path=f"{screenshots}/wiki-{slug}.png", animations="disabled", caret="initial"
+            )
+        yield frame.locator(".wiki-article")
+
+
+@needs_browser
+@pytest.mark.parametrize("button", ["Preview", "Save changes"])
+async def test_line_breaks_lists_and_links_appear_as_they_were_typed(
+    wiki: str, people: dict[str, aiohttp.ClientSession], button: str
+) -> None:
+    text = (
+        "milk\neggs\n\nPack:\n- [ ] tent\n- [x] map\n\nThen:\n1. drive\n2. walk\n\nBorn in\n1984. Yes.\n\n"
+        "[[Home]] [[home|back]] [[Nowhere]] `[[code]]`\n\n```\na\n- [ ] [[b]]\n```"
+    )
+    async with show_text(wiki, people["anna"], text, button) as page:
+        assert {
+            "lines": await page.locator("p").first.inner_text(),
+            "boxes": [await box.is_checked() for box in await page.get_by_role("checkbox").all()],
+            "steps": await page.locator("ol li").all_inner_texts(),
+            "links": await page.locator("a[href='/']").all_inner_texts(),
+            "missing": await page.locator("a.wiki-broken").all_inner_texts(),
+            "code": [code.strip() for code in await page.locator("code").all_inner_texts()],
+        } == {
+            "lines": "milk\neggs",
+            "boxes": [False, True],
+            "steps": ["drive", "walk"],
+            "links": ["Home", "back"],
+            "missing": ["Nowhere"],
+            "code": ["[[code]]", "a\n- [ ] [[b]]"],
+        }
+
+
+@needs_browser
+async def test_a_link_to_a_missing_page_creates_it_and_then_leads_to_it(
+    wiki: str, people: dict[str, aiohttp.ClientSession]
+) -> None:
+    titles = ["Crème brûlée", "Anna's Q&A?", "2027", "買い物", "旅行", "Admin"]
+    text = " ".join(f"[[{title}]]" for title in [*titles, "CREME  brulee"])
+    async with show_text(wiki, people["anna"], text) as page:
+        tab = page.page
+        start = tab.url
+        assert await page.locator("a.wiki-broken").count() == len(titles) + 1
+        addresses = []
+        for title in titles:
+            await page.get_by_role("link", name=title, exact=True).click()
+            await tab.locator(".markItUpContainer").wait_for()
+            await tab.get_by_role("button", name="Create article").click()
+            await tab.get_by_role("heading", name=title, exact=True).wait_for()
+            addresses.append(tab.url)
+            await tab.goto(start)
+        links = await page.locator("a:not(.wiki-broken)").evaluate_all("links => links.map(a => a.href)")
+        assert links == [*addresses, f"{wiki}/creme-brulee/"]
+
+
+@needs_browser
+async def test_links_and_checklists_carry_no_script(
+    wiki: str, people: dict[str, aiohttp.ClientSession]
+) -> None:
+    attack = '"><img src=x onerror=alert(1)>'
+    text = (
+        f"[[{attack}]] [[Home|{attack}]] [[javascript:alert(1)]] [[//example.org]]\n"
+        '[[Home]]{: onclick="alert(1)" href="javascript:alert(1)"}\n\n'
+        '- [x] <input type="checkbox" autofocus onfocus="alert(1)" form="article_edit_form">\n'
+        '- [ ] <input type="image" src="x" formaction="javascript:alert(1)"> <input type="password">'
+    )
+    async with show_text(wiki, people["anna"], text) as page:
+        names = await page.locator("*").evaluate_all("all => all.flatMap(one => one.getAttributeNames())")
+        assert set(names) <= {"class", "href", "type", "checked", "disabled"}
+        assert await page.locator("input:not([type=checkbox]):visible").count() == 0
+        assert set(await page.locator("[href]").evaluate_all("links => links.map(a => a.origin)")) == {wiki}
+        await page.get_by_role("link", name=attack).first.click()
+        assert await page.page.get_by_label("Title").input_value() == attack

@@ -21,6 +21,10 @@ DATA = Path(os.environ["COLLA_DATA"])
 DJANGO_APPS = ("auth", "contenttypes", "sessions", "messages", "staticfiles", "sites", "humanize")
 # The plug-in "editsection" is missing, because it saves over a section that someone else has just changed.
 PLUGINS = ("attachments", "images", "globalhistory", "help", "links", "macros", "redlinks")
+MARKDOWN_EXTENSIONS = [
+    *("footnotes", "attr_list", "def_list", "tables", "abbr", "sane_lists"),  # django-wiki's defaults
+    *("nl2br", "pymdownx.tasklist", "page_syntax:PageSyntax"),
+]
 CONTEXT_PROCESSORS = [
     "django.contrib.auth.context_processors.auth",
     "django.contrib.messages.context_processors.messages",
@@ -32,6 +36,11 @@ UNFORMATTED_PAGE = (
     '<p class="alert alert-warning">The wiki could not format this page within its limits, so it is shown as '
     'plain text. If this persists, edit the page to simplify it.</p><pre class="unformatted">{}</pre>'
 )
+
+
+def is_checkbox_attribute(tag, name, value):
+    return name in ("checked", "disabled") or (name, value) == ("type", "checkbox")
+
 
 settings.configure(
     SECRET_KEY=os.environ["SECRET_KEY"],
@@ -98,6 +107,9 @@ settings.configure(
     LOGIN_URL="/",
     LOGOUT_URL="/",
     WIKI_CACHE_TIMEOUT=0,  # A cached list of pages would lack a new page for ten minutes.
+    WIKI_MARKDOWN_KWARGS={"extensions": MARKDOWN_EXTENSIONS},
+    WIKI_MARKDOWN_HTML_WHITELIST={"input"},
+    WIKI_MARKDOWN_HTML_ATTRIBUTES={"input": is_checkbox_attribute},
     WIKI_ANONYMOUS=False,
     WIKI_ACCOUNT_HANDLING=False,
     # A member's name can pass to another person, so no page is private to a name.
@@ -115,12 +127,13 @@ from wiki.core.markdown import article_markdown  # noqa: E402
 from wiki.models import URLPath  # noqa: E402
 from wiki.models import article as article_module  # noqa: E402
 from wiki.templatetags import wiki_tags  # noqa: E402
-from wiki.views.article import Edit  # noqa: E402
+from wiki.views.article import Create, Edit  # noqa: E402
 
 # Without the line breaks, the merge of two edits would join their last lines.
 forms.simple_merge = lambda *texts: simple_merge(*(text.rstrip() + "\r\n" for text in texts))
 forms.CreateForm.base_fields["slug"].label = "Address"
 forms.CreateForm.base_fields["slug"].help_text = "The end of the page's link: letters, digits and hyphens."
+Create.get_initial = lambda view: {"title": view.request.GET.get("title", "")}
 
 
 def load_draft(view, load_text=Edit.get_initial):
