@@ -19,7 +19,7 @@ from typing import Any
 import aiohttp
 import pytest
 from dashboard_browser import CHROMIUM, DashboardBrowser, needs_browser, open_browser
-from file_share_page import check_file_share, fill_file_share
+from file_share_page import HEIC, FileSharePage, check_file_share, fill_file_share, open_phone
 from lying_node import join_as_guest
 from namespaces import Network
 from playwright.async_api import Page
@@ -28,6 +28,7 @@ from sandboxes import needs_bubblewrap
 from waiting import eventually
 
 from colla.api.invites import InviteRequest
+from colla.environments.shim.main import DiskQuotaMonitor
 from colla.project.starter_apps import read_recipes
 
 pytestmark = [
@@ -287,6 +288,158 @@ async def test_a_starter_app_works_keeps_its_data_and_refuses_strangers(
     await run_on_terminal(attic, "rm", app, "--purge", "--yes")
 
 
+@pytest.fixture(scope="module")
+def album(attic: RealNode) -> RealNode:
+    """Return a node that runs the file share as `album`, with room for 24 MiB."""
+    asyncio.run(run_on_terminal(attic, "app", "install", "files", "--name", "album"))
+    asyncio.run(run_on_terminal(attic, "volume", "set", "album", "--size", "24M"))
+    return attic
+
+
+async def run_in_album(album: RealNode, script: str) -> list[str]:
+    return (await run_on_terminal(album, "exec", "album", "--", "sh", "-c", f"cd /data && {script}")).split()
+
+
+async def wait_for_files(album: RealNode, *names: str) -> None:
+    """Wait until the volume holds these files, and no hidden ones."""
+
+    async def has_them() -> bool:
+        return sorted(await run_in_album(album, "find -type f -printf '%P '")) == sorted(names)
+
+    await eventually(has_them, f"the volume holds only {names}")
+
+
+def make_file(path: Path, size_mib: int) -> Path:
+    path.write_bytes(os.urandom(size_mib << 20))
+    return path
+
+
+async def begin_upload(album: RealNode, name: str, size_mib: int, folder: str = "/") -> int:
+    """Announce an upload as another phone does, send none of it, and return the status."""
+    upload = {"name": name, "size": size_mib << 20, "lmod": 1, "hash": [name[0] * 44] * size_mib}
+    return (await send(album, "album", "POST", folder, json=upload))[0]
+
+
+@pytest.fixture
+async def empty_album(album: RealNode) -> RealNode:
+    await run_in_album(album, "find -mindepth 1 -delete")
+    return album
+
+
+@pytest.fixture
+async def page(empty_album: RealNode) -> AsyncIterator[FileSharePage]:
+    async with open_browser() as browser:
+        await open_app(browser, empty_album, "album")
+        async with open_phone(browser) as phone:
+            yield phone
+
+
+async def test_thumbnails_cause_no_warning(album: RealNode, page: FileSharePage) -> None:
+    (scratch,) = {path.parent for path in album.home.rglob("scratch/tmp") if any(path.iterdir())}
+    # The replica's own monitor scans only every 15 s, and no event says that it has found nothing.
+    monitor = DiskQuotaMonitor({"scratch": [str(scratch)], "scratch_bytes_max": 1 << 30})
+    for number in range(5):
+        await send(album, "album", "PUT", f"/{number}.heic", data=HEIC.read_bytes())
+        await page.tab.reload()
+        await page.check_thumbnail(f"{number}.heic")
+        assert monitor.measure() is None
+    assert monitor.unpersisted_dir == ""
+
+
+async def test_the_oldest_thumbnails_are_removed(empty_album: RealNode) -> None:
+    album = empty_album
+    await send(album, "album", "PUT", "/a.heic", data=HEIC.read_bytes())
+    await send(album, "album", "GET", "/a.heic?th=j")
+    await run_in_album(album, "find /tmp/ -name '*.jpg' -exec truncate -s 300M {} +")
+    assert await run_in_album(album, "find /tmp/ -size +1M")
+    await run_in_album(album, "for number in $(seq 100); do ln a.heic b$number.heic; done")
+    for number in range(1, 101):
+        assert (await send(album, "album", "GET", f"/b{number}.heic?th=j"))[0] == 200
+    assert await run_in_album(album, "find /tmp/ -size +1M") == []
+    assert len(await run_in_album(album, "find /tmp/ -name '*.jpg'")) == 100
+    assert (await send(album, "album", "GET", "/a.heic?th=j"))[1].startswith(b"\xff\xd8"), "it is made again"
+
+
+async def test_an_upload_shows_its_progress_and_survives_an_outage(
+    album: RealNode, page: FileSharePage, tmp_path: Path
+) -> None:
+    film = make_file(tmp_path / "film.bin", 16)
+    await page.upload_partly(film)
+    await page.tab.locator("#opa_up").focus()  # This would show a tooltip.
+    await page.read_text("progress")
+    await page.tab.get_by_text("Uploading film.bin: 25%").wait_for()
+    await page.tab.context.set_offline(True)
+    await page.resume()
+    await page.tab.get_by_text("The upload was interrupted").wait_for()
+    await page.read_text("offline")
+    await page.tab.context.set_offline(False)
+    await page.tab.get_by_text("Uploaded 1 file.").wait_for()
+    await page.read_text("done")
+    assert await page.download("film.bin") == film.read_bytes()
+
+
+async def test_an_upload_that_is_a_little_too_large_blocks_no_other(
+    album: RealNode, page: FileSharePage, tmp_path: Path
+) -> None:
+    async with page.tab.expect_response(lambda response: response.status == 507):
+        await page.choose([make_file(tmp_path / "<i>film.bin", 25)])
+    assert await run_in_album(album, "ls -A") == []
+    await page.tab.get_by_text("There is not enough space for <i>film.bin").wait_for()
+    await page.read_text("too-large")
+    await page.upload([make_file(tmp_path / "clip.bin", 23)])
+
+
+async def test_an_upload_whose_space_is_taken_meanwhile_is_removed_and_can_be_repeated(
+    album: RealNode, page: FileSharePage, tmp_path: Path
+) -> None:
+    film = make_file(tmp_path / "film.bin", 16)
+    await page.upload_partly(film)
+    assert (await send(album, "album", "PUT", "/other", data=io.BytesIO(os.urandom(12 << 20))))[0] == 201
+    await page.resume()
+    await wait_for_files(album, "other")
+    await page.tab.get_by_text("There is not enough space for film.bin").wait_for()
+    await page.tile("film.bin").wait_for(state="detached")
+    await page.read_text("full")
+    await send(album, "album", "DELETE", "/other")
+    await page.upload([film])
+    assert await page.download("film.bin") == film.read_bytes()
+
+
+async def test_an_upload_is_removed_when_its_page_is_left(
+    album: RealNode, page: FileSharePage, tmp_path: Path
+) -> None:
+    await page.upload_partly(make_file(tmp_path / "film.bin", 16))
+    page.tab.on("dialog", lambda question: question.accept())
+    await page.tab.reload()
+    await wait_for_files(album)
+
+
+async def test_one_of_two_uploads_at_once_gets_the_space_until_it_is_deleted(empty_album: RealNode) -> None:
+    statuses = await asyncio.gather(*(begin_upload(empty_album, name, 16) for name in "ab"))
+    assert sorted(statuses) == [200, 507]
+    assert await begin_upload(empty_album, "small", 4) == 200
+    await send(empty_album, "album", "DELETE", "/" + "ab"[statuses.index(200)])
+    assert sorted(await run_in_album(empty_album, "ls -A")) == [".small.PARTIAL", "small"]
+
+
+@pytest.mark.parametrize(
+    ("event", "next_mib"),
+    [
+        ("touch -d '-3 minutes' trip/.lost.PARTIAL", 16),
+        ("touch -d '-2 hours' trip/.lost.PARTIAL", 1),
+        ("rm trip/lost", 1),
+        ("mv trip moved", 1),
+    ],
+)
+async def test_an_upload_from_a_vanished_phone_is_removed(
+    empty_album: RealNode, event: str, next_mib: int
+) -> None:
+    assert await begin_upload(empty_album, "lost", 16, "/trip/") == 200
+    await run_in_album(empty_album, event)
+    assert await begin_upload(empty_album, "next", next_mib) == 200
+    assert sorted(await run_in_album(empty_album, "find -type f")) == ["./.next.PARTIAL", "./next"]
+
+
 @pytest.fixture
 async def lan(tmp_path: Path) -> AsyncIterator[tuple[list[RealNode], list[str]]]:
     """Yield three nodes on one LAN, and the command prefix that runs a program on a phone there."""
@@ -309,6 +462,21 @@ async def sync_calendar(phone: list[str], token: dict[str, Any], title: str) -> 
     """Add an event with a CalDAV client on the phone, and return the titles of all events."""
     words = [sys.executable, "-c", CALDAV_CLIENT, token["addresses"]["calendar"], token["password"], title]
     return (await asyncio.to_thread(subprocess.check_output, [*phone, *words], text=True)).split()
+
+
+async def upload_during_failover(browser: DashboardBrowser, host: RealNode, film: Path) -> None:
+    """Cut the power of `host` during an upload, which must finish under its name. Then delete the file."""
+    async with open_phone(browser) as page:
+        await page.upload_partly(film)
+        host.cut_power()
+        async with page.tab.expect_response(lambda response: response.status == 400) as refusal:
+            await page.resume()
+        await (await refusal.value).finished()  # The new replica does not know the upload.
+        await page.read_text("failover")
+        await page.tab.get_by_text("Uploaded 1 file.").wait_for()
+        assert await page.download(film.name) == await asyncio.to_thread(film.read_bytes)
+        assert await page.tab.evaluate(f"fetch('.{film.name}.PARTIAL').then(answer => answer.status)") == 404
+        await page.tab.evaluate(f"fetch('{film.name}', {{method: 'DELETE'}})")
 
 
 @pytest.mark.partition
@@ -353,6 +521,7 @@ async def test_a_phone_uses_a_starter_app_before_and_after_a_failover(
             await edit_wiki_page(tab, "Sunday")
         else:
             await fill_file_share(browser)
+            await upload_during_failover(browser, host, make_file(tmp_path / "film.bin", 16))
 
         host.cut_power()
         await eventually(has_moved, "another node runs the app")

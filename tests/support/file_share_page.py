@@ -6,6 +6,7 @@ import asyncio
 import io
 import os
 import random
+import re
 import subprocess
 import tempfile
 from collections.abc import AsyncIterator
@@ -19,7 +20,17 @@ from playwright.async_api import Locator, Page
 from waiting import eventually
 
 ANDROID = "Mozilla/5.0 (Linux; Android 10; K) AppleWebKit/537.36 Chrome/140.0.0.0 Mobile Safari/537.36"
-WIDTH = 375
+WIDTH = 390
+STALL_AFTER_ONE_PART = """() => {
+    const ended = new Promise(resolve => window.endStall = resolve)
+    const send = XMLHttpRequest.prototype.send
+    let parts = 0
+    XMLHttpRequest.prototype.send = function (body) {
+        if (body instanceof Blob && parts++) ended.then(() => send.call(this, body))
+        else send.call(this, body)
+    }
+}"""
+JARGON = re.compile(r"(?i)hash|chunk|up2k|handshak|server|error|\b[KM]iB?\b")
 DURATION_S = 120
 LARGE_FILE = random.Random(0).randbytes(9_000_000)
 HEIC = Path(__file__).with_name("rotated.heic")
@@ -61,13 +72,36 @@ class FileSharePage:
         """Tap the button whose label is exactly `name`."""
         await self.tab.get_by_role("button", name=name, exact=True).tap()
 
-    async def upload(self, paths: list[Path]) -> None:
-        """Upload files into the open folder, and wait until the page reports success and lists them."""
+    async def choose(self, paths: list[Path]) -> None:
+        """Start to upload files into the open folder."""
         async with self.tab.expect_file_chooser() as chooser:
             await self.tap("Upload")
         await (await chooser.value).set_files(paths)
-        await self.tab.get_by_text("uploaded successfully").wait_for()
-        await self.tab.locator("#toastc").tap()
+
+    async def upload_partly(self, path: Path) -> None:
+        """Start an upload whose network stalls after one part."""
+        await self.tab.evaluate(STALL_AFTER_ONE_PART)
+        async with self.tab.expect_response(lambda response: "x-up2k-hash" in response.request.headers):
+            await self.choose([path])
+
+    async def resume(self) -> None:
+        """End the stall of `upload_partly`."""
+        await self.tab.evaluate("endStall()")
+
+    async def read_text(self, screenshot: str) -> str:
+        """Return the page's visible text, after checking that it fits the screen and has no jargon."""
+        if screenshots := os.environ.get("COLLA_SCREENSHOTS"):
+            await self.tab.screenshot(path=Path(screenshots) / f"files-{screenshot}.png")
+        text = await self.tab.locator("body").inner_text()
+        assert not JARGON.findall(text), text
+        assert await self.tab.evaluate("document.documentElement.scrollWidth") <= WIDTH
+        return text
+
+    async def upload(self, paths: list[Path]) -> None:
+        """Upload files into the open folder, and wait until the page reports success and lists them."""
+        await self.choose(paths)
+        await self.tab.get_by_text(f"Uploaded {len(paths)} file").wait_for()
+        await self.tap("OK")
         for path in paths:
             await self.tile(path.name).wait_for()
         assert await self.tab.evaluate("document.documentElement.scrollWidth") <= WIDTH
