@@ -251,6 +251,35 @@ def test_laptop_that_is_still_catching_up_does_not_take_over(desktops: int) -> N
     family.assert_offers_to_start(second)
 
 
+@pytest.mark.parametrize("why", ["paused", "full"])
+def test_old_copy_of_a_desktop_that_stores_no_writes_starts_no_app(why: str) -> None:
+    family = Family(1, 2)
+    group = family.group
+    (desktop,) = family.desktops
+    family.clients.write(size_bytes=30 << 20)
+    group.run(20.0)
+    if why == "paused":
+        desktop.contribute(replace(DEFAULT_CONTRIBUTION, paused=True))
+    else:
+        desktop.volumes.space = "full"
+        desktop.contribute(replace(DEFAULT_CONTRIBUTION, disk_bytes=20 << 20))
+    group.run(60.0)
+    last = family.find_writer()
+    (other,) = (laptop for laptop in family.laptops if laptop is not last)
+    assert last is not None
+    family.close_lids(other)
+    group.run(30.0)
+    family.close_lids(last)
+    family.wake(other)
+    assert family.find_writer(LONG_S) is None
+    family.assert_offers_to_start(other)
+    family.wake(last)
+    assert family.find_writer() in family.laptops
+    desktop.volumes.space = "ample"
+    desktop.contribute(DEFAULT_CONTRIBUTION)
+    family.assert_no_branch()
+
+
 def test_reading_an_old_copy_in_a_cafe_conflicts_with_nothing() -> None:
     family = Family(1, 1)
     group = family.group

@@ -255,7 +255,10 @@ def find_election_blocker(
             return explain_no_quorum(context, service, unheard)
         if any(statuses[node].is_current for node in holders):
             return None
-        if holders and not any(map(context.is_stable, holders)):
+        if holders and not any(
+            placement.may_continue_alone(context, service, configuration, node, statuses[node].contents)
+            for node in holders
+        ):
             return _wait_for_possible_successors(context, service, configuration, statuses)
         if missing and wait_for_newer:
             wait_s = context.config.volumes.newer_data_wait_s

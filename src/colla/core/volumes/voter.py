@@ -24,7 +24,7 @@ from colla.core.contract.effects import (
 )
 from colla.core.contract.events import EffectOutcome, VolumeOperationFailed, VolumeOperationSucceeded
 from colla.core.contract.time import NEVER, Instant
-from colla.core.volumes import branches, invariants, quorum
+from colla.core.volumes import branches, invariants, placement, quorum
 from colla.core.volumes.event_log import VolumeEventLog
 from colla.core.volumes.messages import (
     BALLOT_RANGES_MAX,
@@ -376,9 +376,17 @@ class VolumeVoter:
     def _is_current(self, awake_s: float, now: Instant) -> bool:
         if self.consent_s >= awake_s:
             return True
-        if self._context.own.stable:
+        if self._may_continue_alone():
             return self.primary_seen_s >= awake_s or now.boot_s - awake_s >= self._config.newer_data_wait_s
         return self.primary_reached_s >= awake_s and self._may_succeed_primary()
+
+    def _may_continue_alone(self) -> bool:
+        context = self._context
+        service = context.catalog.service(self.service)
+        configuration = self.state.configuration
+        if service is None or configuration is None:
+            return context.own.stable
+        return placement.may_continue_alone(context, service, configuration, context.me, self.contents)
 
     def _may_succeed_primary(self) -> bool:
         """Return whether this laptop can continue from the last primary that it knows, without a branch."""
