@@ -239,6 +239,17 @@ def test_the_tokens_of_a_removed_node_are_suspended_until_their_issuer_decides()
     assert list(list_warnings(laptop)) == ["prolonged"]
 
 
+def test_a_renewal_from_before_a_theft_was_known_does_not_save_the_token() -> None:
+    group = start_sim_group(1, settle_s=3.0)
+    (desk,) = group.hosts
+    laptop = group.join_own_host(desk)
+    thief = issue(group, laptop, "thief")
+    group.run_until(lambda: "thief" in list_tokens(desk), 30.0)
+    assert isinstance(group.call(desk, RenewAccessToken(thief)), int)
+    group.call(desk, RemoveNode(laptop.node, "stolen"))
+    assert list_states(desk) == {"thief": "suspended"}
+
+
 def test_a_renewal_does_not_cover_what_a_stolen_node_makes_of_the_token() -> None:
     group = start_sim_group(1, settle_s=3.0)
     (desk,) = group.hosts

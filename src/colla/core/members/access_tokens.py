@@ -9,8 +9,8 @@ Without a chosen lifetime, a token has a sliding expiration: each gateway record
 so the issuer's nodes need not be online. A renewal restarts the lifetime and keeps the passwords.
 
 Invariants:
-- A token is valid while the node that issued or last renewed it belongs to the group or was retired, until it
-  expires by the verifier's clock or its issuer or an administrator revokes it.
+- A token is valid until it expires by the verifier's clock, or its issuer or an administrator revokes it.
+- Removing the node that issued or last renewed it, without retiring that, suspends it until a later renewal.
 - The issuer is warned before a token expires, and while it is suspended.
 - A gateway stores one record of use per token, and replaces it at most once in `USE_INTERVAL_S`.
 - Only someone who knows a password can write the record that issues a token. A token that two nodes issue is
@@ -106,10 +106,20 @@ class TokenRenewalBody(msgspec.Struct, frozen=True):
 
     Attributes:
         issued: The digest of the record that issued the token, so that a stolen node cannot widen its scope.
+        after_removal: Whether the issuer knew that the node that issued the token had been removed.
     """
 
     issued: bytes
     expires_s: UnixSeconds
+    after_removal: bool = False
+
+
+def _list_vouching_nodes(issued: Record, renewal: Record | None) -> tuple[NodeId, ...]:
+    if renewal is None:
+        return (issued.log.node,)
+    if _decode_renewal(renewal.body).after_removal:
+        return (renewal.log.node,)
+    return (issued.log.node, renewal.log.node)
 
 
 class TokenUseBody(msgspec.Struct, frozen=True):
@@ -125,8 +135,8 @@ class AccessToken(msgspec.Struct, frozen=True):
         id: The public key derived from the LAN password.
         grant: The token's name, its services and its expiry.
         member: The member who issued it.
-        state: A token is `suspended` if `node` has left the group without being retired. It is `void` if its
-            member has left, or if two nodes issued it.
+        state: A token is `suspended` if one of its `nodes` has left the group without being retired. It is
+            `void` if its member has left, or if two nodes issued it.
         record: The record that issued it.
         revocation: The record that revoked it, or None.
         renewal: The record that last renewed it, or None.
@@ -145,9 +155,9 @@ class AccessToken(msgspec.Struct, frozen=True):
     used_s: int
 
     @property
-    def node(self) -> NodeId:
-        """The node that last renewed it, or else the one that issued it."""
-        return (self.renewal or self.record).log.node
+    def nodes(self) -> tuple[NodeId, ...]:
+        """The nodes whose removal suspends it."""
+        return _list_vouching_nodes(self.record, self.renewal)
 
     @property
     def lifetime_s(self) -> int:
@@ -352,7 +362,7 @@ class AccessTokens:
         prefix = token.id.hex()[:16]
         fixes = (Fix("renew_token", value=prefix), Fix("revoke_token", value=prefix))
         if token.state == "suspended":
-            node = self._membership.name_of(token.node)
+            node = self._membership.name_of(self._list_removed(token.nodes, token.member)[0])
             text = (
                 f"The device {name} is signed out, because its access token is from the removed node {node}."
             )
@@ -417,7 +427,7 @@ class AccessTokens:
                 state = "void"
             elif now.wall_s >= expires_s:
                 state = "expired"
-            elif self._membership.sponsor_of((renewal or record).log.node) != writer.member:
+            elif self._list_removed(_list_vouching_nodes(record, renewal), writer.member):
                 state = "suspended"
             found.append(
                 AccessToken(
@@ -425,6 +435,9 @@ class AccessTokens:
                 )
             )
         return found
+
+    def _list_removed(self, nodes: tuple[NodeId, ...], issuer: MemberId) -> list[NodeId]:
+        return [node for node in nodes if self._membership.sponsor_of(node) != issuer]
 
     def _find_renewal(self, issued: Record, issuer: MemberId) -> Record | None:
         renewals = [
@@ -535,7 +548,9 @@ class AccessTokens:
         if token.state in ("revoked", "void"):
             text = f"The access token cannot be renewed, because it is {token.state}."
             raise CollaError("bad_token", text, "Create a new one with `colla token create NAME`.")
-        body = encode_body(TokenRenewalBody(token.record.digest, int(now.wall_s) + token.lifetime_s))
+        after_removal = bool(self._list_removed((token.record.log.node,), member))
+        expires_s = int(now.wall_s) + token.lifetime_s
+        body = encode_body(TokenRenewalBody(token.record.digest, expires_s, after_removal))
         self._writes.submit_for_request(
             request_id, TOPIC_ACCESS_TOKENS, [(RecordKey(KIND_RENEWED, request.id), body)], int, now
         )

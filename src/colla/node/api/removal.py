@@ -155,7 +155,7 @@ def _list_files(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:
 def _list_credentials(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:
     """Yield the access tokens and releases that stop counting with the nodes that made them."""
     for token in core.access_tokens.list_all(now()):
-        if token.state == "valid" and token.node in scope.nodes:
+        if token.state == "valid" and any(node in scope.nodes for node in token.nodes):
             yield RemovalItem("token", token.grant.name, f"the access token {token.grant.name}")
     for release in core.releases.list_valid():
         if release.body.node in scope.nodes:
@@ -169,7 +169,9 @@ def _warn_about_phones(core: Core, scope: RemovalScope) -> Iterator[Finding]:
     names = [
         token.grant.name
         for token in core.access_tokens.list_all(now())
-        if token.state == "valid" and token.node in scope.nodes and token.member not in scope.members
+        if token.state == "valid"
+        and any(node in scope.nodes for node in token.nodes)
+        and token.member not in scope.members
     ]
     if names:
         text = f"The removal signs out these phones and devices: {', '.join(names)}."
