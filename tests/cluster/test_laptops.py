@@ -37,7 +37,8 @@ async def start_family(base: Path) -> AsyncIterator[WikiCluster]:
 
 async def wait_for_copies(cluster: WikiCluster) -> None:
     def is_copied(volume: VolumeStatusResponse) -> bool:
-        return [copy.online and copy.has_data and not copy.lag_s for copy in volume.replicas] == [True] * 3
+        current = [copy for copy in volume.replicas if copy.online and copy.has_data and not copy.lag_s]
+        return len(current) == len(cluster.nodes)
 
     await cluster.wait_until_connected()
     await cluster.wait_for_volume(cluster.nodes[0], is_copied)
@@ -106,4 +107,31 @@ async def test_laptop_takes_over_from_a_failed_desktop_and_gives_the_app_back(tm
 
         await eventually(has_returned, "the wiki is back", SupervisionConfig().return_after_s + 120.0)
         await cluster.write_until_confirmed(desktop)
+        await assert_no_branch(cluster)
+
+
+async def test_only_the_laptop_that_ran_the_app_last_continues_alone(tmp_path: Path) -> None:
+    async with wiki_cluster(tmp_path, 0) as cluster:
+        for member in ("anna", "ben"):
+            await (await cluster.add(LAPTOP, member)).up()
+        await cluster.deploy_wiki(VolumeSpec())
+        await cluster.write_until_confirmed(cluster.nodes[0])
+        first = await cluster.wait_for_primary(2)
+        (second,) = cluster.running_except(first)
+        signal_all(first.find_processes(), signal.SIGSTOP)
+        await cluster.write_until_confirmed(second)
+        await cluster.wait_for_volume(
+            second, lambda volume: [copy.role for copy in volume.replicas].count("voter") == 1
+        )
+        cluster.network.unplug(first.name)
+        signal_all(second.find_processes(), signal.SIGSTOP)
+
+        signal_all(first.find_processes(), signal.SIGCONT)
+        assert not await cluster.write(first)
+        await cluster.wait_for_volume(first, lambda volume: volume.error_code == "may_have_run_elsewhere")
+        await asyncio.sleep(NIGHT_S)
+        assert not await cluster.write(first)
+        signal_all(second.find_processes(), signal.SIGCONT)
+        await cluster.write_until_confirmed(second)
+        cluster.network.heal()
         await assert_no_branch(cluster)
