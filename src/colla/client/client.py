@@ -343,6 +343,10 @@ class Client:
             finally:
                 del self._connections[writer]
                 writer.close()
+                if reader.exception() is not None:
+                    # The writer holds the same error, which asyncio may print unless somebody collects it.
+                    with contextlib.suppress(OSError):
+                        await writer.wait_closed()
         except (OSError, EOFError):
             raise _not_running_error() from None
 
