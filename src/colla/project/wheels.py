@@ -590,6 +590,8 @@ def _run(
         raise CollaError("packages_missing", f"{cannot}: {error}.", hint) from None
     if done.returncode != 0:
         output = " ".join(done.stderr.split())
+        if "error sending request" in output:
+            hint = "Check that this computer reaches the Internet, or your package index, and try again."
         failure = _CommandError("packages_missing", f"{cannot}: {output[-600:].rstrip('.')}.", hint)
         failure.output = output
         raise failure

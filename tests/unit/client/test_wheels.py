@@ -278,3 +278,18 @@ def test_a_source_package_is_built_again_only_after_a_change(service: Path) -> N
     assert bundle_words(service, "build")[0] == "2.0" and not builds.exists()
     publish_source(service.parent, has_metadata=True, step="print()")
     assert bundle_words(service, "build")[0] == "2.0" and builds.exists()
+
+
+@pytest.mark.extended
+def test_unreachable_index_is_not_blamed_on_the_packages(
+    service: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("UV_OFFLINE")
+    monkeypatch.setenv("UV_DEFAULT_INDEX", "http://127.0.0.1:1/simple")
+    monkeypatch.setenv("UV_HTTP_RETRIES", "0")
+    with (
+        pytest.raises(CollaError) as caught,
+        staged(service, PackageRequirements("requirements.txt", TARGETS)),
+    ):
+        pass
+    assert "reaches the Internet" in caught.value.hint
