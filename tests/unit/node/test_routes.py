@@ -35,6 +35,7 @@ WRITES_NO_RECORD = (
     "/volume/export",
     "/volume/files",
     "/volume/initial-import",
+    "/volume/start-from-copy",
     "snapshots/{id}/export",
     "local-snapshots/",
     "subscribers/",
