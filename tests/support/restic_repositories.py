@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
+import contextlib
 import hashlib
 import json
 import os
 import shutil
 import subprocess
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.poly1305 import Poly1305
+from waiting import eventually
 
 KEY = "the backup key"
 
@@ -42,6 +46,19 @@ def create_fast_repository(path: Path) -> None:
     text = json.dumps(json.loads(slow.read_text()) | fields | {"data": base64.b64encode(data).decode()})
     slow.unlink()
     slow.with_name(hashlib.sha256(text.encode()).hexdigest()).write_text(text)
+
+
+@contextlib.asynccontextmanager
+async def hold_shared_lock(repository: Path) -> AsyncIterator[None]:
+    """Keep the repository locked in the block, with a backup that waits for its input."""
+    command = ("restic", "--no-cache", "-r", repository, "backup", "--quiet", "--stdin")
+    environment = os.environ | {"RESTIC_PASSWORD": KEY}
+    process = await asyncio.create_subprocess_exec(*command, stdin=subprocess.PIPE, env=environment)
+    try:
+        await eventually(lambda: any(repository.glob("locks/" + "?" * 64)), "restic has its lock")
+        yield
+    finally:
+        await process.communicate(b"end")
 
 
 def list_packs(repository: Path) -> list[Path]:

@@ -51,7 +51,7 @@ log = logging.getLogger(__name__)
 
 TICK_S: Final = 2.0
 RETRY_S: Final = 60.0
-"""The pause after a failure to publish the escrow."""
+"""The pause after a failure to publish the escrow, and after a repository was locked."""
 FETCH_RETRY_S: Final = 10.0
 REPOSITORY_RETRY_S: Final = 900.0
 REPOSITORY_CHECK_S: Final = 86400.0
@@ -395,6 +395,7 @@ class RecoveryService:
             repository = await self._backups.unlock_repository(BackupTarget(address, ""))
             keys = await repository.list_keys()
             missing = [file for file in passwords if all(key.recovery_file != file for key in keys)]
+            # This does not wait for a backup, which can take hours. restic's own lock keeps pruning apart.
             for file in filter(passwords.get, missing):
                 await repository.add_key(passwords[file], file)
             # restic cannot remove the key that is in use. `BackupService.enable` stops using that of a file.
@@ -407,7 +408,7 @@ class RecoveryService:
                         await repository.remove_key(key)
         except CollaError as error:
             self.repository_errors[address] = str(error)
-            return REPOSITORY_RETRY_S
+            return RETRY_S if error.code == "repository_locked" else REPOSITORY_RETRY_S
         self.repository_errors.pop(address, None)
         if unknown := [file for file in missing if not passwords[file]]:
             text = f"This node lacks the password of the file {unknown[0]}. Start the node that saved it."

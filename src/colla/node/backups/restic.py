@@ -14,6 +14,7 @@ import contextlib
 import hashlib
 import logging
 import os
+import random
 import re
 import secrets
 import shutil
@@ -70,6 +71,9 @@ STALL_BYTES = 256 << 10
 OPEN_TIMEOUT_S: Final = 60.0
 """The time limit for opening or creating a repository. restic itself retries for up to 15 minutes."""
 STOP_GRACE_S: Final = 2.0
+LOCK_PAUSES_S = (0.0, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0)
+"""The mean pauses between attempts on a locked repository. restic has `--retry-lock` only since 0.16."""
+LOCKED_TEXT: Final = "already locked"
 ADDRESS_PATTERN: Final = re.compile(
     rf"(/|s3:\w|sftp:{SSH_LOGIN}:|sftp://{SSH_LOGIN}{SSH_PORT}/)[^\0\n]{{0,1024}}"
 )
@@ -154,7 +158,7 @@ class ResticRepository:
     """A restic repository.
 
     Methods raise `CollaError`: `restic_missing`, `no_repository`, `repository_lost`, `wrong_key`,
-    `no_capacity` or `backup_failed`.
+    `no_capacity`, `backup_failed`, or `repository_locked` after waiting for about a minute.
     """
 
     def __init__(self, target: BackupTarget, cache: Path, hosted: HostedRepository | None = None) -> None:
@@ -224,7 +228,12 @@ class ResticRepository:
 
     async def remove_key(self, key: ResticKey) -> None:
         """Remove a key other than the current one. This fails while another process uses the repository."""
-        await self._run("key", "remove", "--", key.id)
+        try:
+            await self._run("key", "remove", "--", key.id)
+        except CollaError:
+            # Each of the member's nodes removes it, and another one may have had the lock first.
+            if key in await self.list_keys():
+                raise
 
     async def back_up(
         self,
@@ -391,7 +400,11 @@ class ResticRepository:
         self, *arguments: str, directory: Path | None = None, inherited: Sequence[int] = ()
     ) -> bytes:
         code, output, errors = await self._execute(arguments, directory, inherited)
-        if code and "already locked" in errors:
+        for pause_s in LOCK_PAUSES_S:
+            if not code or LOCKED_TEXT not in errors:
+                break
+            # Two processes that lock at the same moment both fail, so their pauses must differ.
+            await asyncio.sleep(pause_s * random.uniform(0.5, 1.5))
             # This removes only the locks of processes that have ended, as after a power failure.
             await self._execute(("unlock",), None, ())
             code, output, errors = await self._execute(arguments, directory, inherited)
@@ -413,6 +426,9 @@ class ResticRepository:
         fatal = [line.removeprefix("Fatal: ") for line in lines if line.startswith("Fatal: ")]
         causes = [line for line in lines if line.startswith("subprocess ssh: ")][:1] + (fatal or lines)[:1]
         reason = escape_controls("; ".join(causes))[:300].rstrip(".") or f"restic ended with status {code}"
+        if LOCKED_TEXT in errors:
+            text = f"Another process is using the repository {address} ({reason})."
+            raise CollaError("repository_locked", text, "Wait for that process, or end it.")
         if "Is there a repository at" in errors:
             hint = "Check the address and the credentials, and that its disk is mounted."
             raise CollaError("no_repository", f"No repository can be opened at {address} ({reason}).", hint)

@@ -769,7 +769,11 @@ class BackupService:
             if has_read_sample and not health.has_errors:
                 await repository.prune()
         except CollaError as error:
-            return replace(status, problem=f"{status.problem} Pruning failed. {error}".strip())
+            # A lock matters only if the run before this one has left its expired backups too.
+            overdue = schedule.select_expired_backups(list(own)[1:], plan.interval_s)
+            if overdue or error.code != "repository_locked":
+                return replace(status, problem=f"{status.problem} Pruning failed. {error}".strip())
+            log.info("pruning is left to a later backup: %s", error)
         return status
 
     # -- status ---------------------------------------------------------------------------------------------

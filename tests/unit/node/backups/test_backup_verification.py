@@ -17,7 +17,14 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 from finding_texts import join_findings
-from restic_repositories import KEY, create_fast_repository, install_dated_restic, list_packs, run_restic
+from restic_repositories import (
+    KEY,
+    create_fast_repository,
+    hold_shared_lock,
+    install_dated_restic,
+    list_packs,
+    run_restic,
+)
 
 from colla.api.backups import BackupInfo, BackupListRequest, BackupRepository
 from colla.capture.fallback.inventory import VolumeInventory
@@ -26,7 +33,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ObjectId, ServiceId
 from colla.model.service import Service, SignedSpecification, VolumeSpec
 from colla.node.api import backups as api
-from colla.node.backups import restic, schedule
+from colla.node.backups import recovery, restic, schedule
 from colla.node.backups.schedule import BackupPlan, BackupTarget
 from colla.node.backups.service import BackupService
 from colla.node.backups.verification import select_subset
@@ -331,3 +338,66 @@ def test_a_restore_passes_over_a_damaged_backup_with_a_warning() -> None:
     intact = BackupInfo("a", "wiki", "", 1, 1)
     chosen, (warning,) = api._select_backup([damaged, intact], "")
     assert chosen == intact and "is damaged" in warning.text
+
+
+async def test_pruning_waits_for_a_lock(node: BackupNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    execute = restic.ResticRepository._execute
+    successes = []
+
+    async def release_after_two_attempts(
+        repository: restic.ResticRepository, arguments: tuple[str, ...], *others: object
+    ) -> tuple[int, bytes, str]:
+        result = await execute(repository, arguments, *others)
+        if arguments[0] == "prune":
+            successes.append(result[0] == 0)
+            if len(successes) == 2:
+                await held.aclose()
+        return result
+
+    monkeypatch.setattr(restic.ResticRepository, "_execute", release_after_two_attempts)
+    async with contextlib.AsyncExitStack() as held:
+        await held.enter_async_context(hold_shared_lock(node.repository))
+        assert not (await node.backups.back_up_now(node.enable())).findings
+    assert successes == [False, False, True]
+
+
+async def test_a_lock_is_reported_only_when_expired_backups_pile_up(
+    node: BackupNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(restic, "LOCK_PAUSES_S", (0.0,))
+    monkeypatch.setattr(schedule, "select_expired_backups", lambda backups, _: backups[1:])
+    wiki = node.enable()
+    async with hold_shared_lock(node.repository):
+        for _ in range(2):
+            await node.backups.back_up_now(wiki)
+            assert not node.backups.describe_schedule(wiki).findings
+        (warning,) = (await node.backups.back_up_now(wiki)).findings
+        assert "locked" in warning.text
+    assert not (await node.backups.back_up_now(wiki)).findings
+    assert len(await node.list_backups()) == 1
+
+
+async def test_a_key_change_that_meets_a_lock_is_repeated_soon(
+    node: BackupNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(restic, "LOCK_PAUSES_S", (0.0,))
+    monkeypatch.setattr(recovery, "RETRY_S", 0.0)
+    repository = node.backups.open_repository(node.target)
+    node.backups.unlock_repository = AsyncMock(return_value=repository)
+    keeper = recovery.RecoveryService(node.base, lambda: node.core, node.backups, Mock(), Mock())
+    keeper.list_tokens = lambda: {"revoked": Mock(is_valid=False)}
+    await repository.add_key("its password", "revoked")
+    async with hold_shared_lock(node.repository):
+        await keeper.update_repository(node.target.repository)
+        assert keeper.repository_errors
+    await keeper.update_repository(node.target.repository, is_forced=False)
+    assert not keeper.repository_errors
+    assert len(await repository.list_keys()) == 1
+
+
+async def test_a_key_that_another_node_has_removed_is_no_error(node: BackupNode) -> None:
+    repository = node.backups.open_repository(node.target)
+    await repository.remove_key(restic.ResticKey("0" * 64))
+    (current,) = await repository.list_keys()
+    with pytest.raises(CollaError):
+        await repository.remove_key(current)
