@@ -94,9 +94,8 @@ async def test_the_status_stays_quiet_while_laptops_sleep(family: list[RealNode]
 
     bag.cut_power()
     await deploy_notes(desk, tmp_path / "later")
-    await wait_for_warnings(desk, "backup_at_same_site")
-    await follow(desk, "dismiss nearby-backup")
     await wait_for_backups(desk, notes=True, later=False)
+    await wait_for_warnings(desk)
     sofa.cut_power()
     await eventually(lambda: sees_nodes(desk, 1))
     await wait_for_warnings(desk)

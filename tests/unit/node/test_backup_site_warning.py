@@ -6,15 +6,23 @@ from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from msgspec.structs import replace
+from sim_groups import start_sim_group
 
+from colla.core.alerts.dismissals import DismissRisks
+from colla.model.findings import Finding
 from colla.model.ids import NodeId, ServiceId
 from colla.node.api.backups import list_missing_backup_warnings
 from colla.node.backups.schedule import BackupPlan, BackupTarget
 from colla.node.backups.service import BackupService
+from colla.node.monitoring.dismissible import DismissalFilter, identify_risk
+from sim.group import DEFAULT_CONTRIBUTION, place_at_site
+from sim.host import SimHost
 
 DESK, ATTIC, CABIN, OFFLINE = (NodeId(bytes([number]) * 32) for number in range(4))
 SITES = {DESK: "home", ATTIC: "home", CABIN: "lake", OFFLINE: ""}
 DAY_S = 86400.0
+AT_HOME = place_at_site(DEFAULT_CONTRIBUTION, "home")
 
 
 @pytest.mark.parametrize(
@@ -39,7 +47,7 @@ async def test_a_backup_counts_only_at_another_site(
     core.catalog.services.return_value = [service]
     core.membership.owner_of.return_value = service.owner
     core.membership.members.return_value = []
-    core.context.site_of = SITES.get
+    core.context.last_known_site_of = SITES.get
     core.context.require_member.return_value = bytes(32)
     core.names.entries.return_value = []
     backups = BackupService(tmp_path, lambda: core, *(Mock() for _ in range(7)))
@@ -49,3 +57,51 @@ async def test_a_backup_counts_only_at_another_site(
     call = Mock(core=core, node=Mock(backups=backups), submit=AsyncMock(return_value=volume))
     warnings = await list_missing_backup_warnings(call)
     assert [warning.code for warning in warnings] == (["backup_at_same_site"] if warns else [])
+
+
+async def list_warnings(owner: SimHost, name: str, destination: SimHost) -> list[Finding]:
+    """Return the warnings about a service whose only volume replica is on `owner`."""
+    backups = Mock()
+    backups.list_own_services.return_value = [owner.core.catalog.by_name(name)]
+    backups.find_nearest_node.return_value = destination.node
+    backups.awaits_default.return_value = False
+    volume = Mock(replicas=[Mock(node=owner.node, role="voter")])
+    call = Mock(core=owner.core, node=Mock(backups=backups), submit=AsyncMock(return_value=volume))
+    return await list_missing_backup_warnings(call)
+
+
+@pytest.mark.parametrize("site", ["home", "lake"])
+async def test_the_site_of_a_sleeping_laptop_is_known_after_restarts(site: str) -> None:
+    group = start_sim_group(1, contribution=AT_HOME)
+    desk = group[0]
+    group.deploy("web", 1)
+    laptop = group.join(place_at_site(replace(DEFAULT_CONTRIBUTION, usually_on=False), site))
+    group.run(5.0)
+    group.crash(laptop)
+    for _ in range(2):
+        group.run(desk.core.context.config.presence.seen_interval_s + 5.0)
+        group.crash(desk)
+        group.restart(desk)
+        group.run(5.0)
+        assert desk.core.presence.entry(laptop.node) is None
+        assert bool(await list_warnings(desk, "web", laptop)) == (site == "home")
+
+
+async def test_one_dismissal_covers_all_backups_to_a_destination() -> None:
+    group = start_sim_group(3, contribution=AT_HOME)
+    desk, attic, cellar = group.hosts
+    sofa = group.join_own_host(desk)
+    group.deploy("web", 1)
+    group.deploy("later", 1)
+
+    async def is_shown(destination: SimHost) -> bool:
+        (warning,) = await list_warnings(desk, "later", destination)
+        return bool(DismissalFilter(desk.core).split_findings([warning])[0])
+
+    for destination in (attic, desk):
+        assert await is_shown(destination)
+        (warning,) = await list_warnings(desk, "web", destination)
+        group.call(desk, DismissRisks("nearby-backup", (identify_risk(desk.core, warning),)))
+        assert not await is_shown(destination)
+    assert not await is_shown(sofa)
+    assert await is_shown(cellar)

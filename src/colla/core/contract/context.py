@@ -66,6 +66,8 @@ class LocalNodeState:
         """Whether the node claims or holds the upgrade lock (see `presence/upgrade_lock.py`)."""
         self.known_laptops: tuple[NodeId, ...] = ()
         """The nodes that were often off when this node last heard of them."""
+        self.known_sites: dict[NodeId, str] = {}
+        """The sites that the nodes had when this node last heard of them."""
         self.stable = True
         """Whether this node is online nearly all the time (see `presence/last_seen.py`)."""
         self.chosen_site = ""
@@ -308,6 +310,12 @@ class Context:
         """Return the site that the node last announced, or "" if it has announced none."""
         entry = self.presence.entry(node)
         return entry.announcement.contribution.site if entry is not None else ""
+
+    def last_known_site_of(self, node: NodeId) -> str:
+        """Return the node's site, even if it has been off since this node started, or "" if it is unknown."""
+        if self.presence.entry(node) is None:
+            return self.own.known_sites.get(node, "")
+        return self.site_of(node)
 
     def repositories_for(self, object_id: ObjectId) -> list[NodeId]:
         """Return the online nodes that offer storage, best first, for this object (a file or directory).

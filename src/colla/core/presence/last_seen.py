@@ -31,6 +31,7 @@ from colla.model.ids import NodeId
 LAST_SEEN_ENTRY = "presence/seen"
 UPTIME_ENTRY = "presence/hours"
 LAPTOPS_ENTRY = "presence/laptops"
+SITES_ENTRY = "presence/sites"
 GAPS_MAX = 256
 PHASE_TEXTS = {
     PresencePhase.SUSPECTED: "is suspected to be offline",
@@ -50,6 +51,13 @@ def _load_laptops(durable: DurableState) -> tuple[NodeId, ...]:
         return ()
 
 
+def _load_sites(durable: DurableState) -> dict[NodeId, str]:
+    try:
+        return msgspec.msgpack.decode(durable.local_entries.get(SITES_ENTRY, b""), type=dict[NodeId, str])
+    except DECODE_ERRORS:
+        return {}
+
+
 class GroupAgent:
     """Records when other nodes were last online and this node's own uptime, and logs nodes that come and go.
 
@@ -63,6 +71,7 @@ class GroupAgent:
         self.last_seen = LastSeen(context.outbox, context.durable)
         self.uptime = UptimeTracker(context.config, context.durable)
         context.own.known_laptops = _load_laptops(context.durable)
+        context.own.known_sites = _load_sites(context.durable)
 
     def start(self, now: Instant) -> None:
         """Start the timer that periodically persists the last-seen times."""
@@ -124,6 +133,10 @@ class GroupAgent:
         if laptops != self._context.own.known_laptops:
             self._context.own.known_laptops = laptops
             writes.append(StoreLocalEntry(LAPTOPS_ENTRY, msgspec.msgpack.encode(laptops)))
+        sites = {node: site for node in members if (site := self._context.last_known_site_of(node))}
+        if sites != self._context.own.known_sites:
+            self._context.own.known_sites = sites
+            writes.append(StoreLocalEntry(SITES_ENTRY, msgspec.msgpack.encode(sites)))
         self.last_seen.record([node for node in nodes if node != me], members, now, *writes)
 
     def _schedule(self, now: Instant) -> None:

@@ -74,6 +74,7 @@ _RESTIC_ERRORS = (
     "restic_missing",
     "no_repository",
     "repository_lost",
+    "repository_locked",
     "wrong_key",
     "no_capacity",
     "backup_failed",
@@ -125,8 +126,7 @@ def _list_possible_hosts(call: ApiContext) -> list[str]:
 async def _check_backup_site(call: ApiContext, service: Service) -> list[Finding]:
     """Return a warning if one site holds all copies of the volume and any backups, unless they are disabled.
 
-    A node whose site is unknown, such as one that has been offline since this node started, does not count
-    as another site.
+    A node whose site this node has never learned does not count as another site.
     """
     core = call.core
     backup_node = call.node.backups.find_nearest_node(service.id)
@@ -137,7 +137,8 @@ async def _check_backup_site(call: ApiContext, service: Service) -> list[Finding
         return []
     status: VolumeStatus = await call.submit(DescribeVolume(service.id))
     holders = [replica.node for replica in status.replicas if replica.role in ("voter", "non_voter")]
-    sites = set(map(core.context.site_of, [*holders, backup_node] if backup_node else holders)) - {""}
+    site_of = core.context.last_known_site_of
+    sites = set(map(site_of, [*holders, backup_node] if backup_node else holders)) - {""}
     if not holders or len(sites) > 1:
         return []
     name = core.display_name(service)
@@ -147,13 +148,16 @@ async def _check_backup_site(call: ApiContext, service: Service) -> list[Finding
         text = f"All copies of the volume of {name} are at one site, and it has no backup."
         fix = Fix("back_up_all", value=f"member:{friend}" if friends else "DIRECTORY")
         return [warn_about_service(name, "no_backup", text, fix)]
-    where = "go to that site too" if core.context.site_of(backup_node) else "may go to that site too"
+    where = "go to that site too" if site_of(backup_node) else "may go to that site too"
     text = f"All copies of the volume of {name} are at one site, and its backups {where}."
     hint = "A fire or a theft could take both. Choose a member at another site, or a server on the Internet."
     fix = Fix(
         "back_up_all" if call.node.backups.follows_default(service) else "start_backups", value="REPOSITORY"
     )
-    return [warn_about_service(name, "backup_at_same_site", text, fix, hint=hint)]
+    warning = warn_about_service(name, "backup_at_same_site", text, fix, hint=hint)
+    if core.membership.owner_of(backup_node) == service.owner:
+        return [warning]  # The owner's nodes take turns to write to a disk, so none is the destination.
+    return [replace(warning, node=core.node_name(backup_node))]
 
 
 @routes.get("backup-schedules", dashboard="write")

@@ -85,6 +85,10 @@ def identify_risk(core: Core, finding: Finding) -> DismissibleRisk | None:
         return DismissibleRisk(kind, b"", _measure(core))
     if (service := core.catalog.by_name(finding.service)) is None:
         return None
+    if kind == "nearby-backup":
+        # The subject is the destination: another member's node, or else the owner's own disks and LAN.
+        hosts = (node.id for node in core.membership.nodes() if node.name == finding.node)
+        return DismissibleRisk(kind, next(hosts, b""), _measure(core), service.owner)
     level = service.specification.version if kind in ("unsaved-files", "concurrent-changes") else 0
     return DismissibleRisk(kind, service.id, _measure(core, level), service.owner)
 
