@@ -270,3 +270,14 @@ async def test_links_and_checklists_carry_no_script(
         assert set(await page.locator("[href]").evaluate_all("links => links.map(a => a.origin)")) == {wiki}
         await page.get_by_role("link", name=attack).first.click()
         assert await page.page.get_by_label("Title").input_value() == attack
+
+
+async def test_a_pasted_title_fills_in_the_address(
+    wiki: str, people: dict[str, aiohttp.ClientSession]
+) -> None:
+    async with show_text(wiki, people["anna"], "Notes") as page:
+        tab = page.page
+        await tab.goto(f"{wiki}/_create/")
+        await tab.evaluate("new Promise(resolve => jQuery(resolve))")
+        await tab.fill("#id_title", "Shopping list")
+        assert await tab.input_value("#id_slug") == "shopping-list"
