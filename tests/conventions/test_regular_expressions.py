@@ -106,7 +106,9 @@ def list_patterns(source: Any, sources: list[Any]) -> Iterator[tuple[int, str, i
             )
         else:
             continue
-        names = dict(vars(importlib.import_module(module)))
+        # A starter app imports packages that only its own environment has.
+        is_app = module.startswith("colla.recipes.")
+        names = {"re": re} if is_app else dict(vars(importlib.import_module(module)))
         values = {name: value for value, name in assigned.items() if value is not None}
         listed = PATTERN_SOURCES.get((module, ast.unparse(argument)))
         bits = sum(
