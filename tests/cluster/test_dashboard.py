@@ -148,8 +148,8 @@ async def test_every_page_is_accessible(club: DashboardGroup, tab: Page) -> None
 async def test_invites_are_created_copied_and_revoked(club: DashboardGroup, tab: Page) -> None:
     await club.visit("")
     await tab.get_by_role("link", name="Invite a friend").click()
-    await wait_for_text(tab, "3 members, 3 nodes")
-    await tab.get_by_label("Another node of my own").check()
+    await wait_for_text(tab, "3 members, 3 computers")
+    await tab.get_by_label("Another computer of my own").check()
     await button(tab, "Create invite").click()
     await tab.get_by_role("img", name="QR code of the join token").wait_for()
     await button(tab, "Copy").click()

@@ -1069,7 +1069,7 @@ async def test_every_warning_has_a_button(club: DashboardGroup) -> None:
     await tab.locator(".forecast").wait_for(state="detached")
     await find_warning(club, "no spare").get_by_role("button", name="Allow it here").wait_for()
     await unfold_warnings(club)
-    await find_warning(club, "only administrator").get_by_text("Invite a second node of mine").click()
+    await find_warning(club, "only administrator").get_by_text("Invite a second computer of mine").click()
     await club.wait_for_text("Run this on the other computer.")
     await wait_for_api(
         club, Client.list_invites, lambda found: any(invite.member == "anna" for invite in found)
@@ -1113,7 +1113,7 @@ async def test_roles_change_and_members_and_nodes_are_removed(club: DashboardGro
     tab = club.tab
     members = Client.list_members
     await club.visit("members", "cellar")
-    await club.wait_for_text("3 members, 3 nodes")
+    await club.wait_for_text("3 members, 3 computers")
     assert await tab.get_by_label("Role of").count() == 0
     await club.visit("members")
     await club.button("Remove ben").wait_for()

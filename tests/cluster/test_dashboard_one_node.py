@@ -378,7 +378,7 @@ async def test_an_own_node_joins_and_an_own_device_gets_a_token(tmp_path: Path) 
             for name in ("books", "photos"):
                 await deploy(attic, make_site(tmp_path, name), name, 1)
             await club.visit("members")
-            await tab.get_by_label("Another node of my own").check()
+            await tab.get_by_label("Another computer of my own").check()
             await club.button("Create invite").click()
             command = await tab.locator("#invite code").inner_text()
             shed.prepare_to_join(command.split()[1], NO_CONTRIBUTION)

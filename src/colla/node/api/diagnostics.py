@@ -103,8 +103,8 @@ def check_administrators(core: Core) -> list[Finding]:
         return []
     name = core.member_name(node.member)
     text = (
-        f"If {node.name} is lost, nobody can manage the group's members again, because it is the only node "
-        f"of the only administrator, {name}."
+        f"If {node.name} is lost, nobody can manage the group's members again, because it is the only "
+        f"computer of the only administrator, {name}."
     )
     where = "" if node.id == core.identity.node else node.name
     actions: tuple[FixAction, ...] = ("export_recovery", "add_administrator", "invite_own_node")

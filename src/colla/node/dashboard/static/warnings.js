@@ -10,7 +10,7 @@ import { html } from './vendor/preact-htm.js'
 
 const labels = {
   invite: 'Invite another node',
-  inviteOwn: 'Invite a second node of mine',
+  inviteOwn: 'Invite a second computer of mine',
   invited: 'Run this on the other computer. It lets one node join, so treat it like a password.',
   ask: member => `Ask ${member}`,
   confirmAsk: (member, text) => `Send this to ${member}? “${text}”`,
