@@ -283,7 +283,7 @@ class BackupService:
         interval_s: float,
         restored_from: str = "",
         *,
-        followers: Sequence[Service] = (),
+        included: Sequence[Service] = (),
     ) -> BackupPlan:
         if _is_inside(target.repository, self._directory.parent):
             text = f"{target.repository} is inside this node's data directory, and would be lost with it."
@@ -297,8 +297,8 @@ class BackupService:
             if before and before.target.repository == target.repository and not target.credentials:
                 target = replace(target, credentials=before.target.credentials)
             target, is_new = await self._open_or_create(target, before.target.backup_key if before else "")
-            # The default plan changes last, so that repeating an interrupted call finds the other followers.
-            for changed in (*(follower.id for follower in followers), service):
+            # The default plan changes last, so that repeating an interrupted call finds the other services.
+            for changed in (*(other.id for other in included), service):
                 plan = self._make_plan(changed, target, interval_s)
                 if not is_new and self._can_keep_runs(changed, target.repository):
                     plan = replace(plan, status_key=self.store.plans[changed].status_key)
@@ -323,10 +323,10 @@ class BackupService:
                 return False  # This node cannot read where its backups go.
             return self.get_default_plan() is None or self._is_undecided(service)
 
-        followers = list(filter(is_included, self.list_own_services()))
+        included = list(filter(is_included, self.list_own_services()))
         if not target.credentials:
             target = replace(target, credentials=self.store.find_credentials(target.repository))
-        return await self._enable(ALL_SERVICES, target, interval_s, followers=followers)
+        return await self._enable(ALL_SERVICES, target, interval_s, included=included)
 
     async def disable_all(self) -> list[Service]:
         """Disable the default plan and the backups of the services that follow it. Return those services."""
@@ -335,12 +335,12 @@ class BackupService:
         if (default := self.get_default_plan()) is None:
             hint = "To stop those of one service, run `colla backup disable SERVICE`."
             raise CollaError("no_backup", "You have not enabled backups of all your services.", hint)
-        followers = list(filter(self.follows_default, self.list_own_services()))
-        for service in followers:
+        included = list(filter(self.follows_default, self.list_own_services()))
+        for service in included:
             await self.disable(service)
         target = replace(default.target, credentials={})
         await self._set_plan(ALL_SERVICES, self._make_plan(ALL_SERVICES, target, 0.0))
-        return followers
+        return included
 
     def list_own_services(self) -> list[Service]:
         """Return the local member's services that have a volume, including those in the trash."""
