@@ -900,7 +900,7 @@ async def test_long_lists_are_shown_in_parts(club: DashboardGroup) -> None:
     async with alter_responses(club, changes):
         for place, button, items, shown in (
             ("service/books/uptime", "Show all", ".incidents li", 3),
-            ("messages", "Show older messages", "p.message", 30),
+            ("settings/messages", "Show older messages", "p.message", 30),
             ("deploy", "Show all", ".app-catalog li", 24),
         ):
             await club.visit(place)
