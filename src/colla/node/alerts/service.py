@@ -170,7 +170,11 @@ class AlertService:
             has_problem = any(problem.subject == core.context.me for problem in core.problems.list_open())
             if has_problem or core.subscriptions.list_all() or self.inspect_volumes():
                 try:
-                    self._node.runner.post(NodeInspected(await self.inspect()))
+                    problems = await self.inspect()
+                    # A handover reports its own outcome. The node could not withdraw an earlier report of
+                    # unsent writes, because it is about to stop or sleep.
+                    if not core.own.must_hurry:
+                        self._node.runner.post(NodeInspected(problems))
                 except (OSError, CollaError) as error:
                     log.warning("inspecting this node for alerts failed: %s", error)
 
