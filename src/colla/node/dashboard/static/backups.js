@@ -36,7 +36,7 @@ const labels = {
   all: 'Back up all my apps, also later ones',
   allHint: 'An app that is backed up to another place keeps that place.',
   later: 'New apps',
-  laterValue: 'Backed up here too',
+  laterValue: 'Get backups here too',
   disableAll: 'Turn off for all apps',
   confirmDisableAll: 'Stop backing up your apps to this place? The existing backups are kept.',
   enable: 'Turn on backups',
