@@ -416,7 +416,7 @@ async def test_a_volume_is_backed_up_restored_and_rolled_back(club: DashboardGro
     await sign_guestbook(club, "Tuesday", "diary")
     await tab.get_by_text("Running on", exact=False).locator("xpath=self::dd").wait_for(state="detached")
     await club.button("Back up now").click()
-    await club.wait_for_text("Backed up ")
+    await club.wait_for_text("of new data")
     await club.find_moments("Backup ·").nth(1).or_(tab.get_by_role("button", name="Today: Show")).wait_for()
     query = BackupListRequest("diary", repository)
     assert len(await attic.ask(lambda client: client.list_backups(query))) == 2

@@ -328,7 +328,7 @@ async def test_a_volume_is_backed_up_to_s3(tmp_path: Path) -> None:
             assert (await attic.ask(Client.list_backup_schedules))[0].interval_s == 3600
             await tab.locator("dd", has_text="Running on").wait_for(state="detached")
             await club.button("Back up now").click()
-            await club.wait_for_text("Backed up ")
+            await club.wait_for_text("of new data")
             assert len(await attic.ask(lambda client: client.list_backups(query))) == 2
 
 
