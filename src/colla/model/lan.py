@@ -26,8 +26,21 @@ def derive_token_lan_name(group: GroupId, token_id: bytes) -> str:
     return _choose_name(b"colla token lan name 1" + group + token_id)
 
 
+def derive_app_lan_name(service: ServiceId) -> str:
+    """Return the multicast DNS name of an app with its own login. It accepts no token.
+
+    Each app has its own name, because not every gateway serves it, and all ports of a name share cookies.
+    """
+    return _choose_name(b"colla app lan name 1" + service)
+
+
+def derive_app_lan_url(service: ServiceId) -> str:
+    """Return the URL, without a path, at which clients on a LAN reach an app whose own login is `ready`."""
+    return f"http://{derive_app_lan_name(service)}:{preferred_port(service)}"
+
+
 def is_lan_name(name: str) -> bool:
-    """Return whether a lowercase host name has the form of a group's or a token's multicast DNS name."""
+    """Return whether a lowercase host name has the form of the multicast DNS names of this module."""
     return _LAN_NAME.fullmatch(name) is not None
 
 

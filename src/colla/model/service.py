@@ -370,6 +370,12 @@ class JobSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     """The container of a pod in which the command runs, or "" for the main one."""
 
 
+OwnLogin = Literal["no", "setup", "ready"]
+"""Whether an app has its own login. With `setup` it has one, but its first visitor may still become its
+administrator. With `ready`, its owner has said that the set-up is done.
+"""
+
+
 class Specification(msgspec.Struct, frozen=True):
     """The user's definition of a service. The API, the records and the execution environments all use it."""
 
@@ -474,6 +480,8 @@ class Specification(msgspec.Struct, frozen=True):
         Annotated[dict[_ImageName, _ImageDigest], Meta(max_length=PROGRAMS_MAX)] | msgspec.UnsetType
     ) = msgspec.UNSET
     """The digest of each image that was pulled by a tag, by its full name. Later deploys keep these."""
+    own_login: OwnLogin = "no"
+    """Whether the program authenticates its users itself, so that its clients need no access token."""
 
     def start_timeout_s(self, object_bytes: int) -> float:
         """Return how many seconds to allow for a replica of this service to start.
