@@ -52,8 +52,8 @@ jobs:
           name: coverage
           path: htmlcov
 
-  # Only this job uses real registries. Once it has passed, remove the notes that call the real images
-  # untested: `UNTESTED_NOTE`, and those in the dashboard, the guide to apps and the changelog.
+  # Only this job uses real registries. Once it has passed, say so under `tested` in recommended_apps.toml,
+  # in the guide to apps and in the changelog.
   apps:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
@@ -64,7 +64,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        app: [nextcloud, immich, paperless, vaultwarden, forgejo, mattermost, bookstack, actualbudget, freshrss, audiobookshelf]
+        app: [nextcloud, immich, paperless, vaultwarden, forgejo, mattermost, bookstack, actualbudget, freshrss, audiobookshelf, navidrome]
     steps:
       - uses: actions/checkout@v4
       - run: apt-get update -qq && apt-get install -y -qq python3-venv

@@ -123,11 +123,11 @@ async def test_dashboard_shows_needs_and_the_log_of_a_failure(
             await attic.up()
             async with open_browser() as browser:
                 await browser.open(attic, "deploy")
-                await browser.wait_for_text("untested on colla")
                 await browser.tab.get_by_role("link", name="nextcloud").locator("img").wait_for()
                 assert await browser.tab.get_by_text("recommended").count() == 0
                 await browser.check_accessibility("recommended-apps")
                 await browser.tab.get_by_role("link", name="immich").click()
+                await browser.wait_for_text("have not run this app")
                 await browser.wait_for_text("attic cannot run it: not enough free memory")
                 await browser.wait_for_text("would hold only 0.2 GiB")  # A sixth of the contribution.
                 assert await browser.tab.get_by_label("Allow Internet access").is_visible()

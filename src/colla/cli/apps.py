@@ -33,7 +33,7 @@ from colla.cli.output import format_count, format_list, format_size, parse_pairs
 from colla.cli.secret import read_secret_values
 from colla.model.errors import CollaError, ErrorDetail
 from colla.model.service_settings import parse_unset
-from colla.project.recommended_apps import HOME_NETWORK_APPS, HOME_NETWORK_NOTE, UNTESTED_NOTE, AppNeeds
+from colla.project.recommended_apps import HOME_NETWORK_APPS, HOME_NETWORK_NOTE, AppNeeds
 
 if TYPE_CHECKING:
     from colla.api.services import ServiceInfo
@@ -104,11 +104,11 @@ async def list_apps(
             item.category,
             format_requirements(item),
             _format_volumes(item),
-            f"Untested. {item.slogan}" if _get_needs(item) else item.slogan,
+            item.slogan if item.tested else f"Untested. {item.slogan}",
         ),
     )
     if any(map(_get_needs, found)):
-        context.out.note(f"{UNTESTED_NOTE} Most of their sizes are estimates, as --verbose shows.")
+        context.out.note("`colla app ls APP --verbose` shows what was tested, and which sizes are estimates.")
     if not word or word in HOME_NETWORK_APPS:
         context.out.note(HOME_NETWORK_NOTE)
     if not any(item.source for item in apps):
@@ -150,9 +150,13 @@ def _describe_needs(app: CatalogApp) -> list[tuple[str, str]]:
         ("volume size", f"{needs.volume_gib} GiB ({needs.volume_note})"),
         ("Internet", f"{needs.internet}, for {needs.internet_use}"),
         ("HTTPS", needs.https),
+        ("clients", needs.clients or "a browser"),
         *(("source", url) for url in needs.sources),
-        ("note", UNTESTED_NOTE),
     ]
+
+
+def _describe_test(app: CatalogApp) -> str:
+    return app.tested or "Nothing. colla's developers have not run this app."
 
 
 def _show_app(context: CommandContext, app: str, source: str) -> None:
@@ -164,6 +168,7 @@ def _show_app(context: CommandContext, app: str, source: str) -> None:
     lines += [("unsupported", item) for item in found.unsupported] or [
         ("category", found.category),
         ("images", format_list(found.images, "none; it needs no container engine" if found.starter else "")),
+        ("tested", _describe_test(found)),
         *_describe_needs(found),
         ("volumes", format_list(found.volumes, "only those that its images declare" if found.source else "")),
         ("generated secrets", format_list(found.generated)),
@@ -235,6 +240,8 @@ async def install(
     is_update = await _confirm_replacement(context, name or found.name, yes)
     if found.unsupported and found.name in HOME_NETWORK_APPS:
         context.out.warn(HOME_NETWORK_NOTE)
+    if not (is_update or found.unsupported):
+        context.out.note(f"Tested: {_describe_test(found)}")
     if not (is_update or found.starter or found.unsupported):
         options = await _check_needs(context, found, options, may_ask=not yes, must_fit=wait)
     await _deploy_app(context, found, options, values, timeout if wait else None)

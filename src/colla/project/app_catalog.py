@@ -104,8 +104,9 @@ class CatalogApp(msgspec.Struct, frozen=True):
         category: A lowercase word, such as `media`.
         icon: The path of its icon, relative to its catalog, or "".
         starter: Whether it is one of colla's starter apps, which have a recipe instead of a Compose file.
-        usage: For a starter app, how to begin using it.
+        usage: How to begin using it, with one short paragraph per line, or "".
         source: The URL or path of its catalog. It is empty for a starter app.
+        tested: What colla's developers have run of it on colla, or "" for nothing. No catalog can set this.
     """
 
     name: str
@@ -125,6 +126,7 @@ class CatalogApp(msgspec.Struct, frozen=True):
     starter: bool = False
     usage: str = ""
     source: str = ""
+    tested: str = ""
 
     def matches(self, query: str) -> bool:
         """Return whether each word of `query` occurs in the name, description, category or tags."""
@@ -269,6 +271,7 @@ def _build_starter_app(name: str, recipe: StarterRecipe) -> CatalogApp:
         icon=ICON_NAME,
         starter=True,
         usage=recipe.usage,
+        tested=recipe.tested,
     )
 
 
@@ -282,7 +285,12 @@ def rank_apps(apps: Sequence[CatalogApp]) -> list[CatalogApp]:
         needs = find_needs(app.name, app.images) if app.source else read_recommendations()[app.name]
         if needs:
             known = replace(
-                app, slogan=needs.slogan, category=needs.category, memory_bytes=needs.memory_mib << 20
+                app,
+                slogan=needs.slogan,
+                category=needs.category,
+                memory_bytes=needs.memory_mib << 20,
+                usage=needs.usage,
+                tested=needs.tested,
             )
             recommended.append(RecommendedApp(**asdict(known), needs=needs))
         elif app.unsupported and app.name in HOME_NETWORK_APPS:

@@ -16,8 +16,6 @@ import msgspec
 
 import colla.model  # noqa: F401 - it makes msgspec safe in threads
 
-UNTESTED_NOTE: Final = "Only the starter apps are tested. The others are untested on colla."
-"""Remove this, here and in the dashboard and the guide, once the workflow's job `apps` has passed."""
 HOME_NETWORK_NOTE: Final = (
     "Apps for one home's network, such as Home Assistant and Pi-hole, are not what colla is for: a service "
     "moves between homes, and cannot reach their devices."
@@ -36,7 +34,10 @@ class AppNeeds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         internet_use: What it uses the Internet for, as words that follow "for".
         sources: The URLs of the app's own documentation.
         memory_note: Where `memory_mib` comes from. `volume_note` does the same for `volume_gib`.
-        https: What the sources say about HTTPS.
+        https: What the sources say about HTTPS. If it is required, the app's clients need it too.
+        own_login: Whether it has its own login, which its clients use because they cannot send colla's token.
+        clients: Those clients, as words that follow "in".
+        usage: As in `CatalogApp`, like `tested`.
         platforms: The only platforms that it supports, or none if it has no known restriction.
         logo_color: The background of its logo in the dashboard's `vendor/logos`, or "" if it has none there.
     """
@@ -52,6 +53,10 @@ class AppNeeds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     memory_note: str = "estimated"
     volume_note: str = "estimated"
     https: Literal["required", "recommended", "optional"] = "optional"
+    own_login: bool = False
+    clients: str = ""
+    usage: str = ""
+    tested: str = ""
     platforms: tuple[str, ...] = ()
     logo_color: str = ""
 

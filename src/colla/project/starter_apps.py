@@ -42,6 +42,7 @@ class StarterRecipe(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         revision: Grows with each change, so that an older version of colla never offers a downgrade.
         requirements: The packages from which `tools/lock_recipes.py` resolves the lock file.
         usage: How to begin, with one short paragraph per line. It is shown after the installation.
+        tested: What `tests/cluster/test_starter_apps.py` runs of it.
     """
 
     revision: int
@@ -51,6 +52,7 @@ class StarterRecipe(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     tags: tuple[str, ...]
     requirements: tuple[str, ...]
     usage: str
+    tested: str
 
 
 def get_recipe_directory(name: str) -> Path:

@@ -32,7 +32,9 @@ def write_catalog(path: Path, apps: dict[str, str]) -> Path:
         for name, keys in apps.items()
     }
     path.write_text(
-        json.dumps({name: {"compose": text, "slogan": "Nice."} for name, text in encoded.items()})
+        json.dumps(
+            {name: {"compose": text, "slogan": "Nice.", "tested": "Fully."} for name, text in encoded.items()}
+        )
     )
     return path
 
@@ -45,10 +47,10 @@ def catalog(tmp_path: Path) -> Path:
 @pytest.mark.extended
 def test_a_catalog_can_be_added_updated_and_removed(colla: Any, catalog: Path) -> None:
     starters = colla("app", "ls")
-    assert "colla app catalog coolify" in starters.stderr and starters.stdout.count("\n") == 13
+    assert "colla app catalog coolify" in starters.stderr and starters.stdout.count("\n") == 14
     assert colla("app", "ls", "--category", "Storage").stdout.startswith("files\tstorage\t")
     assert "Added 3 apps, of which 1 can run" in colla("app", "catalog", catalog).stdout
-    assert colla("app", "ls", "pad").stdout == "pad\tother\t512 MiB, 1 setting\t1 volume\tNice.\n"
+    assert colla("app", "ls", "pad").stdout == "pad\tother\t512 MiB, 1 setting\t1 volume\tUntested. Nice.\n"
     assert (
         "volumes\tpads\ngenerated secrets\tSERVICE_PASSWORD_PAD\nrequired setting\tTAG"
         in colla("app", "ls", "pad", "--verbose").stdout
@@ -93,7 +95,7 @@ def test_recommended_apps_are_listed_without_a_catalog(colla: Any) -> None:
     names = [line.split("\t")[0] for line in result.stdout.splitlines()]
     assert names[3:8] == ["nextcloud", "immich", "paperless", "vaultwarden", "forgejo"]
     assert "256 MiB, HTTPS\t1 GiB" in result.stdout
-    assert "untested" in result.stderr and "Pi-hole" in result.stderr
+    assert "what was tested" in result.stderr and "Pi-hole" in result.stderr
     assert "source\thttps://immich.app/" in colla("app", "ls", "immich", "-v").stdout
 
 
@@ -103,8 +105,16 @@ def test_a_name_alone_does_not_make_an_app_recommended(colla: Any, catalog: Path
         catalog, {"a": "image: a", "immich": "image: b", "vaultwarden": "image: vaultwarden/server"}
     )
     lines = colla("app", "ls", "--from", catalog).stdout.splitlines()
-    listed = [(line.split("\t")[0], "Untested" in line) for line in lines]
+    listed = [(line.split("\t")[0], "Nice." not in line) for line in lines]
     assert listed == [("vaultwarden", True), ("a", False), ("immich", False)]
+
+
+@pytest.mark.extended
+def test_each_app_says_what_was_run(colla: Any, catalog: Path) -> None:
+    assert "tested\tThis version was used in Chromium" in colla("app", "ls", "wiki", "-v").stdout
+    assert "tested\tNothing." in colla("app", "ls", "immich", "-v").stdout
+    write_catalog(catalog, {"vaultwarden": "image: another"})
+    assert "tested\tNothing." in colla("app", "ls", "vaultwarden", "-v", "--from", catalog).stdout
 
 
 @pytest.mark.extended
@@ -135,7 +145,13 @@ def test_nothing_is_downloaded_if_no_node_can_run_the_app(
     node.respond("POST app-check", AppCheckResponse((AppNodeCheck("pi", True, False, "pi lacks egress."),)))
     result = colla("app", "install", "vaultwarden", "--internet")
     assert result.exit_code == 1
-    for text in ("256 MiB (estimated)", "pi lacks egress.", "needs HTTPS", "nothing was downloaded"):
+    for text in (
+        "Tested: ",
+        "256 MiB (estimated)",
+        "pi lacks egress.",
+        "needs HTTPS",
+        "nothing was downloaded",
+    ):
         assert text in result.stderr
 
 

@@ -65,7 +65,7 @@ export function AppCatalog() {
     ${shown.length < matches.length && html`<p>
       <button type="button" onClick=${() => setShowAll(true)}>${labels.showAll(matches.length)}</button>
     </p>`}
-    <p class="muted">${shown.some(app => !app.starter) && labels.untested} ${labels.homeNetwork}</p>
+    <p class="muted">${labels.homeNetwork}</p>
     <${ErrorNotice} error=${error} />
     ${!apps.some(app => app.source === 'coolify') && html`<p class="more">
       <button type="button" aria-disabled=${busy} onClick=${() => addSource('coolify')}>
@@ -212,8 +212,7 @@ export function AppView({ name: appName, status, progress, refresh }) {
       error=${isSupported ? error : { message: labels.unsupported, hint: app.unsupported.join('\n') }} />
     <${RefusalFix} ...${{ error, status, refresh }} />
     ${isSupported && html`<form class="card deploy-form" onSubmit=${handleSubmit(install)}>
-      <${Properties} rows=${rows} />
-      ${!app.starter && html`<p class="muted">${labels.untested}</p>`}
+      <${Properties} rows=${[labels.tested(app), ...rows]} />
       <${NameField} ...${{ name, setName, busy }} />
       <${VariableFields} variables=${app.variables.filter(variable => variable.required)} />
       ${!app.starter && html`<${InternetField} />`}

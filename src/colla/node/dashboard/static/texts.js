@@ -439,13 +439,14 @@ export const texts = {
   },
   appCatalog: {
     search: 'Search apps',
-    summary: ({ memory_bytes, starter, needs }) => [
-      starter ? 'Starter app' : 'Untested',
+    summary: ({ memory_bytes, starter, tested, needs }) => [
+      starter && 'Starter app',
+      !tested && 'Untested',
       `${formatSize(memory_bytes)} memory`,
       needs?.internet === 'required' && 'Internet',
       needs?.https === 'required' && 'HTTPS',
     ].filter(Boolean).join(' · '),
-    untested: 'Only the starter apps are tested. The others are untested on colla.',
+    tested: app => ['Tested', app.tested || 'Nothing. colla’s developers have not run this app.'],
     homeNetwork: 'Apps for one home’s network, such as Home Assistant and Pi-hole, are not what colla is '
       + 'for: an app moves between homes, and cannot reach their devices.',
     needs: needs => [
@@ -453,6 +454,7 @@ export const texts = {
       ['Volume size', `${formatSize(needs.volume_gib * 2 ** 30)} (${needs.volume_note})`],
       ['Internet', `${capitalize(needs.internet)}, for ${needs.internet_use}`],
       ['HTTPS', needs.https === 'required' ? 'Required, so it needs a domain' : capitalize(needs.https)],
+      ['Clients', capitalize(needs.clients || 'a browser')],
     ],
     sources: 'Sources',
     nodes: 'Nodes',
