@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import os
-import pty
 import shlex
 import shutil
 import subprocess
@@ -13,7 +10,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from real_nodes import NODE_MARKER_ENV, RealNode, deploy, everything
+from real_nodes import RealNode, deploy, everything
 from sandboxes import needs_bubblewrap
 from waiting import eventually
 
@@ -56,23 +53,7 @@ async def pair(tmp_path: Path) -> AsyncIterator[Pair]:
 
 def join_on_terminal(node: RealNode, join_token: str) -> str:
     """Paste the invite, press Enter at every question, and return what the terminal shows."""
-    keys, terminal = pty.openpty()
-    env = os.environ | {NODE_MARKER_ENV: str(node.home)}
-    shown = b""
-    with (
-        subprocess.Popen(
-            node.build_command(*JOIN), stdin=terminal, stdout=terminal, stderr=terminal, env=env
-        ) as process,
-        os.fdopen(keys, "r+b", 0) as screen,
-    ):
-        os.close(terminal)
-        screen.write(join_token.encode() + b"\n" * 14)
-        with contextlib.suppress(OSError):  # Linux reports the end of a terminal as EIO.
-            while data := screen.read(4096):
-                shown += data
-    print(shown.decode())
-    assert process.returncode == 0
-    return shown.decode()
+    return node.run_on_terminal(*JOIN, keys=join_token + "\n" * 14)
 
 
 async def list_causes(node: RealNode) -> list[str]:

@@ -9,6 +9,7 @@ import asyncio
 import base64
 import json
 import os
+from functools import partial
 from pathlib import Path
 
 import container_cluster
@@ -138,5 +139,57 @@ async def test_dashboard_shows_needs_and_the_log_of_a_failure(
                 await browser.tab.locator("pre", has_text="opening the vault").wait_for()
                 await browser.check_accessibility("app-failed")
             await attic.run_colla("rm", "vaultwarden", "--purge", "--yes")
+        finally:
+            attic.cut_power()
+
+
+@needs_browser
+async def test_installing_offers_to_raise_the_contribution(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    attic = RealNode(tmp_path, "attic")
+    answer = partial(asyncio.to_thread, attic.run_on_terminal)
+
+    async def read_contribution_mib() -> tuple[int, int]:
+        contribution = (await attic.ask(lambda client: client.get_node())).contribution
+        return contribution.memory_bytes >> 20, contribution.disk_bytes >> 20
+
+    with registry.registry(tmp_path) as variables:
+        variables = publish_stand_in(variables, "trap 'exit 0' TERM; httpd -f -p 80 -h /data & wait")
+        for name, value in (variables | oci.podman_settings(tmp_path / "podman")).items():
+            monkeypatch.setenv(name, value)
+        attic.create_group("club", "hashing", everything(("container",)))
+        try:
+            await attic.up()
+            await attic.run_colla("node", "contribute", "--memory", "200MiB")
+            install = ("app", "install", "vaultwarden", "--no-internet")
+            await attic.run_colla(*install, "--yes", code=1)
+            assert "Raise" not in await answer(*install, "--memory", "900GiB", keys="\n\n", code=1)
+            assert "Raise that to 256 MiB" in await answer(*install, keys="n\n", code=1)
+            assert await read_contribution_mib() == (200, 1024)
+
+            # Enter accepts only the increase without which the app cannot run.
+            assert "1 GiB of disk. Raise" in await answer(*install, keys="\n" * 6)
+            assert await read_contribution_mib() == (256, 1024)
+
+            project = oci.write_directory(tmp_path / "second", {"compose.yaml": TEMPLATE})
+            await answer("deploy", project, "--memory", "200MiB", keys="\n" * 6)
+            assert await read_contribution_mib() == (512, 1024)
+
+            async with open_browser() as browser:
+                await browser.open(attic, "app/vaultwarden")
+                assert await browser.tab.get_by_label("768 MiB of memory").is_checked()
+                await browser.tab.get_by_label("GiB of disk").check()
+                await browser.tab.locator("[name=service]").fill("third")
+                await browser.check_accessibility("app-increase")
+                await browser.button("Install").click()
+                await browser.tab.locator("h1 em.good").wait_for()
+            memory_mib, disk_mib = await read_contribution_mib()
+            assert memory_mib == 768
+            assert disk_mib > 1024
+            third = await attic.ask(lambda client: client.get_service("third"))
+            assert third.specification.volume and third.specification.volume.max_size_bytes >= 1 << 30
+            for name in ("vaultwarden", "second", "third"):
+                await attic.run_colla("rm", name, "--purge", "--yes")
         finally:
             attic.cut_power()

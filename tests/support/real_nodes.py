@@ -7,6 +7,7 @@ descendants until none is left, because environments and replicas run in their o
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import signal
 import subprocess
@@ -163,6 +164,26 @@ class RealNode:
             end = arguments.index("--") if "--" in arguments else len(arguments)
             arguments[end:end] = ["--home", str(self.home)]
         return [*launcher, self.python, "-m", "colla", *arguments]
+
+    def run_on_terminal(self, *words: object, keys: str, code: int = 0) -> str:
+        """Run `colla WORDS` on a terminal, type `keys`, check the exit code, and return what it shows."""
+        controller, terminal = os.openpty()
+        env = os.environ | {NODE_MARKER_ENV: str(self.home)}
+        shown = b""
+        with (
+            subprocess.Popen(
+                self.build_command(*words), stdin=terminal, stdout=terminal, stderr=terminal, env=env
+            ) as process,
+            os.fdopen(controller, "r+b", 0) as screen,
+        ):
+            os.close(terminal)
+            screen.write(keys.encode())
+            with contextlib.suppress(OSError):  # Linux reports the end of a terminal as EIO.
+                while data := screen.read(4096):
+                    shown += data
+        print(shown.decode())
+        assert process.returncode == code
+        return shown.decode()
 
     async def run_colla(
         self,

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from typing import Literal
+
 import msgspec
+
+Resource = Literal["memory", "disk"]
 
 
 class AppCheckRequest(msgspec.Struct, frozen=True):
@@ -36,13 +40,28 @@ class AppNodeCheck(msgspec.Struct, frozen=True):
     text: str
 
 
+class ContributionIncrease(msgspec.Struct, frozen=True):
+    """A larger contribution that an app needs, and that this computer can afford.
+
+    Attributes:
+        size_bytes: The new total of the resource.
+        is_required: Whether no online node can run the app without it.
+    """
+
+    resource: Resource
+    size_bytes: int
+    is_required: bool
+
+
 class AppCheckResponse(msgspec.Struct, frozen=True):
     """Which nodes could run an app.
 
     Attributes:
         nodes: The online nodes that run services, by name.
         warnings: What the group as a whole lacks, in sentences.
+        increases: What this node could contribute in addition.
     """
 
     nodes: tuple[AppNodeCheck, ...]
     warnings: tuple[str, ...] = ()
+    increases: tuple[ContributionIncrease, ...] = ()

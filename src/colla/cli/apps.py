@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from colla.api.apps import AppCheckRequest
 from colla.cli.command import WAIT_S, TimeoutOption, WaitOption, YesOption, parse_option
 from colla.cli.context import CommandContext
+from colla.cli.contribution_prompt import offer_increase
 from colla.cli.deploy import (
     AudienceOption,
     ConsistencyOption,
@@ -290,6 +291,13 @@ async def _check_needs(
     out.note(f"{app.name} needs a node that runs containers, and:")
     for label, text in _describe_needs(app):
         out.note(f"  {label}: {text}")
+    if may_ask and check.increases:
+        async with context.open_client() as client:
+            for increase in check.increases:
+                if await offer_increase(out, client, app.name, increase):
+                    check = await client.check_app(request)
+                elif increase.is_required:
+                    break
     for node in check.nodes:
         out.note(node.text)
     out.warn(*check.warnings)

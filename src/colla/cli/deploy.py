@@ -424,6 +424,22 @@ async def _deploy_project(
     secrets: Mapping[str, str],
     watch_s: float = WATCH_S,
 ) -> None:
+    from colla.cli.contribution_prompt import deploy_with_increases
+    from colla.project.deploy_plan import DeployPlan
+
+    plan = project if isinstance(project, DeployPlan) else project.plan
+    attempt = partial(_attempt_deploy, context, client, project, wait_s, secrets, watch_s)
+    await deploy_with_increases(context.out, client, plan.specification.name, attempt)
+
+
+async def _attempt_deploy(
+    context: CommandContext,
+    client: Client,
+    project: DeployPlan | ComposeProject,
+    wait_s: float | None,
+    secrets: Mapping[str, str],
+    watch_s: float,
+) -> None:
     from colla.cli.grant_prompt import remember_grants
     from colla.project.deploy_pipeline import DeployDestination, deploy_project
     from colla.project.deploy_plan import DeployPlan

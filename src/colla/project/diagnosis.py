@@ -22,7 +22,7 @@ from colla.model.failures import FailureCode
 from colla.model.processes import JOB_LOG_PREFIX, get_main_worker
 from colla.model.runtimes import explain_runtime_search
 from colla.model.service import Specification
-from colla.model.text import ELSEWHERE
+from colla.model.text import ELSEWHERE, format_size_argument
 from colla.project.egress_diagnosis import describe_blocked_connection, describe_missing_egress
 from colla.project.volumes import (
     APP_DIRECTORY,
@@ -290,14 +290,18 @@ def _describe_refused_path(specification: Specification, line: str) -> str:
 
 
 def no_capacity_error(
-    specification: Specification, nodes: Sequence[NodePlacementInfo], local_node: str = ""
+    specification: Specification,
+    nodes: Sequence[NodePlacementInfo],
+    local_node: str = "",
+    proposed_bytes: int | None = None,
 ) -> CollaError:
     """Return the `no_capacity` error for a service that no node accepts, with a hint for the likely fix.
 
     Args:
         nodes: Each node's reason for refusing.
         local_node: The name of the user's node, whose fix is preferred. The error's only detail is the code
-            of that node's refusal, with the service's environment as its description.
+            of that node's refusal, with the environment or the size to contribute as its description.
+        proposed_bytes: The contribution of the memory or disk that the user's node lacks, if it has it.
     """
     fixes = (
         suggest_node_change(
@@ -313,7 +317,12 @@ def no_capacity_error(
     )
     lines = "".join(f"\n  {node.node}: {node.reason}" for node in nodes)
     text = f"No online node has capacity for {specification.name}.{lines}"
-    own = [ErrorDetail(node.code, specification.environment) for node in nodes if node.node == local_node]
+    size = format_size_argument(proposed_bytes) if proposed_bytes else ""
+    own = [
+        ErrorDetail(node.code, size if node.code in ("no_memory", "no_disk") else specification.environment)
+        for node in nodes
+        if node.node == local_node
+    ]
     return CollaError("no_capacity", text, hint, own)
 
 

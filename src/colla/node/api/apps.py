@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from colla.api.apps import AppCheckRequest, AppCheckResponse, AppNodeCheck
+from colla.api.apps import AppCheckRequest, AppCheckResponse, AppNodeCheck, ContributionIncrease
 from colla.api.services import NodePlacementInfo
 from colla.core.services.default_size import compute_contribution_needed, compute_default_size
 from colla.model.contribution import PolicyRefusal
@@ -12,6 +12,7 @@ from colla.model.ids import NodeId, ObjectId, ServiceId
 from colla.model.kubernetes import choose_environment
 from colla.model.service import AllowedNodes, ResourceLimits, Service, SignedSpecification, VolumeSpec
 from colla.model.text import ELSEWHERE
+from colla.node.api.contribution_increase import propose_disk, propose_memory
 from colla.node.api.routes import ApiCall, ApiContext, RouteTable
 from colla.node.api.services import find_refusal, parse_runs_on, poll_executors
 from colla.project.diagnosis import suggest_node_change
@@ -55,7 +56,29 @@ async def _check_app(call: ApiCall[AppCheckRequest]) -> AppCheckResponse:
             f"Its volume would hold only {size_bytes / 2**30:.1f} GiB. For more, run `colla node contribute "
             f"--disk {needed_gib}GiB`{ELSEWHERE}on the nodes that contribute less."
         )
-    return AppCheckResponse(tuple(nodes), tuple(warnings))
+    increases = await _list_increases(call, service, has_able_node=any(node.can_run for node in nodes))
+    return AppCheckResponse(tuple(nodes), tuple(warnings), tuple(increases))
+
+
+async def _list_increases(
+    call: ApiCall[AppCheckRequest], service: Service, *, has_able_node: bool
+) -> list[ContributionIncrease]:
+    """Return the increases that let this node run the app, or none if something else keeps it from that."""
+    context = call.core.context
+    if context.me not in context.executors():
+        return []
+    refusal = await find_refusal(call, service.id, service.specification, context.me)
+    increases = []
+    if refusal is not None:
+        memory_bytes = propose_memory(call, service.id, call.body.memory_bytes)
+        if refusal.code != "no_memory" or memory_bytes is None:
+            return []
+        increases.append(ContributionIncrease("memory", memory_bytes, is_required=not has_able_node))
+    if volume_bytes := call.body.volume_bytes:
+        least_bytes = compute_contribution_needed(context, service, VolumeSpec(max_size_bytes=volume_bytes))
+        if disk_bytes := await propose_disk(call, volume_bytes, least_bytes):
+            increases.append(ContributionIncrease("disk", disk_bytes, is_required=False))
+    return increases
 
 
 async def _check_node(call: ApiContext, service: Service, node: NodeId) -> AppNodeCheck:

@@ -98,6 +98,7 @@ from colla.node.api.audience import (
     warn_about_audience,
     warn_about_site_files,
 )
+from colla.node.api.contribution_increase import propose_disk, propose_memory
 from colla.node.api.deploy_settings import (
     ANY,
     NODE_PREFIX,
@@ -475,7 +476,14 @@ async def check_placement(call: ApiContext, body: PlacementCheckRequest) -> None
         ]
         if len(refusals) < len(nodes):
             return
-    raise no_capacity_error(wanted, refusals, core.node_name(context.me))
+    local_node = core.node_name(context.me)
+    local_code = next((refusal.code for refusal in refusals if refusal.node == local_node), "")
+    proposed_bytes = None
+    if local_code == "no_memory":
+        proposed_bytes = propose_memory(call, service, wanted.limits.memory_bytes)
+    elif local_code == "no_disk":
+        proposed_bytes = await propose_disk(call, wanted.object_bytes)
+    raise no_capacity_error(wanted, refusals, local_node, proposed_bytes)
 
 
 async def poll_executors(call: ApiContext) -> AsyncIterator[tuple[NodeId, ...]]:

@@ -1,6 +1,6 @@
 // The app catalog: browsing app templates and installing one. The Deploy view shares its form fields.
 
-import { encode, request, servicePath, serviceUrl } from './api.js'
+import { encode, request, servicePath, serviceUrl, updateContribution } from './api.js'
 import { AppIcon } from './app-icon.js'
 import {
   ErrorNotice, handleSubmit, Loaded, Properties, serviceHref, useAction, usePoll,
@@ -172,9 +172,27 @@ function NodeCheck({ app }) {
   }), [app]))
   // The odd parts of a text are its commands.
   const format = text => text.split('`').map((part, at) => at % 2 ? html`<code>${part}</code>` : part)
-  return html`<${Loaded} value=${check}>${({ nodes, warnings }) => html`<ul class="node-check">
+  return html`<${Loaded} value=${check}>${({ nodes, warnings, increases }) => html`<ul class="node-check">
     ${[...nodes.map(node => node.text), ...warnings].map(text => html`<li>${format(text)}</li>`)}
-  </ul>`}<//>`
+  </ul>
+  ${increases.map(increase => html`
+    <${IncreaseField} key=${increase.resource} increase=${increase} />`)}`}<//>`
+}
+
+function IncreaseField({ increase: { resource, size_bytes, is_required } }) {
+  const [isChecked, setChecked] = useState(is_required)
+  return html`<label class="choice">
+    <input type="checkbox" name=${`${resource}_bytes`} value=${size_bytes} checked=${isChecked}
+      onChange=${event => setChecked(event.target.checked)} />
+    ${labels.increase(resource, formatSize(size_bytes))}</label>`
+}
+
+/** Raise this node's contribution as the checked boxes of `IncreaseField` say. */
+async function applyIncreases(form) {
+  const fields = new FormData(form)
+  for (const field of ['memory_bytes', 'disk_bytes'].filter(name => fields.has(name))) {
+    await updateContribution(current => ({ [field]: Math.max(current[field], Number(fields.get(field))) }))
+  }
 }
 
 const listNeeds = needs => [
@@ -187,8 +205,11 @@ const listNeeds = needs => [
 export function AppView({ name: appName, status, progress, refresh }) {
   const [apps, loadError] = useApps()
   const [name, setName] = useState(appName)
-  const [install, busy, error, result] = useAction((form, replace = false) => request(
-    'POST', `app-catalog/apps/${encode(appName)}`, { name, replace, ...readInstallForm(form) }), refresh)
+  const [install, busy, error, result] = useAction(async (form, replace = false) => {
+    const body = { name, replace, ...readInstallForm(form) }
+    await applyIncreases(form)
+    return request('POST', `app-catalog/apps/${encode(appName)}`, body)
+  }, refresh)
   const app = apps?.find(candidate => candidate.name === appName)
   if (result) return html`<${InstallResult} ...${{ result, status }} />`
   if (!app) return apps ? html`<h1>${labels.notFound}</h1>` : html`<${ErrorNotice} error=${loadError} />`

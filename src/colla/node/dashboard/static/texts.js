@@ -464,6 +464,7 @@ export const texts = {
     category: name => ({ ai: 'AI', api: 'API', cms: 'CMS', mcp: 'MCP', rss: 'RSS' })[name]
       || capitalize(name),
     found: apps => apps === 1 ? '1 app' : `${apps} apps`,
+    increase: (resource, size) => `Raise this computer’s contribution to ${size} of ${resource}`,
     addCoolify: 'Add Coolify’s catalog',
     addingCoolify: 'Adding the catalog…',
     coolify: 'Coolify’s public catalog has several hundred more apps. They need Podman or Docker.',

@@ -65,7 +65,8 @@ const labels = {
   address: 'Fixed public address of this node',
   resume: ['Resume this node', 'Let this node run services again?'],
   port25: ['Allow port 25', 'Let the services that request it send mail directly from this computer?'],
-  contributeDisk: size => ['Contribute more', `Let the group use ${size} of this computer’s disk?`],
+  contribute: (resource, size) =>
+    ['Contribute more', `Let the group use ${size} of this computer’s ${resource}?`],
   raiseShare: percent => ['Raise the share', `Let one member use ${percent}% of what this node contributes?`],
   reviewSnapshots: name => `Review ${name}`,
   allowEnvironment: kind => ['Allow it here', `Let this computer run services of the type “${kind}”?`],
@@ -110,7 +111,7 @@ const CLOCK_COMMANDS = {
 /** The fixes for the reasons why a node refuses a service, as in `node/monitoring/causes.py`. */
 const REFUSAL_FIXES = {
   paused: 'resume_node', no_egress: 'allow_egress', port_25: 'allow_port_25',
-  environment_not_given: 'allow_environment',
+  environment_not_given: 'allow_environment', no_memory: 'contribute_memory', no_disk: 'contribute_disk',
 }
 const RECOVERY_COMMAND = 'colla group recovery export FILE'
 const UNIT_BYTES = { MiB: 2 ** 20, GiB: 2 ** 30 }
@@ -150,6 +151,11 @@ const focusButton = (selector, label) =>
 const change = (consent, changes, command) => ({ node, ask, delegate }) =>
   node.me ? ask(...consent, () => updateContribution(changes)) : delegate(command)
 const allow = (field, command) => change(CONSENTS[field], { [field]: true }, command)
+const contribute = resource => ({ fix: { value: size }, ...context }) =>
+  /^\d+([MG]iB)?$/.test(size) && change(
+    labels.contribute(resource, size),
+    { [`${resource}_bytes`]: parseInt(size) * (UNIT_BYTES[size.slice(-3)] ?? 1) },
+    `colla node contribute --${resource} ${size}`)(context)
 
 /**
  * The buttons by the action of a fix. Each function gets the context that `Fixes` builds, and returns
@@ -195,9 +201,8 @@ const BUTTONS = {
   show_node_logs: ({ delegate }) => delegate('colla node logs'),
   show_disk_usage: ({ node, delegate }) =>
     node.me ? link('#/settings/usage', labels.diskUsage) : delegate('colla df'),
-  contribute_disk: ({ fix: { value: size }, ...context }) => /^\d+([MG]iB)?$/.test(size) && change(
-    labels.contributeDisk(size), { disk_bytes: parseInt(size) * (UNIT_BYTES[size.slice(-3)] ?? 1) },
-    `colla node contribute --disk ${size}`)(context),
+  contribute_disk: contribute('disk'),
+  contribute_memory: contribute('memory'),
   raise_share: ({ fix: { value: percent }, ...context }) => /^\d+$/.test(percent) && change(
     labels.raiseShare(percent), { share_percent: Number(percent) },
     `colla node contribute --share ${percent}`)(context),
