@@ -10,8 +10,10 @@ from colla.core.services.release_phase import ReportReleasePhase
 from colla.core.services.requests import (
     CreateService,
     ModifyService,
+    ResizeVolume,
     ServiceWritten,
     SetActive,
+    SetConsistency,
     UpdateService,
 )
 from colla.model.release_phase import UPDATE_WATCH_S
@@ -220,3 +222,51 @@ def test_failure_keeps_the_restrictions_of_its_deploy_and_their_flags():
     # Without its flag, the next deploy would reset the audience to all members.
     assert service.origins.flags == ("audience", "public")
     assert owner.core.catalog.rollback_settings(shop.id).specification.command == ()
+
+
+def modify_service(shop: UpdatedService, **changes) -> None:
+    request = ModifyService(shop.id, replace(shop.get_service().specification, **changes))
+    assert isinstance(shop.group.call(shop.group[0], request), ServiceWritten)
+
+
+@pytest.mark.parametrize("command", ["two", "false"])
+@pytest.mark.parametrize("nodes", [1, 4])
+def test_update_that_imports_data_keeps_both_rollbacks(nodes, command):
+    shop = UpdatedService(nodes, VolumeSpec())
+    volume = replace(shop.get_service().specification.volume, paths=("/data", "/photos"))
+    shop.update(command, volume=replace(volume, imports={"/photos": 0}))
+    release_id = shop.get_service().release.id
+    shop.group.run(5.0)
+    modify_service(shop, volume=replace(volume, imports={"/photos": 7}))
+    assert shop.get_service().release.id == release_id
+    shop.wait_for("two" if command == "two" else "")
+    assert shop.get_service().specification.volume.imports == {"/photos": 7}
+    target = shop.group[0].core.catalog.rollback_settings(shop.id).specification
+    assert (target.command, target.volume.imports) == ((), {"/photos": 7})
+
+
+@pytest.mark.parametrize("change", ["size", "consistency", "replicas", "domain", "name"])
+def test_change_beside_the_program_neither_ends_an_update_nor_is_undone_with_it(change):
+    shop = UpdatedService(1, VolumeSpec())
+    owner = shop.group[0]
+    modify_service(shop, domains=("shop.example.org",))
+    shop.group.call(owner, SetActive(shop.id, False))
+    shop.update("false")
+    before = shop.get_service().specification
+    changes = {
+        "size": lambda: shop.group.call(owner, ResizeVolume(shop.id, 2**20)),
+        "consistency": lambda: shop.group.call(owner, SetConsistency(shop.id, "available")),
+        "replicas": lambda: modify_service(shop, volume=replace(before.volume, replicas=2)),
+        "domain": lambda: modify_service(shop, domains=()),
+        "name": lambda: modify_service(shop, name="store"),
+    }
+    changes[change]()
+    changed = shop.get_service()
+    assert replace(changed.specification, version=before.version) != before
+    assert changed.release.has_fallback
+    shop.group.call(owner, SetActive(shop.id, True))
+    shop.wait_for("")
+    restored = shop.get_service()
+    version = restored.specification.version
+    assert restored.specification == replace(changed.specification, command=(), version=version)
+    assert restored.origins.flags == changed.origins.flags

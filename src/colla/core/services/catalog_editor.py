@@ -200,7 +200,7 @@ class CatalogEditor:
         former = (RecordKey(KIND_BEFORE, service), encode_body(SpecificationBody(entry.nonce, None, before)))
         remember = remember and phase.allows_rollback
         remembered = [former] if remember and is_update(before, specification) else []
-        fallback = self._list_fallback_items(entry, release_id) if release_id else []
+        fallback = self._list_fallback_items(entry, release_id) if release_id else entry.revise_fallback(body)
         return [*allowed_items, *remembered, *fallback, (RecordKey(KIND_SPEC, service), encode_body(body))]
 
     def _list_fallback_items(self, entry: MergedService, release_id: int) -> RecordItems:
@@ -332,7 +332,8 @@ class CatalogEditor:
         self._check_change(after, author, service)
         origins = entry.service.origins
         origins = replace(origins, flags=tuple(sorted({*origins.flags, path})))
-        return [(RecordKey(KIND_SPEC, service), encode_body(entry.make_body(after, origins)))]
+        body = entry.make_body(after, origins)
+        return [*entry.revise_fallback(body), (RecordKey(KIND_SPEC, service), encode_body(body))]
 
     def set_job(self, service: ServiceId, name: str, job: JobSpec | None, author: MemberId) -> RecordItems:
         """Return the records that set a job as a flag that deploys keep, or remove it if `job` is None.

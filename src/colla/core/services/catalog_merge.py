@@ -27,6 +27,8 @@ from colla.core.services.catalog_records import (
     KIND_SPEC,
     KIND_WANTED,
     AllowedNodesBody,
+    FallbackBody,
+    RecordItems,
     SpecificationBody,
     TransferBody,
     decode_activation,
@@ -48,7 +50,7 @@ from colla.core.services.release_records import (
 )
 from colla.model.domains import list_valid_domains
 from colla.model.ids import MemberId, NodeId
-from colla.model.record import Record, RecordKey, Stamp
+from colla.model.record import Record, RecordKey, Stamp, encode_body
 from colla.model.release_phase import ReleasePhase
 from colla.model.service import (
     SECRETS_MAX,
@@ -64,8 +66,12 @@ from colla.model.service_settings import (
     has_default_size,
     keep_restriction_origins,
     keep_restrictions,
+    list_settings,
     with_setting,
 )
+
+_OUTSIDE_RELEASE = ("version", "runs_on", "audience", "name", "domains", "volume")
+"""The fields of a specification that can change while a version is starting, without ending its phase."""
 
 
 class MergedService(msgspec.Struct, frozen=True):
@@ -87,6 +93,7 @@ class MergedService(msgspec.Struct, frozen=True):
         """Return the body of a new `spec` record that keeps the release phase.
 
         A change to a version that is still starting ends the phase instead, because a fallback would undo it.
+        That excludes the name and the audience, which a fallback keeps, and what `revise_fallback` covers.
         """
         current = self.service.specification
         phase = self.service.release
@@ -96,10 +103,36 @@ class MergedService(msgspec.Struct, frozen=True):
         if phase.state != "starting":
             is_released = phase.applied_id > 0 and phase.is_proven
             return replace(body, release_id=phase.applied_id, is_released=is_released)
-        staying = {"version": current.version, "runs_on": current.runs_on, "audience": current.audience}
+        staying = {name: getattr(current, name) for name in _OUTSIDE_RELEASE}
         if phase.has_fallback and replace(specification, **staying) != current:
             return body
         return replace(body, release_id=phase.id, is_guarded=phase.is_guarded)
+
+    def revise_fallback(self, body: SpecificationBody) -> RecordItems:
+        """Return the record that gives the fallback the changes of `body` to the volume and the domains.
+
+        A failure of the starting version would otherwise undo them. The list is empty if there are none.
+        """
+        phase = self.service.release
+        previous = self.find_last_passed()
+        if previous is None or not phase.has_fallback or body.release_id != phase.id:
+            return []
+        current = list_settings(self.service.specification)
+        new_flags = set(body.origins.flags) - set(self.service.origins.flags)
+        specification = previous.specification
+        flags = set(previous.origins.flags)
+        for path, value in list_settings(body.specification).items():
+            is_changed = value != current.get(path) or path in new_flags
+            if is_changed and path.partition(".")[0] in ("volume", "domains"):
+                specification = with_setting(specification, path, value)
+                flags.discard(path)
+                if path in body.origins.flags:
+                    flags.add(path)
+        origins = msgspec.structs.replace(previous.origins, flags=tuple(sorted(flags)))
+        revised = msgspec.structs.replace(previous, specification=specification, origins=origins)
+        if revised == previous:
+            return []
+        return [(RecordKey(KIND_FALLBACK, self.service.id), encode_body(FallbackBody(phase.id, revised)))]
 
     def find_last_passed(self) -> SpecificationBody | None:
         """Return the version that would be restored if the latest release phase failed, if there is one."""
@@ -212,7 +245,10 @@ def _merge_release(
         return body, phase
     # As in a rollback, a volume and its directories are never taken away.
     earlier = previous.specification.volume
-    volume = replace(earlier, paths=latest.volume.paths) if earlier and latest.volume else latest.volume
+    volume = latest.volume
+    if earlier and volume:
+        finished = {path: at_ms for path, at_ms in volume.imports.items() if at_ms}
+        volume = replace(earlier, paths=volume.paths, imports=earlier.imports | finished)
     restored = replace(keep_restrictions(previous.specification, latest), name=latest.name, volume=volume)
     origins = keep_restriction_origins(previous.origins, body.origins, previous.specification, restored)
     phase = replace(phase, reverted=True, applied_id=previous.release_id if previous.is_guarded else 0)
@@ -233,7 +269,9 @@ def _is_by_allowed_node(
 
 def _find_fallback(records: ServiceRecords, release_id: int) -> SpecificationBody | None:
     """Return the version that is in effect if the phase `release_id` fails, or None if none was saved."""
-    bodies = (decode_fallback(record.body) for record in records.authorized(KIND_FALLBACK))
+    # Another node may have revised it, so the records that nothing supersedes come first.
+    saved = (*records.valid(KIND_FALLBACK), *records.authorized(KIND_FALLBACK))
+    bodies = (decode_fallback(record.body) for record in saved)
     return next((fallback.previous for fallback in bodies if fallback.release_id == release_id), None)
 
 
