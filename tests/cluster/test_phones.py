@@ -19,6 +19,7 @@ from urllib.parse import urlsplit
 import pytest
 from dashboard_browser import DashboardBrowser, needs_browser, open_browser
 from mdns_phone import MdnsPhone, needs_avahi, start_phone
+from msgspec.structs import replace
 from namespaces import LAN, Network
 from playwright.async_api import Error as BrowserError
 from playwright.async_api import Page
@@ -29,6 +30,7 @@ from waiting import eventually
 from colla import Client
 from colla.api.invites import InviteRequest
 from colla.gateway.sign_in_pages import TOKEN_PATH
+from colla.model.lan import derive_home_port
 from colla.node.storage.settings import SettingsStore
 
 pytestmark = [
@@ -378,3 +380,70 @@ async def test_what_a_stranger_left_in_the_browser_does_not_reach_the_next_token
         assert await browser.tab.locator("input").count() == 0
         await browser.check_accessibility("phone-old-name")
         assert (await browser.tab.goto(new_board.replace(new_name, "stranger.example"))).status == 421
+
+
+MIRROR = """
+import http.server, os
+class Page(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write(b"mirrored\\n" + bytes(self.headers))
+        if self.path == "/stream":
+            self.rfile.read()
+http.server.ThreadingHTTPServer((os.environ["HOST"], int(os.environ["PORT"])), Page).serve_forever()
+"""
+
+
+async def test_a_client_with_its_own_login_finds_only_gateways_that_serve_its_app(home: PhoneHome) -> None:
+    attic = home.nodes[0]
+    hall = home.add_node("hall")
+    hall.prepare_to_join(await home.invite(), everything(("static",)), "ben", public_relays=False)
+    await start_on_lan(hall)
+    (project := home.base / "music").mkdir()
+    (project / "app.py").write_text(MIRROR)
+    deployed = await attic.run_colla("deploy", project, "--command", "python3 app.py", "--own-login")
+    (url,) = re.findall(r"(http://\S+) \(at home; not open yet\)", deployed.text)
+    ready = await attic.run_colla("service", "set", "music", "--own-login", "ready")
+    assert "not open yet" in ready.text and "--gateway lan:8642" in ready.text and "unencrypted" in ready.text
+
+    async def wait_for_report(text: str) -> None:
+        async def is_reported() -> bool:
+            return text in (await attic.run_colla("inspect", "music")).text
+
+        await eventually(is_reported, text)
+
+    async def fetch() -> str:
+        return (await home.phone.run("curl", "-sf", "-H", "Authorization: Bearer own", url)).stdout
+
+    await attic.run_colla("node", "contribute", "--gateway", "lan:8642")
+    await attic.ask(lambda client: client.update_contribution(lambda old: replace(old, usually_on=False)))
+    await wait_for_report("attic is not usually on")
+    # Without the home page's port, hall leaves the group's name to attic. It must still answer for the app.
+    home_port = derive_home_port(bytes.fromhex((await hall.ask(Client.get_node)).group))
+    occupy = [*hall.prefix, sys.executable, "-c", OCCUPY_PORT, str(home_port)]
+    occupant = await asyncio.create_subprocess_exec(*occupy, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    try:
+        await occupant.stdout.readline()
+        await hall.run_colla("node", "contribute", "--gateway", "lan:8642")
+        await wait_for_report(f"{url} (in the home network of hall)")
+        seen = await eventually(fetch, "the client reaches the app")
+    finally:
+        await occupant.communicate(b"\n")
+    assert "Authorization: Bearer own" in seen and "X-Colla-Member" not in seen
+    await eventually(fetch, "the client still reaches the app")
+
+    stream = await asyncio.create_subprocess_exec(
+        *home.phone.prefix, "curl", "-sN", "--retry", "5", f"{url}/stream", stdout=subprocess.PIPE
+    )
+    assert await stream.stdout.readline() == b"mirrored\n"
+    await attic.run_colla("service", "set", "music", "--audience", "mine")
+    await eventually(lambda: stream.returncode is not None, "the open connection is closed")
+    await wait_for_report("hall belongs to someone who may not use the app")
+
+    async def is_unanswered() -> bool:
+        return not await home.resolve(url)
+
+    await eventually(is_unanswered, "neither gateway answers for the app")
+    await attic.ask(lambda client: client.update_contribution(lambda old: replace(old, usually_on=True)))
+    await eventually(fetch, "the client reaches the app through attic")

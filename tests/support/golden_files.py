@@ -53,6 +53,7 @@ from colla.node.backups.backup_tree import BackupManifest
 from colla.node.backups.coordination import KEEP_INITIAL_KEY
 from colla.node.backups.recovery import KeyEscrow, RecoveryState
 from colla.node.backups.schedule import BackupPlan, BackupRunStatus
+from colla.node.ingress.lan_offers import READ_LAN_OFFER
 from colla.node.ingress.origin_file import StoredOrigins
 from colla.node.install.installer_server import InstallerQuery
 from colla.node.install.upgrades.consent import UpgradeConsent
@@ -148,6 +149,8 @@ _TYPES: dict[str, Any] = {
     "rpc/backup-file-range": backup_host.READ_FILE.request,
     "rpc/backup-file-listing": backup_host.LIST_FILES.response,
     "rpc/initial-backup-key": KEEP_INITIAL_KEY.request,
+    "rpc/lan-offer-query": READ_LAN_OFFER.request,
+    "rpc/lan-offer": READ_LAN_OFFER.response,
     "rpc/frame": RpcFrame,
     "rpc/error": ApiError,
     "rpc/installer-query": InstallerQuery,

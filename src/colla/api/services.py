@@ -9,7 +9,7 @@ from msgspec import Meta
 
 from colla.model.failures import FailureCode
 from colla.model.findings import Finding
-from colla.model.service import SECRETS_MAX, SettingOrigins, Specification
+from colla.model.service import SECRETS_MAX, OwnLogin, SettingOrigins, Specification
 from colla.model.service_settings import SettingChange
 from colla.model.service_state import ServiceState
 
@@ -405,6 +405,31 @@ class DeployRequest(msgspec.Struct, frozen=True):
 
     def __repr__(self) -> str:
         return f"DeployRequest({self.specification.name})"
+
+
+class OwnLoginRequest(msgspec.Struct, frozen=True):
+    """A request to say whether an app has its own login, and whether its set-up is done."""
+
+    own_login: OwnLogin
+
+
+class OwnLoginInfo(msgspec.Struct, frozen=True):
+    """How clients without an access token reach an app. No address is open unless `own_login` is `ready`.
+
+    Attributes:
+        lan_url: The app's address in the networks of `lan_gateways`.
+        lan_gateways: The nodes that have just confirmed that they listen there, and answer for the name.
+        https_urls: Its addresses in the group's domains, if it is public.
+        clients: Its known clients, as words that follow "in", or "".
+    """
+
+    name: str
+    own_login: OwnLogin
+    lan_url: str = ""
+    lan_gateways: tuple[str, ...] = ()
+    https_urls: tuple[str, ...] = ()
+    clients: str = ""
+    findings: tuple[Finding, ...] = ()
 
 
 class AudienceRequest(msgspec.Struct, frozen=True):

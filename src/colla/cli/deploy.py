@@ -40,6 +40,7 @@ from colla.cli.output import (
     parse_pairs,
     parse_size,
 )
+from colla.cli.own_login import note_client_addresses
 from colla.cli.secret import read_secret_values
 from colla.cli.volume_import import show_import
 from colla.client.client import Client
@@ -161,6 +162,13 @@ RequestTimeoutOption = Annotated[
         help="How long the program may take to start a response, such as 90s or 2h. Default: 1h.",
     ),
 ]
+OwnLoginOption = Annotated[
+    bool,
+    typer.Option(
+        "--own-login",
+        help="The app has its own login. Once you say that it is set up, its clients need no token at home.",
+    ),
+]
 UserHeaderOption = Annotated[
     str,
     typer.Option(
@@ -260,6 +268,7 @@ async def deploy(
     inactive: InactiveOption = False,
     public: PublicOption = None,
     domain: DomainOption = None,
+    own_login: OwnLoginOption = False,
     user_header: UserHeaderOption = "",
     oidc_redirect: OidcRedirectOption = None,
     oidc_email_verified: OidcEmailVerifiedOption = False,
@@ -308,6 +317,7 @@ async def deploy(
         activate=not inactive,
         public=public,
         domains=tuple(domain or ()),
+        own_login="setup" if own_login else "no",
         user_header=user_header,
         oidc_redirects=tuple(oidc_redirect or ()),
         oidc_email_verified=oidc_email_verified,
@@ -483,6 +493,8 @@ async def _attempt_deploy(
     elapsed_s = None if wait_s is None else time.monotonic() - started_s
     _print_deploy_result(context, change, stored, report, elapsed_s, has_imported=imported is not None)
     _note_oidc_settings(context, report, before)
+    if report.specification.own_login != "no":
+        note_client_addresses(out, await client.get_own_login(report.name))
     await note_fault_tolerance(context, client, report.name, wait=wait_s is not None)
     if change.created and not plan.options.app:  # `colla app install` makes the offer after the app's usage.
         await offer_first_host(context, client, report)

@@ -47,10 +47,11 @@ from colla.cli.output import (
     format_time,
     shorten_id,
 )
+from colla.cli.own_login import note_client_addresses, set_own_login
 from colla.cli.service_access import check_active
 from colla.client.client import Client
 from colla.model.errors import CollaError
-from colla.model.service import ALL_MEMBERS, MINE, REPLICAS_MAX
+from colla.model.service import ALL_MEMBERS, MINE, REPLICAS_MAX, OwnLogin
 from colla.model.text import ELSEWHERE
 from colla.project.egress_diagnosis import (
     describe_missing_egress,
@@ -100,6 +101,7 @@ async def inspect_service(
     """
     async with context.open_client() as client:
         report = await client.get_service(name)
+        own_login = await client.get_own_login(name) if report.specification.own_login != "no" else None
     if context.out.json:
         context.out.print_json(report)
         return
@@ -119,7 +121,8 @@ async def inspect_service(
             ("environment", report.specification.environment),
             ("version", str(report.version)),
             ("size", size) if plain else ("object", f"{shorten_id(report.object)} ({size})"),
-            ("public", "yes" if report.specification.public else "no"),
+            ("public", _format_public(report)),
+            *((("own login", own_login.own_login),) if own_login else ()),
             ("domains", format_list(report.specification.domains)),
             ("volume", stored),
             ("internet", "yes" if report.specification.needs_egress else "no"),
@@ -139,6 +142,8 @@ async def inspect_service(
             *(("url", url) for url in (report.url, *report.https_urls) if url),
         )
     )
+    if own_login:
+        note_client_addresses(context.out, own_login)
     for domain in (lost for lost in report.lost_domains if f"https://{lost}/" not in report.https_urls):
         context.out.warn(f"Another service claims {domain} too, so this one is not served there.")
     if report.release_notice:
@@ -147,6 +152,12 @@ async def inspect_service(
         context.out.warn(
             f"Two concurrent changes to the service's {kind} conflicted. The later change applies."
         )
+
+
+def _format_public(report: ServiceInfo) -> str:
+    if report.specification.is_public:
+        return "yes"
+    return "once its set-up is done" if report.specification.public else "no"
 
 
 def _format_audience(report: ServiceInfo) -> str:
@@ -380,8 +391,16 @@ async def configure_service(
         ),
     ] = "",
     audience: AudienceOption = None,
+    own_login: Annotated[
+        OwnLogin | None,
+        typer.Option(
+            "--own-login",
+            help="`ready`: it has its own login and is set up, so its clients need no token at home. "
+            "`setup`: keep them and the public out for now.",
+        ),
+    ] = None,
 ) -> None:
-    """Set the audience, the owner, the delegates or the preferred node of a service.
+    """Set the audience, the login, the owner, the delegates or the preferred node of a service.
 
     A new audience replaces the previous one, and closes the connections of everyone else. It does not change
     which nodes may run the service and so read its data: `colla service runs-on` does that.
@@ -394,18 +413,23 @@ async def configure_service(
 
     Examples:
         colla service set diary --audience ben --audience cleo
+        colla service set music --own-login ready
         colla service set calendar --owner ben
         colla service set calendar --delegate ben --delegate cleo
         colla service set wiki --prefer attic
     """
-    if sum(map(bool, (audience, owner, delegates, preferred))) != 1:
-        raise typer.BadParameter("pass exactly one of --audience, --owner, --delegate and --prefer")
+    if sum(map(bool, (audience, own_login, owner, delegates, preferred))) != 1:
+        raise typer.BadParameter(
+            "pass exactly one of --audience, --own-login, --owner, --delegate and --prefer"
+        )
     async with context.open_client() as client:
         if audience:
             change = await client.set_audience(service, audience)
             report = await client.get_service(change.name)
             context.out.print_result(report, f"The audience of {report.name}: {_format_audience(report)}.")
             context.out.warn(*change.findings)
+        elif own_login:
+            await set_own_login(context.out, client, service, own_login)
         elif preferred:
             await _prefer_node(context, client, service, "" if preferred == "none" else preferred)
         elif delegates:

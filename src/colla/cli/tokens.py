@@ -165,7 +165,7 @@ async def offer_lan_gateway(out: CommandOutput, client: Client) -> None:
         CollaError: `port_in_use`, or another error that keeps the gateway from listening.
     """
     node = await client.get_node()
-    question = "Let phones on this network reach the group's apps? Private apps need an access token."
+    question = "Let phones on this network reach the group's apps? Private apps need a token or a login."
     if not node.contribution.gateway and out.ask_yes_no(question, default=True):
         address = f"{LAN_ADDRESS}:{node.gateway.rpartition(':')[2]}"
         await client.update_contribution(lambda current: replace(current, gateway=address))

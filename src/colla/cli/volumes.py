@@ -429,6 +429,7 @@ async def fail_over(
                 "bad_usage", text, f"To move it, run `colla node drain`{ELSEWHERE}on {report.primary}."
             )
         change = await client.force_failover(name, node_name)
+        context.out.warn(*change.findings)
         with context.out.show_progress(f"{name}: starting on {node_name}"):
             await poll_until(lambda: client.get_volume(name), lambda now: not now.error, WAIT_S, 0.2)
             await wait_until_serving(context, client, await client.get_service(name), require_new=False)

@@ -134,6 +134,8 @@ from colla.api.services import (
     FailureForecastInfo,
     FaultToleranceInfo,
     MoveResult,
+    OwnLoginInfo,
+    OwnLoginRequest,
     PlacementCheckRequest,
     PortForwardRequest,
     PortForwardResponse,
@@ -193,6 +195,7 @@ from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
 from colla.model.findings import Finding
 from colla.model.risks import EVENT_KINDS
+from colla.model.service import OwnLogin
 from colla.model.volume import Consistency
 from colla.platforms.local_sockets import open_local_connection
 
@@ -618,6 +621,19 @@ class Client:
         """
         path = f"services/{_quote_segment(service)}/audience"
         return await self._call("POST", path, ServiceChangeResponse, AudienceRequest(tuple(audience)))
+
+    async def get_own_login(self, service: str) -> OwnLoginInfo:
+        """Return the addresses for the clients of an app with its own login. This asks the LAN gateways."""
+        return await self._call("GET", f"services/{_quote_segment(service)}/own-login", OwnLoginInfo)
+
+    async def set_own_login(self, service: str, own_login: OwnLogin) -> OwnLoginInfo:
+        """Say whether an app has its own login. With `ready`, its clients need no access token on the LAN.
+
+        Raises:
+            CollaError: `not_owner`, `not_found` or `bad_option`.
+        """
+        path = f"services/{_quote_segment(service)}/own-login"
+        return await self._call("POST", path, OwnLoginInfo, OwnLoginRequest(own_login))
 
     async def set_delegates(self, service: str, members: Sequence[str]) -> GroupChangeResponse:
         """Set the members who may modify a service in addition to its owner. This replaces the previous list.

@@ -9,6 +9,13 @@ from collections.abc import Mapping, Sequence
 
 from colla.gateway.hosts import split_host
 
+EXTENSION_SCHEMES = ("chrome-extension://", "moz-extension://", "safari-web-extension://")
+
+
+def is_extension_request(headers: Mapping[str, str]) -> bool:
+    """Return whether a request has the origin of a browser extension, which no web page can give it."""
+    return headers.get("Origin", "").startswith(EXTENSION_SCHEMES)
+
 
 def is_cross_site_request(
     method: str, headers: Mapping[str, str], host: str, origins: Sequence[str] = ()

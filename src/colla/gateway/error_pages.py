@@ -175,7 +175,8 @@ CROSS_SITE_REQUEST = GatewayErrorPage(
     "Cross-site request blocked",
     "A page from another site sent this request. Other sites cannot access the group's private apps.",
     "Open the app at its own address. To allow that site, the owner can add it to `allowed_origins` "
-    "in colla.toml.",
+    "in colla.toml. For the browser extension of an app with its own login, the owner runs "
+    "`colla service set SERVICE --own-login ready`.",
 )
 UPLOAD_FAILED = GatewayErrorPage(
     408,

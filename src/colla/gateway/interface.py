@@ -104,13 +104,21 @@ class ServiceCaller(msgspec.Struct, frozen=True, array_like=True, tag=3):
     service: Annotated[ServiceId, Meta(min_length=RANDOM_ID_BYTES, max_length=RANDOM_ID_BYTES)]
 
 
-CallerClaim = AnonymousCaller | MemberCaller | TokenCaller | ServiceCaller
+class OwnLoginCaller(msgspec.Struct, frozen=True, array_like=True, tag=4):
+    """An unauthenticated client on the forwarding node's computer or LAN, of an app with its own login.
+
+    It differs from `AnonymousCaller`, so that such an app need not admit visitors from the Internet.
+    """
+
+
+CallerClaim = AnonymousCaller | MemberCaller | TokenCaller | ServiceCaller | OwnLoginCaller
 """The caller on whose behalf a node claims to act.
 
 The serving node checks it against the link's authenticated peer.
 """
 ANONYMOUS_CALLER = AnonymousCaller()
 MEMBER_CALLER = MemberCaller()
+OWN_LOGIN_CALLER = OwnLoginCaller()
 
 
 class UpstreamLocation(msgspec.Struct, frozen=True):
@@ -163,6 +171,8 @@ class ResolvedService(msgspec.Struct, frozen=True):
     port: int | None = None
     request_timeout_s: float = 0.0
     """How long a replica may take to start a response, in seconds, or 0 for the gateway's default."""
+    admits_own_clients: bool = False
+    """Whether the service accepts an `OwnLoginCaller` from this node."""
 
 
 class ListedService(msgspec.Struct, frozen=True):

@@ -6,7 +6,7 @@ closes the ports, and `lan_sign_in` authorizes their requests.
 
 Invariants:
 - A service's port is open only on LAN addresses and on the VPN addresses that the owner has named, and only
-  while some token grants access to the service.
+  while some token grants access to the service, or this node serves it to clients with their own login.
 - A service has the same port on every node (`model/lan.py`). If that port is taken, it has none here.
 - A port never passes to another service, because browsers cannot be told to clear a plain HTTP origin.
 """
@@ -73,7 +73,8 @@ class LanGateway(Gateway):
     async def open(self, lan_ips: Sequence[str], vpn_ips: Sequence[str] = ()) -> None:
         """Start listening: on the configured port, the home port, and one port per accessible service.
 
-        A service is accessible if some valid access token may use it. At most `SERVICE_PORTS_MAX` get a port.
+        A service is accessible if some valid access token may use it, or if it needs none here.
+        At most `SERVICE_PORTS_MAX` get a port.
 
         Args:
             lan_ips: The current IP addresses of this machine on the LAN.
@@ -87,7 +88,7 @@ class LanGateway(Gateway):
         await self.reconcile(lan_ips, vpn_ips)
 
     async def reconcile(self, lan_ips: Sequence[str], vpn_ips: Sequence[str] = ()) -> None:
-        """Open and close ports, so that each service that a valid access token may use has one on the LAN.
+        """Open and close ports, so that each accessible service has one on the LAN.
 
         Call this every few seconds. The arguments are those of `open`.
 
@@ -98,11 +99,8 @@ class LanGateway(Gateway):
         lan_ips = [ip for ip in lan_ips if self.config.address in (*listened, ip) and ip not in vpn_ips]
         self.ports.ips = (*lan_ips, *vpn_ips)
         self.ports.vpn_ips = tuple(vpn_ips)
-        self.ports.names = (
-            dict(list(self._tokens.list_accessible_services().items())[:SERVICE_PORTS_MAX])
-            if self.ports.ips
-            else {}
-        )
+        accessible = self._tokens.list_accessible_services() | self._tokens.list_own_login_apps()
+        self.ports.names = dict(list(accessible.items())[:SERVICE_PORTS_MAX]) if self.ports.ips else {}
         problems: list[str] = []
         services = self._assign_ports(problems)
         wanted = dict.fromkeys(

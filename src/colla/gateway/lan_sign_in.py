@@ -3,6 +3,9 @@
 The group's home port and the configured port accept a token and list its services. Each other port leads to
 one service. The configured port leaves other host names to `sign_in`, and all other ports refuse them.
 
+An app with its own login needs no token at its own name and port, directly from the LAN. It authenticates
+those requests and checks their origin itself. The invariants apply to all other requests.
+
 Invariants:
 - Without a valid token, no response names the group or a service. Wrong, expired and revoked tokens get the
   same response.
@@ -31,7 +34,7 @@ from colla.gateway.error_pages import (
     make_error_response,
 )
 from colla.gateway.hosts import FrontPageHost, classify_host
-from colla.gateway.interface import Resolver
+from colla.gateway.interface import OWN_LOGIN_CALLER, Resolver
 from colla.gateway.local_auth import TOKEN_COOKIE_PREFIX
 from colla.gateway.sign_in import HttpsSignIn, read_form
 from colla.gateway.sign_in_pages import (
@@ -65,7 +68,7 @@ from colla.gateway.token_auth import (
 from colla.gateway.token_sessions import create_session, read_session
 from colla.gateway.visitors import UNKNOWN_ADDRESS, Visitor, has_proxy_headers
 from colla.model.ids import ServiceId
-from colla.model.lan import is_lan_name, preferred_port
+from colla.model.lan import derive_app_lan_name, is_lan_name, preferred_port
 
 OUTSIDE_LAN = GatewayErrorPage(
     403,
@@ -74,6 +77,13 @@ OUTSIDE_LAN = GatewayErrorPage(
     "This address serves only devices that connect directly from the gateway's own network.",
     "Connect to that network, or use the group's https address. For a VPN, the gateway's owner must name "
     "its address with --vpn-address.",
+)
+APP_NAME_CLOSED = GatewayErrorPage(
+    403,
+    "not_allowed",
+    "This address is closed",
+    "This gateway does not serve the app to clients without an access token.",
+    "The app's owner can run `colla inspect SERVICE` to see why.",
 )
 LAN_HOST_FOREIGN = replace(HOST_FOREIGN, hint="Use the address that came with your access token.")
 NAME_WITHOUT_TOKEN = """<p>This address does not work. Its access token may have expired or been revoked.</p>
@@ -168,6 +178,9 @@ class LanSignIn:
     ) -> TokenGrant | web.Response:
         request = incoming.request
         is_home = port in (self._ports.front_port, self._tokens.home_port)
+        service = self._ports.service_by_address.get((ip, port))
+        if service is not None and incoming.host_name == derive_app_lan_name(service):
+            return self._authorize_own_client(incoming, service, ip)
         if incoming.target == TOKEN_PATH:
             return await self._handle_token_login(incoming)
         if is_home and incoming.target == ICON_PATH:
@@ -184,11 +197,26 @@ class LanSignIn:
                 if renewed:
                     reply.headers.add("Set-Cookie", renewed)
                 return reply
-            service = self._ports.service_by_address.get((ip, port))
             if service is not None and holder.may_use(service):
                 credential = self._authenticator.make_credential(password, source, service)
                 return self._authorize_service(incoming, service, credential._replace(cookie=renewed))
         return self._require_token(incoming)
+
+    def _authorize_own_client(self, incoming: IncomingRequest, service: ServiceId, ip: str) -> TokenGrant:
+        """Grant anonymous access to an app with its own login. Raises `GatewayRejectionError`."""
+        name = self._tokens.list_own_login_apps().get(service)
+        located = self._resolver.locate(name) if name else None
+        if located is None or located.service != service or ip in self._ports.vpn_ips:
+            raise GatewayRejectionError(APP_NAME_CLOSED)
+        return self._authenticator.make_grant(
+            incoming.request,
+            located,
+            TokenCredential(OWN_LOGIN_CALLER, "none", lambda: service in self._tokens.list_own_login_apps()),
+            incoming.visitor,
+            is_isolated=False,
+            has_reusable_origin=False,
+            closes_connection=self._must_close(incoming),
+        )
 
     async def _serve_home(self, incoming: IncomingRequest, holder: TokenHolder, ip: str) -> web.Response:
         host = incoming.host_name if is_lan_name(incoming.host_name) else ip
@@ -271,7 +299,7 @@ def list_service_urls(names: Mapping[ServiceId, str], holder: TokenHolder, host:
 
 
 def _names_this_machine(incoming: IncomingRequest) -> bool:
-    """Return whether the request's host is a group's or a token's LAN name, an IP address or `localhost`."""
+    """Return whether the request's host is one of colla's LAN names, an IP address or `localhost`."""
     return is_lan_name(incoming.host_name) or isinstance(
         classify_host([incoming.host], public_only=True), FrontPageHost
     )

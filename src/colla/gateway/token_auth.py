@@ -23,7 +23,7 @@ from aiohttp import web
 
 from colla.gateway.cross_site import is_cross_site_request
 from colla.gateway.error_pages import GatewayErrorPage, GatewayRejectionError
-from colla.gateway.interface import ResolvedService, TokenCaller
+from colla.gateway.interface import OwnLoginCaller, ResolvedService, TokenCaller
 from colla.gateway.stages.authorize import TokenGrant
 from colla.gateway.stages.identify import IncomingRequest, wants_websocket
 from colla.gateway.visitors import Visitor
@@ -42,11 +42,13 @@ TOKEN_REQUIRED = GatewayErrorPage(
     "Access token required",
     "The request has no valid access token. The token may have expired or been revoked.",
     "A member can create one with `colla token create NAME`. Use its password with any user name, or send it "
-    f"in the header {TOKEN_HEADER}.",
+    f"in the header {TOKEN_HEADER}. If the app has its own login, its owner can instead run "
+    "`colla service set SERVICE --own-login ready`, which prints the address for clients without a token. "
+    "At a domain, the app must also be public.",
 )
 _PASSWORD = re.compile(r"[A-Za-z0-9 -]{1,64}")
 
-CredentialSource = Literal["header", "basic", "cookie"]
+CredentialSource = Literal["header", "basic", "cookie", "none"]
 
 
 class TokenHolder(msgspec.Struct, frozen=True):
@@ -126,6 +128,10 @@ class AccessTokenLookup(Protocol):
         """
         ...
 
+    def list_own_login_apps(self) -> dict[ServiceId, str]:
+        """Return the host name of each app, by ID, that this node serves on its LAN without a token."""
+        ...
+
     def list_lan_names(self, *, only_valid: bool) -> list[str]:
         """Return the multicast DNS name of each token, or only of each valid one."""
         ...
@@ -167,17 +173,22 @@ class AccessTokenLookup(Protocol):
 
 
 class TokenCredential(NamedTuple):
-    """A valid access token that a request has presented for one service.
+    """A valid access token that a request has presented for one service, or the app's own login.
 
     Attributes:
         is_valid: Returns whether the token still opens the service.
         cookie: The Set-Cookie value that restarts the lifetime of the browser's session, or "".
     """
 
-    caller: TokenCaller
+    caller: TokenCaller | OwnLoginCaller
     source: CredentialSource
     is_valid: Callable[[], bool]
     cookie: str = ""
+
+    @property
+    def subject(self) -> object:
+        """What credentials that end together share. Only a token's proof is specific to one service."""
+        return self.caller if isinstance(self.caller, TokenCaller) else self.is_valid
 
 
 class TokenAuthenticator:
@@ -262,10 +273,10 @@ class TokenAuthenticator:
     def _abort_revoked(self) -> None:
         loop = asyncio.get_running_loop()
         self._recheck = loop.call_later(RECHECK_S, self._abort_revoked) if self._active_requests else None
-        by_caller = {credential.caller: credential for credential in self._active_requests.values()}
-        ended = {caller for caller, credential in by_caller.items() if not credential.is_valid()}
+        by_subject = {credential.subject: credential for credential in self._active_requests.values()}
+        ended = {subject for subject, credential in by_subject.items() if not credential.is_valid()}
         for transport, credential in self._active_requests.items():
-            if credential.caller in ended:
+            if credential.subject in ended:
                 transport.abort()
 
 

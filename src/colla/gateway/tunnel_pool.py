@@ -30,6 +30,7 @@ from colla.gateway.interface import (
     AnonymousCaller,
     ByteStream,
     MemberCaller,
+    OwnLoginCaller,
     ServiceCaller,
     TokenCaller,
     TunnelError,
@@ -77,7 +78,7 @@ def choose_share(peer: NodeId, header: TunnelHeader) -> SharePath:
     match header.caller:
         case MemberCaller() | TokenCaller():
             return MEMBERS, header.service, peer, header.caller
-        case AnonymousCaller():
+        case AnonymousCaller() | OwnLoginCaller():
             return PUBLIC, header.service, peer
         case ServiceCaller(service):
             return SERVICES, peer, service, header.service

@@ -497,6 +497,11 @@ class Specification(msgspec.Struct, frozen=True):
         return tuple(use for use in self.uses if USED_PATTERN.fullmatch(use))[:SERVICES_USED_MAX]
 
     @property
+    def is_public(self) -> bool:
+        """Whether anyone may use the service now. `public` has no effect until its own login is set up."""
+        return self.public and self.own_login != "setup"
+
+    @property
     def needs_egress(self) -> bool:
         """Whether the program requests Internet access."""
         return EGRESS_USE in self.uses

@@ -20,6 +20,7 @@ from msgspec.structs import asdict, replace
 
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId
+from colla.model.own_login import OWN_LOGIN, carry_own_login, find_own_login_obstacle
 from colla.model.service import (
     EGRESS_USE,
     AllowedNodes,
@@ -165,7 +166,7 @@ def parse_unset(names: Collection[str]) -> tuple[str, ...]:
     """Return the paths of the settings to unset, given as flag names or as paths.
 
     Raises:
-        CollaError: `bad_option` for an unknown name, or for the volume, which would lose its data.
+        CollaError: `bad_option` for an unknown name, `own-login`, or the volume, which would lose its data.
     """
     known = [*DEFAULT_SETTINGS, *OWN_RECORD_SETTINGS]
     paths = {path: path for path in known} | {format_setting(path): path for path in known}
@@ -177,6 +178,9 @@ def parse_unset(names: Collection[str]) -> tuple[str, ...]:
                 "`colla rm SERVICE`."
             )
             raise CollaError("bad_option", "A volume cannot be unset, because its data would be lost.", hint)
+        if paths.get(name) == OWN_LOGIN:
+            hint = "Run `colla service set SERVICE --own-login no`."
+            raise CollaError("bad_option", "A deploy cannot end an app's own login.", hint)
         if name not in paths and not name.startswith((ENV_PREFIX, SECRET_PREFIX, JOB_PREFIX)):
             hint = "Name a flag, as in `--unset domain`, or a variable, as in `--unset env.MODE`."
             raise CollaError("bad_option", f"There is no setting {name!r} to unset.", hint)
@@ -335,6 +339,7 @@ def keep_restrictions(earlier: SpecificationT, current: Specification) -> Specif
     return replace(
         earlier,
         audience=current.audience,
+        own_login="no" if find_own_login_obstacle(earlier) else carry_own_login(current, earlier),
         public=earlier.public and current.public,
         public_ports=public_ports,
         expose=tuple(port for port in opened if port in (*current.expose, *current.public_ports)),

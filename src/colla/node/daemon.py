@@ -62,6 +62,7 @@ from colla.node.backups.service import BackupService
 from colla.node.dashboard.server import DashboardServer
 from colla.node.domains.service import HttpsService
 from colla.node.effects import NodeEffectPerformer
+from colla.node.ingress.lan_offers import LanOffers
 from colla.node.ingress.origin_file import load_origin_history
 from colla.node.ingress.service_access import (
     TUNNEL_STREAM,
@@ -395,6 +396,7 @@ class NodeDaemon:
             self.monitoring.requests,
         )
         self.gateway.remote_dashboard = dashboard.handle_remote_request
+        self.lan_offers = LanOffers(lambda: self.core, self.rpc, lambda: self.gateway.lan_gateway)
 
     async def _create_backup_services(self, stack: contextlib.AsyncExitStack) -> None:
         def core() -> Core:

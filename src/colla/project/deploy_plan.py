@@ -47,6 +47,7 @@ from colla.model.service import (
     AppOrigin,
     HealthCheck,
     JobSpec,
+    OwnLogin,
     ResourceLimits,
     SettingOrigins,
     Specification,
@@ -478,6 +479,7 @@ class DeployOptions(msgspec.Struct, frozen=True):
     oidc_email_verified: bool = False
     expose: tuple[str, ...] = ()
     public_ports: tuple[str, ...] = ()
+    own_login: OwnLogin = "no"
     unset: tuple[str, ...] = ()
     recalled: tuple[str, ...] = ()
 
@@ -615,7 +617,7 @@ class DeployPlan(msgspec.Struct, frozen=True):
         if self.volume_settings.size is None:
             volume_defaults.append("max_size_bytes")
         return DeployRequest(
-            self.specification,
+            msgspec.structs.replace(self.specification, own_login=self.options.own_login),
             object_id,
             object_bytes,
             replicas,

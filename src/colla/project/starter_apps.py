@@ -88,11 +88,11 @@ def plan_starter_app(name: str, options: DeployOptions, service: DeployedService
     Raises:
         CollaError: `bad_option` if `options` would weaken the app's sign-in, or an error of `plan_deploy`.
     """
-    if options.public or options.user_header:
+    if options.public or options.user_header or options.own_login != "no":
         raise CollaError(
             "bad_option",
-            f"The starter app {name} signs people in through colla, so it can have neither --public nor "
-            "--user-header.",
+            f"The starter app {name} signs people in through colla, so it cannot have --public, "
+            "--user-header or --own-login.",
             "To let someone outside the group use it, run `colla token create NAME`.",
         )
     earlier = [setting for setting in RECIPE_SETTINGS if service and setting in service.origins.flags]

@@ -62,6 +62,7 @@ async def lan(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Any]:
         find_holder=HOLDERS.get,
         make_caller=lambda *_: TokenCaller(b"proof"),
         list_accessible_services=lambda: opened,
+        list_own_login_apps=dict,
         session_key=bytes(32),
         lan_name=GROUP_NAME,
         list_lan_names=lambda only_valid: [NAME, OTHER_NAME],

@@ -61,6 +61,8 @@ WRITE_ROUTES = {
     "POST services/{name}/owner",
     "POST services/{name}/name",
     "POST services/{name}/audience",
+    "GET services/{name}/own-login",
+    "POST services/{name}/own-login",
     "POST services/{name}/runs-on",
     "DELETE services/{name}",
     # Jobs

@@ -45,6 +45,7 @@ from colla.node.replicas.workload_api import EgressServer
 NO_TOKENS = SimpleNamespace(
     multicast=False,
     list_accessible_services=dict,
+    list_own_login_apps=dict,
     list_lan_names=lambda only_valid: [],
     lan_name="colla-test.local",
     home_port=19_200,

@@ -65,6 +65,7 @@ from colla.core.services.requests import (
     SetAudience,
     SetDelegates,
     SetJob,
+    SetOwnLogin,
     SetPreferredNode,
     SetReplicas,
     UpdateService,
@@ -928,7 +929,7 @@ def _service_change_event(context: Context, me: MemberId, request: Any) -> Group
             return GroupEvent(
                 "updated", f"{who} updated {_service_name(context, service)}", service, member=me
             )
-        case SetAudience(service=service):
+        case SetAudience(service=service) | SetOwnLogin(service=service):
             text = f"{who} changed who may use {_service_name(context, service)}"
             return GroupEvent("updated", text, service, member=me)
         case SetDelegates(service=service, delegates=delegates):

@@ -9,6 +9,7 @@ from __future__ import annotations
 from colla.core.contract.roles import Permission
 from colla.core.contract.views import MembershipView
 from colla.model.ids import MemberId, NodeId
+from colla.model.own_login import admits_own_clients
 from colla.model.service import ALL_MEMBERS, MINE, NAMED_MAX, ContainerPort, Service
 from colla.model.service_ports import is_for_audience
 
@@ -48,6 +49,14 @@ def may_use(
     return is_in_audience(membership, service, member) and (
         is_for_audience(service.specification, port) or is_maintainer(membership, service, member)
     )
+
+
+def may_forward_own_clients(membership: MembershipView, service: Service, node: NodeId) -> bool:
+    """Return whether `node` may pass clients without a token to the app, because that has its own login."""
+    if not admits_own_clients(service.specification):
+        return False
+    member = membership.owner_of(node)
+    return member is not None and may_use(membership, service, member)
 
 
 def is_maintainer(membership: MembershipView, service: Service, member: MemberId) -> bool:

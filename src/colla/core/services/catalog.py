@@ -408,6 +408,7 @@ def with_program(specification: SignedSpecification, other: SignedSpecification)
         "domains",
         "used_by",
         "audience",
+        "own_login",
         "allowed_origins",
     )
     return msgspec.structs.replace(other, **{name: getattr(specification, name) for name in staying})

@@ -58,6 +58,7 @@ from colla.core.services.release_records import (
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, ServiceId
 from colla.model.lan import preferred_port
+from colla.model.own_login import OWN_LOGIN
 from colla.model.record import RecordKey, encode_body
 from colla.model.release_phase import RELEASE_ID_MAX
 from colla.model.service import (
@@ -65,6 +66,7 @@ from colla.model.service import (
     REPLICAS_MAX,
     AllowedNodes,
     JobSpec,
+    OwnLogin,
     Service,
     SettingOrigins,
     SignedSpecification,
@@ -322,6 +324,22 @@ class CatalogEditor:
         """
         return self._set_flag(service, AUDIENCE, audience, author)
 
+    def set_own_login(self, service: ServiceId, own_login: OwnLogin, author: MemberId) -> RecordItems:
+        """Return the records that say whether the app has its own login. The version stays the same.
+
+        Raises:
+            CollaError: `bad_option` if that would publish an app that is not set up, or an error of `modify`.
+        """
+        current = self._require_changeable_entry(service, author).service.specification
+        if (current.own_login, own_login) == ("setup", "no") and (current.public or current.public_ports):
+            raise CollaError(
+                "bad_option",
+                f"That would open {current.name} to the public before its set-up is done.",
+                f"Finish the set-up and run `colla service set {current.name} --own-login ready`, or first "
+                "deploy it with --private and without public ports.",
+            )
+        return self._set_flag(service, OWN_LOGIN, own_login, author)
+
     def _set_flag(self, service: ServiceId, path: str, value: object, author: MemberId) -> RecordItems:
         entry = self._require_changeable_entry(service, author)
         replace = msgspec.structs.replace
@@ -507,6 +525,8 @@ class CatalogEditor:
         current = entry.service.specification
         audience = intersect_audiences(self._membership, earlier.audience, current.audience)
         restricted = replace(keep_restrictions(earlier, current), audience=audience)
+        if earlier.own_login == "setup" or (earlier.own_login, restricted.own_login) == ("no", "ready"):
+            restricted = replace(restricted, own_login="setup")  # Only the delegate has opened it.
         if restricted == earlier:
             return []
         paths = (AUDIENCE, *ACCESS_SETTINGS)

@@ -70,7 +70,7 @@ from colla.model.service_settings import (
     with_setting,
 )
 
-_OUTSIDE_RELEASE = ("version", "runs_on", "audience", "name", "domains", "volume")
+_OUTSIDE_RELEASE = ("version", "runs_on", "audience", "own_login", "name", "domains", "volume")
 """The fields of a specification that can change while a version is starting, without ending its phase."""
 
 
@@ -93,7 +93,7 @@ class MergedService(msgspec.Struct, frozen=True):
         """Return the body of a new `spec` record that keeps the release phase.
 
         A change to a version that is still starting ends the phase instead, because a fallback would undo it.
-        That excludes the name and the audience, which a fallback keeps, and what `revise_fallback` covers.
+        That excludes what a fallback keeps, such as the audience, and what `revise_fallback` covers.
         """
         current = self.service.specification
         phase = self.service.release

@@ -52,6 +52,7 @@ from colla.core.services.release_records import (
 from colla.model.encryption import TAG_BYTES
 from colla.model.errors import CollaError
 from colla.model.ids import KEY, KEY_BYTES, RANDOM_ID_BYTES, MemberId, ServiceId, check_name, digest
+from colla.model.own_login import find_own_login_obstacle
 from colla.model.processes import check_processes
 from colla.model.record import TOPIC_CATALOG, Record, RecordKey, Stamp, encode_body
 from colla.model.service import (
@@ -370,6 +371,8 @@ def check_deployable(specification: SignedSpecification) -> None:
     check_specification(specification)
     check_ports(specification)
     if (fault := find_single_sign_on_fault(specification)) is not None:
+        raise fault
+    if specification.own_login != "no" and (fault := find_own_login_obstacle(specification)) is not None:
         raise fault
 
 

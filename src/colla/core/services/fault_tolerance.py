@@ -543,7 +543,7 @@ class _SurvivingGroup:
                 return "dns"
         gateways = [
             node
-            for node in (presence.present() if service.specification.public else ())
+            for node in (presence.present() if service.specification.is_public else ())
             if (address := self._contribution(node).gateway) and not address.startswith(f"{LAN_ADDRESS}:")
         ]
         return "gateway" if loses_any(gateways) and not any(node in users for node in gateways) else ""

@@ -37,6 +37,7 @@ from colla.model.service import (
     EPOCH_MAX,
     AllowedNodes,
     JobSpec,
+    OwnLogin,
     SecretText,
     Service,
     SettingOrigins,
@@ -138,6 +139,13 @@ class SetAudience(WriteRequest, frozen=True):
     audience: tuple[str, ...]
 
 
+class SetOwnLogin(WriteRequest, frozen=True):
+    """A request to set `Specification.own_login`. Response: `ServiceWritten`."""
+
+    service: ServiceId
+    own_login: OwnLogin
+
+
 class SetJob(WriteRequest, frozen=True):
     """A request to set a scheduled job, or to remove it if `job` is None. Response: `ServiceWritten`."""
 
@@ -226,6 +234,7 @@ ServiceChangeRequest = (
     | SetPreferredNode
     | ForceFailover
     | SetAudience
+    | SetOwnLogin
     | SetJob
 )
 
@@ -293,8 +302,8 @@ class ServiceRequests:
         items = list(self._items(request, now))
         known = self._catalog.service(request.service)
         bodies = [decode_spec(body) for key, body in items if key.kind == KIND_SPEC]
-        # A failed release keeps the audience.
-        if known and bodies and not isinstance(request, SetAudience | SetDelegates):
+        # A failed release keeps the audience and `own_login`.
+        if known and bodies and not isinstance(request, SetAudience | SetOwnLogin | SetDelegates):
             self._refuse_during_release(known, bodies[0])
         self._write(request_id, request.service, items, now)
 
@@ -356,6 +365,8 @@ class ServiceRequests:
                 return self._set_consistency(request, me, now)
             case SetAudience(audience=audience):
                 return self._editor.set_audience(service, audience, me)
+            case SetOwnLogin(own_login=own_login):
+                return self._editor.set_own_login(service, own_login, me)
             case SetJob(name=name, job=job):
                 return self._editor.set_job(service, name, job, me)
             case SetSecrets(values=values):

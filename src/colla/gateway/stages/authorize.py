@@ -7,6 +7,7 @@ Invariants:
 - Only the private listener (`SERVICE.localhost:PORT`) knows the node's member.
 - There, everyone except the member is anonymous and reaches only public services. That includes other local
   users, and cross-site requests from the member's browser unless the service allows their origin.
+  A browser extension also reaches an app with its own login, but stays anonymous.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from typing import Protocol
 import msgspec
 from aiohttp import web
 
-from colla.gateway.cross_site import is_cross_site_request
+from colla.gateway.cross_site import is_cross_site_request, is_extension_request
 from colla.gateway.error_pages import (
     CROSS_SITE_REQUEST,
     LOGIN_REQUIRED,
@@ -27,11 +28,11 @@ from colla.gateway.error_pages import (
     make_error_response,
 )
 from colla.gateway.hosts import FrontPageHost, ServiceHost, is_host_name
-from colla.gateway.interface import ResolvedService, Resolver, TokenCaller
+from colla.gateway.interface import OwnLoginCaller, ResolvedService, Resolver, TokenCaller
 from colla.gateway.local_auth import LocalAuthenticator
 from colla.gateway.route_cache import RequestSupervisor
 from colla.gateway.stages.identify import IncomingRequest
-from colla.gateway.visitors import Visitor, is_trusted_proxy
+from colla.gateway.visitors import Visitor, has_proxy_headers, is_trusted_proxy
 
 LOGIN_PATH = "/.colla/enter"
 """The path at which a browser exchanges a login code for a session. It is never forwarded to a service."""
@@ -53,13 +54,18 @@ class AnonymousGrant(msgspec.Struct, frozen=True):
     Attributes:
         denial: On the private listener, why the request does not count as the member's. It is the response
             for anything that is not public. None on a contributed listener.
+        is_extension: Whether a browser extension on this computer sent it, which may also reach an app with
+            its own login.
     """
 
     denial: GatewayErrorPage | None
+    is_extension: bool = False
 
 
 class TokenGrant(msgspec.Struct, frozen=True):
     """The request has a valid access token for the service `located`, and is not cross-site.
+
+    A client at the LAN name of an app with its own login gets this grant without a token.
 
     Attributes:
         caller: The proof of the token for the replica's node.
@@ -74,7 +80,7 @@ class TokenGrant(msgspec.Struct, frozen=True):
     """
 
     located: ResolvedService
-    caller: TokenCaller
+    caller: TokenCaller | OwnLoginCaller
     visitor: Visitor
     is_valid: Callable[[], bool]
     supervise: RequestSupervisor
@@ -140,7 +146,10 @@ class RequestAuthorizer:
         if denial is CROSS_SITE_REQUEST and isinstance(incoming.host_route, ServiceHost):
             known = self._resolver.locate(incoming.host_route.host_name)
             denial = self._check_member(incoming, known.allowed_origins if known else ())
-        return MemberGrant() if denial is None else AnonymousGrant(denial)
+        if denial is None:
+            return MemberGrant()
+        is_direct = not (incoming.visitor.is_proxied or has_proxy_headers(incoming.request))
+        return AnonymousGrant(denial, is_direct and is_extension_request(incoming.request.headers))
 
     def _check_member(
         self, incoming: IncomingRequest, origins: Sequence[str] = ()

@@ -22,7 +22,7 @@ from colla.fair_pool import MEMBERS, PUBLIC
 from colla.gateway.browser_state import MARKER_COOKIE_PREFIX, classify_browser_request
 from colla.gateway.error_pages import TOO_MANY_DOWNLOADS, GatewayRejectionError, upstream_error_page
 from colla.gateway.http1 import HOP_BY_HOP, SAFE_METHODS, Headers, split_header_list
-from colla.gateway.interface import ANONYMOUS_CALLER, MEMBER_CALLER
+from colla.gateway.interface import ANONYMOUS_CALLER, MEMBER_CALLER, OWN_LOGIN_CALLER
 from colla.gateway.listener import FastRequest, GatewayConnection
 from colla.gateway.local_auth import SESSION_COOKIE, TOKEN_COOKIE_PREFIX
 from colla.gateway.request_body import read_request_body
@@ -189,7 +189,7 @@ def _register_route(
     destination: ServiceDestination,
 ) -> None:
     """Charge the connection to the route's caller and service, and let the fast path repeat the route."""
-    is_anonymous = destination.caller == ANONYMOUS_CALLER
+    is_anonymous = destination.caller in (ANONYMOUS_CALLER, OWN_LOGIN_CALLER)
     route.share = connection.assign_share(request, PUBLIC if is_anonymous else MEMBERS, route.located.service)
     route.host = request.headers.get("Host", "")
     route.user_agent = request.headers.get("User-Agent", "")

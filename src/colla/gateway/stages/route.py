@@ -31,7 +31,14 @@ from colla.gateway.error_pages import (
 )
 from colla.gateway.hosts import DomainHost, FrontPageHost, ServiceHost
 from colla.gateway.http1 import Headers
-from colla.gateway.interface import ANONYMOUS_CALLER, MEMBER_CALLER, CallerClaim, ResolvedService, Resolver
+from colla.gateway.interface import (
+    ANONYMOUS_CALLER,
+    MEMBER_CALLER,
+    OWN_LOGIN_CALLER,
+    CallerClaim,
+    ResolvedService,
+    Resolver,
+)
 from colla.gateway.listener import GatewayConnection
 from colla.gateway.route_cache import RequestSupervisor, ServiceLookup
 from colla.gateway.stages.authorize import (
@@ -139,7 +146,15 @@ class RequestRouter:
         located = self._locate(host)
         if located is None and denial is None and isinstance(host, ServiceHost):
             located = await self._query_group(host.host_name)
-        if located is None or not (is_member or located.public):
+        caller: CallerClaim = MEMBER_CALLER if is_member else ANONYMOUS_CALLER
+        if (
+            isinstance(grant, AnonymousGrant)
+            and grant.is_extension
+            and located
+            and located.admits_own_clients
+        ):
+            caller = OWN_LOGIN_CALLER
+        if located is None or (caller == ANONYMOUS_CALLER and not located.public):
             if denial is not None:
                 return make_denial_response(incoming, denial)
             suggestions = self._resolver.list_services() if is_member else []
@@ -156,7 +171,7 @@ class RequestRouter:
         return ServiceDestination(
             located,
             name=host.host_name if isinstance(host, ServiceHost) else f"{located.name}.{located.group}",
-            caller=MEMBER_CALLER if is_member else ANONYMOUS_CALLER,
+            caller=caller,
             visitor=incoming.visitor,
             response_headers=headers,
             look_up=functools.partial(self._locate, host),

@@ -42,12 +42,14 @@ from colla.model.contribution import AgentKind
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import NodeId, ServiceId, check_name
+from colla.model.own_login import find_own_login_obstacle
 from colla.model.service import ALL_MEMBERS, MINE, AllowedNodes, SecretText, Service, SignedSpecification
 from colla.model.service_ports import make_ports_private
 from colla.model.service_settings import intersect_callers
 from colla.model.volume import VolumeStatus
 from colla.node.api.audience import MEMBER_PREFIX
 from colla.node.api.deploy_settings import NODE_PREFIX
+from colla.node.api.own_login import warn_about_setup
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
 from colla.node.backups.backup_tree import (
     MANIFEST,
@@ -486,6 +488,10 @@ def adapt_specification(
         specification = replace(specification, volume=replace(volume, max_size_bytes=size_bytes))
         text = "The volume was over its size limit, so the limit is now the size of its data."
         warnings.append(warn_about_service(name, "size_limit_raised", text))
+    has_login = specification.own_login != "no" or (original and original.specification.own_login != "no")
+    if has_login and not find_own_login_obstacle(specification):
+        specification = replace(specification, own_login="setup")
+        warnings.append(warn_about_setup(name))
     if manifest.secrets_missing:
         fix = Fix("set_secrets", value=" ".join(manifest.secrets_missing))
         warnings.append(warn_about_service(name, "secrets_missing", "The backup lacks some secrets.", fix))

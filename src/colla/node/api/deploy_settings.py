@@ -12,7 +12,8 @@ from colla.core.services.mastership import SERVING
 from colla.core.services.messages import PlacementExplanation
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId
-from colla.model.service import MINE, AllowedNodes, Service, SettingOrigins, SignedSpecification
+from colla.model.own_login import carry_own_login, require_setup
+from colla.model.service import MINE, AllowedNodes, OwnLogin, Service, SettingOrigins, SignedSpecification
 from colla.model.service_settings import (
     AUDIENCE,
     FILES,
@@ -60,6 +61,7 @@ def merge_request(
     if requested.volume and _leaves_size_open(body, current):
         defaults.append(VOLUME_SIZE)
     default_replicas = SITE_REPLICAS if requested.environment == "static" else 1
+    own_login = _merge_own_login(body, current)
     if current is None:
         current = ServiceSettings(
             replace(requested, runs_on=AllowedNodes()),
@@ -96,7 +98,7 @@ def merge_request(
     )
     flags = {*kept, *asked.flags, *(origins.flags if asked.source != FILES else ())}
     merged = ServiceSettings(
-        replace(keep_settings(have, requested, kept), runs_on=runs_on),
+        replace(keep_settings(have, requested, kept), runs_on=runs_on, own_login=own_login),
         1 if requested.volume else replicas,
         SettingOrigins(
             asked.source,
@@ -118,6 +120,16 @@ def merge_request(
         own = {"replicas": not requested.volume and replicas_origin, "runs_on": runs_on_origin}
         kept += [path for path, origin in own.items() if origin == FLAG and path not in asked.flags]
     return merged, kept
+
+
+def _merge_own_login(body: DeployRequest, current: ServiceSettings | None) -> OwnLogin:
+    """Return `own_login` after a deploy, which can neither end it nor say that the set-up is done."""
+    if current is None or current.specification.own_login == "no":
+        return require_setup(body.specification.own_login)
+    installed = current.origins.app
+    if body.origins.app and (installed is None or installed.name != body.origins.app.name):
+        return "setup"
+    return carry_own_login(current.specification, body.specification)
 
 
 def _check_schedules(requested: SignedSpecification) -> None:

@@ -284,8 +284,15 @@ async def _restore_in_place(
         source = await check_restore_room(
             call, service, source, prepared.size_bytes, is_chosen=bool(call.body.node)
         )
+        is_set_up = prepared.definition.specification.own_login == "ready"
         outcome = await restore_from(
-            call, service, source, prepared.size_bytes, secrets, update if planned else None
+            call,
+            service,
+            source,
+            prepared.size_bytes,
+            secrets,
+            update if planned else None,
+            is_set_up=is_set_up,
         )
     key_count, findings = await _restore_key_values(call, prepared, service.id, name)
     if planned:

@@ -53,6 +53,7 @@ from colla.node.backups.host import BackupHost
 from colla.node.backups.recovery import RecoveryService
 from colla.node.backups.service import BackupService
 from colla.node.domains.service import HttpsService
+from colla.node.ingress.lan_offers import LanOffers
 from colla.node.ingress.service_access import GatewayListeners
 from colla.node.install.installer_server import InstallerServer
 from colla.node.install.upgrades.release_store import ReleaseStore
@@ -167,6 +168,7 @@ class NodeComponents(Protocol):
     recovery: RecoveryService
     forwards: PortForwardManager
     gateway: GatewayListeners
+    lan_offers: LanOffers
     https: HttpsService
     forwarding: PacketForwarding
     installer_server: InstallerServer

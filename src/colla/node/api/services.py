@@ -760,8 +760,8 @@ def _check_access_unchanged(call: ApiContext, existing: Service) -> None:
     """Raise `CollaError` (`busy`) if a deploy that has read `existing` would undo a later restriction."""
     before = existing.specification
     latest = (call.core.catalog.service(existing.id) or existing).specification
-    if (latest.audience, latest.runs_on) != (before.audience, before.runs_on):
-        text = f"The audience or the allowed nodes of {existing.name} were changed during the deploy."
+    if any(getattr(latest, path) != getattr(before, path) for path in (AUDIENCE, "runs_on", "own_login")):
+        text = f"The audience, login or allowed nodes of {existing.name} were changed during the deploy."
         raise CollaError("busy", text, "Deploy again.")
 
 

@@ -36,6 +36,7 @@ from colla.core.services.requests import (
     ServiceWritten,
     SetActive,
     SetConsistency,
+    SetOwnLogin,
     SetSecrets,
     UpdateService,
 )
@@ -44,6 +45,7 @@ from colla.core.volumes.requests import DescribeVolume, ForceFailover, StartFrom
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, warn_about_service
 from colla.model.ids import NodeId
+from colla.model.own_login import require_setup
 from colla.model.service import SecretText, Service, SignedSpecification, Specification, VolumeSpec
 from colla.model.service_ports import make_ports_private
 from colla.model.service_settings import ACCESS_SETTINGS, ServiceSettings, format_setting
@@ -59,6 +61,7 @@ from colla.node.api.audience import warn_about_site_files
 from colla.node.api.deploy_settings import describe_changes, is_update_unstarted
 from colla.node.api.exclusion import warn_about_allowed_nodes
 from colla.node.api.objects import parse_absolute_path
+from colla.node.api.own_login import return_to_setup, warn_about_setup
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
 from colla.node.volumes.capture_report import UNSAVED_CODES, check_capture, fetch_capture_report
 from colla.node.volumes.snapshots.maintenance import purge_at_s
@@ -413,11 +416,14 @@ async def restore_from(
     size_bytes: int,
     new_secrets: Mapping[str, str],
     update: Callable[[], Awaitable[None]] | None = None,
+    *,
+    is_set_up: bool = False,
 ) -> VolumeRestoreResponse:
     """Replace a volume's contents and set secrets, in a way that can be undone.
 
     Args:
         update: Changes the program. That goes first, because the current one may have destroyed the data.
+        is_set_up: Whether the app's own login was `ready` when the data was saved.
     """
     await wait_for_primary(call, service)
     current, missing = read_secrets(call.core, service)
@@ -434,6 +440,8 @@ async def restore_from(
             f"Nothing was changed, because the restore could not have been undone. {findings[0]}",
             "Try again when a snapshot can be taken.",
         )
+    if not is_set_up:
+        findings += await return_to_setup(call, service)
     if update:
         await update()
     name = call.core.display_name(service)
@@ -574,6 +582,10 @@ async def _rollback(call: ApiCall[RollbackRequest]) -> RollbackResponse:
         await call.submit(UpdateService(service.id, settings, has_not_started, release="skip"))
         findings += _warn_about_restrictions(name, before, settings.specification)
         findings += warn_about_site_files(name, settings.specification)
+        if (service.specification.own_login, settings.specification.own_login) == ("ready", "setup"):
+            findings += (warn_about_setup(name),)
+    if with_volume and before.own_login != "ready":
+        findings += await return_to_setup(call, service)
     changes = tuple(describe_changes(call, service))
     if snapshot is None:
         return RollbackResponse(name, before.version, findings=findings, changes=changes)
@@ -644,6 +656,7 @@ def isolate_clone(specification: SignedSpecification) -> SignedSpecification:
 
     It has no jobs either, because one that deletes expired data would remove what the user is looking for.
     """
+    specification = replace(specification, own_login=require_setup(specification.own_login))
     return replace(make_ports_private(specification), public=False, domains=(), uses=(), used_by=(), jobs={})
 
 
@@ -702,8 +715,12 @@ async def _force_failover(call: ApiCall[VolumeFailoverRequest]) -> ServiceChange
         raise CollaError(
             "not_found", text, f"Run `colla volume inspect {name}` to see which nodes have its volume."
         )
+    findings: tuple[Finding, ...] = ()
+    if service.specification.own_login == "ready":  # That node's copy may be old or empty.
+        await call.submit(SetOwnLogin(service.id, "setup"))
+        findings = (warn_about_setup(name),)
     written: ServiceWritten = await call.submit(ForceFailover(service.id, node))
-    return ServiceChangeResponse(service.id.hex(), name, written.copies)
+    return ServiceChangeResponse(service.id.hex(), name, written.copies, findings=findings)
 
 
 @routes.post(

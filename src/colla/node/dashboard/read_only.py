@@ -113,6 +113,6 @@ def _redact_service(service: ServiceInfo) -> ServiceInfo:
     """Leave out the variables and commands, in which people put passwords although they should not."""
     full = service.specification
     kept = Specification(
-        full.name, full.environment, public=full.public, domains=full.domains, volume=full.volume
+        full.name, full.environment, public=full.is_public, domains=full.domains, volume=full.volume
     )
     return replace(service, specification=kept, can_modify=False, release_notice="")

@@ -45,6 +45,9 @@ def find_target(service: Service | None, port: PublicPort) -> ContainerPort | No
     if service is None:
         raise CollaError("not_public", "Its service no longer exists.")
     specification = service.specification
+    if specification.own_login == "setup":
+        hint = f"Once it is, its owner runs `colla service set {service.name} --own-login ready`."
+        raise CollaError("not_public", f"The set-up of {service.name} is not done.", hint)
     if target := find_named_port(list_public_ports(specification), port.target, port.protocol):
         return target
     if (port.target, port.protocol) == (0, "tcp") and specification.raw_tcp and specification.public:

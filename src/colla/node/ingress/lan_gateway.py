@@ -3,7 +3,9 @@
 The gateway follows changes to the group's access tokens and to this node's addresses. All gateways of a LAN
 answer for the names of the group and its tokens (`lan_name`), and any one works.
 
-Invariant: a gateway that lacks one of the group's ports answers for the names only while no other one does.
+Invariants:
+- A gateway that lacks one of the group's ports answers for those names only while no other one does.
+- It answers for the name of an app with its own login only while it serves that app.
 """
 
 from __future__ import annotations
@@ -21,6 +23,8 @@ from colla.gateway.sign_in_pages import TOKEN_PATH
 from colla.model.contribution import LAN_ADDRESS
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix
+from colla.model.ids import GroupId, ServiceId
+from colla.model.lan import derive_app_lan_name, derive_lan_name
 from colla.model.text import ELSEWHERE
 from colla.node.ingress.lan_name import LanNameResponder, look_up_lan_name
 from colla.node.ingress.token_lookup import NodeAccessTokens
@@ -57,6 +61,11 @@ class LanGatewayManager:
         self._refresh_lock = asyncio.Lock()
         self._last_error = ""
         self._responder = LanNameResponder(access_tokens.lan_name, access_tokens.home_port)
+        # It answers for apps while the group's name is left to others. zeroconf needs some listed name.
+        unused_name = derive_lan_name(GroupId(random.randbytes(16)))
+        self._app_responder = LanNameResponder(unused_name, access_tokens.home_port)
+        self.offered_apps: list[ServiceId] = []
+        """The apps with their own login whose ports are open here, and for whose names this node answers."""
 
     @property
     def lan_ip(self) -> str:
@@ -99,7 +108,9 @@ class LanGatewayManager:
         """Close all listeners and withdraw the mDNS announcement."""
         await self._tasks.cancel_and_wait()
         async with self._refresh_lock:
-            await asyncio.gather(self.gateway.close(), self._responder.answer_with(""))
+            await asyncio.gather(
+                self.gateway.close(), self._responder.answer_with(""), self._app_responder.answer_with("")
+            )
 
     async def refresh(self) -> None:
         """Bring the ports and the answers for the name up to date."""
@@ -113,9 +124,19 @@ class LanGatewayManager:
                 self._last_error = text
             else:
                 self._last_error = ""
-            await self._responder.answer_with(await self._choose_answer())
-            # An ended token's name leads to a page that says what to do.
-            self._responder.set_unlisted_names(self._access_tokens.list_lan_names(only_valid=False))
+            await self._update_answers()
+
+    async def _update_answers(self) -> None:
+        tokens = self._access_tokens
+        await self._responder.answer_with(await self._choose_answer())
+        opened = self.gateway.ports.list_open(self.lan_ip) if tokens.multicast else {}
+        apps = [service for service in tokens.list_own_login_apps() if service in opened]
+        app_names = [derive_app_lan_name(service) for service in apps]
+        # An ended token's name leads to a page that says what to do.
+        self._responder.set_unlisted_names([*tokens.list_lan_names(only_valid=False), *app_names])
+        await self._app_responder.answer_with(self.lan_ip if apps and not self.answers_name else "")
+        self._app_responder.set_unlisted_names(app_names)
+        self.offered_apps = apps if self.answers_name or self._app_responder.ip else []
 
     async def _choose_answer(self) -> str:
         ip = self.lan_ip if self._access_tokens.multicast else ""

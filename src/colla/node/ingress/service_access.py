@@ -21,7 +21,7 @@ import msgspec
 
 from colla.core.contract.effects import LocalEvent
 from colla.core.node import Core
-from colla.core.services.audience import is_in_audience, may_use
+from colla.core.services.audience import is_in_audience, may_forward_own_clients, may_use
 from colla.core.services.discovery import LocateService
 from colla.environments.protocol import PORTS_SUFFIX
 from colla.gateway.access_log import ACCESS_LOG_NAME, AccessLog
@@ -40,6 +40,7 @@ from colla.gateway.interface import (
     CallerClaim,
     ListedService,
     MemberCaller,
+    OwnLoginCaller,
     ResolvedService,
     Resolver,
     ServiceCaller,
@@ -125,7 +126,11 @@ class NodeResolver:
         for index, port in enumerate(list_extra_ports(service.specification)):
             if port.protocol != "udp" and str(port.published or port.number) == number:
                 return msgspec.structs.replace(
-                    self._describe_location(service), port=index, public=False, base_url=None
+                    self._describe_location(service),
+                    port=index,
+                    public=False,
+                    base_url=None,
+                    admits_own_clients=False,
                 )
         return None
 
@@ -135,7 +140,7 @@ class NodeResolver:
         The result is None if no service holds the domain, or if its holder is not public.
         """
         holder = self._core().domains.find_service(domain)
-        return self._describe_location(holder) if holder and holder.specification.public else None
+        return self._describe_location(holder) if holder and holder.specification.is_public else None
 
     async def locate_fresh(self, host_name: str, timeout_s: float) -> ResolvedService | None:
         """Ask the group where the service `host_name` runs, and return the service with those locations.
@@ -214,7 +219,7 @@ class NodeResolver:
                     running=len(core.user.locations(service.id)),
                     desired_replicas=service.replicas,
                     active=service.active,
-                    public=service.specification.public,
+                    public=service.specification.is_public,
                     owner=owner.name if owner else "",
                 )
             )
@@ -244,7 +249,7 @@ class NodeResolver:
             locations=locations,
             active=service.active,
             desired_replicas=service.replicas,
-            public=service.specification.public,
+            public=service.specification.is_public,
             ports=list_extra_ports(service.specification),
             raw_tcp=service.specification.raw_tcp,
             sticky=service.specification.environment != "static",
@@ -253,6 +258,7 @@ class NodeResolver:
             request_timeout_s=service.specification.request_timeout_s,
             stateful=service.specification.volume is not None,
             state=core.user.get_state(service, now(), ask=not locations),
+            admits_own_clients=may_forward_own_clients(core.membership, service, core.identity.node),
         )
 
     def _estimate_rtt_s(self, node: NodeId) -> float:
@@ -542,13 +548,13 @@ def build_identity_headers(
         raise _refuse(MEMBERS_ONLY)
     group = _format_header("Group", core.membership.group_name)
     specification = target.specification
-    if port is not None and port in list_public_ports(specification):
+    if port is not None and port in list_public_ports(specification) and specification.own_login != "setup":
         return group
     try:
         return group + _identify_caller(core, peer, member, header, target, port)
     except RequestRejectedError:
         is_main = port is None or (port.protocol == "http" and port == find_main_port(specification))
-        if specification.public and is_main:
+        if specification.is_public and is_main:
             return group
         raise
 
@@ -587,6 +593,10 @@ def _identify_caller(
                 + _format_header("Token-Name", quote(token.grant.name))
                 + _format_header("Token-Id", token.id.hex())
             )
+        case OwnLoginCaller():
+            if port is not None or not may_forward_own_clients(core.membership, target, peer):
+                raise _refuse(MEMBERS_ONLY)
+            return ""
         case AnonymousCaller():
             raise _refuse(MEMBERS_ONLY)
         case _:

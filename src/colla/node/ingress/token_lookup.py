@@ -29,7 +29,7 @@ from colla.core.members.access_tokens import (
     make_gateway_proof,
 )
 from colla.core.node import Core
-from colla.core.services.audience import may_use
+from colla.core.services.audience import may_forward_own_clients, may_use
 from colla.gateway.interface import TokenCaller
 from colla.gateway.sign_in_pages import TOKEN_PATH
 from colla.gateway.token_auth import HostedService, TokenHolder
@@ -63,7 +63,7 @@ _decode_session = msgspec.msgpack.Decoder(tuple[bytes, dict[bytes, bytes]]).deco
 
 def can_use(core: Core, service: Service, member: MemberId) -> bool:
     """Return whether the service's main port is open to `member`, if only as an anonymous visitor."""
-    return service.specification.public or may_use(core.membership, service, member)
+    return service.specification.is_public or may_use(core.membership, service, member)
 
 
 def list_service_hosts(core: Core, service: Service) -> list[str]:
@@ -201,7 +201,7 @@ class NodeAccessTokens:
         service = core.catalog.service(service_id)
         if service is None or not can_use(core, service, token.member):
             return False
-        return service.specification.public or not token.leaves_out(service)
+        return service.specification.is_public or not token.leaves_out(service)
 
     def make_caller(self, password: str, service: ServiceId) -> TokenCaller:
         core = self._core()
@@ -219,6 +219,17 @@ class NodeAccessTokens:
             service.id: core.display_name(service)
             for service in core.catalog.services()
             if _has_pages(service) and any(holder.may_use(service.id) for holder in holders)
+        }
+
+    def list_own_login_apps(self) -> dict[ServiceId, str]:
+        core = self._core()
+        # The owner's answer counts, and not the uptime: a laptop that has been on for weeks still travels.
+        if not core.contribution.is_usually_on:
+            return {}
+        return {
+            service.id: core.display_name(service)
+            for service in core.catalog.services()
+            if may_forward_own_clients(core.membership, service, core.identity.node) and _has_pages(service)
         }
 
     def list_lan_names(self, *, only_valid: bool) -> list[str]:
@@ -291,7 +302,7 @@ class NodeAccessTokens:
         }
 
     def _describe_hosted(self, service: Service) -> HostedService:
-        return HostedService(service.id, self._core().display_name(service), service.specification.public)
+        return HostedService(service.id, self._core().display_name(service), service.specification.is_public)
 
     def build_https_links(self, password: str) -> list[AccessLink]:
         """Return how a device uses a token over HTTPS: at each domain that has one of its services.

@@ -1,0 +1,116 @@
+"""The routes for apps with their own login: the setting, and the addresses for their clients."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from colla.api.services import OwnLoginInfo, OwnLoginRequest
+from colla.core.services.requests import ModifyService, SetOwnLogin
+from colla.model.contribution import LAN_ADDRESS
+from colla.model.findings import Finding, warn_about_service
+from colla.model.lan import derive_app_lan_url
+from colla.model.service import Service
+from colla.model.text import ELSEWHERE
+from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
+from colla.node.ingress.lan_offers import LanOfferState
+from colla.node.ingress.token_lookup import list_service_hosts
+from colla.project.recommended_apps import read_recommendations
+
+OBSTACLES: Final[dict[LanOfferState, str]] = {
+    "not_ready": "has not received the setting yet",
+    "outside_audience": "belongs to someone who may not use the app",
+    "often_off": "is not usually on",
+    "no_lan": "does not listen on a home network",
+    "port_taken": "cannot open the app's port",
+    "no_name": "cannot answer for the name, because multicast DNS is off or blocked",
+    "no_answer": "did not respond",
+}
+
+routes = RouteTable()
+
+
+@routes.get("services/{name}/own-login", "not_found", dashboard="write")
+async def _get_own_login(call: ApiCall[None]) -> OwnLoginInfo:
+    """Get the addresses for the clients of an app with its own login, and what they still lack."""
+    return await _describe_own_login(call, call.resolve_service())
+
+
+@routes.post(
+    "services/{name}/own-login",
+    *("bad_option", "not_found", "not_owner", "no_effect", *WRITE_ERRORS),
+    dashboard="write",
+)
+async def _set_own_login(call: ApiCall[OwnLoginRequest]) -> OwnLoginInfo:
+    """Say whether an app has its own login, and whether its set-up is done."""
+    await call.submit(SetOwnLogin(call.resolve_service().id, call.body.own_login))
+    return await _describe_own_login(call, call.resolve_service())
+
+
+async def _describe_own_login(call: ApiContext, service: Service) -> OwnLoginInfo:
+    core = call.core
+    specification = service.specification
+    name = core.display_name(service)
+    if specification.own_login == "no":
+        return OwnLoginInfo(name, "no")
+    text = (
+        f"At its address in the home network, passwords for {name} travel unencrypted. A device on any "
+        "Wi-Fi that a client joins can answer for that address, and ask the client for its password."
+    )
+    findings = [warn_about_service(name, "password_unencrypted", text)]
+    gateways: tuple[str, ...] = ()
+    if specification.own_login == "ready":
+        offers = await call.node.lan_offers.fetch(service.id)
+        states = [(core.node_name(node), state) for node, state in offers.items()]
+        gateways = tuple(node for node, state in states if state == "offered")
+        if not gateways:
+            findings.append(_warn_about_gateways(name, states))
+    hosts = list_service_hosts(core, service) if specification.public else []
+    urls = tuple(f"https://{host}" for host in hosts if core.domains.find(host))
+    needs = read_recommendations().get(service.origins.app.name) if service.origins.app else None
+    if needs and needs.https == "required":
+        text = f"The clients of {name} need HTTPS, so they do not work with its address in the home network."
+        hint = "" if urls else "Give it a name in a domain, and install it again with --public."
+        findings.append(warn_about_service(name, "clients_need_https", text, hint=hint))
+    return OwnLoginInfo(
+        name,
+        specification.own_login,
+        lan_url=derive_app_lan_url(service.id),
+        lan_gateways=gateways,
+        https_urls=urls,
+        clients=needs.clients if needs else "",
+        findings=tuple(findings),
+    )
+
+
+def _warn_about_gateways(name: str, states: list[tuple[str, LanOfferState]]) -> Finding:
+    reasons = "; ".join(f"{node} {OBSTACLES[state]}" for node, state in states)
+    text = f"No computer offers {name} in a home network: {reasons or 'none that is online is a gateway'}."
+    hint = (
+        f"To add a gateway, run `colla node contribute --gateway {LAN_ADDRESS}:8642`{ELSEWHERE}on a computer "
+        "that is usually on, and whose owner may use the app."
+    )
+    return warn_about_service(name, "no_lan_gateway", text, hint=hint)
+
+
+async def return_to_setup(call: ApiContext, service: Service) -> tuple[Finding, ...]:
+    """Close a `ready` app to strangers before it gets data that may not be set up, and return a warning.
+
+    This raises the version, so a node that waits for that version cannot serve the data as `ready`.
+    """
+    latest = (call.core.catalog.service(service.id) or service).specification
+    if latest.own_login != "ready":
+        return ()
+    await call.submit(ModifyService(service.id, replace(latest, own_login="setup")))
+    return (warn_about_setup(call.core.display_name(service)),)
+
+
+def warn_about_setup(name: str) -> Finding:
+    """Return the warning that the app `name` has returned to `setup`."""
+    text = (
+        f"{name} is closed to clients without a token and to the public, because it may not be set up with "
+        "this data, and its first visitor could then become its administrator."
+    )
+    hint = f"Check that it asks for your password, then run `colla service set {name} --own-login ready`."
+    return warn_about_service(name, "setup_unconfirmed", text, hint=hint)
