@@ -24,7 +24,15 @@ from colla.api.volumes import DirectoryImportProgress, InitialImportSource
 from colla.files.source_files import walk
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, warn_about_service
-from colla.model.service import CONTAINER_ID_MAX, IMPORTS_MAX, VOLUMES, Specification, VolumeSpec
+from colla.model.service import (
+    CONTAINER_ID_MAX,
+    IMPORTS_MAX,
+    VOLUMES,
+    ContainerSpec,
+    Specification,
+    VolumeSpec,
+)
+from colla.model.volume_layout import VolumeLayout
 from colla.platforms import IS_LINUX, get_user_id
 from colla.project.compose.bind_directories import has_entries, is_source_code
 from colla.project.compose.containers import ImageSource
@@ -265,7 +273,10 @@ def prepare_import(
             hint = f"Deploy from the computer that has it, or start without it: {_format_option(data)}"
             raise CollaError("data_missing", text, hint)
         if not _is_new(data, deployed) and not in_node:
-            found.warnings.extend(_warn_about_changes(data, before.imports.get(data.target, 0)))
+            found.warnings.extend(_warn_about_changes(plan, data, before.imports.get(data.target, 0)))
+        if plan.specification.containers and data.path and not data.container:
+            command = _format_import(plan, data, "DIRECTORY" if in_node else str(data.path))
+            found.notes.append(f"Deploying again does not copy new files of {data.name}. Run `{command}`.")
     with open_staging_directory("colla-data-") as temporary:
         for number, data in enumerate(found.present):
             report(f"reading {data.name}")
@@ -337,7 +348,13 @@ def _check_build_context(plan: DeployPlan, deployed: Specification | None) -> li
     ]
 
 
-def _warn_about_changes(data: LocalData, imported_ms: int) -> Iterator[str]:
+def _format_import(plan: DeployPlan, data: LocalData, directory: str) -> str:
+    """Return the command that adds the files of a local directory to the place of `data` in the volume."""
+    target = VolumeLayout(plan.specification).to_program_path(data.target) or "PATH"
+    return shlex.join(["colla", "volume", "import", plan.specification.name, directory, "--to", target])
+
+
+def _warn_about_changes(plan: DeployPlan, data: LocalData, imported_ms: int) -> Iterator[str]:
     if data.path is None or data.needs_grant or not data.path.exists():
         return
     below = [entry.location for entry in walk(data.path, skip_unreadable=True) if entry.kind != "directory"]
@@ -351,11 +368,12 @@ def _warn_about_changes(data: LocalData, imported_ms: int) -> Iterator[str]:
     ]:
         names = format_names(os.path.normpath(data.name / file.relative_to(data.path)) for file in newer)
         code = ""
-        if data.container:
+        if plan.specification.containers:
             code = f', or let each deployment replace them with `x-colla: {{code: ["{data.name}"]}}`'
+        how = f" or with `{_format_import(plan, data, str(data.path))}`" if data.path.is_dir() else ""
         yield (
-            f"The local state of {names} is not applied, because {data.name} is in a volume that already "
-            f"exists. Change the files in the app or with `colla volume import`{code}."
+            f"The local state of {names} is not applied by a deploy, because {data.name} is in a volume that "
+            f"already exists. Change the files in the app{how}{code}."
         )
 
 
@@ -375,10 +393,7 @@ def _prepare_source(
     is_mine = {uid for uid, _ in owners} == {get_user_id()} and (len(owners) == 1 or not is_mapped)
     # Files that only the user has written have no owner in the container yet, so they go to its user.
     if is_readable and (is_mine or not IS_LINUX):
-        container = next(
-            (candidate for candidate in plan.specification.containers if candidate.name == data.container),
-            None,
-        )
+        container = _find_container(plan.specification, data)
         owner = read_user_ids(staged.directory / container.image_dir, container.user) if container else (0, 0)
         # Under a rootful engine, a container that starts as root may run its program with the user's ID.
         if IS_LINUX and not (owner[0] or is_mapped or found.is_rootless or in_node):
@@ -409,6 +424,15 @@ def _prepare_source(
         f"has room for a copy, or start without the data: {_format_option(data)}"
     )
     raise CollaError("unreadable", text, hint)
+
+
+def _find_container(specification: Specification, data: LocalData) -> ContainerSpec | None:
+    """Return the container that writes `data`, or else the first that reads it."""
+    for container in specification.containers:
+        is_reader = any(data.target == f"{VOLUMES}/{mount.source}" for mount in container.mounts)
+        if container.name == data.container or (is_reader and not data.container):
+            return container
+    return None
 
 
 def _scan_owners(directory: Path) -> tuple[set[tuple[int, int]], bool]:

@@ -70,7 +70,7 @@ class LocalData(msgspec.Struct, frozen=True):
         target: Its path in the volume.
         path: The directory or SQLite database, which need not exist. None for a volume of an engine.
         volume: The name of that volume in the engine.
-        container: A container of the pod that mounts it.
+        container: A container of the pod that can write it.
         needs_grant: Whether it is outside the project.
     """
 

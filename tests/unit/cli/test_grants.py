@@ -105,7 +105,7 @@ def test_compose_project_cannot_publish_a_linked_directory(
     colla: RunColla, group: Any, tmp_path: Path
 ) -> None:
     text = "services: {web: {image: a, volumes: ['./theme:/www:ro']}}\nx-colla: {public: true}"
-    write(tmp_path, {"home/keys/a": "key", "blog/compose.yaml": text, "blog/theme": "->../home/keys"})
+    write(tmp_path, {"home/keys/a.json": "key", "blog/compose.yaml": text, "blog/theme": "->../home/keys"})
     words = ("deploy", tmp_path / "blog", "--no-wait")
     flags = read_flags(colla(*words))
     assert flags[1::2] == [f"read:{tmp_path}/home/keys", "public"] and not group.bodies("POST objects")

@@ -54,6 +54,9 @@ class RecordingDestination:
         volume = plan.specification.volume
         earlier = self.deployed.volume if self.deployed else None
         volume = volume or earlier
+        if volume is None:
+            self.deployed = plan.specification
+            return plan
         imports = dict.fromkeys([*(earlier.imports if earlier else ()), *volume.imports], 2**42)
         self.deployed = replace(plan.specification, volume=replace(volume, imports=imports))
         return plan
@@ -246,6 +249,119 @@ async def test_a_program_keeps_the_data_directory_that_it_ships(group: Recording
     for no_copy in (("data",), ()):
         assert not await group.deploy({}, volume_paths=("/data",), no_copy=no_copy)
         assert b"Peru" in group.uploaded and "./data is uploaded with the program" in group.remarks
+
+
+SONG = f"ID3\0{PRIVATE}"
+
+
+def list_mounts(group: RecordingDestination) -> dict[str, tuple[str, bool]]:
+    return {mount.target: (mount.kind, mount.read_only) for mount in group.deployed.containers[0].mounts}
+
+
+@pytest.mark.parametrize(
+    ("mount", "files"),
+    [
+        ("./music:/music", {"a/1.mp3": SONG}),
+        ("./music:/srv", {".gitkeep": ""}),
+        ("./a:/srv", {"1.flac": SONG, "index.html": "", "tag.py": ""}),
+        ("./a:/srv", {"film.ts": SONG}),
+        ("./a:/srv", {"1.JPG": SONG, "2.JPG": SONG, "1.json": "", "2.json": "", "rename.sh": ""}),
+        ("./a:/srv", {"diary.md": PRIVATE}),
+        ("./a:/srv", {"app.py": "", "uploads/tax.pdf": PRIVATE}),
+        ("./a:/srv", {"rows.json": PRIVATE * (4 << 20)}),
+        ("./a:/photos", {"index.html": "", "1.jpg": SONG}),
+        ("./conf:/etc/app", {"app.ini": "", "app.db": SONG}),
+        ("./backups:/srv", {"all.sql": PRIVATE}),
+    ],
+)
+async def test_read_only_data_moves_in_and_stays_read_only(
+    group: RecordingDestination, mount: str, files: dict[str, str]
+) -> None:
+    source, target = mount.split(":")
+    files = {f"{source}/{name}": text for name, text in files.items()}
+    sources = await group.deploy(compose(f"{mount}:ro", keys="image: web, user: web") | files)
+    assert sources[source].owner == (33, 34)
+    assert list_mounts(group) == {target: ("volume", True)}
+    assert f"`colla volume import shop {group.project / source} --to {target}`" in group.remarks
+
+
+@pytest.mark.parametrize(
+    ("mount", "names"),
+    [
+        ("./html:/usr/share/nginx/html", "index.html robots.txt photos/1.jpg photos/2.jpg cv.pdf a.woff2"),
+        ("./conf:/etc/nginx", "nginx.conf mime.types fastcgi_params sites-enabled/default"),
+        ("./data/nginx:/etc/nginx/conf.d", "site.conf"),
+        ("./dashboards:/var/lib/grafana/dashboards", "a.json"),
+        ("./src:/app", "app.py views.py static/logo.png words.txt"),
+        ("./init:/docker-entrypoint-initdb.d", "schema.sql"),
+    ],
+)
+async def test_read_only_code_follows_each_deploy(
+    group: RecordingDestination, mount: str, names: str
+) -> None:
+    for text in ("first edition", "second edition"):
+        files = {f"{mount.partition(':')[0]}/{name}": text for name in names.split()}
+        assert not await group.deploy(compose(f"{mount}:ro") | files)
+        assert group.uploaded.count(text.encode()) == len(files)
+
+
+async def test_music_in_a_website_is_private_and_visible_through_both_mounts(
+    group: RecordingDestination,
+) -> None:
+    files = {"html/index.html": "Peru", "html/a/1.mp3": SONG, "html/a/lists/1.json": PRIVATE}
+    mounts = compose("./html:/www:ro", "./html/a:/a:ro", "./html/a/lists:/lists:ro")
+    assert list(await group.deploy(mounts | files)) == ["./html/a"]
+    assert b"Peru" in group.uploaded
+    volumes = dict.fromkeys(("/a", "/lists", "/www/a"), ("volume", True))
+    assert list_mounts(group) == {"/www": ("content", True)} | volumes
+
+
+@pytest.mark.parametrize(("source", "grant"), [("../a", "read"), ("~/a", "copy"), ("{}/a", "copy")])
+async def test_music_outside_the_project_moves_in(
+    group: RecordingDestination, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, source: str, grant: str
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    source = source.format(tmp_path)
+    files = compose(f"{source}:/music:ro", ".:/data") | {"../a/1.mp3": SONG}
+    assert source in await group.deploy(files, grants=(f"{grant}:{tmp_path}/a",))
+    assert not await group.deploy({"../a/2.mp3": SONG}, grants=(f"{grant}:{tmp_path}/a",))
+    assert f"`colla volume import shop {tmp_path}/a --to /music`" in group.remarks
+
+
+async def test_songs_in_a_folder_that_was_empty_get_a_command(group: RecordingDestination) -> None:
+    await group.deploy(compose("./music:/music:ro"))
+    assert not await group.deploy({"music/1.mp3": SONG})
+    assert "music/1.mp3 is not applied" in group.remarks
+    assert f"with `colla volume import shop {group.project}/music --to /music`" in group.remarks
+
+
+async def test_a_single_file_of_data_is_not_uploaded_unasked(group: RecordingDestination) -> None:
+    with pytest.raises(CollaError, match=r"read:\./film\.mkv.*every member"):
+        await group.deploy(compose("./film.mkv:/film.mkv:ro") | {"film.mkv": "\0Peru"})
+    await group.deploy({}, grants=("read:./film.mkv",))
+    assert b"Peru" in group.uploaded
+
+
+@pytest.mark.parametrize(
+    "copied", [". /app", "a/ /app", '["x", "./a/music", "/app"]', "x \\\n a/*/*.mp3 /app"]
+)
+async def test_a_build_must_not_copy_music_unasked(group: RecordingDestination, copied: str) -> None:
+    files = {"Dockerfile": f"FROM scratch\nCOPY {copied}\n", "a/music/1.mp3": SONG}
+    with pytest.raises(CollaError, match=r"add a/music to \.dockerignore"):
+        await group.deploy(compose("./a/music:/music:ro", keys="build: .") | files)
+    assert await group.deploy({"Dockerfile": "FROM scratch\nCOPY a/src .\nCOPY --from=x . .\n"})
+
+
+async def test_music_that_the_dashboard_uploads_moves_in(group: RecordingDestination) -> None:
+    await group.deploy(compose("./music:/music:ro"))
+    group.deployed = None
+    (group.project / "music").mkdir()
+    (group.project / "music/1.mp3").write_text(SONG)
+    project = read_compose(group.project / "compose.yaml", ComposeInputs(confined_to=group.project))
+    staged = []
+    assert (await deploy_project(project, group, on_staged=staged.append, in_node=True)).import_sources
+    assert "looks like data" in " ".join(project.notes)
+    assert "`colla volume import shop DIRECTORY --to /music`" in " ".join(staged[0].notes)
 
 
 async def test_a_read_only_part_of_a_data_directory_is_not_uploaded(group: RecordingDestination) -> None:

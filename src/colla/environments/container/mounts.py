@@ -22,11 +22,11 @@ from colla.environments.container.plan import (
     SINGLE_CONTAINER_NAME,
     list_persistent_paths,
     resolve_in_artifact,
-    volume_name,
 )
 from colla.environments.protocol import EnvironmentCallError, ReplicaSpec
 from colla.environments.runtime import FILE_BYTES_MIN, check_artifact, measure_disk_usage
 from colla.model.service import VOLUMES, ContainerMount, ContainerSpec, substitute_secrets
+from colla.model.volume_layout import volume_name
 
 WRITTEN_BYTES_MAX: Final = 4 << 30
 """How much a replica's containers may write in total outside their volumes."""

@@ -8,10 +8,8 @@ from __future__ import annotations
 
 import errno
 import graphlib
-import hashlib
 import ipaddress
 import os
-import re
 import resource
 import signal
 from pathlib import Path
@@ -41,6 +39,7 @@ from colla.model.service import (
 )
 from colla.model.service_ports import SINGLE_CONTAINER_NAME as SINGLE_CONTAINER_NAME
 from colla.model.service_ports import list_extra_ports
+from colla.model.volume_layout import volume_name
 from colla.platforms.process_identity import ProcessIdentity
 
 """The name of the container in a pod that consists of a single image."""
@@ -285,15 +284,6 @@ def list_persistent_paths(spec: ReplicaSpec) -> list[str]:
         if volume
         else []
     )
-
-
-def volume_name(program: str, target: str) -> str:
-    """Return a name for the anonymous volume at the path `target` in the container named `program`.
-
-    The name depends only on these two values, so the data is found again on another node or after an update.
-    """
-    words = re.sub(r"[^\w.-]+", "-", program + target, flags=re.ASCII)[:100]
-    return f"{words}-{hashlib.sha256((program + target).encode()).hexdigest()[:8]}"
 
 
 def _apply_image_and_secrets(

@@ -1,18 +1,19 @@
-"""Inspects a directory that a Compose file mounts, to decide whether it is source code.
+"""Inspects a directory that a Compose file mounts, to decide whether it holds code or data.
 
-A Compose file does not say whether a writable mount holds code or data. Treating code as data only delays an
-update, and the user is warned about that. Treating data as code loses it. So every doubt means data.
+A Compose file does not say which it is. Treating code as data only delays an update, and the user is warned
+about that. Treating data as code lets every member read it, and loses writes. So every doubt means data.
 """
 
 from __future__ import annotations
 
 import itertools
 import re
-from collections.abc import Sequence
-from pathlib import Path
-from typing import Final
+from collections.abc import Collection, Sequence
+from pathlib import Path, PurePosixPath
+from typing import Final, Literal
 
-from colla.files.source_files import walk
+from colla.files.source_files import read_head, walk
+from colla.model.errors import CollaError
 from colla.model.manifest import is_excluded
 
 SCANNED_ENTRIES_MAX: Final = 5000
@@ -32,6 +33,25 @@ _PROJECT_FILE_NAME: Final = re.compile(
     r"|(docker-)?compose[\w.-]*\.ya?ml|\.(env(\.example)?|dockerignore|editorconfig|gitattributes|gitignore)"
 )
 """Matches the files that accompany source code and that no running program writes."""
+CONTENT_FILE_BYTES_MAX: Final = 16 << 20
+"""A larger file is data, unless it is a compiled program."""
+_LIBRARY_NAME: Final = re.compile(
+    r"(?i)(?<![a-z])(music|songs|(audio|e)?books|podcasts|comics|photos|pictures|videos|movies|media|"
+    r"documents|notes|mail|uploads|downloads|backups?|dumps?|exports?)(?![a-z])"
+)
+_CONFIGURATION_PATH: Final = re.compile(r"(?i)(?<![a-z])(etc|conf|configs?|templates|initdb)(?![a-z])")
+_CONFIGURATION_FILE_NAME: Final = re.compile(
+    r".*\.(ya?ml|json|toml|ini|conf|config|cnf|cfg|xml|env|properties|template|tmpl|tpl|j2|hcl|vcl|rules|pem"
+    r"|crt|key|pub|map|htm)|Caddyfile|\.(gitkeep|keep|htaccess|htpasswd)"
+)
+_COMPILED_FILE_NAME: Final = re.compile(r".*\.(jar|war|class|dll|wasm|pyc|mo|ico|woff2?|[ot]tf|eot)")
+_ASSET_FILE_NAME: Final = re.compile(
+    r"(?i).*\.(png|jpe?g|gif|webp|avif|pdf|inv|(html|css|js|svg|xml)\.(gz|br))"
+)
+_INDEX_PAGES: Final = ("index.html", "index.htm", "index.php")
+
+FileKind = Literal["code", "configuration", "text", "asset", "data"]
+"""What a file plainly is. Other `text`, and an `asset` such as a picture, may belong to code or be data."""
 
 
 def has_entries(directory: Path) -> bool:
@@ -80,3 +100,62 @@ def is_source_code(directory: Path, mounted_as: Sequence[str]) -> bool:
             if entry.is_dir()
         )
     )
+
+
+def classify_file(path: Path) -> FileKind:
+    """Return the kind of a regular file, from its name, size and first bytes. Raises `CollaError`."""
+    head = read_head(path, 4096)
+    if head.startswith(b"\x7fELF") or _COMPILED_FILE_NAME.fullmatch(path.name):
+        return "code"
+    if path.lstat().st_size > CONTENT_FILE_BYTES_MAX:
+        return "data"
+    if _ASSET_FILE_NAME.fullmatch(path.name):
+        return "asset"
+    if b"\0" in head:
+        return "data"
+    if head.startswith(b"#!") or path.suffix == ".css" or _CODE_FILE_NAME.fullmatch(path.name):
+        return "code"
+    if _CONFIGURATION_FILE_NAME.fullmatch(path.name) or _PROJECT_FILE_NAME.fullmatch(path.name):
+        return "configuration"
+    return "text"
+
+
+def find_data(directory: Path, mounted_as: Sequence[str], inner: Collection[str]) -> Path | None:
+    """Return what shows that a read-only directory holds data, or None for code, configuration or a website.
+
+    Args:
+        mounted_as: The path of the directory in the Compose file, followed by those in the containers.
+        inner: The relative paths below it that are mounted too, and are classified by themselves.
+
+    Returns:
+        A file in the directory, or the directory itself if it is named like data or cannot be read.
+    """
+    names = [PurePosixPath(path).name for path in mounted_as]
+    if names[0] == "data" or any(map(_LIBRARY_NAME.fullmatch, names)):
+        return directory
+
+    def is_skipped(path: str) -> bool:
+        return is_excluded(path) or path in inner or path.split("/")[-1] in ("node_modules", ".ssh")
+
+    kinds: dict[str, FileKind] = {}
+    try:
+        for entry in walk(directory, is_skipped):
+            if entry.kind == "file":
+                kinds[entry.path] = classify_file(entry.location)
+                if kinds[entry.path] == "data":
+                    return entry.location
+    except CollaError:
+        return directory
+    is_configuration = any(map(_CONFIGURATION_PATH.search, mounted_as))
+    doubtful = [
+        path for path, kind in kinds.items() if kind == "asset" or (kind == "text" and not is_configuration)
+    ]
+    if any(page in kinds for page in _INDEX_PAGES) and not _LIBRARY_NAME.search(names[0]):
+        return None
+    # Pictures often have a JSON or XML file each, so those count only where configuration is expected.
+    plain = [kind for kind in kinds.values() if kind == "code" or (is_configuration and kind != "asset")]
+    if len(doubtful) <= len(plain):
+        doubtful = [
+            path for path in doubtful if _LIBRARY_NAME.search(f"{names[0]}/{PurePosixPath(path).parent}")
+        ]
+    return directory / doubtful[0] if doubtful else None

@@ -5,6 +5,7 @@ uploaded as content that each deployment replaces, or listed as the local data o
 
 Invariants:
 - A writable directory is persistent unless it is plainly source code or `x-colla.code` lists it.
+- So is a read-only directory, unless it is plainly code, configuration or a website.
 - A directory that was persistent stays persistent unless `x-colla.code` lists it.
 - No absolute host path is read, except for the time zone. Copying one into the volume needs a grant.
 - Files that look private are uploaded as secrets or not at all.
@@ -23,7 +24,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from colla.model.service import SECRET_PLACEHOLDER, VOLUMES, ContainerMount
-from colla.project.compose.bind_directories import has_entries, is_source_code
+from colla.project.compose.bind_directories import classify_file, find_data, has_entries, is_source_code
 from colla.project.compose.context import (
     ComposeContext,
     ComposeValueError,
@@ -38,6 +39,7 @@ from colla.project.compose.context import (
     parse_size_bytes,
 )
 from colla.project.compose.variables import ComposeVariables
+from colla.project.grants import GrantRequest
 from colla.project.volumes import LocalData
 
 PRIVATE_FILE: Final = re.compile(r"\.env|.*\.(env|key)|.*key\.pem|id_(rsa|ed25519|ecdsa)|\.htpasswd")
@@ -95,9 +97,15 @@ class ComposeMounts:
         self._writable_targets: dict[str, list[str]] = {
             _normalize_source(bind["source"]): [] for bind in binds if bind["source"]
         }
+        self._read_only_targets: dict[str, list[str]] = {source: [] for source in self._writable_targets}
         for bind in binds:
-            if bind["source"] and not parse_bool(bind.get("read_only")):
-                self._writable_targets[_normalize_source(bind["source"])].append(as_text(bind.get("target")))
+            targets = self._read_only_targets if parse_bool(bind.get("read_only")) else self._writable_targets
+            if bind["source"]:
+                targets[_normalize_source(bind["source"])].append(as_text(bind.get("target")))
+        self._found_data: dict[str, Path | None] = {}
+        """The result of `find_data` for each read-only directory that was inspected."""
+        self._inner_mounts: dict[str, list[ContainerMount]] = {}
+        """The data directories in each uploaded directory, with relative targets."""
         programs = inputs.previous.containers if inputs.previous else ()
         self._previous_volumes = {
             mount.source.partition("/")[0] for program in programs for mount in program.mounts
@@ -160,7 +168,12 @@ class ComposeMounts:
             for entry in service.get(key, ()):
                 with self._compose_context.collect_errors(f"{name}.{key}"):
                     found += read(name, entry)
-        mounts = tuple({mount.target: mount for mount in found}.values())
+        by_target = {mount.target: mount for mount in found}
+        for outer in list(by_target.values()):
+            for inner in self._inner_mounts.get(outer.source, ()):
+                target = f"{outer.target}/{inner.target}"
+                by_target.setdefault(target, replace(inner, target=target, read_only=outer.read_only))
+        mounts = tuple(by_target.values())
         self._volume_targets.update(mount.target for mount in mounts if mount.kind == "volume")
         for whole in (
             mount.source.partition("/")[0]
@@ -268,6 +281,7 @@ class ComposeMounts:
         elif (path := compose_context.resolve_path(source)).is_file():
             if mount.read_only:
                 compose_context.add_note(source, "read-only code, which each deployment replaces")
+            self._request_upload(source, path, mount)
             if self._is_inside_data(PurePosixPath(source).parents[:-1]) and not PRIVATE_FILE.fullmatch(
                 path.name
             ):
@@ -291,7 +305,7 @@ class ComposeMounts:
         A directory inside a persistent one shares its volume, unless it had its own before.
         """
         path = PurePosixPath(source)
-        around = [str(ancestor) for ancestor in (path, *path.parents)]
+        around = [str(ancestor) for ancestor in (path, *_list_parents(source))]
         before = [ancestor for ancestor in around if _make_volume_name(ancestor) in self._previous_volumes]
         outer = [
             ancestor
@@ -316,31 +330,72 @@ class ComposeMounts:
             _make_volume_name(str(ancestor)) in self._required_volumes for ancestor in (path, *path.parents)
         ):
             return True
-        if self._is_inside_data(path.parents):
+        if self._is_inside_data(_list_parents(source)):
             return True
         directory = self._compose_context.resolve_path(source)
         written = self._writable_targets[source]
         if not has_entries(directory):
             return True
-        return bool(written) and not is_source_code(directory, (source, *written))
+        if written:
+            return not is_source_code(directory, (source, *written))
+        if source not in self._found_data:
+            mounted_as = (source, *self._read_only_targets[source])
+            self._found_data[source] = find_data(directory, mounted_as, self._list_inner_sources(source))
+        return self._found_data[source] is not None
+
+    def _list_inner_sources(self, source: str) -> dict[str, str]:
+        """Return the bind-mounted paths below the directory `source`, by their relative paths."""
+        return {
+            str(PurePosixPath(inner).relative_to(source)): inner
+            for inner in self._writable_targets
+            if PurePosixPath(source) in _list_parents(inner)
+        }
+
+    def _request_upload(self, source: str, path: Path, mount: ContainerMount) -> None:
+        """Require a grant for a single file that looks like data, because only directories can be volumes."""
+        is_refused = _DATA_FILE_NAME.fullmatch(path.name) and not mount.read_only
+        if is_refused or source in self._code_paths or PRIVATE_FILE.fullmatch(path.name):
+            return
+        if classify_file(path) == "data":
+            text = (
+                f"upload {source}, so that every member can read it (to keep it in the volume, put it into a "
+                "directory and mount that)"
+            )
+            self._compose_context.require_grants([GrantRequest(f"read:./{source}", text)])
 
     def _is_inside_data(self, parents: Iterable[PurePosixPath]) -> bool:
         return any(
-            self._writable_targets.get(str(parent)) and self._holds_data(str(parent)) for parent in parents
+            str(parent) in self._writable_targets and self._holds_data(str(parent)) for parent in parents
         )
 
     def _mount_directory(self, mount: ContainerMount, source: str, path: Path) -> ContainerMount:
         if self._holds_data(source):
-            self._compose_context.add_note(source, "a volume, which later deployments do not overwrite")
+            how = "a volume, which later deployments do not overwrite"
+            if found := self._found_data.get(source):
+                what = "it" if found == path else found.relative_to(path).as_posix()
+                how += f", because {what} looks like data (if it is code, list it in `x-colla.code`)"
+            self._compose_context.add_note(source, how)
             return self._make_volume_mount(mount, source)
-        how = "read-only code, which each deployment replaces"
+        how = (
+            "read-only code, which each deployment replaces and every member can read (if it is data, pass "
+            "it to --volume)"
+        )
         if self._writable_targets[source]:
             how = (
                 "code, which each deployment replaces; the program's writes there are lost unless you pass "
                 "it to --volume"
             )
         self._compose_context.add_note(source, how)
-        return self._mount_content(mount, path)
+        content = self._mount_content(mount, path)
+        # The upload leaves these out, but under Compose the container would see them.
+        self._inner_mounts[content.source] = [
+            self._make_volume_mount(ContainerMount("volume", relative, no_copy=True), inner)
+            for relative, inner in self._list_inner_sources(source).items()
+            if (path / relative).is_dir()
+            and self._holds_data(inner)
+            and not self._is_inside_data(_list_parents(inner))
+        ]
+        return content
 
     def _mount_file(self, mount: ContainerMount, path: Path) -> ContainerMount:
         shown = self._compose_context.display_path(path)
@@ -452,6 +507,12 @@ def _to_variable_name(name: str) -> str:
 
 def _normalize_source(source: str) -> str:
     return re.sub("^/+", "/", posixpath.normpath(source))
+
+
+def _list_parents(source: str) -> list[PurePosixPath]:
+    """Return the directories that contain a bind mount's source. `.` contains neither `../a` nor `~/a`."""
+    path = PurePosixPath(source)
+    return [parent for parent in path.parents if path.relative_to(parent).parts[0] not in ("..", "~")]
 
 
 def _make_volume_name(source: str) -> str:

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from fnmatch import fnmatch
 from functools import partial
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Final
 
 import msgspec
@@ -116,11 +116,6 @@ START_PERIOD_S: Final = 600.0
 SPECIFICATION_BYTES_MAX: Final = 44 * 1024
 """The largest specification that fits in one record together with its signed metadata."""
 DEFAULT_INPUTS: Final = ComposeInputs()
-_COPY_ALL: Final = re.compile(
-    r"""(?im)^[ \t]{0,16}(COPY|ADD)(?![^\n]{0,200}--from=)[^\n]{0,200}"""
-    r"""[ \t"](\./?|\./\*|\*)[ \t"]{1,16}[^ \t"\r\n]"""
-)
-"""Matches a Dockerfile's instruction that copies the whole build context."""
 
 
 class ComposeProject(msgspec.Struct, frozen=True):
@@ -645,8 +640,18 @@ class _ProjectReader:
                 )
 
 
+def _list_copied(dockerfile: str) -> list[PurePosixPath]:
+    """Return the patterns of what a Dockerfile copies from its build context."""
+    copied = []
+    for line in re.sub(r"\\\r?\n", " ", dockerfile).splitlines():
+        words = [quoted or bare for quoted, bare in re.findall(r'"([^"]{1,999})"|([^\s",\[\]]+)', line)]
+        if words and words[0].upper() in ("COPY", "ADD") and "--from=" not in line:
+            copied += [PurePosixPath(word.lstrip("/")) for word in words[1:-1]]
+    return copied
+
+
 def request_data_in_image(image: ImageSource, data: Sequence[LocalData]) -> Iterator[GrantRequest]:
-    """Yield a request for each data directory that a `COPY . …` would put into an image."""
+    """Yield a request for each data directory that a `COPY` or an `ADD` would put into an image."""
     if image.context is None or image.repository is not None:
         return
 
@@ -657,15 +662,15 @@ def request_data_in_image(image: ImageSource, data: Sequence[LocalData]) -> Iter
     context = image.context
     recipe = image.dockerfile
     names = [recipe] if isinstance(recipe, Path) else DOCKERFILE_NAMES[::-1]
-    if not _COPY_ALL.search(recipe if isinstance(recipe, str) else read(*(context / name for name in names))):
-        return
+    copied = _list_copied(recipe if isinstance(recipe, str) else read(*(context / name for name in names)))
     lines = read(context / ".containerignore", context / ".dockerignore").splitlines()
     ignored = [line.strip().removeprefix("**/").removeprefix("./").strip("/") for line in lines]
     ignored = [pattern.removesuffix("/**").removesuffix("/*") for pattern in ignored]
     for local_data in data:
         if local_data.path and context in local_data.path.parents and has_entries(local_data.path):
             inner = local_data.path.relative_to(context)
-            if not any(
+            is_copied = any(all(map(fnmatch, inner.parts, source.parts)) for source in copied)
+            if is_copied and not any(
                 fnmatch(part.as_posix(), rule) for part in (inner, *inner.parents[:-1]) for rule in ignored
             ):
                 text = (
