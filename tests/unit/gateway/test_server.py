@@ -67,6 +67,9 @@ async def test_hop_by_hop_and_forged_headers_are_stripped(access, group):
         "X-Forwarded-For": "1.2.3.4",
         "X-Forwarded-Proto": "https",
         "X-Real-IP": "1.2.3.4",
+        "X-Client-IP": "1.2.3.4",
+        "True-Client-IP": "1.2.3.4",
+        "CF-Connecting-IP": "1.2.3.4",
         "Forwarded": "for=1.2.3.4",
         "Connection": "keep-alive, X-Private",
         "X-Private": "between us",
@@ -81,6 +84,7 @@ async def test_hop_by_hop_and_forged_headers_are_stripped(access, group):
     assert values(seen, "x-forwarded-for") == ["127.0.0.1"]
     assert values(seen, "x-forwarded-proto") == ["http"]
     assert values(seen, "x-forwarded-host") == values(seen, "host") == [f"blog.localhost:{access.port}"]
+    assert [name for name, value in seen["headers"] if "1.2.3.4" in value] == []
     assert values(seen, "x-kept") == ["yes"]
     names = {name for name, _ in seen["headers"]}
     assert names.isdisjoint(

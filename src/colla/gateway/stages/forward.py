@@ -54,7 +54,20 @@ _GATEWAY_COOKIES = (
     "__Host-colla-",
     "__Secure-colla-",
 )
-_DROPPED_HEADERS = HOP_BY_HOP | frozenset(("host", "expect", "content-length", "forwarded", "x-real-ip"))
+_CLIENT_ADDRESS_HEADERS = frozenset(
+    (
+        "forwarded",
+        "x-real-ip",
+        "x-client-ip",
+        "client-ip",
+        "true-client-ip",
+        "cf-connecting-ip",
+        "fastly-client-ip",
+        "x-cluster-client-ip",
+    )
+)
+"""Some apps prefer these to `X-Forwarded-For`, so a visitor could evade their limits on password guesses."""
+_DROPPED_HEADERS = HOP_BY_HOP | _CLIENT_ADDRESS_HEADERS | frozenset(("host", "expect", "content-length"))
 
 _log = logging.getLogger(__name__)
 
