@@ -137,6 +137,7 @@ async def test_dashboard_shows_needs_and_the_log_of_a_failure(
                 await browser.wait_for_text("attic can run it")
                 await browser.button("Install").click()
                 await browser.tab.locator("pre", has_text="opening the vault").wait_for()
+                await browser.wait_for_text("password from `colla secret ls vaultwarden --show`")
                 await browser.check_accessibility("app-failed")
             await attic.run_colla("rm", "vaultwarden", "--purge", "--yes")
         finally:

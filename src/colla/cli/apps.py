@@ -35,7 +35,13 @@ from colla.cli.output import format_count, format_list, format_size, parse_pairs
 from colla.cli.secret import read_secret_values
 from colla.model.errors import CollaError, ErrorDetail
 from colla.model.service_settings import parse_unset
-from colla.project.recommended_apps import HOME_NETWORK_APPS, HOME_NETWORK_NOTE, AppNeeds
+from colla.project.recommended_apps import (
+    HOME_NETWORK_APPS,
+    HOME_NETWORK_NOTE,
+    VIDEO_SERVER_NOTE,
+    VIDEO_SERVERS,
+    AppNeeds,
+)
 
 if TYPE_CHECKING:
     from colla.api.services import ServiceInfo
@@ -176,7 +182,7 @@ def _show_app(context: CommandContext, app: str, source: str) -> None:
         ("generated secrets", format_list(found.generated)),
         *(("required setting", item.name) for item in found.variables if item.required),
         *(("--env", f"{item.name}={item.default}") for item in found.variables if not item.required),
-        ("usage", found.usage.partition("\n")[0]),
+        *(("usage", line) for line in found.list_first_steps(found.name)),
     ]
     context.out.print_pairs(line for line in lines if line[1])
 
@@ -244,12 +250,14 @@ async def install(
     is_update = await _confirm_replacement(context, name or found.name, yes)
     if found.unsupported and found.name in HOME_NETWORK_APPS:
         context.out.warn(HOME_NETWORK_NOTE)
+    if found.name in VIDEO_SERVERS:
+        context.out.warn(VIDEO_SERVER_NOTE)
     if not (is_update or found.unsupported):
         context.out.note(f"Tested: {_describe_test(found)}")
     if not (is_update or found.starter or found.unsupported):
         options = await _check_needs(context, found, options, may_ask=not yes, must_fit=wait)
     await _deploy_app(context, found, options, values, timeout if wait else None)
-    for line in found.usage.splitlines():
+    for line in found.list_first_steps(name or found.name):
         context.out.note(line)
     if not (is_update or context.out.json):
         async with context.open_client() as client:

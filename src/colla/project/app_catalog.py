@@ -46,7 +46,10 @@ from colla.project.limited_call import call_with_limits
 from colla.project.recommended_apps import (
     HOME_NETWORK_APPS,
     HOME_NETWORK_NOTE,
+    VIDEO_SERVER_NOTE,
+    VIDEO_SERVERS,
     AppNeeds,
+    correct_template,
     find_needs,
     read_recommendations,
 )
@@ -132,6 +135,10 @@ class CatalogApp(msgspec.Struct, frozen=True):
         """Return whether each word of `query` occurs in the name, description, category or tags."""
         text = " ".join((self.name, self.slogan, self.category, *self.tags)).lower()
         return all(word in text for word in query.lower().split())
+
+    def list_first_steps(self, service: str) -> list[str]:
+        """Return the paragraphs of `usage`, with the name of the installed service in place of `SERVICE`."""
+        return [service.join(re.split(r"\bSERVICE\b", line)) for line in self.usage.splitlines()]
 
     def describe_origin(self) -> AppOrigin:
         """Return what a service records about this app, apart from its images. This blocks briefly."""
@@ -295,6 +302,8 @@ def rank_apps(apps: Sequence[CatalogApp]) -> list[CatalogApp]:
             recommended.append(RecommendedApp(**asdict(known), needs=needs))
         elif app.unsupported and app.name in HOME_NETWORK_APPS:
             others.append(replace(app, unsupported=(HOME_NETWORK_NOTE, *app.unsupported)))
+        elif app.name in VIDEO_SERVERS:
+            others.append(replace(app, slogan=f"{VIDEO_SERVER_NOTE} {app.slogan}"))
         else:
             others.append(app)
     return sorted(recommended, key=lambda app: ranks[app.name]) + others
@@ -311,7 +320,7 @@ def _build_app(name: str, entry: _CatalogEntry, validate: bool) -> CatalogApp:
     icon = entry.logo if isinstance(entry.logo, str) and ICON_PATH.fullmatch(entry.logo) else ""
     app = replace(app, category=CATEGORY_SYNONYMS.get(category, category), icon=icon)
     try:
-        app = replace(app, compose=base64.b64decode(entry.compose).decode())
+        app = replace(app, compose=correct_template(name, base64.b64decode(entry.compose).decode()))
     except ValueError:
         return replace(app, unsupported=("its Compose file is not base64-encoded text",))
     if not validate:
@@ -378,6 +387,8 @@ def find_app(apps: Sequence[CatalogApp], name: str) -> CatalogApp:
     )
     if name in HOME_NETWORK_APPS:
         hint = HOME_NETWORK_NOTE
+    if name in VIDEO_SERVERS:
+        hint = f"{VIDEO_SERVER_NOTE} {hint}"
     raise CollaError("not_found", f"There is no app called {name} in the app catalogs.", hint)
 
 

@@ -21,6 +21,11 @@ HOME_NETWORK_NOTE: Final = (
     "moves between homes, and cannot reach their devices."
 )
 HOME_NETWORK_APPS: Final = ("home-assistant", "homeassistant", "pi-hole", "pihole", "esphome", "adguard-home")
+VIDEO_SERVER_NOTE: Final = (
+    "Streaming a library of terabytes with a GPU is not what colla is for: an app gets no GPU, and its files "
+    "are copied to several computers."
+)
+VIDEO_SERVERS: Final = ("jellyfin", "plex", "emby")
 
 
 class AppNeeds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -38,6 +43,8 @@ class AppNeeds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         own_login: Whether it has its own login, which its clients use because they cannot send colla's token.
         clients: Those clients, as words that follow "in".
         usage: As in `CatalogApp`, like `tested`.
+        corrections: Faulty pieces of its template's text, and their replacements. A correction has no effect
+            once the catalog has changed that piece.
         platforms: The only platforms that it supports, or none if it has no known restriction.
         logo_color: The background of its logo in the dashboard's `vendor/logos`, or "" if it has none there.
     """
@@ -57,6 +64,7 @@ class AppNeeds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     clients: str = ""
     usage: str = ""
     tested: str = ""
+    corrections: dict[str, str] = {}
     platforms: tuple[str, ...] = ()
     logo_color: str = ""
 
@@ -65,6 +73,14 @@ class AppNeeds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 def read_recommendations() -> Mapping[str, AppNeeds]:
     """Return the needs of the recommended apps by name, in the order in which they are listed."""
     return msgspec.toml.decode(Path(__file__).with_suffix(".toml").read_bytes(), type=dict[str, AppNeeds])
+
+
+def correct_template(name: str, compose: str) -> str:
+    """Return the Compose text of the app `name` without the faults that colla knows of."""
+    if needs := read_recommendations().get(name):
+        for faulty, correct in needs.corrections.items():
+            compose = compose.replace(faulty, correct)
+    return compose
 
 
 def find_needs(name: str, images: Sequence[str]) -> AppNeeds | None:

@@ -16,6 +16,8 @@ from colla.api.protocol import ApiError
 from colla.cli.output import CommandOutput
 from colla.model.errors import CollaError
 from colla.project import engine
+from colla.project.app_catalog import read_catalog, unpack_app
+from colla.project.compose.project import read_compose
 from colla.project.recommended_apps import read_recommendations
 
 ATTIC = AppNodeCheck("attic", True, True, "attic can run it.")
@@ -115,6 +117,37 @@ def test_each_app_says_what_was_run(colla: Any, catalog: Path) -> None:
     assert "tested\tNothing." in colla("app", "ls", "immich", "-v").stdout
     write_catalog(catalog, {"vaultwarden": "image: another"})
     assert "tested\tNothing." in colla("app", "ls", "vaultwarden", "-v", "--from", catalog).stdout
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("app", "line", "variables"),
+    [
+        ("vaultwarden", "DATABASE_URL=${VAULTWARDEN_DB_URL:-data/db.sqlite3}", {}),
+        ("vaultwarden", "DATABASE_URL=mysql://db", {"DATABASE_URL": "mysql://db"}),
+        ("vaultwarden", "SIGNUPS_ALLOWED=${SIGNUP_ALLOWED:-true}", {"SIGNUPS_ALLOWED": "false"}),
+        ("navidrome", "ND_SCANSCHEDULE=${ND_SCANSCHEDULE:-1h}", {"ND_SCANNER_SCHEDULE": "1h"}),
+    ],
+)
+def test_a_known_fault_of_a_template_is_corrected(
+    catalog: Path, app: str, line: str, variables: dict[str, str]
+) -> None:
+    image = read_recommendations()[app].image
+    text = f"services:\n  app:\n    image: {image}\n    environment:\n      - '{line}'\n      - TZ=UTC\n"
+    catalog.write_text(json.dumps({app: {"compose": base64.b64encode(text.encode()).decode()}}))
+    with unpack_app(read_catalog(str(catalog)).apps[0]) as (path, inputs):
+        (container,) = read_compose(path, inputs).plan.specification.containers
+    assert container.env == variables | {"TZ": "UTC"}
+
+
+@pytest.mark.extended
+def test_a_video_server_says_that_it_does_not_suit_colla(colla: Any, node: Any, catalog: Path) -> None:
+    node.respond("GET services", ())
+    node.respond("POST app-check", ApiError("no_capacity", "The test ends before the pull.", ""))
+    write_catalog(catalog, {"jellyfin": "image: jellyfin"})
+    assert "GPU is not what colla is for" in colla("app", "install", "jellyfin", "--from", catalog).stderr
+    assert "GPU is not what colla is for" in colla("app", "install", "plex").stderr
+    assert "GPU is not what colla is for" in colla("app", "ls", "jellyfin", "-v", "--from", catalog).stdout
 
 
 @pytest.mark.extended

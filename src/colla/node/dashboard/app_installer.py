@@ -239,7 +239,9 @@ class AppInstaller:
     ) -> AppInstallResult:
         if not app.starter:
             with unpack_app(app, options) as (path, inputs):
-                return await self.install(path, inputs, replacing=replacing)
+                result = await self.install(path, inputs, replacing=replacing)
+            first_steps = [] if options.upgrade else app.list_first_steps(result.name)
+            return replace(result, notes=(*first_steps, *result.notes))
         name = options.name or app.name
         with self._track(name):
             existing = self._find_own_service(name, replacing)
@@ -249,7 +251,7 @@ class AppInstaller:
             plan = replace(plan, generated_secrets=tuple(secrets))
             written, _ = await deploy_from_dashboard(self._node, plan, secrets, partial(self._report, name))
         # The secrets of a starter app are internal keys, which nobody needs to see.
-        return self._describe_result(written, {}, tuple(app.usage.splitlines()))
+        return self._describe_result(written, {}, tuple(app.list_first_steps(name)))
 
     async def _find_installed(self, name: str) -> tuple[ServiceInfo, AppOrigin]:
         call = ApiContext(self._node)
