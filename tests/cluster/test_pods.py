@@ -19,11 +19,17 @@ import gitea
 import oci
 import pytest
 import registry
-from container_cluster import PHONE, ContainerCluster, ContainerNode, container_cluster, problem
+from container_cluster import (
+    PHONE,
+    ContainerCluster,
+    ContainerNode,
+    container_cluster,
+    get_until_ok,
+    problem,
+    wait_for_primary_and_standby,
+)
 from real_nodes import get_replica_locations
 from waiting import eventually
-
-from colla.model.errors import CollaError
 
 pytestmark = [
     pytest.mark.cluster,
@@ -119,43 +125,6 @@ $db->multi_query(file_get_contents('php://input') ?: 'SELECT 1');
 do { $rows = $db->store_result(); } while ($db->next_result());
 echo json_encode($rows ? $rows->fetch_all() : []);
 """
-
-
-async def get_until_ok(browser: aiohttp.ClientSession, url: str) -> str:
-    """Repeat a GET request until the status is 200, and return the body."""
-
-    async def there() -> str:
-        async with browser.get(url, headers={"Accept": "text/html,*/*"}) as answer:
-            if answer.status != 200:
-                raise CollaError("not_yet", f"{answer.status} {(await answer.text())[-400:]}")
-            return await answer.text()
-
-    return await eventually(there, f"{url} answers")
-
-
-async def wait_for_primary_and_standby(
-    cluster: ContainerCluster, service: str
-) -> tuple[ContainerNode, ContainerNode]:
-    """Wait until all three nodes have the volume and the images. Return the primary and one standby."""
-
-    async def has_three_voters() -> bool:
-        report = await cluster.nodes[0].ask(lambda client: client.get_volume(service))
-        return (
-            sum(
-                volume_replica.role == "voter" and volume_replica.has_data
-                for volume_replica in report.replicas
-            )
-            == 3
-        )
-
-    await eventually(has_three_voters, "three nodes store the volume")
-    (name,) = await get_replica_locations(cluster.nodes[0], service)
-    writer, other, third = sorted(cluster.nodes, key=lambda node: node.name != name)
-    await eventually(
-        lambda: all(f"prefetched {service}" in node.log_tail(1000) for node in (other, third)),
-        "their engines have the images",
-    )
-    return writer, other
 
 
 async def post_through_failover(writer: ContainerNode, *people: Callable[[str], Awaitable[bool]]) -> set[str]:

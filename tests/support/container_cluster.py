@@ -21,7 +21,7 @@ import debian_layers
 import oci
 import psutil
 from docker_daemon import DockerDaemon
-from real_nodes import NODE_MARKER_ENV, RealNode, sees_nodes
+from real_nodes import NODE_MARKER_ENV, RealNode, get_replica_locations, sees_nodes
 from registry import registry
 from stored_files import find_stored_files
 from unprivileged_user import unprivileged_user
@@ -32,6 +32,7 @@ from colla.capture.jail import NAMESPACES, system_call
 from colla.environments.container.plan import REPORT_FILE, ROOT_HOST_ID, get_secrets_dir, read_report
 from colla.environments.container.processes import set_frozen
 from colla.model.contribution import full_contribution
+from colla.model.errors import CollaError
 
 PHONE = "192.168.77.9"
 DEFAULT_CONTRIBUTION = full_contribution(2.0, 8 << 30, 64 << 30, ("container",))
@@ -156,6 +157,19 @@ class ContainerNode(RealNode):
                 if mount.mountpoint.startswith((f"{self.user_directory}/", f"{self.home}/")):
                     subprocess.run(["umount", "--lazy", mount.mountpoint], check=True)
 
+    async def start_first_time(self) -> None:
+        """Give the prepared data directory to the node's user, and start the node."""
+        command = ["chown", "-R", f"{self.user}:{self.user}", self.home, self.user_directory]
+        await asyncio.to_thread(subprocess.run, command, check=True)
+        await self.start_docker()
+        await self.up()
+
+    def print_logs(self) -> None:
+        """Print the ends of the logs of the node and of its replicas."""
+        print(self.log_tail(20))
+        for log in self.home.glob("*/run/*/replicas/*/log.0"):
+            print(log.read_text(errors="replace")[-2500:], read_report(log.parent))
+
     async def start_docker(self) -> None:
         """Start the node's Docker daemon, if it has one, as a boot would."""
         if self.docker is not None:
@@ -207,6 +221,43 @@ class ContainerCluster:
         return result.stdout
 
 
+async def get_until_ok(browser: aiohttp.ClientSession, url: str) -> str:
+    """Repeat a GET request until the status is 200, and return the body."""
+
+    async def there() -> str:
+        async with browser.get(url, headers={"Accept": "text/html,*/*"}) as answer:
+            if answer.status != 200:
+                raise CollaError("not_yet", f"{answer.status} {(await answer.text())[-400:]}")
+            return await answer.text()
+
+    return await eventually(there, f"{url} answers")
+
+
+async def wait_for_primary_and_standby(
+    cluster: ContainerCluster, service: str
+) -> tuple[ContainerNode, ContainerNode]:
+    """Wait until all three nodes have the volume and the images. Return the primary and one standby."""
+
+    async def has_three_voters() -> bool:
+        report = await cluster.nodes[0].ask(lambda client: client.get_volume(service))
+        return (
+            sum(
+                volume_replica.role == "voter" and volume_replica.has_data
+                for volume_replica in report.replicas
+            )
+            == 3
+        )
+
+    await eventually(has_three_voters, "three nodes store the volume")
+    (name,) = await get_replica_locations(cluster.nodes[0], service)
+    writer, other, third = sorted(cluster.nodes, key=lambda node: node.name != name)
+    await eventually(
+        lambda: all(f"prefetched {service}" in node.log_tail(1000) for node in (other, third)),
+        "their engines have the images",
+    )
+    return writer, other
+
+
 @contextmanager
 def private_lan() -> Iterator[None]:
     """Move this thread, and the processes that it starts, into a private network namespace."""
@@ -253,19 +304,11 @@ async def container_cluster(
                     node.prepare_to_join(
                         invited.join_token, DEFAULT_CONTRIBUTION, "anna" if one_member else friend
                     )
-                await asyncio.to_thread(
-                    subprocess.run,
-                    ["chown", "-R", f"{node.user}:{node.user}", node.home, node.user_directory],
-                    check=True,
-                )
-                await node.start_docker()
-                await node.up()
+                await node.start_first_time()
             for node in nodes:
                 await eventually(lambda node=node: sees_nodes(node, len(nodes)), f"{node.name} sees all")
             yield ContainerCluster(nodes, variables)
         except BaseException:
             for node in nodes:
-                print(node.log_tail(20))
-                for log in node.home.glob("*/run/*/replicas/*/log.0"):
-                    print(log.read_text(errors="replace")[-2500:], read_report(log.parent))
+                node.print_logs()
             raise

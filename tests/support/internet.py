@@ -92,9 +92,9 @@ class SmallInternet:
         other_records: Zone file lines for names outside `DOMAIN`. The next `set_records` publishes them.
     """
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *, as_root: bool = False) -> None:
         self.directory = directory / "internet"
-        self.network = Network(INTERNET)
+        self.network = Network(INTERNET, as_root=as_root)
         self.addresses: dict[str, str] = {}
         self.prefixes: dict[str, list[str]] = {}
         self.nodes: dict[str, RealNode] = {}
@@ -134,18 +134,18 @@ class SmallInternet:
         """Add a host with a public address, and return the words that run a command on it."""
         entering = self.network.add(name)
         self.addresses[name] = self.network.addresses[name]
-        return self._add_host(name, entering)
+        _set_public_address(entering, self.addresses[name])
+        return self.add_host(name, entering)
 
     def add_home(self, name: str, protocols: Sequence[str] = ("UPnP",)) -> list[str]:
         """Add a host without privileges behind a NAT router, which speaks `protocols` (see `routers.py`)."""
         site = self.network.add_nat_site(f"{name}-router")
         self.addresses[name] = self.network.addresses[f"{name}-router"]
         site.start_port_mapper(self.addresses[name], *protocols)
-        return self._add_host(name, site.add(name), UNPRIVILEGED)
+        return self.add_host(name, site.add(name), UNPRIVILEGED)
 
-    def _add_host(self, name: str, entering: Sequence[str], user: Sequence[str] = ()) -> list[str]:
-        if not user:
-            _set_public_address(entering, self.addresses[name])
+    def add_host(self, name: str, entering: Sequence[str], user: Sequence[str] = ()) -> list[str]:
+        """Make a namespace use the resolver and trust the CA. Return the words that run a command there."""
         mount = f'mount --bind {self.directory}/resolv.conf /etc/resolv.conf && exec "$@"'
         proxies = [
             word

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 from dashboard_browser import CHROMIUM
-from namespaces import Network
+from namespaces import NatSite, Network
 from waiting import eventually
 
 AVAHI = Path(sys.prefix) / "avahi"
@@ -47,8 +47,10 @@ class MdnsPhone:
 
 
 @asynccontextmanager
-async def start_phone(network: Network, directory: Path) -> AsyncIterator[MdnsPhone]:
-    """Add a phone to the network. It keeps its files in the new `directory`."""
+async def start_phone(
+    network: Network, directory: Path, site: NatSite | None = None
+) -> AsyncIterator[MdnsPhone]:
+    """Add a phone to the network, or to one of its sites. It keeps its files in the new `directory`."""
     await asyncio.to_thread(directory.mkdir)
     for name, text in FILES.items():
         await asyncio.to_thread((directory / name).write_text, text)
@@ -57,9 +59,10 @@ async def start_phone(network: Network, directory: Path) -> AsyncIterator[MdnsPh
     )
     variables = ["env", f"LD_LIBRARY_PATH={libraries}", "no_proxy=*"]
     start = ("unshare", "--mount", "sh", "-ec", START, str(AVAHI / "usr/sbin/avahi-daemon"))
-    daemon = await asyncio.create_subprocess_exec(*network.add("phone"), *variables, *start, cwd=directory)
+    entering = (site or network).add("phone")
+    daemon = await asyncio.create_subprocess_exec(*entering, *variables, *start, cwd=directory)
     try:
-        prefix = ["nsenter", "--preserve-credentials", "-U", "-n", "-m", "-t", str(daemon.pid), *variables]
+        prefix = [*network.enter(daemon.pid), "-m", *variables]
         await eventually(Path(f"/proc/{daemon.pid}/root/run/avahi-daemon/socket").exists, "Avahi runs")
         chromium = directory / "chromium"
         await asyncio.to_thread(

@@ -73,8 +73,12 @@ def nat_program() -> str:
 class Network:
     """An isolated network of namespaces. Use it as a context manager."""
 
-    def __init__(self, prefix: str = LAN) -> None:
-        """Use `prefix` as the first three octets of the addresses of nodes and routers on the bridges."""
+    def __init__(self, prefix: str = LAN, *, as_root: bool = False) -> None:
+        """Use `prefix` as the first three octets of the addresses of nodes and routers on the bridges.
+
+        With `as_root`, there is no user namespace, so the hosts have all the user ids that containers need.
+        """
+        self._as_root = as_root
         self._prefix = prefix
         self._holders: list[subprocess.Popen[bytes]] = []
         self._outer = 0
@@ -84,7 +88,7 @@ class Network:
         self.sites: dict[str, NatSite] = {}
 
     def __enter__(self) -> Network:
-        holder = subprocess.Popen(["unshare", "-Urn", *HOLD])
+        holder = subprocess.Popen(["unshare", "-n" if self._as_root else "-Urn", *HOLD])
         self._holders.append(holder)
         self._outer = holder.pid
         _wait_for_namespace(holder.pid)
@@ -149,7 +153,7 @@ class Network:
 
     def delay_partition_traffic(self, round_trip_s: float) -> None:
         """Connect the two sides of any partition through a link with this round-trip time."""
-        command = [*self._enter(self._outer), sys.executable, "-IS", "-c", DELAY_LINE, str(round_trip_s / 2)]
+        command = [*self.enter(self._outer), sys.executable, "-IS", "-c", DELAY_LINE, str(round_trip_s / 2)]
         line = subprocess.Popen(command, stdout=subprocess.PIPE)
         self._holders.append(line)
         if not (line.stdout and line.stdout.readline()):
@@ -164,7 +168,7 @@ class Network:
 
     def _namespace(self) -> int:
         """Create a network namespace, and return the pid of the process that holds it."""
-        holder = subprocess.Popen([*self._enter(self._outer), "unshare", "-n", *HOLD])
+        holder = subprocess.Popen([*self.enter(self._outer), "unshare", "-n", *HOLD])
         self._holders.append(holder)
         _wait_for_namespace(holder.pid, not_like=self._outer)
         return holder.pid
@@ -175,7 +179,7 @@ class Network:
         outside = f"cable{number}"
         self._ip("link", "add", outside, "type", "veth", "peer", "name", inside, "netns", str(pid))
         self._ip("link", "set", outside, "master", "bridge0", "up")
-        prefix = self._enter(pid)
+        prefix = self.enter(pid)
         self.addresses[name] = f"{self._prefix}.{number}"
         _run([*prefix, "ip", "link", "set", "lo", "up"])
         _bring_up(prefix, inside, self.addresses[name])
@@ -184,10 +188,12 @@ class Network:
         return prefix
 
     def _ip(self, *words: str) -> None:
-        _run([*self._enter(self._outer), "ip", *words])
+        _run([*self.enter(self._outer), "ip", *words])
 
-    def _enter(self, pid: int) -> list[str]:
-        return ["nsenter", "--preserve-credentials", "-U", "-n", "-t", str(pid)]
+    def enter(self, pid: int) -> list[str]:
+        """Return the command prefix that enters the network namespace of a process. It ends with the pid."""
+        user = () if self._as_root else ("--preserve-credentials", "-U")
+        return ["nsenter", *user, "-n", "-t", str(pid)]
 
 
 class NatSite:
@@ -238,7 +244,7 @@ class NatSite:
     def add_inner_site(self) -> NatSite:
         """Add a second NAT router behind this one, as a home has behind carrier-grade NAT."""
         pid = self._network._namespace()
-        prefix = self._network._enter(pid)
+        prefix = self._network.enter(pid)
         inside = ("type", "veth", "peer", "name", "wan0", "netns", str(pid))
         _run([*self._router, "ip", "link", "add", "customer0", *inside])
         _bring_up(self._router, "customer0", f"{SHARED_ADDRESSES}.1")
@@ -272,7 +278,7 @@ class NatSite:
         network = self._network
         self._count += 1
         pid = network._namespace()
-        prefix = network._enter(pid)
+        prefix = network.enter(pid)
         inside = ("type", "veth", "peer", "name", "home0", "netns", str(pid))
         _run([*self._router, "ip", "link", "add", f"port{self._count}", *inside])
         _run([*self._router, "ip", "link", "set", f"port{self._count}", "master", "lan0", "up"])

@@ -106,7 +106,7 @@ class HomeNetwork(SmallInternet):
             f"""ip address add {self.ipv6_addresses[name]}/64 dev home0 nodad
             ip route add default via {LAN_IPV6}:1""",
         )
-        return self._add_host(name, entering, user)
+        return self.add_host(name, entering, user)
 
     def set_records(self, *records: str) -> None:
         """Serve these zone file lines, such as `a.example.org. A 10.0.0.1`, and those of `OUTSIDE_NAME`."""
