@@ -106,6 +106,7 @@ _TYPES: dict[str, Any] = {
     "record/activation": catalog_records.ActivationBody,
     "record/replica-count": catalog_records.ReplicaCountBody,
     "record/owner": catalog_records.TransferBody,
+    "record/accepted-hosts": catalog_records.AcceptedHostsBody,
     "record/default-size": catalog_records.DefaultSizeBody,
     "record/delegates": catalog_records.DelegatesBody,
     "record/allowed-nodes": catalog_records.AllowedNodesBody,

@@ -68,6 +68,7 @@ PARTS = {
     "sign-in": (
         "tests/cluster/test_sign_in.py",
         "tests/cluster/test_domain_setup.py",
+        "tests/cluster/test_base_url.py",
         "tests/cluster/test_dashboard_phone.py",
         "tests/cluster/test_proxies_and_vpns.py",
     ),

@@ -146,3 +146,6 @@ class DomainChangeResponse(msgspec.Struct, frozen=True):
 
     domain: DomainInfo
     durable_nodes: int
+    """0 if the domain has stayed as it was."""
+    findings: tuple[Finding, ...] = ()
+    """What has become of the base URLs of services, or what their owners must do."""

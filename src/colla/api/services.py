@@ -82,6 +82,8 @@ class ServiceInfo(msgspec.Struct, frozen=True):
     """Its URLs in the group's domains. They work once the gateways have certificates and DNS lists them."""
     offered_hosts: tuple[str, ...] = ()
     """A free name that this member can bind to it, for each of the group's domains in which it has none."""
+    base_url: str | None = None
+    """The URL that its program puts into links, or None if it sees the URL of each request."""
     has_guarded_release: bool = False
     """Whether the latest deploy had to pass a release command, or a trial with the volume."""
     release_notice: str = ""

@@ -804,6 +804,7 @@ async def _watch_startup(
     if page and page.outcome == "unchecked":
         why = f"it redirects to {page.url}" if page.status else "no response came from the program"
         context.out.note_verbatim(f"The home page of {report.name} was not checked: {why}")
+    specification = msgspec.structs.replace(specification, base_url=report.base_url)
     if page and (cause := diagnose_home_page(page, log_lines, specification)):
         context.out.warn(f"{report.name} is running, but its home page {cause.text} {cause.hint}")
         for line in cause.lines:

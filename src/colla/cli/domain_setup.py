@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from colla.api.domains import DomainSetup, SetupStep
+from colla.api.domains import DomainChangeResponse, DomainSetup, SetupStep
 from colla.api.services import ServiceInfo
 from colla.api.tokens import TokenCreateRequest
 from colla.cli.context import CommandContext, poll_until
@@ -38,10 +38,20 @@ async def offer_hosts(
     for host, service in offers.items():
         question = f"Give {service} the address https://{host}/? A private app stays private."
         if yes or (can_ask and out.ask_yes_no(question, default=True)):
-            await client.bind_host(host, service)
+            response = await client.bind_host(host, service)
             out.note(f"{host} now leads to {service}.")
+            report_base_urls(context, response)
         elif not can_ask:
             out.note(f"To give {service} an address, run `colla domain bind {host} {service}`.")
+
+
+def report_base_urls(context: CommandContext, response: DomainChangeResponse) -> None:
+    """Print what a change to a domain means for the base URLs of services."""
+    for finding in response.findings:
+        if finding.status == "ok":
+            context.out.note(finding.text)
+        else:
+            context.out.warn(finding)
 
 
 async def offer_first_host(

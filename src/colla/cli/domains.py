@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from colla.api.domains import DomainAddRequest, DomainChangeResponse, DomainInfo, PortPublishRequest
 from colla.cli.completion import complete_services
 from colla.cli.context import CommandContext, poll_until
-from colla.cli.domain_setup import CHECK_INTERVAL_S, WAIT_S, DomainSetupGuide
+from colla.cli.domain_setup import CHECK_INTERVAL_S, WAIT_S, DomainSetupGuide, report_base_urls
 from colla.cli.output import format_list, format_stored_on
 from colla.client.client import Client
 from colla.files.text_files import read_stdin_lines
@@ -216,7 +216,10 @@ async def _offer_consent(context: CommandContext, client: Client, domain: Domain
 
 
 def _report_change(context: CommandContext, response: DomainChangeResponse, text: str) -> None:
-    context.out.print_result(response, f"{text} {format_stored_on(response.durable_nodes)}")
+    if response.durable_nodes:
+        text += f" {format_stored_on(response.durable_nodes)}"
+    context.out.print_result(response, text)
+    report_base_urls(context, response)
 
 
 async def _run_checks(context: CommandContext, client: Client, name: str) -> Sequence[Finding]:
@@ -326,6 +329,9 @@ async def bind_host(
     The domain's owner and administrators can do this. Their own services can also get a name with `--domain`
     in a deploy. The name becomes public, because certificates are logged. A private service stays private.
 
+    An app's first name becomes its base URL, with a restart if it needs one. If the app is somebody else's,
+    its owner accepts the name with the same command.
+
     A TCP or UDP port is for SSH or a game. Anyone on the Internet can connect to it, so the program must
     authenticate its users itself. The service must have been deployed with --public-port, and each gateway's
     owner must contribute --public-ports.
@@ -357,7 +363,7 @@ async def unbind_host(
         str,
         typer.Argument(
             metavar="SERVICE",
-            help="Take the name from this service, which got it in a deploy.",
+            help="Take the name from this service, which got it in a deploy or has accepted it.",
             autocompletion=complete_services,
         ),
     ] = "",

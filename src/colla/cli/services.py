@@ -140,6 +140,7 @@ async def inspect_service(
                 for item in report.locations
             ),
             *(("url", url) for url in (report.url, *report.https_urls) if url),
+            *([("base url", report.base_url)] if report.base_url else []),
         )
     )
     if own_login:

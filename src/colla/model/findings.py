@@ -26,6 +26,8 @@ FixAction = Literal[
     "rename_service",
     "release_host",
     "bind_host",
+    "accept_host",
+    "drop_host",
     "resize_volume",
     "scale_volume",
     "make_available",
@@ -104,6 +106,8 @@ FIX_SENTENCES: Final[dict[FixAction, str]] = {
     "rename_service": "To withdraw this claim, its owner runs `colla rename service {service} NEW_NAME`.",
     "release_host": "To withdraw this claim, its owner runs `colla domain unbind {value} {service}`.",
     "bind_host": "To allow that, the domain's owner runs `colla domain bind {value} {service}`.",
+    "accept_host": "To accept the name, the app's owner runs `colla domain bind {value} {service}`.",
+    "drop_host": "To stop using the name, the app's owner runs `colla domain unbind {value} {service}`.",
     "resize_volume": "To enlarge the volume, run `colla volume set {service} --size SIZE`.",
     "scale_volume": "Run `colla volume set {service} --replicas {value}`.",
     "make_available": "To keep {service} running on one computer, its owner runs "

@@ -29,6 +29,7 @@ RiskKind = Literal[
     "lost-service",
     "repaired-files",
     "new-port",
+    "unused-name",
 ]
 """The names by which users dismiss warnings."""
 EVENT_KINDS: Final[tuple[RiskKind, ...]] = ("new-node", "lost-service", "repaired-files", "new-port")

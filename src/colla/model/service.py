@@ -242,6 +242,8 @@ class ContainerMount(msgspec.Struct, frozen=True, omit_defaults=True):
     """The user id and group id that own mounted content."""
     size_bytes: _Bytes = 0
     """The size of a tmpfs, in bytes. With 0, only the container's memory limit applies."""
+    has_base_url: bool = False
+    """Whether the content is a single file in which placeholders such as `{{base:url}}` are substituted."""
 
 
 class ContainerSpec(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -427,7 +429,7 @@ class Specification(msgspec.Struct, frozen=True):
     The first one that is not UDP receives requests to the service's name, and the service's health check.
     """
     base_url: _Origin | None = None
-    """The fixed base URL that the program believes it has.
+    """The configured base URL, which the program believes it has whatever names lead to it.
 
     Gateways rewrite between it and the URL that the client requested.
     """
@@ -482,6 +484,8 @@ class Specification(msgspec.Struct, frozen=True):
     """The digest of each image that was pulled by a tag, by its full name. Later deploys keep these."""
     own_login: OwnLogin = "no"
     """Whether the program authenticates its users itself, so that its clients need no access token."""
+    default_url: _Origin | None = None
+    """The base URL while none is configured, and the service has no name in a domain or on the LAN."""
 
     def start_timeout_s(self, object_bytes: int) -> float:
         """Return how many seconds to allow for a replica of this service to start.
@@ -669,6 +673,8 @@ class Service(msgspec.Struct, frozen=True):
     """The node to which it returns once that node is stable."""
     activated_ms: int = 0
     """When it was last activated or deactivated (Unix time in milliseconds, by the clock of that writer)."""
+    accepted_hosts: tuple[str, ...] = ()
+    """The names in the group's domains that its owner has accepted for its base URL, oldest first."""
 
     @property
     def pending_imports(self) -> list[str]:

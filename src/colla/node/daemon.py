@@ -246,6 +246,7 @@ class NodeDaemon:
             get_allowance=lambda member: self.core.executor.get_allowance(member),
             is_trusted=lambda service: self.core.executor.is_trusted(service),
             own_address=lambda service: self.tunnels.find_own_address(service),
+            find_base_url=lambda service: self.tunnels.find_base_url(service),
         )
         self.core = self._make_core()
         self.links.is_member = lambda node: self.core.membership.node(node) is not None

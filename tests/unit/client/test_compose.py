@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from colla.model.base_url import apply_base_url, choose_base_url
 from colla.model.contribution import UNTRUSTED_PROCESSES_MAX
 from colla.model.errors import CollaError
 from colla.model.service import (
@@ -22,6 +23,7 @@ from colla.model.service import (
     ContainerPort,
     ContainerSpec,
     HealthCheck,
+    Service,
     VolumeSpec,
     substitute_secrets,
 )
@@ -75,10 +77,14 @@ def programs(project: ComposeProject) -> tuple[ContainerSpec, ...]:
     return project.plan.specification.containers
 
 
-def resolved_env(project: ComposeProject, at: int = 0) -> dict[str, str]:
-    return {
-        name: substitute_secrets(value, project.secrets) for name, value in programs(project)[at].env.items()
-    }
+def find_base_url(project: ComposeProject, hosts: tuple[str, ...] = ()) -> str | None:
+    return choose_base_url(Service(bytes(16), project.plan.specification, True, 1, accepted_hosts=hosts))
+
+
+def resolved_env(project: ComposeProject, at: int = 0, hosts: tuple[str, ...] = ()) -> dict[str, str]:
+    launched = apply_base_url(project.plan.specification, find_base_url(project, hosts))
+    env = launched.containers[at].env
+    return {name: substitute_secrets(value, project.secrets) for name, value in env.items()}
 
 
 def public(project: ComposeProject) -> str:
@@ -117,7 +123,7 @@ def test_passwords_are_generated_once_equal_everywhere_and_secret(read: Read) ->
 def test_base_url_is_passed_to_the_program(read: Read) -> None:
     assert resolved_env(read(BLOG))["URL"] == "http://shop.localhost:8642/home"
     named = read(BLOG, options=DeployOptions(domains=("example.org",)))
-    assert (named.plan.specification.base_url, resolved_env(named)["SITE_DOMAIN"]) == (
+    assert (find_base_url(named), resolved_env(named)["SITE_DOMAIN"]) == (
         "https://example.org",
         "example.org",
     )
@@ -126,7 +132,42 @@ def test_base_url_is_passed_to_the_program(read: Read) -> None:
     )
     assert (newer["A"], newer["B"]) == ("http://shop.localhost:8642", "shop.localhost:8642")
     own = read(one_service("ports: ['8080:2368'], environment: {url: 'http://localhost:8080'}"))
-    assert own.plan.specification.base_url == "http://localhost:8080"
+    assert find_base_url(own) == resolved_env(own)["url"] == "http://localhost:8080"
+
+
+@pytest.mark.parametrize(
+    ("variable", "before", "after"),
+    [
+        ("A=$SERVICE_URL_WEB/x", "http://shop.localhost:8642/x", "https://a.example/x"),
+        ("A=https://$SERVICE_FQDN_WEB", "http://shop.localhost:8642", "https://a.example"),
+        ("A=wss://$SERVICE_FQDN_WEB/live", "ws://shop.localhost:8642/live", "wss://a.example/live"),
+        ("SITE_DOMAIN=$SERVICE_FQDN_WEB", "shop.localhost:8642", "a.example"),
+        ("ALLOWED_HOSTS=db $SERVICE_FQDN_WEB", "db shop.localhost", "db a.example"),
+        ("LINKS=http://localhost:8080/A", "http://localhost:8080/A", "https://a.example/A"),
+        ("APP_URL=$FROM_DOTENV", "http://localhost:8080/", "https://a.example/"),
+        ("INNER=http://localhost:80", "http://localhost:80", "http://localhost:80"),
+    ],
+)
+def test_variables_follow_the_base_url(read: Read, variable: str, before: str, after: str) -> None:
+    text = one_service(f"ports: ['8080:80'], environment: ['{variable}']")
+    project = read(text, {".env": "FROM_DOTENV=http://localhost:8080/"})
+    name = variable.partition("=")[0]
+    assert resolved_env(project)[name] == before
+    assert resolved_env(project, hosts=("a.example",))[name] == after
+
+
+def test_configured_base_url_outranks_a_domain(read: Read) -> None:
+    text = one_service("ports: ['80'], environment: [APP_URL=https://own.example]")
+    project = read(text, options=DeployOptions(domains=("example.org",)))
+    assert find_base_url(project, ("a.example",)) == resolved_env(project)["APP_URL"] == "https://own.example"
+
+
+def test_domain_changes_no_container(read: Read) -> None:
+    first = read(BLOG)
+    named = read(BLOG, after=first, options=DeployOptions(domains=("example.org",)))
+    assert programs(named) == programs(first)
+    unset = read(BLOG, after=named, options=DeployOptions(unset=("domains",)))
+    assert resolved_env(unset)["URL"] == "http://shop.localhost:8642/home"
 
 
 def test_a_dotenv_is_kept_and_its_passwords_stay(read: Read, tmp_path: Path) -> None:

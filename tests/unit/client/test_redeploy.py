@@ -323,7 +323,8 @@ def test_compose_flags_stay_and_its_file_settings_go(shop: DeployedProject) -> N
     shop.deploy_compose(COMPOSE)
     found = shop.service.specification
     assert (found.public, found.healthcheck.path, found.needs_egress) == (True, "/up", False)
-    assert (found.limits.memory_bytes, found.base_url) == (512 << 20, "http://shop.localhost:8642")
+    assert (found.limits.memory_bytes, found.base_url) == (512 << 20, None)
+    assert found.default_url == "http://shop.localhost:8642"
 
 
 @pytest.mark.parametrize("value", ["flag", ""])

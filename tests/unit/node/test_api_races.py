@@ -23,6 +23,7 @@ async def test_two_hosts_that_are_bound_at_once_both_count(monkeypatch: pytest.M
         core.domains.find.return_value = request.domain
 
     monkeypatch.setattr(domains, "describe_domain", Mock())
+    monkeypatch.setattr(domains, "follow_hosts", AsyncMock(return_value=()))
     node = Mock(domains_lock=asyncio.Lock())
     hosts = ["a.club.example", "b.club.example"]
     calls = [Mock(core=core, node=node, submit=submit, body=Mock(host=host)) for host in hosts]

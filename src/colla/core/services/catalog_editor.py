@@ -25,17 +25,20 @@ from colla.core.services.catalog import (
 )
 from colla.core.services.catalog_merge import (
     MergedService,
+    merge_accepted_hosts,
 )
 from colla.core.services.catalog_records import (
     DELEGATES_MAX,
     KIND_ADOPTED,
     KIND_BEFORE,
     KIND_DELEGATES,
+    KIND_HOSTS,
     KIND_REPLICAS,
     KIND_RUNS_ON,
     KIND_SPEC,
     KIND_TOMBSTONE,
     KIND_WANTED,
+    AcceptedHostsBody,
     ActivationBody,
     AllowedNodesBody,
     DelegatesBody,
@@ -47,6 +50,7 @@ from colla.core.services.catalog_records import (
     SpecificationBody,
     TransferBody,
     check_deployable,
+    decode_fallback,
     decode_spec,
     new_service_id,
     next_revision,
@@ -55,6 +59,7 @@ from colla.core.services.catalog_records import (
 from colla.core.services.release_records import (
     KIND_FALLBACK,
 )
+from colla.model.domains import check_domains
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, ServiceId
 from colla.model.lan import preferred_port
@@ -167,7 +172,7 @@ class CatalogEditor:
         is_guarded: bool = True,
     ) -> RecordItems:
         """Return the records that replace the service's specification, keeping its owner and raising its
-        version.
+        version. The version stays if only the domains change, because they concern only gateways.
 
         A specification without allowed nodes leaves them unchanged; only `set_allowed_nodes` can open a
         service to all nodes. If `remember` is true, the current specification is saved for rollback.
@@ -182,10 +187,10 @@ class CatalogEditor:
         before = entry.service.specification
         named = not specification.runs_on.allows_any and specification.runs_on != before.runs_on
         allowed_items = self.set_allowed_nodes(service, specification.runs_on, author) if named else []
-        stored = [
-            decode_spec(record.body).specification.version for record in entry.records.authorized(KIND_SPEC)
-        ]
-        version = max(stored) + 1
+        is_same_program = msgspec.structs.replace(specification, domains=before.domains) == before
+        has_only_new_domains = is_same_program and specification.domains != before.domains
+        keeps_version = has_only_new_domains and not release_id and entry.service.release.is_proven
+        version = entry.version if keeps_version else entry.choose_next_version()
         specification = msgspec.structs.replace(
             specification, owner=before.owner, version=version, runs_on=AllowedNodes()
         )
@@ -339,6 +344,44 @@ class CatalogEditor:
                 "deploy it with --private and without public ports.",
             )
         return self._set_flag(service, OWN_LOGIN, own_login, author)
+
+    def accept_hosts(
+        self, service: ServiceId, hosts: tuple[str, ...], author: MemberId, *, restart: bool
+    ) -> RecordItems:
+        """Return the records that set the names for the service's base URL. `restart` raises its version.
+
+        Raises:
+            CollaError: `not_found`, `guest`, `bad_domain`, or `not_owner`, also for an administrator.
+        """
+        entry = self._require_changeable_entry(service, author)
+        name = entry.service.name
+        if author not in (entry.service.owner, *entry.service.delegates):
+            message = f"Only the owner of {name} and its delegates can change its base URL."
+            raise CollaError("not_owner", message, f"Run `colla inspect {name}` to see whom to ask.")
+        revision = merge_accepted_hosts(entry.records).revision
+        body = AcceptedHostsBody(check_domains(hosts), next_revision(revision) if restart else revision)
+        return [(RecordKey(KIND_HOSTS, service), encode_body(body))]
+
+    def add_restart(self, service: ServiceId, items: RecordItems) -> RecordItems:
+        """Return `items`, which include a specification, with a version that no running replica has."""
+        replace = msgspec.structs.replace
+        entry = self.catalog.entry(service)
+        phase = entry.service.release
+        records = dict(items)
+        spec_key = RecordKey(KIND_SPEC, service)
+        fallback_key = RecordKey(KIND_FALLBACK, service)
+        body = decode_spec(records[spec_key])
+        version = entry.choose_next_version()
+        previous = entry.find_last_passed() if phase.state in ("pending", "starting") else None
+        if previous and body.release_id == phase.id:
+            # The fallback's replicas may still be running, and would stay if the release failed.
+            if fallback_key in records:
+                previous = decode_fallback(records[fallback_key]).previous
+            previous = replace(previous, specification=replace(previous.specification, version=version))
+            records[fallback_key] = encode_body(FallbackBody(phase.id, previous))
+            version += 1
+        body = replace(body, specification=replace(body.specification, version=version))
+        return list((records | {spec_key: encode_body(body)}).items())
 
     def _set_flag(self, service: ServiceId, path: str, value: object, author: MemberId) -> RecordItems:
         entry = self._require_changeable_entry(service, author)

@@ -3,8 +3,8 @@
 Invariants:
 - Only the owner decides which nodes may run a service; delegates and administrators cannot. Until that
   record is known, only the owner's nodes may run it.
-- A service's version is the specification's version plus the revisions of all its secrets, so it grows
-  whenever either changes. Only a failed release phase takes it back, to the version before.
+- A service's version is the specification's version plus the revisions of its secrets and accepted hosts, so
+  it grows whenever the program must restart. Only a failed release phase takes it back, to the one before.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from colla.core.records.topic import (
 )
 from colla.core.services.authority import ServiceRecords
 from colla.core.services.catalog_records import (
+    KIND_HOSTS,
     KIND_ORIGIN,
     KIND_PREFERRED,
     KIND_REPLICAS,
@@ -26,11 +27,14 @@ from colla.core.services.catalog_records import (
     KIND_SIZE,
     KIND_SPEC,
     KIND_WANTED,
+    REVISION_MAX,
+    AcceptedHostsBody,
     AllowedNodesBody,
     FallbackBody,
     RecordItems,
     SpecificationBody,
     TransferBody,
+    decode_accepted_hosts,
     decode_activation,
     decode_allowed_nodes,
     decode_default_size,
@@ -134,6 +138,11 @@ class MergedService(msgspec.Struct, frozen=True):
             return []
         return [(RecordKey(KIND_FALLBACK, self.service.id), encode_body(FallbackBody(phase.id, revised)))]
 
+    def choose_next_version(self) -> int:
+        """Return a version that is higher than that of any stored specification, including a failed one."""
+        stored = self.records.authorized(KIND_SPEC)
+        return max(decode_spec(record.body).specification.version for record in stored) + 1
+
     def find_last_passed(self) -> SpecificationBody | None:
         """Return the version that would be restored if the latest release phase failed, if there is one."""
         return _find_fallback(self.records, self.service.release.id)
@@ -152,6 +161,8 @@ def merge_service(records: ServiceRecords, secret_keys: Sequence[RecordKey]) -> 
     if not valid:
         return None
     revisions, secrets, by_command = _merge_secrets(records, secret_keys)
+    accepted = merge_accepted_hosts(records)
+    revisions += accepted.revision
     activations = records.authorized(KIND_WANTED)
     wanted = undominated(activations)
     replicas = records.valid(KIND_REPLICAS)
@@ -186,6 +197,7 @@ def merge_service(records: ServiceRecords, secret_keys: Sequence[RecordKey]) -> 
         activated_ms=wanted[0].stamp.wall_ms if wanted else 0,
         frontiers=allowed_nodes.frontiers
         + (adopted.allowed_nodes.frontiers if adopted and owner_records else ()),
+        accepted_hosts=accepted.hosts,
         origin=_merge_origin(records),
         preferred_node=next((NodeId(record.body) for record in records.valid(KIND_PREFERRED)), None) or None,
         origins=msgspec.structs.replace(
@@ -199,6 +211,18 @@ def merge_service(records: ServiceRecords, secret_keys: Sequence[RecordKey]) -> 
     names = (merged.name, *list_valid_domains(body.specification.domains))
     claimed = body.claimed or valid[0].stamp
     return MergedService(merged, claimed, body.nonce, version, allowed_nodes, records, valid[0], names)
+
+
+def merge_accepted_hosts(records: ServiceRecords) -> AcceptedHostsBody:
+    """Return the accepted names of a service, and how much their changes add to its version."""
+    bodies = [decode_accepted_hosts(record.body) for record in records.valid(KIND_HOSTS)]
+    if not bodies:
+        return AcceptedHostsBody(())
+    revision = max(body.revision for body in bodies)
+    # A replica may have started with the names of a concurrent change that lost, at the same revision.
+    if revision:
+        revision += sum(body.hosts != bodies[0].hosts for body in bodies)
+    return AcceptedHostsBody(list_valid_domains(bodies[0].hosts), min(revision, REVISION_MAX))
 
 
 def _apply_default_size(records: ServiceRecords, body: SpecificationBody) -> SignedSpecification:

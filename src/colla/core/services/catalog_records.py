@@ -13,6 +13,7 @@ changes to different aspects do not conflict:
 - `delegates`: the other members who may change the service.
 - `runs_on`: the nodes that may run it.
 - `preferred`: the node to which it returns, or an empty body for none.
+- `hosts`: the names that its owner has accepted for its base URL, which no deploy or rollback changes.
 - `size`: the size to which its volume has grown by default (see `default_size`).
 - `origin`: the node on which its volume is bootstrapped.
 - `gone`: the tombstone, which has no body.
@@ -49,6 +50,7 @@ from colla.core.services.release_records import (
     ReleaseId,
     decode_release_report,
 )
+from colla.model.domains import DOMAINS_MAX
 from colla.model.encryption import TAG_BYTES
 from colla.model.errors import CollaError
 from colla.model.ids import KEY, KEY_BYTES, RANDOM_ID_BYTES, MemberId, ServiceId, check_name, digest
@@ -84,19 +86,20 @@ KIND_DELEGATES = "delegates"
 KIND_RUNS_ON = "runs_on"
 KIND_PREFERRED = "preferred"
 KIND_SIZE = "size"
+KIND_HOSTS = "hosts"
 KIND_ORIGIN = "origin"
 KIND_SECRET = "secret"
 KINDS: tuple[str, ...] = (
     *(KIND_SPEC, KIND_BEFORE, KIND_WANTED, KIND_REPLICAS),
     *(KIND_ADOPTED, KIND_DELEGATES, KIND_RUNS_ON, KIND_ORIGIN, KIND_TOMBSTONE),
-    *(KIND_FALLBACK, KIND_RELEASE, KIND_PREFERRED, KIND_SIZE),
+    *(KIND_FALLBACK, KIND_RELEASE, KIND_PREFERRED, KIND_SIZE, KIND_HOSTS),
 )
 DELEGATES_MAX = 64
 ACCEPTED_MAX = 512
 """The most records that a transfer keeps valid."""
 COPIED_KINDS = (
     *(KIND_SPEC, KIND_BEFORE, KIND_WANTED, KIND_REPLICAS, KIND_DELEGATES, KIND_ORIGIN),
-    *(KIND_FALLBACK, KIND_RELEASE, KIND_PREFERRED, KIND_SIZE),
+    *(KIND_FALLBACK, KIND_RELEASE, KIND_PREFERRED, KIND_SIZE, KIND_HOSTS),
 )
 """The records that the confirmation of a transfer copies. A secret's id is its record's hash, so it stays."""
 FRONTIERS_MAX = 1024
@@ -231,6 +234,17 @@ class DelegatesBody(msgspec.Struct, frozen=True, array_like=True):
     """See `AccessRevisions`."""
 
 
+class AcceptedHostsBody(msgspec.Struct, frozen=True, array_like=True):
+    """The body of a `hosts` record. See `Service.accepted_hosts`.
+
+    Attributes:
+        revision: Grows with each change that needs a restart, which also raises the service's version.
+    """
+
+    hosts: Annotated[tuple[str, ...], Meta(max_length=DOMAINS_MAX)]
+    revision: _Revision = 0
+
+
 class SecretBody(msgspec.Struct, frozen=True, array_like=True):
     """The stored form of one encrypted secret of a service (the body of a `secret` record).
 
@@ -258,6 +272,7 @@ decode_fallback = msgspec.msgpack.Decoder(FallbackBody).decode
 decode_activation = msgspec.msgpack.Decoder(ActivationBody).decode
 decode_replicas = msgspec.msgpack.Decoder(ReplicaCountBody).decode
 decode_default_size = msgspec.msgpack.Decoder(DefaultSizeBody).decode
+decode_accepted_hosts = msgspec.msgpack.Decoder(AcceptedHostsBody).decode
 decode_transfer = msgspec.msgpack.Decoder(TransferBody).decode
 decode_delegates = msgspec.msgpack.Decoder(DelegatesBody).decode
 decode_allowed_nodes = msgspec.msgpack.Decoder(AllowedNodesBody).decode
@@ -334,6 +349,8 @@ def check_record(record: Record) -> None:
             raise ValueError("the preferred node is not a node")
     elif kind == KIND_SIZE:
         decode_default_size(body)
+    elif kind == KIND_HOSTS:
+        decode_accepted_hosts(body)
     elif kind == KIND_ORIGIN:
         decode_origin(body)
     elif body:

@@ -29,6 +29,7 @@ from colla.core.services.messages import KeysResponse
 from colla.core.services.secrets import SecretKeyring, SecretWriter
 from colla.core.volumes import placement, quorum
 from colla.core.volumes.requests import ForceFailover
+from colla.model.base_url import choose_base_url, uses_base_url
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ServiceId
 from colla.model.record import TOPIC_CATALOG, RecordKey, encode_body
@@ -67,7 +68,7 @@ class CreateService(WriteRequest, frozen=True):
 
 
 class ModifyService(WriteRequest, frozen=True):
-    """A request to replace a service's specification, which raises its version.
+    """A request to replace a service's specification. See `CatalogEditor.modify` for its version.
 
     Response: `ServiceWritten`.
     """
@@ -144,6 +145,13 @@ class SetOwnLogin(WriteRequest, frozen=True):
 
     service: ServiceId
     own_login: OwnLogin
+
+
+class SetAcceptedHosts(WriteRequest, frozen=True):
+    """A request to set `Service.accepted_hosts`. Response: `ServiceWritten`."""
+
+    service: ServiceId
+    hosts: tuple[str, ...]
 
 
 class SetJob(WriteRequest, frozen=True):
@@ -236,6 +244,7 @@ ServiceChangeRequest = (
     | SetAudience
     | SetOwnLogin
     | SetJob
+    | SetAcceptedHosts
 )
 
 
@@ -305,7 +314,28 @@ class ServiceRequests:
         # A failed release keeps the audience and `own_login`.
         if known and bodies and not isinstance(request, SetAudience | SetOwnLogin | SetDelegates):
             self._refuse_during_release(known, bodies[0])
+        if known and bodies:
+            after = msgspec.structs.replace(known, specification=bodies[0].specification)
+            if self._must_learn_base_url(known, after):
+                items = self._editor.add_restart(known.id, items)
         self._write(request_id, request.service, items, now)
+
+    def _must_learn_base_url(self, before: Service, after: Service) -> bool:
+        """Return whether the base URL changes, and the program has it or may have it in its settings."""
+        if choose_base_url(before) == choose_base_url(after):
+            return False
+        if self._keyring.missing_secrets(before.id):
+            return True
+        revealed = self._keyring.reveal_variables(before.id, before.specification)
+        secrets = [value.text for _, value in self._keyring.decrypt_all(before.id)]
+        # A client of OpenID Connect keeps the provider's addresses, which are below the base URL.
+        return bool(revealed.oidc_redirects) or uses_base_url(revealed, secrets)
+
+    def _accept_hosts(self, request: SetAcceptedHosts, author: MemberId) -> RecordItems:
+        before = self._catalog.require_changeable(request.service, author)
+        after = msgspec.structs.replace(before, accepted_hosts=request.hosts)
+        restart = self._must_learn_base_url(before, after)
+        return self._editor.accept_hosts(before.id, request.hosts, author, restart=restart)
 
     def _refuse_during_release(self, service: Service, body: SpecificationBody) -> None:
         """Raise `CollaError` (`busy`) for a change that a failure of the pending release would undo."""
@@ -367,6 +397,8 @@ class ServiceRequests:
                 return self._editor.set_audience(service, audience, me)
             case SetOwnLogin(own_login=own_login):
                 return self._editor.set_own_login(service, own_login, me)
+            case SetAcceptedHosts():
+                return self._accept_hosts(request, me)
             case SetJob(name=name, job=job):
                 return self._editor.set_job(service, name, job, me)
             case SetSecrets(values=values):

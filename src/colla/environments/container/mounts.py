@@ -25,6 +25,7 @@ from colla.environments.container.plan import (
 )
 from colla.environments.protocol import EnvironmentCallError, ReplicaSpec
 from colla.environments.runtime import FILE_BYTES_MIN, check_artifact, measure_disk_usage
+from colla.model.base_url import substitute_base_url
 from colla.model.service import VOLUMES, ContainerMount, ContainerSpec, substitute_secrets
 from colla.model.volume_layout import volume_name
 
@@ -130,13 +131,14 @@ class PodMounts:
 
     def _copy_content(self, mount: ContainerMount) -> Path:
         """Copy a mount's content from the artifact. Mounts of identical content share one copy."""
-        key = (mount.source, mount.has_secrets, mount.mode, mount.owner)
+        is_template = mount.has_secrets or mount.has_base_url
+        key = (mount.source, is_template, mount.mode, mount.owner)
         if key not in self._content:
             source = resolve_in_artifact(self._artifact, mount.source)
-            path = (self._memory if mount.has_secrets else self._scratch) / f"content-{len(self._content)}"
+            path = (self._memory if is_template else self._scratch) / f"content-{len(self._content)}"
             self._content[key] = path
-            if mount.has_secrets:
-                self._render_secrets(source, path)
+            if is_template:
+                self._render_template(source, path)
                 self._set_owner_and_mode(path, mount.owner, _plain_mode(source))
             else:
                 self._copy(source, path, mount.owner)
@@ -144,8 +146,8 @@ class PodMounts:
                 path.chmod(mount.mode)
         return self._content[key]
 
-    def _render_secrets(self, source: Path, path: Path) -> None:
-        text = _read_text(source)
+    def _render_template(self, source: Path, path: Path) -> None:
+        text = substitute_base_url(_read_text(source), self._spec.specification.base_url)
         longest = max(map(len, self._spec.secrets.values()), default=0)
         used_bytes = sum(file.stat().st_size for file in self._memory.iterdir())
         if used_bytes + len(text) + text.count("{{secret:") * longest >= TEXT_BYTES_MAX:

@@ -23,6 +23,7 @@ from colla.model.findings import Finding, Fix, FixAction, warn_about_service
 from colla.model.ids import ObjectId, ServiceId, short_id
 from colla.model.service import Service
 from colla.model.text import escape_controls
+from colla.node.domains.proposals import may_accept_hosts, propose_base_url
 from colla.node.objects import ChunkCorruption, ObjectStore
 from colla.node.replicas.manager import HOST_TOOL_KINDS, ReplicaManager
 from colla.node.runner import now
@@ -261,7 +262,7 @@ class CorruptionMonitor:
 
 
 def list_name_conflicts(core: Core, only: ServiceId | None = None) -> list[Finding]:
-    """Return a warning for each name or domain that a service claims but does not hold.
+    """Return a warning for each name or domain that a service claims but does not hold, or is offered.
 
     Args:
         only: The one service to report on, or None for all.
@@ -270,6 +271,8 @@ def list_name_conflicts(core: Core, only: ServiceId | None = None) -> list[Findi
     for service in (listed for listed in core.catalog.services() if only in (None, listed.id)):
         name = core.display_name(service)
         warnings += _list_unapproved_hosts(core, service)
+        if may_accept_hosts(core, service):
+            warnings += propose_base_url(core, service)
         lost_domains = [domain for domain in service.lost_domains if core.domains.find(domain) is None]
         for lost in (*(() if service.has_short_name else (service.name,)), *lost_domains):
             is_domain = lost in lost_domains

@@ -36,8 +36,10 @@ from colla.model.domains import (
 from colla.model.errors import CollaError
 from colla.model.findings import Finding
 from colla.model.service_ports import list_public_ports, parse_port
+from colla.node.api.base_urls import follow_hosts
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
 from colla.node.domains.dns_providers import check_provider, decrypt_secret, encrypt_secret
+from colla.node.domains.proposals import may_accept_hosts
 from colla.node.domains.published_ports import find_target
 from colla.node.domains.setup import describe_setup
 from colla.node.runner import now
@@ -152,7 +154,17 @@ async def _remove_domain(call: ApiCall[None]) -> DomainChangeResponse:
     """Remove a domain. Its gateways stop serving it over HTTPS."""
     domain = require_domain(call.core, call.path["name"])
     described = describe_domain(call.core, domain)
-    return DomainChangeResponse(described, await call.submit(RemoveDomain(domain.name)))
+    durable_nodes = await call.submit(RemoveDomain(domain.name))
+    return DomainChangeResponse(described, durable_nodes, await _follow_removal(call, list(described.hosts)))
+
+
+async def _follow_removal(call: ApiCall[Any], hosts: list[str]) -> tuple[Finding, ...]:
+    """Apply `follow_hosts` to the services that had accepted one of these names."""
+    findings: list[Finding] = []
+    for service in call.core.catalog.services():
+        if any(host in hosts for host in service.accepted_hosts):
+            findings += await follow_hosts(call, service)
+    return tuple(findings)
 
 
 @routes.get("domains/{name}/checks", "bad_domain", "not_found")
@@ -179,19 +191,27 @@ async def _get_domain_setup(call: ApiCall[None]) -> DomainSetup:
 @routes.post("hosts", "domain_taken", *_CHANGE_ERRORS, dashboard="write")
 @_take_turns
 async def _bind_host(call: ApiCall[HostBindRequest]) -> DomainChangeResponse:
-    """Make a host name in one of the group's domains lead to a service."""
+    """Make a host name in one of the group's domains lead to a service.
+
+    If the caller is the service's owner or a delegate, this also accepts the name for its base URL.
+    """
     host, domain = _resolve_host(call, call.body.host)
     service = call.require_service(call.body.service)
     if "_" in host:
         raise CollaError("bad_domain", f"No certificate can be issued for {host}.", "Use hyphens instead.")
     call.core.domains.check_claims([host], service.id)
+    if HostBinding(host, service.id) in domain.settings.hosts and may_accept_hosts(call.core, service):
+        # The domain stays as it is, so the caller needs no right to change it.
+        findings = await follow_hosts(call, service, [host])
+        return DomainChangeResponse(describe_domain(call.core, domain), 0, findings)
     others = [
         binding
         for binding in domain.settings.hosts
         if binding.host != host and not call.core.catalog.is_removed(binding.service)
     ]
     settings = replace(domain.settings, hosts=(*others, HostBinding(host, service.id)))
-    return await change_domain(call, replace(domain, settings=settings))
+    response = await change_domain(call, replace(domain, settings=settings))
+    return replace(response, findings=await follow_hosts(call, service, [host]))
 
 
 @routes.delete("hosts/{name}", *_CHANGE_ERRORS, dashboard="write")
@@ -205,7 +225,8 @@ async def _unbind_host(call: ApiCall[None]) -> DomainChangeResponse:
         if (holder := call.core.domains.find_service(host)) is not None:
             hint = f"A deploy set it. Run `colla domain unbind {host} {call.core.display_name(holder)}`."
         raise CollaError("not_found", f"{host} is not bound to a service.", hint)
-    return await change_domain(call, replace(domain, settings=replace(domain.settings, hosts=others)))
+    response = await change_domain(call, replace(domain, settings=replace(domain.settings, hosts=others)))
+    return replace(response, findings=await _follow_removal(call, [host]))
 
 
 @routes.post("domains/{name}/ports", "bad_option", "not_public", "port_in_use", *_CHANGE_ERRORS)

@@ -51,6 +51,7 @@ from colla.core.services.requests import (
     RemoveSecrets,
     RemoveService,
     ServiceWritten,
+    SetAcceptedHosts,
     SetActive,
     SetAllowedNodes,
     SetAudience,
@@ -60,6 +61,7 @@ from colla.core.services.requests import (
 )
 from colla.core.volumes.requests import DescribeVolume
 from colla.gateway.local_auth import trusts_user_ids
+from colla.model.base_url import choose_base_url
 from colla.model.contribution import PolicyRefusal
 from colla.model.domains import canonicalize_domain, check_domains
 from colla.model.errors import CollaError
@@ -98,6 +100,7 @@ from colla.node.api.audience import (
     warn_about_audience,
     warn_about_site_files,
 )
+from colla.node.api.base_urls import add_default_url
 from colla.node.api.contribution_increase import propose_disk, propose_memory
 from colla.node.api.deploy_settings import (
     ANY,
@@ -120,6 +123,7 @@ from colla.node.api.routes import (
 )
 from colla.node.api.volume_size import warn_about_size
 from colla.node.api.volumes import snapshot_before_change
+from colla.node.domains.proposals import propose_base_url
 from colla.node.domains.setup import offer_host
 from colla.node.ingress.single_sign_on import generate_oidc_secrets
 from colla.node.ingress.token_lookup import can_use, find_sign_in_page
@@ -234,6 +238,7 @@ def _describe_service(node: NodeComponents, service: Service) -> ServiceInfo:
         offered_hosts=tuple(
             filter(None, (offer_host(core, domain, service) for domain in core.domains.list_all()))
         ),
+        base_url=choose_base_url(service) if serves_http else None,
         sign_in_page=find_sign_in_page(core, service),
         has_guarded_release=service.release.is_guarded,
         release_notice=service.release.notice,
@@ -398,10 +403,14 @@ def _list_task_failures(call: ApiCall[Any]) -> list[Finding]:
 
 async def _address_advice(call: ApiCall[Any], service: Service) -> tuple[Finding, ...]:
     spec = service.specification
-    if spec.domains or not await call.node.gateway.links_home(call.core.display_name(service)):
+    if proposals := propose_base_url(call.core, service):
+        return tuple(proposals)
+    url = choose_base_url(service)
+    has_name = spec.domains or url != (spec.base_url or spec.default_url)
+    if has_name or not await call.node.gateway.links_home(call.core.display_name(service)):
         return ()
     text = (
-        f"Its pages contain absolute links to {spec.base_url}. Gateways rewrite these links for phones, but "
+        f"Its pages contain absolute links to {url}. Gateways rewrite these links for phones, but "
         "not in emails or scripts."
     )
     hint = f"To give everyone the same address, deploy it with `--public --domain {spec.name}.example.org`."
@@ -697,6 +706,8 @@ async def _create_or_update_service(call: ApiContext, body: DeployRequest) -> Se
     if existing is not None:  # Only then can the settings be compared with the stored ones.
         encrypted = core.keyring.encrypt_variables(existing, settings.specification)
         settings = msgspec.structs.replace(settings, specification=encrypted)
+    with_url = add_default_url(call, existing, settings.specification)
+    settings = msgspec.structs.replace(settings, specification=with_url)
     values = await _add_single_sign_on_secrets(body, settings, existing)
     release = plan_release_phase(call, body, settings, existing)
     if existing is not None:
@@ -951,6 +962,9 @@ async def _release_domain(call: ApiCall[None]) -> ServiceChangeResponse:
     others = tuple(
         listed for listed in service.specification.domains if canonicalize_domain(listed) != domain
     )
+    if others == service.specification.domains and domain in service.accepted_hosts:
+        hosts = tuple(host for host in service.accepted_hosts if host != domain)
+        return _build_change_response(call, await call.submit(SetAcceptedHosts(service.id, hosts)))
     if others == service.specification.domains:
         hint = f"Run `colla inspect {service.name}` to list its domains."
         raise CollaError("not_found", f"{service.name} does not have the domain {domain}.", hint)

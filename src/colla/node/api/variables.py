@@ -7,8 +7,10 @@ from msgspec.structs import replace
 from colla.api.services import ServiceChangeResponse
 from colla.api.variables import ChangeVariablesRequest, ServiceVariableInfo
 from colla.core.services.requests import ServiceWritten
+from colla.model.base_url import choose_base_url, substitute_base_url
 from colla.model.findings import Fix, warn_about_service
 from colla.model.service_settings import ServiceSettings, SettingChange
+from colla.node.api.base_urls import add_default_url
 from colla.node.api.deploy_settings import describe_changes, is_update_unstarted
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
 
@@ -25,7 +27,9 @@ async def _list_variables(call: ApiCall[None]) -> tuple[ServiceVariableInfo, ...
 
     service = call.resolve_service()
     specification = call.core.keyring.reveal_variables(service.id, service.specification)
-    return describe_variables(replace(service, specification=specification))
+    variables = describe_variables(replace(service, specification=specification))
+    url = choose_base_url(service)
+    return tuple(replace(variable, value=substitute_base_url(variable.value, url)) for variable in variables)
 
 
 @routes.post(
@@ -53,6 +57,7 @@ async def _write_variables(call: ApiCall[ChangeVariablesRequest]) -> ServiceChan
     stored = {name: value.text for name, value in core.keyring.decrypt_all(service.id)}
     request = plan_variable_change(service, call.body, stored)
     encrypted = core.keyring.encrypt_variables(service, request.settings.specification)
+    encrypted = add_default_url(call, service, encrypted)
     request = replace(request, settings=replace(request.settings, specification=encrypted))
     written = ServiceWritten(service.id, 1)
     if has_not_started:  # The target of a rollback stays, and so do the secrets that it needs.

@@ -12,6 +12,7 @@
 - `dns_failover`: takes dead gateways out of DNS, through `dns_providers`.
 - `probes`, `witnesses`: requests to public ports from here and from outside.
 - `reverse_tunnel`, `tunnel_checks`: the port for a tunnel's connector, in place of all the above; its tests.
+- `proposals`: the names that a service's owner can accept for its base URL.
 - `setup`: the steps that `colla domain add` and the dashboard show.
 - `checks`: the findings of `colla domain check` and `colla doctor`.
 """

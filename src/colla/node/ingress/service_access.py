@@ -69,9 +69,11 @@ from colla.gateway.tunnels import (
     open_tunnel,
     serve_tunnel,
 )
+from colla.model.base_url import choose_base_url
 from colla.model.contribution import AgentKind, Contribution, check_trusted_proxy, check_vpn_address
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ReplicaId, ServiceId
+from colla.model.lan import preferred_port
 from colla.model.processes import get_main_worker
 from colla.model.service import ALL_MEMBERS, ContainerPort, Service
 from colla.model.service_ports import find_main_port, is_for_audience, list_extra_ports, list_public_ports
@@ -254,7 +256,7 @@ class NodeResolver:
             raw_tcp=service.specification.raw_tcp,
             sticky=service.specification.environment != "static",
             allowed_origins=service.specification.allowed_origins,
-            base_url=service.specification.base_url,
+            base_url=None if service.specification.raw_tcp else choose_base_url(service),
             request_timeout_s=service.specification.request_timeout_s,
             stateful=service.specification.volume is not None,
             state=core.user.get_state(service, now(), ask=not locations),
@@ -329,7 +331,13 @@ class NodeTunnels:
         if (service := self._core().catalog.service(service_id)) is None:
             return (), ()
         specification = self._core().keyring.reveal_variables(service_id, service.specification)
-        return list_own_hosts(self._core(), service), list_own_ports(specification, self.oidc.gateway_port)
+        ports = list_own_ports(specification, self.oidc.gateway_port, preferred_port(service_id))
+        return list_own_hosts(self._core(), service), ports
+
+    def find_base_url(self, service_id: ServiceId) -> str | None:
+        """Return the base URL with which a local replica of the service starts, if it has one."""
+        service = self._core().catalog.service(service_id)
+        return choose_base_url(service) if service else None
 
     async def open_to_self(self, service: ServiceId, replica: ReplicaId) -> ByteStream:
         """Open a stream from a local replica to itself, in the service's own name. Raises `TunnelError`."""

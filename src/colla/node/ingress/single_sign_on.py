@@ -29,6 +29,7 @@ from colla.gateway.identity_proxy import RequestRejectedError, check_for_header_
 from colla.gateway.interface import GATEWAY_PORT
 from colla.gateway.local_responder import BufferedRequest, LocalResponder, LocalResponse, make_text_response
 from colla.http.head import split_head
+from colla.model.base_url import choose_base_url
 from colla.model.ids import MemberId, ServiceId
 from colla.model.service import Service
 from colla.model.single_sign_on import (
@@ -168,8 +169,8 @@ class OidcProviders:
         headers = request.headers
         specification = service.specification
         origins = [f"https://{host}" for host in list_service_hosts(core, service)]
-        if specification.base_url:
-            origins.insert(0, specification.base_url)  # Gateways translate it into the visitor's own origin.
+        if base_url := choose_base_url(service):
+            origins.insert(0, base_url)  # Gateways translate it into the visitor's own origin.
         user = None
         issuer = f"http://{headers.get('host', '')}"
         if is_front:

@@ -45,6 +45,7 @@ RISK_KINDS: Final[dict[str, RiskKind]] = {
     "founding_file_repaired": "repaired-files",
     "gateway_moved": "new-port",
     "port_moved": "new-port",
+    "base_url_proposed": "unused-name",
 }
 """The kind of risk by the code of a finding."""
 LASTING_CAUSES: Final[tuple[RiskCode, ...]] = (

@@ -52,6 +52,7 @@ from colla.gateway.interface import TunnelError
 from colla.gateway.tunnels import Endpoint, TcpEndpoint, UnixEndpoint
 from colla.host.prerequisites import read_tool_times
 from colla.http.destinations import is_internal_host
+from colla.model.base_url import apply_base_url, substitute_base_url
 from colla.model.command_words import list_service_programs
 from colla.model.contribution import HOST_ROOT_ISOLATION, NO_CONTRIBUTION, Contribution
 from colla.model.encrypted_variables import list_tags
@@ -257,6 +258,7 @@ class ReplicaManager:
         volumes: VolumeManager | None = None,
         is_trusted: Callable[[ServiceId], bool] = lambda service: False,
         own_address: Callable[[ServiceId], tuple[tuple[str, ...], tuple[int, ...]]] = lambda _: ((), ()),
+        find_base_url: Callable[[ServiceId], str | None] = lambda service: None,
     ) -> None:
         """Create the manager.
 
@@ -264,6 +266,7 @@ class ReplicaManager:
             post: Delivers an event to the core (the node's state machine).
             unsandboxed: Returns whether the owner allows replicas to run without a sandbox.
             own_address: Returns the `own_hosts` and `own_ports` of a service's `ReplicaSpec`.
+            find_base_url: Returns the base URL under which gateways present a service's requests.
             command_for_kind: Returns the command of a custom environment, or () for a built-in one.
             workload_access: Returns the workload API details for a replica's token.
             secret: The key from which the replicas' tokens are derived.
@@ -306,6 +309,7 @@ class ReplicaManager:
         self._empty = asyncio.Event()
         self.drainer = RequestDrainer()
         self._own_address = own_address
+        self._find_base_url = find_base_url
         self._hidden: dict[ReplicaId, None] = {}
         self.launch_stateful: Callable[[LaunchReplica], Awaitable[CoreEvent]] = self.start
         self.run_release_command: Callable[[RunReleaseCommand], None] = lambda effect: None
@@ -479,12 +483,14 @@ class ReplicaManager:
             volume_dir, volume_store = await self._prepare_volume(tracked, client, on_progress, trial)
             own_hosts, own_ports = self._own_address(effect.service)
             allowance = self._get_allowance(specification.owner)
+            base_url = self._find_base_url(effect.service)
+            program = apply_base_url(specification.unsigned, base_url)
             spec = protocol.ReplicaSpec(
                 replica=effect.replica.hex(),
-                specification=attempts.apply(_with_memory_limit(specification.unsigned, kind, allowance)),
+                specification=attempts.apply(_with_memory_limit(program, kind, allowance)),
                 artifact=str(artifact),
                 secrets={
-                    name: value.text
+                    name: substitute_base_url(value.text, base_url)
                     for name, value in effect.secrets
                     if not (name == OIDC_SIGNING_KEY and specification.oidc_redirects)
                 },

@@ -23,6 +23,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from colla.model.base_url import URL_PLACEHOLDER
 from colla.model.service import SECRET_PLACEHOLDER, VOLUMES, ContainerMount
 from colla.project.compose.bind_directories import classify_file, find_data, has_entries, is_source_code
 from colla.project.compose.context import (
@@ -420,7 +421,9 @@ class ComposeMounts:
 
     def _mount_text(self, mount: ContainerMount, content: str) -> ContainerMount:
         return replace(
-            self._mount_content(mount, content.encode()), has_secrets=bool(SECRET_PLACEHOLDER.search(content))
+            self._mount_content(mount, content.encode()),
+            has_secrets=bool(SECRET_PLACEHOLDER.search(content)),
+            has_base_url=bool(URL_PLACEHOLDER.search(content)),
         )
 
     def _mount_content(self, mount: ContainerMount, what: Path | bytes) -> ContainerMount:

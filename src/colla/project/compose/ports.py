@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
+from colla.model.base_url import format_url_placeholder, substitute_base_url
 from colla.model.service import ORIGIN_PATTERN, PORTS_MAX, ContainerPort
 from colla.project.compose.context import (
     ComposeContext,
@@ -51,6 +52,9 @@ _LOCAL: Final = re.compile(r"http://(?:localhost|127\.0\.0\.1)(?::([0-9]+))?(?![
 _OWN_URL: Final = re.compile(
     r"(?i)(^|(^|_)(APP|BASE|ROOT|SITE|PUBLIC|EXTERNAL|NEXTAUTH)_?)(URL|ORIGIN)$|^(DOMAIN|WP_HOME)$"
 )
+_LAUNCH_KEYS: Final = ("environment", "command", "entrypoint", "healthcheck", "content")
+"""The keys whose values get the base URL at each launch. The others, such as build arguments, need it now."""
+_ADDRESS_WITH_SCHEME: Final = re.compile(r"(https://|wss://)?" + ADDRESS_PLACEHOLDER.pattern)
 EXPLICIT, DECLARED, PUBLISHED, EXPOSED = range(4)
 
 
@@ -59,7 +63,8 @@ class ComposePorts:
 
     Attributes:
         ports: All ports, with the main port first.
-        base_url: The URL at which users reach the main port.
+        configured_url: The base URL that the file or its variables fix, if any.
+        default_url: The base URL while the app has no other name.
     """
 
     def __init__(
@@ -87,7 +92,9 @@ class ComposePorts:
                 found += self._find_service_ports(container, services[container])
         found += self._find_referenced_ports()
         self.ports = self._order_ports(found)
-        self.base_url = self._choose_base_url(extension)
+        self.configured_url = self._find_configured_url(extension)
+        self.default_url = self._choose_default_url()
+        self._build_url = self._choose_build_url(extension)
 
     def _find_service_ports(
         self, container: str, service: YamlMapping
@@ -195,42 +202,65 @@ class ComposePorts:
         is_dependency = any(container in service.get("depends_on", ()) for service in self._services.values())
         return bool(is_auxiliary), not _FRONTEND_NAME.search(container), is_dependency
 
-    def _choose_base_url(self, extension: YamlMapping) -> str:
-        known = self._compose_context.inputs
+    def _list_main_variables(self) -> Iterator[tuple[str, str]]:
+        """Yield the name and the normalized value of each variable that may set the app's URL."""
+        if not self.ports or self._declared or None in self._variables.values.values():
+            return
+        for key, raw in self._services[self.ports[0].container].get("environment", {}).items():
+            if isinstance(raw, str):
+                yield key, self._variables.reveal_secrets(raw).lower().rstrip("/")
+
+    def _find_local_url(self, value: str) -> str:
+        """Return the main port's URL under Compose, as `http://localhost:8080`, if `value` starts with it."""
+        front = self.ports[0]
+        local = _LOCAL.match(value)
+        return local[0] if local and int(local[1] or 80) == (front.published or front.number) else ""
+
+    def _find_configured_url(self, extension: YamlMapping) -> str | None:
         with self._compose_context.collect_errors("x-colla.base_url"):
             if raw := as_text(extension.get("base_url")).rstrip("/"):
                 return raw
-        if domains := known.options.domains or as_list(extension.get("domains")):
-            return f"https://{domains[0]}".lower()
-        # Keep the previous base URL, because the app may have stored it in its data.
-        before = known.previous.base_url if known.previous and known.keeps_estimate("base_url") else None
-        return (
-            self._find_configured_base_url()
-            or before
-            or f"http://{self._name}.localhost:{known.gateway_port}"
-        )
-
-    def _find_configured_base_url(self) -> str:
-        """Return the base URL that the file sets in the main container's environment, or else ""."""
-        if not self.ports or self._declared:
-            return ""
-        front = self.ports[0]
-        for key, raw in self._services[front.container].get("environment", {}).items():
-            if not isinstance(raw, str) or None in self._variables.values.values():
-                continue
-            value = self._variables.reveal_secrets(raw).lower().rstrip("/")
-            local = _LOCAL.match(value)
-            if local and int(local[1] or 80) == (front.published or front.number):
-                return local[0]
-            is_base_url = _OWN_URL.search(key) and "API" not in key.upper() and "api." not in value
-            if is_base_url and "." in value and ORIGIN_PATTERN.fullmatch(value):
+        for key, value in self._list_main_variables():
+            is_origin = "." in value and "api." not in value and ORIGIN_PATTERN.fullmatch(value)
+            if _names_own_url(key) and is_origin and not self._find_local_url(value):
                 return value
-        return ""
+        previous = self._compose_context.inputs.previous
+        # The URL may be in a secret that this node cannot decrypt.
+        return previous.base_url if previous and None in self._variables.values.values() else None
+
+    def _choose_default_url(self) -> str:
+        known = self._compose_context.inputs
+        for _, value in self._list_main_variables():
+            if local := self._find_local_url(value):
+                return local
+        # Keep the previous URL, because the app may have stored it in its data.
+        if known.previous and known.previous.default_url and known.keeps_estimate("default_url"):
+            return known.previous.default_url
+        return f"http://{self._name}.localhost:{known.gateway_port}"
+
+    def _choose_build_url(self, extension: YamlMapping) -> str:
+        """Return the base URL as far as the deploy's own settings decide it."""
+        known = self._compose_context.inputs
+        is_kept = "domains" in known.previous_origins.flags and "domains" not in known.options.unset
+        kept = known.previous.domains if known.previous and is_kept else ()
+        domains = known.options.domains or kept or as_list(extension.get("domains"))
+        return self.configured_url or (f"https://{domains[0]}".lower() if domains else self.default_url)
+
+    def mark_local_urls(self) -> None:
+        """Let the variables follow the base URL that name the app as Compose would publish it."""
+        for key, value in list(self._list_main_variables()):
+            front = self.ports[0]
+            local = self._find_local_url(value)
+            # At the port on which the program listens, it may be calling itself.
+            if local and (_names_own_url(key) or front.published):
+                environment = self._services[front.container]["environment"]
+                text = environment[key]
+                if value == local:  # Any longer value stays in its secret.
+                    text = self._variables.reveal_secrets(text)
+                environment[key] = text.replace(local, format_url_placeholder("url"), 1)
 
     def get_url(self, port: ContainerPort) -> str:
-        """Return the URL of one of the app's HTTP ports."""
-        if port == self.ports[0]:
-            return self.base_url
+        """Return the URL of one of the app's further HTTP ports."""
         gateway_port = self._compose_context.inputs.gateway_port
         return f"http://{port.published or port.number}.{self._name}.localhost:{gateway_port}"
 
@@ -239,7 +269,8 @@ class ComposePorts:
 
         Coolify's app templates refer to these addresses with `SERVICE_URL_*` and `SERVICE_FQDN_*` variables,
         which stay placeholders until the ports are known. A placeholder becomes a bare host name if it
-        follows `://`, `.` or `@`, or if it is an FQDN variable in a setting that seems to expect a host.
+        follows `://`, `.` or `@`, or if it is an FQDN variable in a setting that seems to expect a host. The
+        main port's address becomes a placeholder for the base URL.
 
         Args:
             key: The name of the setting whose value `raw` is, which helps to choose between a URL and a host
@@ -247,7 +278,7 @@ class ComposePorts:
         """
 
         def get_url(mark: re.Match[str]) -> str:
-            address = ADDRESS_VARIABLE.fullmatch(mark[1])
+            address = ADDRESS_VARIABLE.fullmatch(mark[2])
             assert address is not None, "only addresses are marked"
             container, port = self._declared.get(address[2], ("", 0))
             meant = (container, int(address[3] or port), "http")
@@ -256,29 +287,38 @@ class ComposePorts:
                 for candidate in self.ports
                 if (candidate.container, candidate.number, candidate.protocol) == meant
             ]
-            url = self.get_url(matches[0]) if matches else self.base_url
             both = any(name.startswith("SERVICE_URL_") for name in self._variables.referenced)
             bare = address[1] == "FQDN" and (_BARE_HOST.search(key) or (both and "URL" not in key.upper()))
-            if not bare and not raw[: mark.start()].endswith(("://", ".", "@")):
-                return url
-            host = url.partition("://")[2]
-            return host.partition(":")[0] if re.search("COOKIE|ALLOWED_HOSTS", key) else host
+            text = format_url_placeholder("hostname" if re.search("COOKIE|ALLOWED_HOSTS", key) else "host")
+            if mark[1]:
+                scheme = format_url_placeholder("scheme" if mark[1] == "https://" else "websocket_scheme")
+                text = f"{scheme}://{text}"
+            elif not bare and not raw[: mark.start()].endswith(("://", ".", "@")):
+                text = format_url_placeholder("url")
+            if matches and matches[0] != self.ports[0]:
+                return substitute_base_url(text, self.get_url(matches[0]))
+            return text
 
-        if self.base_url.startswith("http:"):
-            raw = re.sub("(http|ws)s://(?=\0)", r"\1://", raw)
-        return ADDRESS_PLACEHOLDER.sub(get_url, raw)
+        return _ADDRESS_WITH_SCHEME.sub(get_url, raw)
 
-    def substitute_all_urls(self, value: Any, key: str = "") -> Any:
-        """Return a copy of a YAML value with the app's real URLs and host names filled into every string.
+    def substitute_all_urls(self, value: Any, path: tuple[str, ...] = ()) -> Any:
+        """Return a copy of a YAML value with `substitute_urls` applied to every string.
 
-        They replace the placeholders left for `SERVICE_URL_*` and `SERVICE_FQDN_*` variables. `key` is the
-        mapping key under which `value` is stored. See `substitute_urls`.
+        `path` holds the mapping keys that lead from the document to `value`, with "" for a list.
         """
         if isinstance(value, dict):
-            return {name: self.substitute_all_urls(child, name) for name, child in value.items()}
+            return {name: self.substitute_all_urls(child, (*path, name)) for name, child in value.items()}
         if isinstance(value, list):
-            return [self.substitute_all_urls(child) for child in value]
-        return self.substitute_urls(value, key) if value and "\0" in value else value
+            return [self.substitute_all_urls(child, (*path, "")) for child in value]
+        if not value or "\0" not in value:
+            return value
+        text = self.substitute_urls(value, path[-1])
+        is_for_launch = any(key in _LAUNCH_KEYS for key in path[2:])
+        return text if is_for_launch else substitute_base_url(text, self._build_url)
+
+
+def _names_own_url(key: str) -> bool:
+    return _OWN_URL.search(key) is not None and "API" not in key.upper()
 
 
 def _parse_ports(container: str, entry: Any) -> Iterator[ContainerPort]:

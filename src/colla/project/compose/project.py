@@ -246,6 +246,7 @@ class _ProjectReader:
             for key, requested in service["environment"].items():
                 if ADDRESS_VARIABLE.fullmatch(key) and requested[:1] in ("", "/"):
                     service["environment"][key] = f"{variables.resolve(key)}{requested.rstrip('/')}"
+        self.ports.mark_local_urls()
         document = self.ports.substitute_all_urls(document)
         self.services: dict[str, YamlMapping] = document["services"]
         self.containers_by_rank = tuple(
@@ -390,9 +391,7 @@ class _ProjectReader:
 
     def _list_defaults(self) -> tuple[str, ...]:
         """Return the settings that colla has chosen because the user has not."""
-        defaults = []
-        if "base_url" not in self.extension:
-            defaults.append("base_url")
+        defaults = ["default_url"]
         if not self.inputs.options.memory_bytes and "memory" not in self.extension:
             defaults += ["limits.memory_bytes", "limits.burstable"]
         return tuple(defaults)
@@ -485,7 +484,8 @@ class _ProjectReader:
             containers=self.containers,
             ports=ports,
             raw_tcp=raw,
-            base_url=None if raw else self.ports.base_url,
+            base_url=self.ports.configured_url,
+            default_url=self.ports.default_url,
             secrets=tuple(
                 sorted(set(SECRET_PLACEHOLDER.findall(b" ".join(written).decode(errors="replace"))))
             ),
@@ -875,4 +875,4 @@ def _apply_image_metadata(project: ComposeProject, directory: Path) -> Specifica
     ]
     if found and found[0].protocol == "http":
         return replace(specification, ports=(found[0],))
-    return replace(specification, ports=tuple(found[:1]), raw_tcp=bool(found), base_url=None)
+    return replace(specification, ports=tuple(found[:1]), raw_tcp=bool(found))

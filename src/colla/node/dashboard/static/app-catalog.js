@@ -142,7 +142,7 @@ export function InstallResult({ result, status }) {
   const failure = !isRunning && why?.failures.findLast(({ version }) => version === service?.version)
   const headline = isRunning ? labels.ready : failure || isRefused ? labels.failed : labels.starting
   const secrets = Object.entries(result.generated)
-  const url = isRunning && (service.specification.base_url || service.specification.user_header)
+  const url = isRunning && (service.base_url || service.specification.user_header)
     && serviceUrl(service)
   return html`<h1 aria-live="polite">${result.name} <em class=${isRunning ? 'good' : ''}>${headline}</em></h1>
     <${ErrorNotice} error=${isRefused ? { message: phase.reason,

@@ -81,6 +81,10 @@ const labels = {
   release: 'Give up the name',
   confirmRelease: (service, host) => `Remove ${host} from ${service}?`,
   bind: 'Allow the name',
+  acceptHost: 'Use this name',
+  confirmAcceptHost: (host, name) => `Use ${host} in the links of ${name}? The app may restart.`,
+  dropHost: 'Stop using this name',
+  confirmDropHost: (host, name) => `Stop using ${host} in the links of ${name}? The app may restart.`,
   confirmBind: (host, service) => `Let ${host} lead to ${service}?`,
   resize: 'Double its size',
   confirmResize: service => `Double the size limit of the volume of ${service}?`,
@@ -289,6 +293,12 @@ const SERVICE_BUTTONS = {
   bind_host: ({ fix: { value: host, member }, name, ask, askMember }) => askMember(member)
     || ask(labels.bind, labels.confirmBind(host, name),
       () => request('POST', 'hosts', { host, service: name })),
+  accept_host: ({ fix: { value: host, member }, name, ask, askMember }) => askMember(member)
+    || ask(labels.acceptHost, labels.confirmAcceptHost(host, name),
+      () => request('POST', 'hosts', { host, service: name })),
+  drop_host: ({ fix: { value: host, member }, name, path, ask, askMember }) => askMember(member)
+    || ask(labels.dropHost, labels.confirmDropHost(host, name),
+      () => request('DELETE', `${path}/domains/${encode(host)}`)),
   resize_volume: ({ name, path, specification: { volume }, ask, ifAllowed }) => volume
     && ifAllowed(ask(labels.resize, labels.confirmResize(name),
       () => request('POST', `${path}/volume/resize`, { size_bytes: 2 * volume.max_size_bytes }))),
