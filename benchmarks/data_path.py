@@ -1,16 +1,17 @@
-"""Requests per second and large downloads through real nodes, as ratios against nginx in the same run.
+"""Requests per second and large downloads through real nodes, against Caddy and nginx in the same run.
 
     python benchmarks/data_path.py [--seconds 5] [--repeat 3] [--only WORD] [--quick]
 
-It needs `nginx`, `wrk` and `openssl` (on Debian: `apt-get install nginx-light wrk openssl`).
+It needs `caddy`, `nginx`, `wrk` and `openssl` (on Debian: `apt-get install caddy nginx-light wrk openssl`).
 
 Method. A static site with one replica has a page of 1 kB and a file of 20 MB. Two real nodes run on loopback,
 and the replica runs on one of them. `wrk -t1 -c32` requests the page, and `wrk -t1 -c2` the file.
 
-- *local*: through the gateway of the replica's node. Its baseline is an nginx proxy before an nginx origin.
-- *remote*: through the other node's gateway. Its baseline has a second nginx proxy, reached over TLS.
+- *local*: through the gateway of the replica's node. Its baseline is one proxy before an nginx origin.
+- *remote*: through the other node's gateway. Its baseline has a second proxy, reached over TLS.
 
-Every nginx has one worker and keeps its connections alive. Caddy is not involved. After a warm-up, the cases
+Every nginx has one worker and keeps its connections alive. Caddy has its defaults, so it uses all cores, and
+HTTP/2 between two proxies. The nodes serve no domain, so they run no Caddy. After a warm-up, the cases
 alternate `--repeat` times, so that changes in machine load affect them all, and the table shows medians.
 *CPU* is the time per request of the nodes or of the proxies, without the origin and wrk. The site responds to
 a POST with status 405, after the request has traveled the whole path.
@@ -74,6 +75,19 @@ PROXY = (
     'location / {{ proxy_pass {scheme}://next; proxy_http_version 1.1; proxy_set_header Connection ""; '
     "}} }}"
 )
+CADDYFILE = """{{
+    admin off
+    auto_https off
+    log {{
+        level fatal
+    }}
+}}
+:{port} {{
+    bind 127.0.0.1
+    {site}
+}}
+"""
+BASELINES = {"local": ("Caddy", "nginx"), "remote": ("Caddy-TLS-Caddy", "nginx-TLS-nginx")}
 
 
 class BenchmarkRoute(NamedTuple):
@@ -90,12 +104,29 @@ class WrkResult(NamedTuple):
     cpu_us: float
 
 
+def find_free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        return probe.getsockname()[1]
+
+
+def start_caddy(directory: Path, stack: contextlib.ExitStack, site: str) -> BenchmarkRoute:
+    """Start a Caddy on a free port. `site` is the content of its site block."""
+    port = find_free_port()
+    settings = directory / f"{port}.caddyfile"
+    settings.write_text(CADDYFILE.format(port=port, site=site))
+    env = os.environ | {"XDG_CONFIG_HOME": str(directory), "XDG_DATA_HOME": str(directory)}
+    command = ["caddy", "run", "--adapter", "caddyfile", "--config", settings]
+    process = subprocess.Popen(command, cwd=directory, env=env)
+    stack.callback(process.wait)
+    stack.callback(process.kill)
+    return BenchmarkRoute(port, (process.pid,))
+
+
 def start_nginx(
     directory: Path, stack: contextlib.ExitStack, server: str, **values: object
 ) -> BenchmarkRoute:
     """Start an nginx with one process. `server` is formatted with `values` and a free `port`."""
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    port = find_free_port()
     temporary = " ".join(
         f"{kind}_temp_path tmp;" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
     )
@@ -117,7 +148,13 @@ def start_baselines(directory: Path, stack: contextlib.ExitStack) -> dict[str, B
     local = start_nginx(directory, stack, PROXY, target=origin.port, tls="", scheme="http")
     far = start_nginx(directory, stack, PROXY, target=origin.port, tls="ssl", scheme="http")
     near = start_nginx(directory, stack, PROXY, target=far.port, tls="", scheme="https")
-    return {"nginx": local, "nginx-TLS-nginx": BenchmarkRoute(near.port, near.pids + far.pids)}
+    routes = {"nginx": local, "nginx-TLS-nginx": BenchmarkRoute(near.port, near.pids + far.pids)}
+    to_origin = f"reverse_proxy 127.0.0.1:{origin.port}"
+    local = start_caddy(directory, stack, to_origin)
+    far = start_caddy(directory, stack, f"tls cert.pem key.pem\n{to_origin}")
+    transport = "transport http {\ntls_insecure_skip_verify\n}"
+    near = start_caddy(directory, stack, f"reverse_proxy https://127.0.0.1:{far.port} {{\n{transport}\n}}")
+    return routes | {"Caddy": local, "Caddy-TLS-Caddy": BenchmarkRoute(near.port, near.pids + far.pids)}
 
 
 async def start_nodes(directory: Path, stack: contextlib.ExitStack) -> dict[str, BenchmarkRoute]:
@@ -163,28 +200,31 @@ def run_wrk(directory: Path, route: BenchmarkRoute, case: str, seconds: int) -> 
 def report(results: dict[tuple[str, str], WrkResult]) -> None:
     print(f"{'case':<9} {'route':<16} {'requests/s':>10} {'CPU µs':>9}  ratio")
     for (case, route), result in results.items():
-        baseline = {"local": "nginx", "remote": "nginx-TLS-nginx"}.get(route, "")
-        ratio = ""
         if case == "POST" and ("page", route) in results:
             ratio = f"{result.cpu_us / results['page', route].cpu_us:.2f} × the CPU of a GET"
-        elif (case, baseline) in results:
-            ratio = f"{result.rate / results[case, baseline].rate:.0%} of the rate of {baseline}"
+        else:
+            ratio = ", ".join(
+                f"{result.rate / results[case, baseline].rate:.0%} of the rate of {baseline}"
+                for baseline in BASELINES.get(route, ())
+                if (case, baseline) in results
+            )
         print(f"{case:<9} {route:<16} {result.rate:>10.1f} {result.cpu_us:>9.0f}  {ratio}")
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Measure the data path against nginx.")
+    parser = argparse.ArgumentParser(description="Measure the data path against Caddy and nginx.")
     parser.add_argument("--seconds", type=int, default=5, help="duration of each run")
     parser.add_argument("--repeat", type=int, default=3, help="runs per case")
     parser.add_argument("--only", default="", help="a regular expression for 'CASE ROUTE'")
     parser.add_argument("--quick", action="store_true", help="one run of two seconds per case")
     options = parser.parse_args()
     seconds, repeat = (2, 1) if options.quick else (options.seconds, options.repeat)
-    if missing := [program for program in ("nginx", "wrk", "openssl") if shutil.which(program) is None]:
+    if missing := [name for name in ("caddy", "nginx", "wrk", "openssl") if shutil.which(name) is None]:
         raise SystemExit(f"This benchmark needs {', '.join(missing)} on the PATH.")
-    every_route = ("nginx", "local", "nginx-TLS-nginx", "remote")
+    every_route = (*BASELINES["local"], "local", *BASELINES["remote"], "remote")
     cases = [(case, route) for case in ("browser", "uncached", "page") for route in every_route]
-    cases += [("POST", "local"), ("POST", "remote"), ("file", "nginx-TLS-nginx"), ("file", "remote")]
+    cases += [("POST", "local"), ("POST", "remote")]
+    cases += [("file", route) for route in (*BASELINES["remote"], "remote")]
     runs: dict[tuple[str, str], list[WrkResult]] = {
         case: [] for case in cases if re.search(options.only, " ".join(case))
     }
