@@ -8,7 +8,8 @@ every body would put a phone's address into the files and drafts that clients se
 Invariants:
 - Only these two origins are replaced by each other, and only on a full match. A cross-site request never
   looks same-origin to the program.
-- The only bodies that change are HTML pages that a browser is about to display, and only their links change.
+- The only bodies that change are HTML pages that a browser is about to display, and the responses that tell
+  Git LFS where to transfer files. Only their links change.
   Form values, downloads and request bodies stay as they are.
 """
 
@@ -20,6 +21,8 @@ from colla.gateway.http1 import Headers, UpstreamResponseHead
 
 PENDING_BYTES_MAX = 256 * 1024
 """The most bytes of a streamed page that are buffered while waiting for the end of a tag."""
+_LINK_TYPES = {"text/html": b">", "application/vnd.git-lfs+json": b"}"}
+"""The media types whose links are rewritten -> a byte after which a stream can be cut between links."""
 _REQUEST_URL_HEADERS = frozenset(("origin", "referer", "destination"))
 _RESPONSE_URL_HEADERS = frozenset(
     (
@@ -48,21 +51,22 @@ class UrlRewriter:
     def __init__(self, base_url: str, client_origin: str) -> None:
         self._base_url = base_url
         self._client_origin = client_origin
-        self._is_page_view = False
+        self._link_type: str | None = None
         self._pending = b""
 
     def rewrite_request_headers(self, headers: Headers) -> Headers:
         """Return the request headers as if the client had used the URL that the program expects.
 
-        This changes Host, Origin, Referer and similar headers. If a browser asks for an HTML page at another
-        origin, it also turns off compression and remembers that the response body needs rewriting, so call
-        this first.
+        This changes Host, Origin, Referer and similar headers. If a client asks for an HTML page or for Git
+        LFS at another origin, it also turns off compression and remembers that the response body needs
+        rewriting, so call this first.
         """
         scheme, _, host = self._base_url.partition("://")
         overrides = {"host": host, "x-forwarded-host": host, "x-forwarded-proto": scheme}
-        browses = any(name.lower() == "accept" and "text/html" in value for name, value in headers)
-        self._is_page_view = browses and self._client_origin != self._base_url
-        if self._is_page_view:
+        if self._client_origin != self._base_url:
+            accepted = ",".join(value for name, value in headers if name.lower() == "accept")
+            self._link_type = next((kind for kind in _LINK_TYPES if kind in accepted), None)
+        if self._link_type:
             overrides["accept-encoding"] = "identity"
         return [
             (
@@ -83,14 +87,12 @@ class UrlRewriter:
     def rewrites_body(self, head: UpstreamResponseHead) -> bool:
         """Return whether the links in this response's body must be translated with `rewrite_body`.
 
-        That is the case for a whole, uncompressed HTML page that a browser will display, if the browser used
-        a different origin than the one that the program puts in its links.
+        That is the case for a whole, uncompressed HTML page or Git LFS response, if the client asked for that
+        at a different origin than the one that the program puts in its links.
         """
         opaque_body_headers = ("content-encoding", "content-disposition", "content-range")
-        return (
-            self._is_page_view
-            and head.content_type == "text/html"
-            and not any(name.lower() in opaque_body_headers for name, _ in head.headers)
+        return head.content_type == self._link_type and not any(
+            name.lower() in opaque_body_headers for name, _ in head.headers
         )
 
     def rewrite_response_headers(self, head: UpstreamResponseHead) -> Headers:
@@ -133,13 +135,14 @@ class UrlRewriter:
         )
 
     def rewrite_body(self, chunk: bytes, *, last: bool) -> bytes:
-        """Replace the program's own origin with the client's in the links of one `chunk` of an HTML page.
+        """Replace the program's own origin with the client's in the links of one `chunk` of the body.
 
-        A trailing incomplete tag is held back until the next call. Pass `last=True` with the final chunk to
-        flush it.
+        A trailing incomplete tag or object is held back until the next call. Pass `last=True` with the final
+        chunk to flush it.
         """
         data = self._pending + chunk
-        end = len(data) if last or len(self._pending) > PENDING_BYTES_MAX else data.rfind(b">") + 1
+        boundary = _LINK_TYPES[self._link_type or "text/html"]
+        end = len(data) if last or len(self._pending) > PENDING_BYTES_MAX else data.rfind(boundary) + 1
         self._pending = data[end:]
         data = data[:end]
         for slash in ("/", "\\/"):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 from aiohttp import web
 
@@ -44,6 +46,28 @@ async def test_urls_are_rewritten_in_both_directions(access, group, times):
     assert (seen["X-Forwarded-Host"], seen["X-Forwarded-Proto"]) == ("blog.example.org", "https")
     async with access.ask() as answer:
         assert await answer.text() == page_at(BASE_URL) * times, "what a program fetches stays as it is"
+
+
+@pytest.mark.parametrize("objects", [1, 20_000])
+async def test_git_lfs_is_sent_to_the_address_that_it_used(access, group, objects):
+    def batch_at(address: str) -> dict:
+        actions = {"upload": {"href": f"{address}/objects/1"}, "verify": {"href": "https://s3.example/1"}}
+        return {"objects": [{"actions": actions}] * objects}
+
+    async def program(request: web.Request) -> web.Response:
+        response = web.json_response(batch_at(BASE_URL), content_type=request.query["type"])
+        response.enable_compression()
+        return response
+
+    group.locate_only(await group.add(program), base_url=BASE_URL)
+    headers = {"Accept": "application/vnd.git-lfs+json", "Accept-Encoding": "gzip"}
+    for media_type, address in {
+        "application/vnd.git-lfs%2Bjson": f"http://blog.localhost:{access.port}",
+        "application/json": BASE_URL,
+        "text/html": BASE_URL,
+    }.items():
+        async with access.ask(path=f"/?type={media_type}", method="POST", headers=headers) as answer:
+            assert json.loads(await answer.read()) == batch_at(address)
 
 
 def test_page_is_rewritten_at_any_split():
