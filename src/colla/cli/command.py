@@ -377,7 +377,7 @@ class RolloutMonitor:
         failed = {item.node for item in failures if item in exited or item.node in refusing}
         others = [line for line in why.nodes if line.node not in failed]
         for line in others:
-            if line.code == "preparing":
+            if line.code in ("preparing", "starting"):
                 self.on_preparing(f"{line.node} is {line.reason}")
         if version in why.serving_versions or any(_may_still_start(line, bool(failed)) for line in others):
             self._last_viable_s = now

@@ -7,14 +7,15 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from typer.testing import Result
 
 from colla.api.objects import ObjectPutResponse, TransferInfo
 from colla.api.protocol import ApiError
-from colla.api.services import ServiceChangeResponse
-from colla.cli import deploy, output
+from colla.api.services import NodePlacementInfo, ServiceChangeResponse, WhyResponse
+from colla.cli import command, deploy, output
 from colla.cli.output import CommandOutput
 from colla.client.client import Client
 
@@ -91,3 +92,18 @@ def test_a_deploy_shows_how_far_its_upload_is(
     assert result.exit_code == 0, result.stderr
     assert expected in result.stderr
     assert result.stdout == "http://blog.localhost:8642/\n"
+
+
+async def test_what_a_replica_waited_for_is_replaced_once_it_starts(
+    samples: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(command, "FAILURE_CHECK_INTERVAL_S", 0.0)
+    client = AsyncMock(Client)
+    monitor = command.RolloutMonitor(client, samples.service())
+    status = output.StatusLine("")
+    monitor.on_preparing = status.update
+    for phase, detail in (("preparing", "its volume replicas are being placed"), ("starting", "version 1")):
+        line = NodePlacementInfo("nas", phase, f"{phase}, {detail}", 0, phase)
+        client.explain_placement.return_value = WhyResponse("blog", "nas", 1, 1, 0, (line,), ())
+        await monitor.check()
+        assert status.text == f"nas is {phase}, {detail}"
