@@ -94,7 +94,11 @@ class FamilyHome(ContainerCluster):
 
         Neither device can resolve the other's names, so a link to the wrong one fails.
         """
-        done = await (self.internet.run("visitor", *words) if DOMAIN in url else self.phone.run(*words))
+        if DOMAIN in url:
+            trust = (f"{name}={self.internet.roots}" for name in ("CURL_CA_BUNDLE", "GIT_SSL_CAINFO"))
+            done = await self.internet.run("visitor", "env", *trust, *words)
+        else:
+            done = await self.phone.run(*words)
         print(f"A client of {url} exited with {done.returncode}.", done.stderr[-800:])
         return done
 
