@@ -73,7 +73,7 @@ PARTS = {
         "tests/cluster/test_proxies_and_vpns.py",
     ),
     "laptops": ("tests/cluster/test_laptops.py", "tests/scenarios/test_laptops.py"),
-    "phones": ("tests/cluster/test_phones.py",),
+    "phones": ("tests/cluster/test_phones.py", "tests/cluster/test_own_login_setup.py"),
     "monitoring": (
         "tests/cluster/test_alerts.py",
         "tests/cluster/test_metrics.py",

@@ -76,6 +76,8 @@ class DashboardDeployRequest(msgspec.Struct, frozen=True):
     """For a Compose file, the service's memory limit, or 0 for the default."""
     grants: tuple[str, ...] = ()
     """The privileges that the user grants to the uploaded project, as `colla deploy --grant` names them."""
+    own_login: bool = False
+    """Whether the app has its own login, as with `colla deploy --own-login`."""
 
 
 class LoginLinkResponse(msgspec.Struct, frozen=True):

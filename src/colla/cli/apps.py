@@ -256,6 +256,8 @@ async def install(
         context.out.note(f"Tested: {_describe_test(found)}")
     if not (is_update or found.starter or found.unsupported):
         options = await _check_needs(context, found, options, may_ask=not yes, must_fit=wait)
+    if (needs := _get_needs(found)) and needs.own_login and not (is_update or user_header):
+        options = replace(options, own_login="setup")  # It opens nothing until the owner says so.
     await _deploy_app(context, found, options, values, timeout if wait else None)
     for line in found.list_first_steps(name or found.name):
         context.out.note(line)

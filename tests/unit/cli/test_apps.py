@@ -216,3 +216,18 @@ def test_only_an_answer_gives_an_app_internet_access(
 def test_the_workflow_installs_every_recommended_app() -> None:
     workflow = yaml.safe_load((Path(__file__).parents[3] / ".github/workflows/ci.yml").read_bytes())
     assert workflow["jobs"]["apps"]["strategy"]["matrix"]["app"] == list(read_recommendations())
+
+
+@pytest.mark.parametrize(
+    ("words", "expected"),
+    [("navidrome --public", "setup"), ("navidrome --user-header Remote-User", "no"), ("bookstack", "no")],
+)
+def test_an_app_with_its_own_clients_is_installed_closed(
+    colla: Any, node: Any, monkeypatch: pytest.MonkeyPatch, words: str, expected: str
+) -> None:
+    deploy = AsyncMock()
+    monkeypatch.setattr("colla.cli.apps._deploy_app", deploy)
+    node.respond("GET services", ())
+    node.respond("POST app-check", AppCheckResponse((ATTIC,)))
+    assert colla("app", "install", *words.split(), "--json").exit_code == 0
+    assert deploy.call_args.args[2].own_login == expected

@@ -55,7 +55,11 @@ def test_a_recipe_is_private_persistent_checked_and_pinned(name: str) -> None:
 
 
 def test_no_option_weakens_the_sign_in() -> None:
-    for options in (DeployOptions(public=True), DeployOptions(user_header="Other")):
+    for options in (
+        DeployOptions(public=True),
+        DeployOptions(user_header="Other"),
+        DeployOptions(own_login="setup"),
+    ):
         with pytest.raises(CollaError, match="signs people in through colla"):
             plan_starter_app("wiki", options, None)
     old = install(find_app(list_starter_apps(), "wiki"), env={"TZ": "CET"}, memory_bytes=1 << 30)

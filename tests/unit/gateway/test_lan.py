@@ -16,6 +16,7 @@ import aiohttp
 import pytest
 from free_ports import pick_port
 
+from colla.gateway.error_pages import HOST_FOREIGN
 from colla.gateway.interface import ResolvedService, TokenCaller, UpstreamLocation
 from colla.gateway.lan import LAN_ADDRESS, LanGateway
 from colla.gateway.lan_sign_in import list_service_urls
@@ -24,6 +25,7 @@ from colla.gateway.sign_in_pages import TOKEN_PATH
 from colla.gateway.token_auth import TOKEN_HEADER, TokenHolder
 from colla.gateway.token_sessions import create_session
 from colla.gateway.tunnels import SocketStream
+from colla.model.lan import derive_app_lan_name
 
 ON_LAN = "127.0.0.2"
 SECOND = "127.0.0.4"
@@ -53,6 +55,7 @@ async def lan(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Any]:
         return SocketStream(*await asyncio.open_connection(*program.sockets[0].getsockname()))
 
     opened = {b"wiki": "wiki", b"diary": "diary"}
+    own_login: dict[bytes, str] = {}
     node: Any = SimpleNamespace(
         locate=lambda name: ResolvedService(
             name.encode(), name, "circle", (UpstreamLocation(b"r", b"n", "attic", 0),)
@@ -62,7 +65,7 @@ async def lan(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Any]:
         find_holder=HOLDERS.get,
         make_caller=lambda *_: TokenCaller(b"proof"),
         list_accessible_services=lambda: opened,
-        list_own_login_apps=dict,
+        list_own_login_apps=lambda: own_login,
         session_key=bytes(32),
         lan_name=GROUP_NAME,
         list_lan_names=lambda only_valid: [NAME, OTHER_NAME],
@@ -86,7 +89,9 @@ async def lan(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Any]:
     urls = list_urls(gateway, ON_LAN)
     urls |= {"front": f"http://{ON_LAN}:{port}", "home": f"http://{ON_LAN}:{node.home_port}"}
     cookie = f"colla-token-colla-abcdefgh={create_session(node.session_key, b'sesame')}"
-    yield SimpleNamespace(gateway=gateway, open_gateway=open_gateway, opened=opened, cookie=cookie, **urls)
+    yield SimpleNamespace(
+        gateway=gateway, open_gateway=open_gateway, opened=opened, own_login=own_login, cookie=cookie, **urls
+    )
     for gateway in gateways:
         await gateway.close()
     program.close()
@@ -303,3 +308,23 @@ async def test_a_link_does_not_replace_a_session_unasked(lan: Any) -> None:
 
     cookie = (await follow_link("sesame", "")).headers["Set-Cookie"].partition(";")[0]
     assert "Set-Cookie" not in (await follow_link("all", cookie)).headers
+
+
+async def test_an_own_login_needs_no_token_only_at_its_name_and_from_the_lan(lan: Any) -> None:
+    name = derive_app_lan_name(b"wiki")
+    lan.own_login[b"wiki"] = lan.opened.pop(b"wiki")
+    await lan.gateway.reconcile([ON_LAN])
+    own = "Basic " + b64encode(b"me:own").decode()
+    status, seen = await send_request(lan.wiki, "PUT", Host=name, Authorization=own, Origin="app://client")
+    assert status == 200 and f"Authorization: {own}" in seen
+    for host in (ON_LAN, GROUP_NAME, NAME, derive_app_lan_name(b"diary")):
+        status, page = await send_request(lan.wiki, Host=host)
+        assert status == 401 and "--own-login ready" in page
+    assert (await send_request(lan.diary, Host=name, X_Colla_Access_Token="all"))[0] == 401
+    assert (await send_request(lan.wiki, Host="rebound.example"))[0] == HOST_FOREIGN.status
+    assert (await send_request(lan.wiki, Host=name, X_Forwarded_For="192.168.1.9"))[0] == 403
+    lan.own_login.clear()
+    assert (await send_request(lan.wiki, Host=name, Authorization=BASIC))[0] == 403
+    await lan.gateway.reconcile([ON_LAN])
+    with pytest.raises(aiohttp.ClientConnectorError):
+        await send_request(lan.wiki, Host=name)

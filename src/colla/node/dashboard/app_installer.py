@@ -96,6 +96,7 @@ def deploy_options_from(body: DashboardDeployRequest) -> DeployOptions:
         internet=body.internet or None,
         memory_bytes=body.memory_bytes,
         grants=body.grants,
+        own_login="setup" if body.own_login else "no",
     )
 
 

@@ -6,6 +6,7 @@ import {
   ErrorNotice, handleSubmit, Loaded, Properties, serviceHref, useAction, usePoll,
 } from './components.js'
 import { ServiceHostOffers } from './domain-setup.js'
+import { OwnLogin, OwnLoginField } from './own-login.js'
 import { formatSize, texts } from './texts.js'
 import { html, useCallback, useEffect, useState } from './vendor/preact-htm.js'
 import { RefusalFix } from './warnings.js'
@@ -125,12 +126,13 @@ export function readInstallForm(form) {
   return {
     values: Object.fromEntries(values),
     internet: fields.has('internet'),
+    own_login: fields.has('own_login'),
     memory_bytes: Math.round(Number(fields.get('memory')) * 2 ** 30),
   }
 }
 
 /** Show the startup of a newly installed app, and the secrets that were generated for it. */
-export function InstallResult({ result, status }) {
+export function InstallResult({ result, status, refresh }) {
   const service = status.services.find(({ name }) => name === result.name)
   // Until the release phase has passed, the running replicas may be those of the previous version.
   const [phase] = usePoll(result.release ? `${servicePath(result.name)}/release` : '')
@@ -154,6 +156,7 @@ export function InstallResult({ result, status }) {
         <a class="button primary" href=${url} target="_blank" rel="noopener">${texts.service.open}</a>`}
       <a class="button" href=${serviceHref(result.name)}>${texts.deploy.viewService}</a>
     </p>
+    ${isRunning && html`<${OwnLogin} ...${{ service, status, refresh }} />`}
     <${ServiceHostOffers} service=${service} />
     ${secrets.length > 0 && html`<details class="card deploy-form">
       <summary>${labels.generatedSecrets}</summary>
@@ -211,7 +214,7 @@ export function AppView({ name: appName, status, progress, refresh }) {
     return request('POST', `app-catalog/apps/${encode(appName)}`, body)
   }, refresh)
   const app = apps?.find(candidate => candidate.name === appName)
-  if (result) return html`<${InstallResult} ...${{ result, status }} />`
+  if (result) return html`<${InstallResult} ...${{ result, status, refresh }} />`
   if (!app) return apps ? html`<h1>${labels.notFound}</h1>` : html`<${ErrorNotice} error=${loadError} />`
   const isSupported = !app.unsupported.length
   const rows = app.starter ? [
@@ -236,7 +239,7 @@ export function AppView({ name: appName, status, progress, refresh }) {
       <${Properties} rows=${[labels.tested(app), ...rows]} />
       <${NameField} ...${{ name, setName, busy }} />
       <${VariableFields} variables=${app.variables.filter(variable => variable.required)} />
-      ${!app.starter && html`<${InternetField} />`}
+      ${!app.starter && html`<${InternetField} /><${OwnLoginField} isProposed=${app.needs?.own_login} />`}
       <details>
         <summary>${labels.advanced}</summary>
         <${app.starter ? InstallOptions : MemoryField} />

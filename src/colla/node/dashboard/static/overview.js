@@ -125,6 +125,8 @@ function AppTile({ service, report, state, safety, verdict, select }) {
   const url = service.state.is_serving && serviceUrl(service)
   const tone = SAFETIES[safety] || ''
   const [needed] = tone === 'warn' && report ? [...report.critical_nodes, ...report.uncertain_nodes] : []
+  const awaitsSetup = service.can_modify && service.specification.own_login === 'setup'
+  const action = awaitsSetup ? texts.service.finishSetup : labels.manage
   const safetyLine = html`${tone && html`<${Glyph} name=${tone} />`}${verdict}`
   return html`<li class=${`app ${state}`}>
     <${ServiceIcon} service=${service} />
@@ -136,8 +138,8 @@ function AppTile({ service, report, state, safety, verdict, select }) {
     ${needed ? html`<button type="button" class="safety warn" title=${texts.forecast.openFor(needed)}
         onClick=${() => select(needed)}>${safetyLine}</button>`
       : html`<span class=${`safety ${tone}`}>${safetyLine}</span>`}
-    <a class="button manage" href=${serviceHref(name)} aria-label=${`${labels.manage} ${name}`}>
-      ${labels.manage}</a>
+    <a class="button manage" href=${serviceHref(name)} aria-label=${`${action} ${name}`}>
+      ${action}</a>
   </li>`
 }
 

@@ -45,7 +45,8 @@ export default function ServiceDomains({ service, status, refresh: refreshStatus
     const domain = domains.find(({ hosts }) => hosts[host] === service.name)
     const isInside = domains.some(({ name }) => `.${host}`.endsWith(`.${name}`))
     const isServed = domain?.gateways.some(gateway => gateway.status === 'serving')
-    const detail = isServed ? labels.served(service.specification.public) : domain ? labels.notServed
+    const isPublic = service.specification.public && service.specification.own_login !== 'setup'
+    const detail = isServed ? labels.served(isPublic) : domain ? labels.notServed
       : isInside || service.lost_domains.includes(host) ? labels.lost : labels.outside
     return html`<${Item} key=${host} detail=${detail}
       title=${domain ? html`<a href=${`https://${host}/`} target="_blank" rel="noopener">${host}</a>` : host}>

@@ -6,6 +6,7 @@ import {
   ActionButton, Card, ConfirmButton, ErrorNotice, Field, Form, handleSubmit, isUp, listOrEmpty, Properties,
   ReplicaStepper, runningNodes, serviceHref, useAction, usePoll, Warning,
 } from './components.js'
+import { EnableOwnLogin, OwnLogin } from './own-login.js'
 import { formatSize, texts } from './texts.js'
 import { html, useState } from './vendor/preact-htm.js'
 import { Volume } from './volume.js'
@@ -31,6 +32,7 @@ export default function ServiceStatus({ service, status, health, refresh }) {
     <${Findings} findings=${[...failing, ...risks]} ...${{ status, refresh }} />
     <div class="row">
       <div>
+        <${OwnLogin} ...${{ service, status, refresh }} />
         ${volume && html`<${Volume} ...${{ service, status, risks, refresh }} />`}
         ${service.active && !(volume && nodes.length) && html`
           <${Replicas} ...${{ service, why, refresh }} />`}
@@ -135,13 +137,15 @@ function AudienceForm({ service, status, refresh }) {
 function Details({ service, status, refresh }) {
   const [send, busy, error] = useAction(
     (method, suffix) => request(method, servicePath(service.name) + suffix), refresh)
-  const { environment, volume, command, raw_tcp, public: isPublic } = service.specification
+  const { environment, volume, command, raw_tcp, own_login } = service.specification
+  const isPublic = service.specification.public && own_login !== 'setup'
+  const restricted = own_login === 'ready' ? labels.ownLogin : labels.private
   const rows = [
     [labels.owner, service.owner],
     [labels.type, labels.types[environment] || environment],
     [labels.size, formatSize(service.object_bytes)],
     [labels.version, service.version],
-    [labels.access, isPublic ? labels.public : labels.private],
+    [labels.access, isPublic ? labels.public : restricted],
     [labels.audience, service.audience.map(entry => labels.audiences[entry] || entry).join(', ')],
     ...command.length && !service.origins.app
       ? [[labels.command, html`<samp>${command.join(' ')}</samp>`]] : [],
@@ -163,6 +167,7 @@ function Details({ service, status, refresh }) {
               onClick=${() => send('POST', '/activate')}>${labels.start}</button>`}
         <${ConfirmButton} label=${labels.remove} busy=${busy} onConfirm=${() => send('DELETE', '')}
           question=${(volume ? labels.confirmWithVolume : labels.confirmRemove)(service.name)} />
+        <${EnableOwnLogin} ...${{ service, refresh }} />
       </div>
       <${AudienceForm} ...${{ service, status, refresh }} />`}
   <//>`

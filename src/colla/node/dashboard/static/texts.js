@@ -233,6 +233,8 @@ export const texts = {
     access: 'Access',
     public: 'Public, through any gateway that a member exposes',
     private: 'Members only',
+    ownLogin: 'Members, and anyone in their home networks who has a login for it',
+    finishSetup: 'Finish set-up',
     audience: 'Who may use it',
     audiences: { members: 'All members', mine: 'Only its owner and delegates' },
     audienceHint: 'Names of members and guests, “members” for all but guests, or “mine” for nobody else.',
