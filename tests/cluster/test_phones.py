@@ -404,6 +404,7 @@ async def test_a_client_with_its_own_login_finds_only_gateways_that_serve_its_ap
     (project / "app.py").write_text(MIRROR)
     deployed = await attic.run_colla("deploy", project, "--command", "python3 app.py", "--own-login")
     (url,) = re.findall(r"(http://\S+) \(at home; not open yet\)", deployed.text)
+    assert "has no volume" in deployed.text
     ready = await attic.run_colla("service", "set", "music", "--own-login", "ready")
     assert "not open yet" in ready.text and "--gateway lan:8642" in ready.text and "unencrypted" in ready.text
 

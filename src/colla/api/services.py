@@ -421,7 +421,7 @@ class OwnLoginInfo(msgspec.Struct, frozen=True):
     Attributes:
         lan_url: The app's address in the networks of `lan_gateways`.
         lan_gateways: The nodes that have just confirmed that they listen there, and answer for the name.
-        https_urls: Its addresses in the group's domains, if it is public.
+        https_urls: Its addresses in the group's domains, if it is public and a gateway serves them.
         clients: Its known clients, as words that follow "in", or "".
     """
 

@@ -42,7 +42,7 @@ TOKEN_REQUIRED = GatewayErrorPage(
     "Access token required",
     "The request has no valid access token. The token may have expired or been revoked.",
     "A member can create one with `colla token create NAME`. Use its password with any user name, or send it "
-    f"in the header {TOKEN_HEADER}. If the app has its own login, its owner can instead run "
+    f"in the header {TOKEN_HEADER}. If the app has its own login and is set up, its owner can run "
     "`colla service set SERVICE --own-login ready`, which prints the address for clients without a token. "
     "At a domain, the app must also be public.",
 )

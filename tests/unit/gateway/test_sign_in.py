@@ -42,6 +42,7 @@ from colla.gateway.tunnels import SocketStream
 from colla.model.domains import DomainSettings, GroupDomain
 from colla.model.keys import SecretKey
 from colla.model.record import TOPIC_ACCESS_TOKENS
+from colla.node.api.own_login import _check_domains
 from colla.node.ingress.token_lookup import _ANY_GATEWAY, NODE_PREFIX_BYTES, NodeAccessTokens
 from sim.group import SimGroup
 from sim.host import SimHost
@@ -547,3 +548,10 @@ async def test_the_dashboard_can_be_operated_only_at_a_domain_that_no_other_memb
     own_login = "https://login.own.club.example"
     nested = await visit("nested", personal=True, operator_domain="own.club.example")
     assert await fetch(nested) == views, "the gateways of the outer domain can answer for this name too"
+
+
+async def test_clients_get_no_address_that_needs_a_token_or_lacks_a_certificate(club: Club) -> None:
+    core = club.group[0].core
+    for name, code in (("wiki", "domain_needs_token"), ("blog", "domain_not_served")):
+        urls, findings = _check_domains(core, core.catalog.by_name(name))
+        assert (urls, [finding.code for finding in findings]) == ([], [code])

@@ -7,15 +7,17 @@ from typing import Final
 from msgspec.structs import replace
 
 from colla.api.services import OwnLoginInfo, OwnLoginRequest
+from colla.core.node import Core
 from colla.core.services.requests import ModifyService, SetOwnLogin
 from colla.model.contribution import LAN_ADDRESS
-from colla.model.findings import Finding, warn_about_service
+from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.lan import derive_app_lan_url
 from colla.model.service import Service
 from colla.model.text import ELSEWHERE
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
 from colla.node.ingress.lan_offers import LanOfferState
 from colla.node.ingress.token_lookup import list_service_hosts
+from colla.node.runner import now
 from colla.project.recommended_apps import read_recommendations
 
 OBSTACLES: Final[dict[LanOfferState, str]] = {
@@ -66,22 +68,47 @@ async def _describe_own_login(call: ApiContext, service: Service) -> OwnLoginInf
         gateways = tuple(node for node, state in states if state == "offered")
         if not gateways:
             findings.append(_warn_about_gateways(name, states))
-    hosts = list_service_hosts(core, service) if specification.public else []
-    urls = tuple(f"https://{host}" for host in hosts if core.domains.find(host))
+    if not (specification.volume or specification.uses):
+        text = f"{name} has no volume. If a restart erases its accounts, a stranger can set it up again."
+        findings.append(warn_about_service(name, "accounts_not_stored", text))
+    urls, obstacles = _check_domains(core, service)
+    findings += obstacles
     needs = read_recommendations().get(service.origins.app.name) if service.origins.app else None
     if needs and needs.https == "required":
         text = f"The clients of {name} need HTTPS, so they do not work with its address in the home network."
-        hint = "" if urls else "Give it a name in a domain, and install it again with --public."
+        hint = "" if urls or obstacles else "Give it a name in a domain, and install it again with --public."
         findings.append(warn_about_service(name, "clients_need_https", text, hint=hint))
     return OwnLoginInfo(
         name,
         specification.own_login,
         lan_url=derive_app_lan_url(service.id),
         lan_gateways=gateways,
-        https_urls=urls,
+        https_urls=tuple(urls),
         clients=needs.clients if needs else "",
         findings=tuple(findings),
     )
+
+
+def _check_domains(core: Core, service: Service) -> tuple[list[str], list[Finding]]:
+    """Return the app's URLs in the group's domains that need no token, and a warning for each other one."""
+    name = core.display_name(service)
+    urls = []
+    findings = []
+    for host in list_service_hosts(core, service):
+        if (domain := core.domains.find(host)) is None:
+            continue
+        serving = core.domains.list_serving(domain, now())
+        if not service.specification.public:
+            text = f"At {host}, clients still need an access token, because {name} is not public."
+            hint = "To let them in from anywhere, install or deploy it again with --public."
+            findings.append(warn_about_service(name, "domain_needs_token", text, hint=hint))
+        elif any(domain.is_tunneled or gateway.has_certificate(host, now().wall_s) for gateway in serving):
+            urls.append(f"https://{host}")
+        else:
+            text = f"No gateway has confirmed yet that it serves https://{host}."
+            fix = Fix("check_domain", domain=domain.name)
+            findings.append(warn_about_service(name, "domain_not_served", text, fix))
+    return urls, findings
 
 
 def _warn_about_gateways(name: str, states: list[tuple[str, LanOfferState]]) -> Finding:

@@ -66,7 +66,7 @@ function OwnLoginCard({ service, isReady, status, refresh }) {
       <p>${service.can_modify ? labels.setup(service.name) : labels.waiting(service.owner)}</p>`}
     <${Loaded} value=${loaded}>${info => html`
       ${isReady && html`<${ClientAddresses} info=${info} />`}
-      ${info.findings.map(drawFinding)}`}<//>
+      <div class="spaced">${info.findings.map(drawFinding)}</div>`}<//>
     ${service.can_modify && html`<div class="buttons">${isReady
       ? button('setup', labels.close, labels.confirmClose)
       : [button('ready', labels.done, labels.confirmDone(service)), button('no', labels.disable)]}</div>`}
