@@ -687,4 +687,4 @@ async def test_an_older_state_keeps_its_reason_when_that_of_the_removal_is_delet
     assert history.entries[-1].reason == "removal"
     await history.delete([history.entries[-1].id], including_protected=True)
     assert retention.is_removed(history.entries)
-    assert _summarize(history, len(history.entries) - 1).reason == "scheduled"
+    assert _summarize(history)[-1].reason == "scheduled"

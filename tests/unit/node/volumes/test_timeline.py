@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -15,6 +16,7 @@ from colla.api.snapshots import (
     SnapshotRestoreRequest,
     choose_snapshot_at,
 )
+from colla.cli.snapshot_selection import select_snapshot
 from colla.core.members.requests import RemoveNode
 from colla.core.services.manual_snapshots import KIND_MANUAL, ManualSnapshotsBody, SnapshotDeletion
 from colla.core.services.requests import SetActive, TransferService, UpdateService
@@ -27,6 +29,7 @@ from colla.node.api.departure import GroupDeparture
 from colla.node.api.exclusion import warn_about_removal
 from colla.node.api.routes import ApiCall, ApiContext
 from colla.node.api.volumes import read_secrets
+from colla.node.volumes.snapshots.retention import HOUR_S, correct_times
 from colla.node.volumes.snapshots.rpc import (
     RETAIN_VERSION,
     RetainVersionRequest,
@@ -35,6 +38,7 @@ from colla.node.volumes.snapshots.rpc import (
     SnapshotRef,
     SnapshotTaken,
 )
+from colla.node.volumes.snapshots.timeline import shorten_id
 
 
 @pytest.fixture
@@ -57,6 +61,57 @@ async def test_a_snapshot_is_one_row_and_only_confirmed_copies_are_reported(wiki
     created = await wiki.create("second")
     assert created.nodes == (wiki.ben.host.name,)
     assert [finding.code for finding in created.findings] == ["snapshot_incomplete"]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("errors_h", [(0, 9000, 0), (0, 0, -9000), (9000, -9000, 2)])
+async def test_a_clock_jump_changes_neither_the_order_nor_what_a_time_selects(
+    wiki: Wiki, monkeypatch: pytest.MonkeyPatch, errors_h: tuple[int, ...]
+) -> None:
+    true_s = time.time()
+    error_h = 0
+    monkeypatch.setattr(time, "time", lambda: true_s + error_h * HOUR_S)
+    ids = []
+    for index in range(3):
+        true_s += HOUR_S
+        wiki.anna.storage.boot_offset_s += HOUR_S
+        error_h = errors_h[index]
+        await wiki.write(b"%d" % index)
+        ids.append(shorten_id((await wiki.anna.history.retain("manual")).id))
+    error_h = 0
+    rows = await wiki.list_rows()
+    assert [row.id for row in reversed(rows) if row.id in ids] == ids
+    assert [select_snapshot(rows, "wiki", when).id for when in ("90m", "30m", "")] == ids
+
+
+@pytest.mark.parametrize(
+    ("taken_h", "now_h", "expected_h"),
+    [
+        pytest.param([10, 20, 30], 40, [10, 20, 30], id="often off"),
+        pytest.param([10, 99, 20], 40, [10, 19, 20], id="ahead and often off"),
+        pytest.param([13, 11, 12], 13, [10, 11, 12], id="ahead at a time that has come since"),
+        pytest.param([10, 0, 30], 40, [10, 11, 30], id="behind and often off"),
+        pytest.param([10, 11, 12], 0, [0, 1, 2], id="reset to 1970 now"),
+    ],
+)
+def test_only_times_that_are_out_of_order_are_corrected(
+    taken_h: list[int], now_h: int, expected_h: list[int]
+) -> None:
+    entries = [
+        Mock(at_s=at_h * HOUR_S, clock_s=running_h * HOUR_S, earlier_reason=None)
+        for running_h, at_h in enumerate(taken_h)
+    ]
+    moved = Mock(at_s=HOUR_S, clock_s=2 * HOUR_S, earlier_reason="scheduled")
+    times_s = correct_times([*entries, moved], 3 * HOUR_S, now_h * HOUR_S)
+    assert [time_s / HOUR_S for time_s in times_s] == [*expected_h, 1]
+
+
+@pytest.mark.extended
+async def test_the_owner_deletes_writes_that_were_set_aside(wiki: Wiki) -> None:
+    await wiki.eve.history.save_branch("it lost", 1, 0)
+    (diverged,) = (row for row in await wiki.list_rows() if row.reason == "diverged")
+    assert (await wiki.delete(diverged.id)).deleted_on == (wiki.eve.host.name,)
+    assert diverged.id not in [row.id for row in await wiki.list_rows()]
 
 
 async def test_a_lying_node_changes_no_own_row_and_wins_no_time(wiki: Wiki) -> None:

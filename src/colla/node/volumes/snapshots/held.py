@@ -301,8 +301,8 @@ class HeldSnapshots:
             names = [entry.definition.specification.name for entry in held.entries]
             if query == SnapshotQuery() or held.service == query.service or query.name in names:
                 found += [
-                    _summarize(held, index)
-                    for index, entry in enumerate(held.entries)
+                    summary
+                    for entry, summary in zip(held.entries, _summarize(held), strict=True)
                     if self._may_read(caller, held.service, entry, accesses_data=False)
                 ]
         found.sort(key=lambda summary: (summary.service != query.service, summary.reason == "hourly"))
@@ -336,10 +336,10 @@ class HeldSnapshots:
     async def _delete_unprotected(self, caller: NodeId, ref: SnapshotRef) -> SnapshotListing:
         await self.delete(ref)
         remaining = [
-            _summarize(held, index)
+            summary
             for held in await self._list_holding(ref)
-            for index, entry in enumerate(held.entries)
-            if entry.id == ref.id
+            for summary in _summarize(held)
+            if summary.id == ref.id
         ]
         return SnapshotListing(tuple(remaining))
 
@@ -507,7 +507,12 @@ def measure_usage(core: Core, history: SnapshotHistory, stored: dict[ObjectId, i
     )
 
 
-def _summarize(local: HeldHistory, index: int) -> SnapshotSummary:
+def _summarize(local: HeldHistory) -> list[SnapshotSummary]:
+    times_s = retention.correct_times(local.entries, local.clock_s, time.time())
+    return [_summarize_entry(local, index, at_s) for index, at_s in enumerate(times_s)]
+
+
+def _summarize_entry(local: HeldHistory, index: int, at_s: float) -> SnapshotSummary:
     entry = local.entries[index]
     clock_s = local.clock_s
     remaining_s = 0.0
@@ -521,7 +526,7 @@ def _summarize(local: HeldHistory, index: int) -> SnapshotSummary:
         name=entry.name if entry.reason == "manual" else "",
         owner=entry.definition.owner,
         reason=entry.original_reason,
-        at_s=entry.at_s,
+        at_s=at_s,
         written_at_s=entry.version.written_ms / 1000,
         protected_for_s=remaining_s,
         version=specification.version,

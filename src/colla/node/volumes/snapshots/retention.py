@@ -54,6 +54,8 @@ FURTHER_PROGRAMS_BYTES_MAX: Final = 128 << 20
 """The size of the programs that only a volume's unprotected snapshots need. One is kept in any case."""
 FURTHER_VALUES_BYTES_MAX: Final = 128 << 20
 """The same limit for the values of a service's key-value store."""
+CLOCK_DRIFT_MAX_S: Final = 60.0
+"""How far a correct wall clock may drift from a history's own clock."""
 
 DueReason = Literal["scheduled", "hourly", "removal"]
 
@@ -125,6 +127,27 @@ def count_freed_bytes(history: HistoryState, remaining: Sequence[SnapshotEntry])
 def may_give_way(entry: SnapshotEntry) -> bool:
     """Return whether a write may take a snapshot's space."""
     return not (entry.is_protected or entry.has_unmerged_writes)
+
+
+def correct_times(entries: Sequence[SnapshotEntry], clock_s: float, wall_s: float) -> list[float]:
+    """Return when each entry was taken (Unix time), in the true order even if the wall clock has jumped.
+
+    A time that is out of order is derived from its neighbor's and the running time between the two. The
+    present, `wall_s`, decides which of them is wrong. It may be wrong too, so the result is never stored.
+    """
+    times_s = [*(entry.at_s for entry in entries), wall_s]
+    clocks_s = [*(entry.clock_s for entry in entries), clock_s]
+    # An entry that took the place of a removal has left its own place in the order.
+    ordered = [index for index, entry in enumerate(entries) if entry.earlier_reason is None]
+    for later, earlier in pairwise(reversed([*ordered, len(entries)])):
+        latest_possible_s = wall_s - (clock_s - clocks_s[earlier]) + CLOCK_DRIFT_MAX_S
+        if times_s[earlier] > max(times_s[later], latest_possible_s):
+            times_s[earlier] = times_s[later] - (clocks_s[later] - clocks_s[earlier])
+    for earlier, later in pairwise(ordered):
+        earlier_s = max(0.0, times_s[earlier])
+        if times_s[later] < earlier_s:
+            times_s[later] = earlier_s + (clocks_s[later] - clocks_s[earlier])
+    return [max(0.0, time_s) for time_s in times_s[:-1]]
 
 
 # -- what is due --------------------------------------------------------------------------------------------
