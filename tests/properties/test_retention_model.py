@@ -303,7 +303,7 @@ def create_node(monkeypatch: pytest.MonkeyPatch, seed: int = 0) -> ModelNode:
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("hours_per_day", [24, 4])
 @pytest.mark.parametrize("use", [add_photos, rewrite_database, attack])
 async def test_months_of_use_keep_the_rules(
@@ -324,6 +324,11 @@ async def test_hourly_snapshots_are_thinned_to_days_and_weeks(monkeypatch: pytes
         assert {age_s // period_s for age_s in ages_s} >= set(range(count))
 
 
+def count_shared_content_as_freed(state: retention.HistoryState, remaining: list[SnapshotEntry]) -> int:
+    released = [entry for entry in state.entries if entry not in remaining]
+    return retention.count_needed_bytes(state.old_content or {}, released)
+
+
 def expire_by_the_wall_clock(state: retention.HistoryState, index: int) -> bool:
     entry = state.entries[index]
     return entry.is_automatic and state.wall_s - entry.at_s > 3 * WEEK_S
@@ -337,6 +342,14 @@ MUTATIONS = {
         rewrite_database,
         24,
         "rule 1",
+    ),
+    "shared content counts as freed": (
+        retention,
+        "count_freed_bytes",
+        count_shared_content_as_freed,
+        attack,
+        24,
+        "rule 2",
     ),
     "hourly ones stay": (
         retention,

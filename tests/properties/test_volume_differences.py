@@ -39,7 +39,7 @@ from colla.volume_fs.rows import ROOT, ROOT_RECORD, InodeRecord, LocalState, Mou
 
 ROOM_BYTES = 1 << 40
 SIZES = (0, 1, 5000, BLOCK_BYTES, BLOCK_BYTES + 1, 150_000, 5 * BLOCK_BYTES)
-SEEDS = [*range(1), *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(1, 10))]
+SEEDS = [*range(3), *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(3, 25))]
 FILE = InodeRecord(stat.S_IFREG | 0o644, links=1)
 StoreFactory = Callable[[], VolumeStore]
 

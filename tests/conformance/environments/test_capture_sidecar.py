@@ -508,6 +508,24 @@ def test_sidecar_that_replaces_a_crashed_one_reads_no_unchanged_file(followed):
 
 
 @without_tracking
+def test_excluded_files_that_exceed_the_disk_quota_are_gone_after_the_kill(followed, monkeypatch):
+    monkeypatch.setattr("colla.environments.process.SCRATCH_BYTES_MAX", 8 << 20)
+    settings = {"max_size_bytes": 1 << 20, "exclude": ("cache",)}
+    followed.start(**settings)
+    followed.confirm('(data / "file").write_text("kept")')
+    # The kill could come before the program's answer, so the test writes in its place.
+    (followed.volume_root / "data/cache").write_bytes(bytes(20 << 20))
+    assert "bytes to its volume directories" in followed.wait_for_exit().message
+    followed.start(**settings)
+    assert followed.do("answer = os.listdir(data)") == ["file"]
+
+    followed.confirm('(data / "cache").write_text("small")')
+    followed.stop()
+    followed.start(**settings)
+    assert followed.do("answer = sorted(os.listdir(data))") == ["cache", "file"]
+
+
+@without_tracking
 def test_deleting_the_data_directory_is_not_replicated(followed):
     followed.start()
     followed.confirm('(data / "note").write_text("stays")')

@@ -37,7 +37,7 @@ from colla.volume_fs.points import PointScheduler
 from colla.volume_fs.protocol import MountFrameDecoder
 from colla.volume_fs.publisher import BackgroundPublisher
 from colla.volume_fs.reader import CorruptRowError, StoreReader, connect_read_only
-from colla.volume_fs.requests import NUMBER, TRANSFER_IN, UNLINK, StoreFileSystem
+from colla.volume_fs.requests import NUMBER, TRANSFER_IN, UNLINK, WRITE, WRITE_FROM_MAPPING, StoreFileSystem
 from colla.volume_fs.rows import ROOT, MountState
 from colla.volume_fs.sender import EpochSender
 from colla.volume_fs.startup import free_leftovers, open_fixed_tree, open_tree
@@ -325,6 +325,18 @@ def test_fixed_version_is_read_only_and_has_no_local_files(served):
     assert [name for name, _ in fixed.index.list_visible(data, b"", 9)] == [b"file"]
     assert ask(fixed, READ, file, TRANSFER_IN.pack(0, 0, 99, 0)) == (0, b"old")
     assert ask(fixed, UNLINK, data, b"file\0") == (errno.EROFS, b"")
+
+
+def test_failed_write_is_reported_but_ends_the_server_if_it_comes_from_a_mapping(served, monkeypatch):
+    def fail(*_, **__):
+        raise CorruptRowError("planted")
+
+    file = served.write("data/file", b"old").number
+    served.commit()
+    monkeypatch.setattr(FileContents, "write", fail)
+    assert ask(served.tree, WRITE, file, TRANSFER_IN.pack(0, 0, 3, 0) + b"new") == (errno.EIO, b"")
+    with pytest.raises(SystemExit, match="a page of a mapped file could not be written"):
+        ask(served.tree, WRITE, file, TRANSFER_IN.pack(0, 0, 3, WRITE_FROM_MAPPING) + b"new")
 
 
 def test_error_halfway_through_a_change_ends_the_server(served, monkeypatch):

@@ -6,6 +6,7 @@ import errno
 import mmap
 import os
 import sys
+import time
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -24,6 +25,7 @@ from volume_replicas import VolumeHost, file, real_capture, three_hosts
 
 from colla.capture import protocol
 from colla.capture.fallback import comparison, inventory, stamp_log
+from colla.capture.file_tree import make_stamp
 from colla.capture.protocol import DIRECTORY, FileEntry
 from colla.node.volumes.storage.path_reader import PathReader, StoredPath
 
@@ -97,6 +99,34 @@ def test_new_sidecar_sends_an_old_change_that_the_node_never_stored(volume, monk
     volume.replace_sidecar()
     assert volume.files["album/photo"] == photo.read_bytes()
     assert volume.node.entries[b"data/album/photo"].mode == photo.stat().st_mode & 0o777
+
+
+@pytest.mark.parametrize("event", ["reconnect", "replace_sidecar"])
+@pytest.mark.parametrize(
+    ("fraction_ns", "age_ns"),
+    [
+        pytest.param(1, 4_000_000, id="same tick"),
+        pytest.param(0, 1_500_000_000, id="same tick of a coarse clock"),
+        pytest.param(1, -60 * 10**9, id="clock set back"),
+    ],
+)
+def test_unobserved_write_that_keeps_its_stamp_is_captured(volume, monkeypatch, event, fraction_ns, age_ns):
+    def make_fixed_stamp(found):
+        return make_stamp(found)._replace(ctime_ns=ctime_ns)
+
+    def write(content):
+        (volume.data / "note").write_bytes(content)
+        os.utime(volume.data / "note", (0, 0))
+
+    ctime_ns = int(time.time()) * 10**9 + fraction_ns
+    monkeypatch.setattr(comparison, "make_stamp", make_fixed_stamp)
+    monkeypatch.setattr(stamp_log, "make_stamp", make_fixed_stamp)
+    monkeypatch.setattr(time, "time_ns", lambda: ctime_ns + age_ns)
+    write(b"old")
+    volume.commit()
+    write(b"new")
+    getattr(volume, event)()
+    assert volume.files["note"] == b"new"
 
 
 def test_overlong_stamp_log_is_rewritten_with_all_files(volume):

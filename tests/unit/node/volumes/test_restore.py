@@ -144,7 +144,7 @@ async def test_restoring_one_note_costs_nothing_for_the_other_files(wiki: Wiki, 
     assert costs.changed_rows < 200
     assert costs.grown_bytes < 200_000
     if source != "former standby":  # Without a state in common, both nodes read their metadata.
-        assert costs.hundreds_of_steps < 300
+        assert costs.hundreds_of_steps < 200
 
 
 @pytest.mark.parametrize(
