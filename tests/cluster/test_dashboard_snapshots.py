@@ -194,6 +194,10 @@ async def test_a_long_timeline_folds_only_routine_snapshots() -> None:
         for name in ("Today: Show", "Yesterday: Show", "Show all days"):
             await tab.get_by_role("button", name=name).click()
         await browser.find_moments("").nth(59).wait_for()
+        await browser.open_snapshot("set aside", "More")
+        async with tab.expect_request(lambda request: request.method == "DELETE") as deletion:
+            await browser.confirm("Delete")
+        assert urlsplit((await deletion.value).url).path == "/api/snapshots/20"
 
 
 async def test_the_dashboard_restores_exports_and_frees_snapshots(club: Club, tmp_path: Path) -> None:
