@@ -155,11 +155,11 @@ const focusButton = (selector, label) =>
 const change = (consent, changes, command) => ({ node, ask, delegate }) =>
   node.me ? ask(...consent, () => updateContribution(changes)) : delegate(command)
 const allow = (field, command) => change(CONSENTS[field], { [field]: true }, command)
-const contribute = resource => ({ fix: { value: size }, ...context }) =>
+const contribute = (resource, command) => ({ fix: { value: size }, ...context }) =>
   /^\d+([MG]iB)?$/.test(size) && change(
     labels.contribute(resource, size),
     { [`${resource}_bytes`]: parseInt(size) * (UNIT_BYTES[size.slice(-3)] ?? 1) },
-    `colla node contribute --${resource} ${size}`)(context)
+    command(size))(context)
 
 /**
  * The buttons by the action of a fix. Each function gets the context that `Fixes` builds, and returns
@@ -205,8 +205,8 @@ const BUTTONS = {
   show_node_logs: ({ delegate }) => delegate('colla node logs'),
   show_disk_usage: ({ node, delegate }) =>
     node.me ? link('#/settings/usage', labels.diskUsage) : delegate('colla df'),
-  contribute_disk: contribute('disk'),
-  contribute_memory: contribute('memory'),
+  contribute_disk: contribute('disk', size => `colla node contribute --disk ${size}`),
+  contribute_memory: contribute('memory', size => `colla node contribute --memory ${size}`),
   raise_share: ({ fix: { value: percent }, ...context }) => /^\d+$/.test(percent) && change(
     labels.raiseShare(percent), { share_percent: Number(percent) },
     `colla node contribute --share ${percent}`)(context),
