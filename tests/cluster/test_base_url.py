@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import subprocess
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import oci
@@ -48,20 +48,19 @@ async def attic(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     node.create_group("club", "hashing", everything(("container",)))
     await node.up()
     yield node
+    await node.stop()  # A power cut would leave the volume mounted.
     node.cut_power()
 
 
 @pytest.fixture
-def vault(tmp_path: Path, attic: RealNode) -> Iterator[str]:
-    """Yield the path of a Compose file whose app shows each URL that it knows, and its number of starts."""
+def vault(tmp_path: Path, attic: RealNode) -> str:
+    """Return the path of a Compose file whose app shows each URL that it knows, and its number of starts."""
     archive = oci.write_archive(tmp_path / "image.tar", oci.image(["sh"], port=80))
     subprocess.run(["podman", "load", "-i", archive], check=True, capture_output=True)
     path = tmp_path / "vault" / "compose.yaml"
     path.parent.mkdir()
     path.write_text(json.dumps(COMPOSE))
-    yield str(path)
-    attic.cut_power()
-    subprocess.run(["podman", "rm", "--all", "--force", "--time", "0"], check=True, capture_output=True)
+    return str(path)
 
 
 @pytest.mark.skipif(bool(oci.problem()), reason=oci.problem() or "podman works")

@@ -34,6 +34,7 @@ from waiting import eventually
 from colla.environments.container.engine import LIBPOD, container_name
 from colla.environments.container.image import normalize_path
 from colla.environments.container.plan import read_report
+from colla.model.base_url import apply_base_url
 from colla.model.service import Specification
 from colla.project import engine
 from colla.project.app_catalog import CatalogApp, unpack_app
@@ -452,7 +453,8 @@ async def differences(
         pulled[oci.write_directory(directory, image)] = (name, platform)
 
     with mock.patch.object(engine, "pull_image", pull), stage_project(project, print) as plan:
-        declared = plan.specification
+        base_url = plan.specification.base_url or plan.specification.default_url
+        declared = apply_base_url(plan.specification, base_url)
         ordered = [
             replace(container, env=container.env | {"STUB": model.stub_arguments(container.name, app.port)})
             for container in declared.containers

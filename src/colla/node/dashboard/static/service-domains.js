@@ -56,7 +56,8 @@ export default function ServiceDomains({ service, status, refresh: refreshStatus
         question=${labels.confirmRemove(host)} action=${() => remove(host, !!domain)} refresh=${refresh} />`}
     <//>`
   }
-  const findings = status.findings.filter(one => one.code === 'name_conflict' && one.service === service.name)
+  const codes = ['name_conflict', 'base_url_proposed', 'base_url_unbound']
+  const findings = status.findings.filter(one => codes.includes(one.code) && one.service === service.name)
   return html`<${Findings} ...${{ findings, status, refresh }} />
     <${Loaded} value=${response}>${domains => {
       const led = domains.flatMap(({ hosts }) =>
