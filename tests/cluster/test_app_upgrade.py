@@ -15,6 +15,7 @@ from pathlib import Path
 import oci
 import pytest
 import registry
+import yaml
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from dashboard_browser import DashboardBrowser, needs_browser, open_dashboard
@@ -157,6 +158,10 @@ async def test_owner_is_warned_about_settings_outside_every_volume(attic: RealNo
 
     await eventually(is_warned, "the owner is warned")
     assert "wrote pad:/config/settings outside a volume" in (await attic.run_colla("why", "pad")).output
+    await remove_pad(attic)
+
+
+async def remove_pad(attic: RealNode) -> None:
     await attic.run_colla("rm", "pad", "--yes")
     await eventually(
         lambda: str(attic.home) not in Path("/proc/mounts").read_text(), "the volume is unmounted"
@@ -173,6 +178,32 @@ async def add_coolify_with_one_click(browser: DashboardBrowser) -> None:
     await browser.tab.get_by_label("Search apps").fill("stream VIDEO")
     await cards.filter(has_text="files").wait_for()
     assert await cards.count() == 1 and not await browser.button("Add Coolify’s catalog").count()
+
+
+@needs_browser
+@pytest.mark.skipif(bool(oci.problem()), reason=oci.problem())
+async def test_an_upgrade_that_hides_data_needs_consent(attic: RealNode, catalog: dict[str, str]) -> None:
+    def mount_over_data(*names: str) -> None:
+        document = yaml.safe_load(PAD % "second")
+        document["services"]["pad"]["tmpfs"] = [f"/www/{name}" for name in names]
+        catalog["pad"] = yaml.safe_dump(document)
+
+    registry.publish("pad", SERVE % "one")
+    await attic.run_colla("app", "catalog", "coolify")
+    await attic.run_colla("app", "install", "pad")
+    mount_over_data("a")
+    for command in ("upgrade", "install"):
+        refusal = await attic.run_colla("app", command, "pad", "--yes", code=1)
+        assert "--grant hide:pad:/www/a" in refusal.output
+    await attic.run_colla("app", "upgrade", "pad", "--yes", "--grant", "hide:pad:/www/a")
+    mount_over_data("a", "b")
+    async with open_dashboard(attic, "service/pad/upgrade") as browser:
+        await browser.button("Check for an upgrade").click()
+        await browser.button("Upgrade").click()
+        await browser.wait_for_text("would no longer be at /www/b")
+        await browser.button("Continue without this data").click()
+        await browser.wait_for_text("The app was upgraded")
+    await remove_pad(attic)
 
 
 async def upgrade_in_dashboard(browser: DashboardBrowser) -> None:
@@ -231,6 +262,42 @@ async def test_an_app_follows_its_image_and_definition_and_survives_a_broken_ima
     registry.PUBLISHED.clear()
     refusal = (await attic.run_colla("app", "upgrade", "--check", code=1)).output
     assert "cannot be fetched" in refusal and "up to date" not in refusal
+
+
+@pytest.mark.skipif(bool(oci.problem()), reason=oci.problem())
+async def test_data_survives_a_rename_and_a_later_import_can_be_rolled_back(
+    attic: RealNode, tmp_path: Path
+) -> None:
+    registry.publish("pad", SERVE % "one")
+    project = tmp_path / "pad"
+    for name in ("data", "photos", "uploads"):
+        (project / name).mkdir(parents=True)
+        (project / name / "note").write_text("first")
+
+    async def deploy(*mounts: str, script: str = "httpd -f -p 80", code: int = 0) -> str:
+        pad = {"image": "pad:1", "entrypoint": ["sh", "-c", script], "ports": [80], "volumes": list(mounts)}
+        pad |= {"restart": "no", "stop_grace_period": "1s"}
+        (project / "compose.yaml").write_text(yaml.safe_dump({"services": {"pad": pad}}))
+        return (await attic.run_colla("deploy", project, code=code)).output
+
+    async def run(script: str) -> str:
+        return (await attic.run_colla("exec", "pad", "--", "sh", "-c", script)).output.strip()
+
+    await deploy("./data:/data")
+    await run("echo current > /data/note")
+    (project / "data").rename(project / "store")
+    assert "./data -> ./store" in await deploy("./store:/data")
+    assert await run("cat /data/note") == "current"
+    assert "--grant hide:pad:/data" in await deploy("./store:/elsewhere", code=1)
+
+    assert "has restored version" in await deploy(
+        "./store:/data", "./uploads:/uploads", script="exit 1", code=1
+    )
+    await deploy("./store:/data", "./photos:/photos")
+    assert await run("cat /photos/note; echo later > /data/note") == "first"
+    await attic.run_colla("rollback", "pad", "--with-volume", "--yes")
+    assert await run("test ! -e /photos && cat /data/note") == "current"
+    await remove_pad(attic)
 
 
 @needs_bubblewrap

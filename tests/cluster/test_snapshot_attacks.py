@@ -174,7 +174,9 @@ async def test_a_service_comes_back_after_its_owner_was_removed_too(club: Club, 
 
     before = await get_volume_settings()
     (tmp_path / "wiki/colla.toml").write_text('command = "python3 app.py"\n[volume]\nexclude = ["notes"]\n')
-    await club.colla("attic", f"deploy {tmp_path / 'wiki'} --volume /data --env MODE=first")
+    await club.colla(
+        "attic", f"deploy {tmp_path / 'wiki'} --volume /data --env MODE=first --grant hide:notes"
+    )
     assert await get_volume_settings() != before
     snapshot = await club.wait_for_snapshot("attic", node="attic", reason="update", version=2)
     await club.colla("attic", f"restore wiki@{snapshot} --yes")

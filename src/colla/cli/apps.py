@@ -53,6 +53,14 @@ AppArgument = Annotated[str, typer.Argument(metavar="APP", help="The name of the
 SettingOption = Annotated[
     list[str] | None, typer.Option("--env", metavar="NAME=VALUE", help="Set an app setting. Repeatable.")
 ]
+HideGrantOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--grant",
+        metavar="hide:PATH",
+        help="Confirm that the app will no longer see its data there. Repeatable.",
+    ),
+]
 FromOption = Annotated[
     str, typer.Option("--from", metavar="CATALOG", help="Use this URL or file instead of the added catalogs.")
 ]
@@ -210,6 +218,7 @@ async def install(
     expose: ExposeOption = None,
     public_port: PublicPortOption = None,
     unset: UnsetOption = None,
+    grant: HideGrantOption = None,
     yes: YesOption = False,
     wait: WaitOption = True,
     timeout: TimeoutOption = WAIT_S,
@@ -246,6 +255,7 @@ async def install(
         expose=tuple(expose or ()),
         public_ports=tuple(public_port or ()),
         unset=parse_unset(unset or ()),
+        grants=_parse_grants(grant),
     )
     is_update = await _confirm_replacement(context, name or found.name, yes)
     if found.unsupported and found.name in HOME_NETWORK_APPS:
@@ -266,6 +276,15 @@ async def install(
             await offer_first_host(
                 context, client, await client.get_service(name or found.name), may_ask=not yes
             )
+
+
+def _parse_grants(names: list[str] | None) -> tuple[str, ...]:
+    """Return the values of `--grant`. A catalog's app gets no access to this computer."""
+    from colla.project.grants import HIDE_PREFIX
+
+    if not all(name.startswith(HIDE_PREFIX) for name in names or ()):
+        raise typer.BadParameter("an app can only be granted hide:PATH", param_hint="--grant")
+    return tuple(names or ())
 
 
 async def _confirm_replacement(context: CommandContext, name: str, yes: bool) -> bool:
@@ -370,6 +389,7 @@ async def upgrade_apps(
     check: Annotated[bool, typer.Option("--check", help="Only list the upgrades.")] = False,
     source: FromOption = "",
     env: SettingOption = None,
+    grant: HideGrantOption = None,
     yes: YesOption = False,
     timeout: TimeoutOption = WAIT_S,
 ) -> None:
@@ -388,8 +408,10 @@ async def upgrade_apps(
     from colla.project.deploy_plan import DeployOptions
 
     values = parse_option(parse_pairs, env or [], "--env")
-    if values and len(services or ()) != 1:
-        raise CollaError("bad_option", "--env applies to a single app.", "Name one service.")
+    grants = _parse_grants(grant)
+    if (values or grants) and len(services or ()) != 1:
+        option = "--env" if values else "--grant"
+        raise CollaError("bad_option", f"{option} applies to a single app.", "Name one service.")
     finder = AppUpgradeFinder(_open_app_catalog(context), source)
     out = context.out
     selected = await _select_services(context, services or [])
@@ -402,7 +424,11 @@ async def upgrade_apps(
             if upgrade.changes and not check:
                 context.confirm(f"Upgrade {service.name}?", yes, f"{service.name} was not upgraded.")
                 await _deploy_app(
-                    context, app, DeployOptions(service.name, env=values, upgrade=True), {}, timeout
+                    context,
+                    app,
+                    DeployOptions(service.name, env=values, grants=grants, upgrade=True),
+                    {},
+                    timeout,
                 )
                 out.note(f"Upgraded {service.name}.")
         except CollaError as error:

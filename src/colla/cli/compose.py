@@ -21,6 +21,7 @@ from colla.project.compose.project import (
     read_compose,
     read_project_name,
 )
+from colla.project.deployed_data import follow_renames
 from colla.project.grants import request_name, require_grants
 from colla.project.local_data import find_new_data
 from colla.project.redeploy import recall_compose_inputs
@@ -47,7 +48,8 @@ async def prepare_compose_project(
     inputs = await _add_group_state(client, name, inputs)
     project = read_compose(path, inputs)
     # The pipeline checks this again, but only after the prompts and the downloads.
-    found = find_new_data(project.plan, inputs.previous)
+    renamed, _ = follow_renames(project.plan, inputs.previous)
+    found = find_new_data(renamed, inputs.previous)
     while context.out.can_ask and (
         answers := {
             item.name: _prompt_for_variable(context, item)

@@ -435,11 +435,21 @@ async def _deploy_project(
     watch_s: float = WATCH_S,
 ) -> None:
     from colla.cli.contribution_prompt import deploy_with_increases
+    from colla.cli.grant_prompt import confirm_hiding
     from colla.project.deploy_plan import DeployPlan
+    from colla.project.grants import HiddenDataError
 
     plan = project if isinstance(project, DeployPlan) else project.plan
-    attempt = partial(_attempt_deploy, context, client, project, wait_s, secrets, watch_s)
-    await deploy_with_increases(context.out, client, plan.specification.name, attempt)
+
+    async def deploy_plan(chosen: DeployPlan) -> None:
+        whole = chosen if isinstance(project, DeployPlan) else msgspec.structs.replace(project, plan=chosen)
+        attempt = partial(_attempt_deploy, context, client, whole, wait_s, secrets, watch_s)
+        await deploy_with_increases(context.out, client, plan.specification.name, attempt)
+
+    try:
+        await deploy_plan(plan)
+    except HiddenDataError as error:
+        await deploy_plan(msgspec.structs.replace(plan, options=confirm_hiding(context, error, plan.options)))
 
 
 async def _attempt_deploy(

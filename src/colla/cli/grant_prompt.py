@@ -21,7 +21,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import digest
 from colla.project.deploy_plan import DeployOptions
 from colla.project.deploy_source import TEMPORARY_PREFIX
-from colla.project.grants import GrantRequiredError, is_local, list_new_requests
+from colla.project.grants import GrantRequiredError, HiddenDataError, is_local, list_new_requests
 
 GRANTS_DIRECTORY: Final = "grants"
 """Holds one file per project and `--name`: the service's ID and the grants, separated by NUL characters."""
@@ -58,7 +58,7 @@ async def deploy_with_grants(
             if any(request.name in grants for request in error.requests):
                 raise  # Repeating the deploy would not help.
             if new := await list_new_requests(error, find_service):
-                _confirm(context, GrantRequiredError(error.service, new))
+                _confirm(context, GrantRequiredError(error.service, new), "Grant them?")
             grants = (*grants, *(request.name for request in error.requests))
 
 
@@ -66,12 +66,18 @@ def _has_terminal() -> bool:
     return sys.stdin.isatty()
 
 
-def _confirm(context: CommandContext, error: GrantRequiredError) -> None:
+def confirm_hiding(context: CommandContext, error: HiddenDataError, options: DeployOptions) -> DeployOptions:
+    """Return `options` with the grants that `error` asks for. Raise it unless the user agrees."""
+    _confirm(context, error, "Deploy it anyway?")
+    return replace(options, grants=(*options.grants, *(request.name for request in error.requests)))
+
+
+def _confirm(context: CommandContext, error: CollaError, question: str) -> None:
     if not _has_terminal():
         raise error from None
     for line in error.message.split("\n"):
         context.out.note(line)
-    if not context.out.ask_yes_no("Grant them?", default=False):
+    if not context.out.ask_yes_no(question, default=False):
         raise error from None
 
 

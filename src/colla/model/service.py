@@ -24,6 +24,7 @@ KIND_PATTERN = re.compile(r"[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?")
 """The valid names for a kind of execution environment."""
 REPLICAS_MAX = 64
 VOLUME_REPLICAS_MAX = 7
+VOLUME_NAMES_MAX = 2048
 IMPORTS_MAX = 128
 CONTAINER_ID_MAX = 65535
 """The highest user ID or group ID in a container."""
@@ -157,6 +158,15 @@ class VolumeSpec(msgspec.Struct, frozen=True):
     """
     only_grows: bool = False
     """Whether the data is seldom rewritten. Snapshots then need no room, so the default size is larger."""
+    names: Annotated[dict[_Path, _Path], Meta(max_length=VOLUME_NAMES_MAX)] = {}
+    """What the Compose file last called each directory of `/volumes`, such as `./data` or `db`. It includes
+    those that nothing mounts anymore.
+    """
+
+    def add_paths(self, requested: tuple[str, ...]) -> tuple[str, ...]:
+        """Return `paths`, followed by those of `requested` that they do not cover."""
+        covered = tuple(f"{path}/" for path in self.paths)
+        return (*self.paths, *(path for path in requested if not f"{path}/".startswith(covered)))
 
 
 NAMED_MAX = 64

@@ -49,6 +49,8 @@ AUDIENCE: Final = "audience"
 ACCESS_SETTINGS: Final = ("public", "public_ports", "expose", "allowed_origins", "used_by")
 """The settings, besides the audience and the allowed nodes, that an earlier version never widens."""
 VOLUME_CONSISTENCY: Final = "volume.consistency"
+VOLUME_STATE: Final = ("imports", "names")
+"""The fields of a volume that describe what it holds. Nobody can set them, and no rollback undoes them."""
 VOLUME_PATHS: Final = "volume.paths"
 VOLUME_SIZE: Final = "volume.max_size_bytes"
 OWN_RECORD_SETTINGS: Final = ("replicas", "runs_on")
@@ -125,7 +127,8 @@ def list_settings(specification: Specification) -> dict[str, Any]:
             found |= {f"{name}.{key}": item for key, item in inner.items()}
         else:
             found[name] = value
-    found.pop("volume.imports", None)  # That is the state of the volume, and nobody can set it.
+    for name in VOLUME_STATE:
+        found.pop(f"volume.{name}", None)
     found["uses"] = tuple(use for use in specification.uses if use != EGRESS_USE)
     return found | {"internet": specification.needs_egress}
 
@@ -305,7 +308,7 @@ def revert_update(
         reverted = {
             name: value
             for name, value in asdict(earlier).items()
-            if name not in ("paths", "imports") and getattr(volume, name) == getattr(outcome.volume, name)
+            if name not in ("paths", *VOLUME_STATE) and getattr(volume, name) == getattr(outcome.volume, name)
         }
         if not {"consistency", "consistency_source"} <= reverted.keys():  # Together they are one choice.
             reverted.pop("consistency", None)
@@ -417,7 +420,19 @@ def list_changes(before: ServiceSettings, after: ServiceSettings) -> list[Settin
             )
             if action == "changed" or path == "volume.paths" or (was != becomes and not is_implied):
                 changes.append(SettingChange(format_setting(path), values=f"{was} -> {becomes}"))
+    changes += _list_renames(before.specification.volume, after.specification.volume)
     return list({change.setting: change for change in changes}.values())
+
+
+def _list_renames(before: VolumeSpec | None, after: VolumeSpec | None) -> list[SettingChange]:
+    if before is None or after is None:
+        return []
+    renames = [
+        f"{name} -> {after.names[directory]}"
+        for directory, name in before.names.items()
+        if after.names.get(directory, name) != name
+    ]
+    return [SettingChange("volume.names", values=", ".join(renames))] if renames else []
 
 
 def _list_container_paths(before: ServiceSettings, after: ServiceSettings) -> list[str]:

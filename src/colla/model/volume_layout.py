@@ -70,6 +70,10 @@ class VolumeLayout:
             for container, target, stored in self._list_mounts()
         }
 
+    def get_mounts(self) -> dict[str, dict[str, str | None]]:
+        """Return container -> target -> stored path or None. Outside a pod, the container's name is ""."""
+        return self._mounts
+
     def to_stored_path(self, path: str) -> str | None:
         """Return where a program path is stored, or None if no program sees the volume there.
 

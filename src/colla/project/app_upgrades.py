@@ -19,7 +19,7 @@ import msgspec
 from colla.api.services import ServiceInfo
 from colla.model.errors import CollaError
 from colla.model.node_platform import NodePlatform
-from colla.model.service import AppOrigin, Specification
+from colla.model.service import AppOrigin
 from colla.project import engine
 from colla.project.app_catalog import (
     AppCatalogStore,
@@ -166,11 +166,6 @@ def compare_app(
             warnings.append(f"The new definition needs values for {', '.join(missing)}.")
         else:
             changes += _find_newer_images(project, installed, group, report)
-        if dropped := _list_volumes(service.specification) - _list_volumes(project.plan.specification):
-            warnings.append(
-                f"The new definition no longer mounts {', '.join(sorted(dropped))}, so the app will not see "
-                "the data there."
-            )
     return AppUpgrade(service.name, app.name, tuple(changes), tuple(warnings), current.definition)
 
 
@@ -190,12 +185,3 @@ def _find_newer_images(
         if set(installed.images).isdisjoint(list_short_digests(image.name)):
             changes.append(f"a newer image of {image.name}")
     return changes
-
-
-def _list_volumes(specification: Specification) -> set[str]:
-    return {
-        mount.source.partition("/")[0]
-        for container in specification.containers
-        for mount in container.mounts
-        if mount.kind == "volume"
-    }

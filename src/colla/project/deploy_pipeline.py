@@ -23,6 +23,7 @@ from colla.model.node_platform import NodePlatform
 from colla.model.service import Specification
 from colla.project.compose.project import ComposeProject, stage_project
 from colla.project.deploy_plan import DeployPlan, StagedDirectory, stage_plan
+from colla.project.deployed_data import keep_deployed_data
 from colla.project.local_data import add_program_data, prepare_import, warn_about_omissions
 from colla.project.service_platforms import list_group_platforms
 
@@ -43,6 +44,7 @@ async def deploy_project(
         in_node: Whether a node is deploying. It then runs no build command of the project, and stages in a
             thread. A command stages on its main thread, so that Ctrl-C interrupts a build.
     Raises:
+        HiddenDataError: The new version would not see all of the service's data.
         CollaError: Any error of `stage_project`, `stage_plan`, `prepare_import` or the destination.
     """
     plan = project if isinstance(project, DeployPlan) else project.plan
@@ -60,6 +62,7 @@ async def deploy_project(
         files = replace(files, warnings=(*full.warnings, *files.warnings))
         full = full.with_staged_files(files)
         files = replace(files, notes=(*files.notes, *_note_kept_images(full)))
+        full, files = keep_deployed_data(full, files, destination.deployed)
         return staging.enter_context(
             prepare_import(full, files, destination.deployed, report, in_node=in_node)
         )

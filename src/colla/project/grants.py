@@ -13,6 +13,7 @@ grant's name is what `colla deploy --grant` takes:
 | `read:PATH`, `env:NAME` | reading that file, directory or variable of the deploying machine |
 | `read:HOST` | fetching packages from that server in the deploying machine's network |
 | `copy:PATH`, `copy:VOLUME` | copying that directory or engine's volume into the service's volume |
+| `hide:PATH` | a version that no longer sees its data there (see `HiddenDataError`) |
 | `build` | running the project's code on the deploying machine |
 
 Invariant: the functions that plan and stage a deploy refuse by default. A caller that catches
@@ -31,6 +32,7 @@ from colla.api.services import ServiceInfo
 from colla.model.errors import CollaError, ErrorDetail
 
 BUILD: Final = "build"
+HIDE_PREFIX: Final = "hide:"
 ServiceFinder = Callable[[str], Awaitable[ServiceInfo | None]]
 """Returns the service of the given name, or None if there is none."""
 
@@ -62,6 +64,21 @@ class GrantRequiredError(CollaError):
             "grant_required",
             "\n".join([*lines, *(f"- {request}" for request in self.requests)]),
             f"Nothing was deployed. If you trust the project with them, deploy again with {flags}",
+            [ErrorDetail(*request) for request in self.requests],
+        )
+
+
+class HiddenDataError(CollaError):
+    """A deploy would hide data from the service's programs (`hides_data`). Its grants are not stored."""
+
+    def __init__(self, service: str, requests: Iterable[GrantRequest]) -> None:
+        self.requests = tuple({request.name: request for request in requests}.values())
+        lines = [f"This version of {service} would not see all of its data:"]
+        flags = " ".join(f"--grant {shlex.quote(request.name)}" for request in self.requests)
+        super().__init__(
+            "hides_data",
+            "\n".join([*lines, *(f"- {request}" for request in self.requests)]),
+            f"Nothing was deployed. If you intend that, repeat the command with {flags}",
             [ErrorDetail(*request) for request in self.requests],
         )
 

@@ -555,7 +555,8 @@ def test_x_colla_has_the_volume_keys_of_colla_toml(read: Read) -> None:
         "[rows/log]}}"
     )
     specification = read(BLOG + own).plan.specification
-    assert specification.volume == VolumeSpec((VOLUMES,), "available", 2, ("rows/log",), 2 << 30)
+    names = specification.volume.names
+    assert specification.volume == VolumeSpec((VOLUMES,), "available", 2, ("rows/log",), 2 << 30, names=names)
     assert specification.raw_tcp
 
 

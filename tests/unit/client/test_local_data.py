@@ -116,9 +116,11 @@ async def test_a_data_directory_moves_in_once_and_is_never_uploaded(group: Recor
     os.utime(group.project / "data/more", (2**33, 2**33))
     await group.deploy({})
     assert "of data/more is not applied" in group.remarks and "of new/rows is not applied" in group.remarks
-    assert list(await group.deploy(compose("./data:/data", "./later:/x") | {"later/a": PRIVATE})) == [
-        "./later"
-    ]
+    assert list(
+        await group.deploy(
+            compose("./data:/data", ".:/source:ro", "./new:/new", "./later:/x") | {"later/a": PRIVATE}
+        )
+    ) == ["./later"]
 
 
 async def test_files_of_the_user_go_to_the_user_of_the_container(group: RecordingDestination) -> None:

@@ -272,7 +272,7 @@ def _merge_release(
     volume = latest.volume
     if earlier and volume:
         finished = {path: at_ms for path, at_ms in volume.imports.items() if at_ms}
-        volume = replace(earlier, paths=volume.paths, imports=earlier.imports | finished)
+        volume = replace(earlier, paths=volume.paths, names=volume.names, imports=earlier.imports | finished)
     restored = replace(keep_restrictions(previous.specification, latest), name=latest.name, volume=volume)
     origins = keep_restriction_origins(previous.origins, body.origins, previous.specification, restored)
     phase = replace(phase, reverted=True, applied_id=previous.release_id if previous.is_guarded else 0)

@@ -865,14 +865,10 @@ def _merge_volume_spec(
     unspecified = body.volume_unspecified
     source = requested.consistency_source or "owner"
     if before is not None:
-        added = [
-            path
-            for path in requested.paths
-            if not any(f"{path}/".startswith(f"{old}/") for old in before.paths)
-        ]
         return msgspec.structs.replace(
             requested,
-            paths=(*before.paths, *added),
+            paths=before.add_paths(requested.paths),
+            names=before.names | requested.names,
             imports=before.imports | requested.imports,
             consistency=before.consistency if "consistency" in unspecified else requested.consistency,
             replicas=before.replicas if "replicas" in unspecified else requested.replicas,

@@ -46,6 +46,7 @@ from colla.project.compose.context import ComposeInputs
 from colla.project.compose.project import ComposeProject, find_max_container_memory, read_compose
 from colla.project.deploy_pipeline import DeployDestination, deploy_project
 from colla.project.deploy_plan import DeployOptions, DeployPlan, to_dns_label
+from colla.project.grants import HIDE_PREFIX, HiddenDataError
 from colla.project.limited_call import call_with_limits
 from colla.project.redeploy import recall_compose_inputs
 from colla.project.service_platforms import list_group_platforms
@@ -79,9 +80,11 @@ class AppUpgradeRequest(msgspec.Struct, frozen=True):
 
     Attributes:
         definition: The `AppUpgrade.definition` that the user was shown.
+        grants: The requests of a `hides_data` error that the user has confirmed.
     """
 
     definition: str
+    grants: tuple[str, ...] = ()
 
 
 def deploy_options_from(body: DashboardDeployRequest) -> DeployOptions:
@@ -139,13 +142,17 @@ async def deploy_from_dashboard(
         existing.specification if existing and existing.owner == node.core.context.require_member() else None
     )
     with stage_in(node.directory.parent):
-        published = await deploy_project(
-            project,
-            DeployDestination(LocalDeployApi(node), secrets, deployed),
-            report,
-            lambda staged: remarks.extend((*staged.warnings, *staged.notes)),
-            in_node=True,
-        )
+        try:
+            published = await deploy_project(
+                project,
+                DeployDestination(LocalDeployApi(node), secrets, deployed),
+                report,
+                lambda staged: remarks.extend((*staged.warnings, *staged.notes)),
+                in_node=True,
+            )
+        except HiddenDataError as error:
+            hint = "Nothing was deployed. If you intend that, confirm it below."
+            raise CollaError(error.code, error.message, hint, error.details) from None
     return published.change, tuple(remarks)
 
 
@@ -281,7 +288,8 @@ class AppInstaller:
         if (current.catalog, current.definition) != (origin.catalog, body.definition):
             text = f"{name} was not upgraded, because its catalog has changed since the check."
             raise CollaError("bad_request", text, "Check for an upgrade again.")
-        return await self._install_app(app, DeployOptions(name, upgrade=True), replacing=True)
+        grants = tuple(grant for grant in body.grants if grant.startswith(HIDE_PREFIX))
+        return await self._install_app(app, DeployOptions(name, grants=grants, upgrade=True), replacing=True)
 
     async def install(
         self, path: Path, compose_context: ComposeInputs, *, replacing: bool

@@ -24,7 +24,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from colla.model.base_url import URL_PLACEHOLDER
-from colla.model.service import SECRET_PLACEHOLDER, VOLUMES, ContainerMount
+from colla.model.service import SECRET_PLACEHOLDER, VOLUMES, ContainerMount, Specification
 from colla.project.compose.bind_directories import classify_file, find_data, has_entries, is_source_code
 from colla.project.compose.context import (
     ComposeContext,
@@ -107,16 +107,32 @@ class ComposeMounts:
         """The result of `find_data` for each read-only directory that was inspected."""
         self._inner_mounts: dict[str, list[ContainerMount]] = {}
         """The data directories in each uploaded directory, with relative targets."""
-        programs = inputs.previous.containers if inputs.previous else ()
-        self._previous_volumes = {
-            mount.source.partition("/")[0] for program in programs for mount in program.mounts
-        }
+        self._previous_volumes = set[str]()
+        renamed = self._recall_volumes(inputs.previous, binds) if inputs.previous else []
         self._code_paths = [_normalize_source(path) for path in as_texts(extension.get("code"))]
         self._requested_paths = (*inputs.options.volume_paths, *as_texts(extension.get("volume.paths")))
         self._required_volumes = self._previous_volumes | {
-            _make_volume_name(_normalize_source(path)) for path in self._requested_paths
+            _make_volume_name(_normalize_source(path)) for path in (*self._requested_paths, *renamed)
         }
         self._volume_targets: set[str] = set()
+
+    def _recall_volumes(self, previous: Specification, binds: list[YamlMapping]) -> list[str]:
+        """Fill in `_previous_volumes`, and return the sources that replace a data directory at its target."""
+        names = previous.volume.names if previous.volume else {}
+        vacated = set()
+        for mount in (mount for container in previous.containers for mount in container.mounts):
+            directory = mount.source.partition("/")[0]
+            if names.get(directory, "").startswith((".", "/", "~")):
+                source = _normalize_source(names[directory])
+                directory = _make_volume_name(source)
+                if source not in self._writable_targets:
+                    vacated.add(mount.target)
+            self._previous_volumes.add(directory)
+        return [
+            bind["source"]
+            for bind in binds
+            if bind["source"] and posixpath.normpath(as_text(bind.get("target"))) in vacated
+        ]
 
     def check_requested_volumes(self) -> None:
         """Record an error for each directory that the user asked to persist but that no volume mount covers.
@@ -215,7 +231,7 @@ class ComposeMounts:
             )
         else:
             whole = _escape_path(source or f"{name}{mount.target}".replace("/", "-"))
-            self.volumes.setdefault(whole, source or f"{mount.target} of {name}")
+            self.volumes.setdefault(whole, source or f"{name}:{mount.target}")
             if driver.get("type") in ("none", "bind") and driver.get("device"):
                 self._add_directory(whole, source, as_text(driver["device"]))
             elif source and not self._compose_context.inputs.confined_to:

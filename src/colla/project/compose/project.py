@@ -6,6 +6,7 @@ Reading a project needs neither a container engine nor the group. Only staging p
 from __future__ import annotations
 
 import graphlib
+import posixpath
 import re
 import shutil
 import tempfile
@@ -42,6 +43,7 @@ from colla.model.service import (
     SHORT_DIGEST_CHARACTERS,
     USED_PATTERN,
     VOLUMES,
+    ContainerMount,
     ContainerPort,
     ContainerSpec,
     HealthCheck,
@@ -54,6 +56,7 @@ from colla.model.service import (
 )
 from colla.model.service_ports import is_for_audience, list_extra_ports
 from colla.model.service_settings import ENV_PREFIX
+from colla.model.volume_layout import volume_name
 from colla.project import engine
 from colla.project.compose.bind_directories import has_entries
 from colla.project.compose.containers import (
@@ -405,9 +408,8 @@ class _ProjectReader:
         volume_settings = self._read_volume_settings()
         specification = self._build_specification()
         if self.mounts.volumes:
-            specification = replace(
-                specification, volume=build_volume_spec(volume_settings, CONTAINER, compose_context.directory)
-            )
+            volume = build_volume_spec(volume_settings, CONTAINER, compose_context.directory)
+            specification = replace(specification, volume=replace(volume, names=self.mounts.volumes))
         self._validate(self.name, specification)
         overhead_bytes = OVERHEAD_BYTES * len(list_values(specification))
         if len(msgspec.msgpack.encode(specification)) + overhead_bytes > SPECIFICATION_BYTES_MAX:
@@ -846,21 +848,34 @@ def write_content(project: ComposeProject, directory: Path) -> list[Path]:
     return left_out
 
 
+def _mount_image_volumes(plan: DeployPlan, directory: Path) -> Specification:
+    """Return the specification with a mount for each `VOLUME` of an image that the file does not mount."""
+    specification = plan.specification
+    names = {}
+    containers = []
+    for container in specification.containers:
+        mounts = {mount.target: mount for mount in container.mounts}
+        for path in read_image_volumes(directory / container.image_dir):
+            target = posixpath.normpath("/" + path.lstrip("/"))
+            if target not in mounts:
+                mounts[target] = ContainerMount("volume", target, volume_name(container.name, target))
+                names[mounts[target].source] = f"{container.name}:{target}"
+        containers.append(replace(container, mounts=tuple(mounts.values())))
+    if not names:
+        return specification
+    volume = specification.volume or build_volume_spec(plan.volume_settings, CONTAINER, directory)
+    return replace(
+        specification, containers=tuple(containers), volume=replace(volume, names=volume.names | names)
+    )
+
+
 def _apply_image_metadata(project: ComposeProject, directory: Path) -> Specification:
     """Return the specification with the images' digest, `VOLUME`s, and exposed port if the file has none."""
-    specification = project.plan.specification
+    specification = _mount_image_volumes(project.plan, directory)
     containers = {container.name: container for container in specification.containers}
     if len(containers) == 1:
         image = read_pinned_reference(directory / specification.containers[0].image_dir)
         specification = replace(specification, image=image)
-    if any(
-        set(read_image_volumes(directory / container.image_dir))
-        - {mount.target for mount in container.mounts}
-        for container in containers.values()
-    ):
-        specification = replace(
-            specification, volume=build_volume_spec(project.plan.volume_settings, CONTAINER, directory)
-        )
     if specification.ports:
         return specification
     found = [

@@ -109,11 +109,18 @@ const InternetField = () => html`
 
 export const InstallOptions = () => html`<${MemoryField} /><${InternetField} />`
 
+/** If a deploy was refused because it hides data, a button that calls `confirm(grants, form)`. */
+export const HideDataButton = ({ error, confirm }) => error?.code === 'hides_data' && html`
+  <button type="button" class="danger"
+    onClick=${event => confirm(error.details.map(({ name }) => name), event.target.form)}
+  >${texts.deploy.hideData}</button>`
+
 /** The submit button. If the name is taken, a second button calls `submit(form, true)` to replace it. */
 export const SubmitButtons = ({ label, name, error, submit, children }) => html`<div class="buttons">
   <button class="primary">${label}</button>
   ${error?.code === 'name_taken' && html`<button type="button"
     onClick=${event => submit(event.target.form, true)}>${texts.deploy.replace(slugify(name))}</button>`}
+  <${HideDataButton} error=${error} confirm=${(grants, form) => submit(form, true, grants)} />
   ${children}
 </div>`
 
@@ -208,8 +215,8 @@ const listNeeds = needs => [
 export function AppView({ name: appName, status, progress, refresh }) {
   const [apps, loadError] = useApps()
   const [name, setName] = useState(appName)
-  const [install, busy, error, result] = useAction(async (form, replace = false) => {
-    const body = { name, replace, ...readInstallForm(form) }
+  const [install, busy, error, result] = useAction(async (form, replace = false, grants = []) => {
+    const body = { name, replace, grants, ...readInstallForm(form) }
     await applyIncreases(form)
     return request('POST', `app-catalog/apps/${encode(appName)}`, body)
   }, refresh)

@@ -1,6 +1,7 @@
 // The card of a service that was installed as an app: looks for a newer version, and installs it.
 
 import { encode, request, servicePath } from './api.js'
+import { HideDataButton } from './app-catalog.js'
 import { ActionButton, Card, ErrorNotice, serviceHref, useAction, usePoll } from './components.js'
 import { capitalize } from './texts.js'
 import { html } from './vendor/preact-htm.js'
@@ -31,7 +32,7 @@ const labels = {
 export function AppUpgrade({ service, status, refresh }) {
   const path = `app-catalog/upgrades/${encode(service.name)}`
   const [upgrade, upgrading, upgradeError, result, reset] = useAction(
-    ({ definition }) => request('POST', path, { definition }), refresh)
+    ({ definition }, grants = []) => request('POST', path, { definition, grants }), refresh)
   const [check, checking, checkError, found] =
     useAction(() => { reset(); return request('POST', `${path}/check`) })
   const busy = checking || upgrading
@@ -47,6 +48,7 @@ export function AppUpgrade({ service, status, refresh }) {
       ${found?.changes.length > 0 && !result
         && html`<button type="button" class="primary" aria-disabled=${busy}
         onClick=${() => busy || upgrade(found)}>${labels.upgrade}</button>`}
+      <${HideDataButton} error=${upgradeError} confirm=${grants => busy || upgrade(found, grants)} />
       <button type="button" aria-disabled=${busy} onClick=${() => busy || check()}>${labels.check}</button>
     </p>`}
   <//>`

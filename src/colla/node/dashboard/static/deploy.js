@@ -78,8 +78,8 @@ export function DeployView({ status, refresh }) {
   const [percent, setPercent] = useState(null)
   const [variables, setVariables] = useState([])
   const [requests, setRequests] = useState([])
-  const [deploy, busy, error, result, resetAction] = useAction(async (form, replace = false) => {
-    const grants = new FormData(form).getAll('grant')
+  const [deploy, busy, error, result, resetAction] = useAction(async (form, replace = false, hidden = []) => {
+    const grants = [...new FormData(form).getAll('grant'), ...hidden]
     setPercent(0)
     const id = await upload(files, setPercent)
     const body = { name, replace, grants, ...readInstallForm(form) }

@@ -426,6 +426,7 @@ export const texts = {
     chooseFiles: 'Choose files',
     files: (files, size) => `${count(files, 'file')}, ${size}`,
     noEmptyDirectories: 'Browsers leave out empty directories here. To include them, drop the directory.',
+    hideData: 'Continue without this data',
     grant: (name, description) => `Grant ${name}: ${description}`,
     name: 'Service name',
     url: 'URL:',
