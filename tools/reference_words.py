@@ -269,7 +269,8 @@ VOLUME = {
     ),
     "replicas": "The number of volume replicas, 1 to 7. Default: 3.",
     "exclude": (
-        "Patterns of files that are not replicated, relative to each path (`logs`, `*.log`, `*/cache`). "
+        "Patterns of files that are not replicated, relative to each path or mount (`logs`, `*.log`, "
+        "`*/cache`), or absolute as the program sees them. "
         "They are lost with the node and never delay a response."
     ),
     "background": (

@@ -151,7 +151,7 @@ async def change_volume(cluster: ContainerCluster, at: ContainerNode, name: str,
         size_mib, 2 * size_mib
     )
     source = oci.write_directory(at.user_directory / f"import-{name}", {"album/photo": b"picture"})
-    await cluster.colla(at, "volume", "import", "board", str(source), "--to", f"/volumes/files/{name}")
+    await cluster.colla(at, "volume", "import", "board", str(source), "--to", f"/files/{name}")
     files = (await request(at, "PUT", f"{name}/album/note"))["files"]
     assert files[f"/files/{name}/album/photo"] == [1000, 7, {}]
     assert files[f"/files/{name}/album/note"] == [1000, 5, {"user.note": f"/{name}/album/note"}]

@@ -274,12 +274,17 @@ def private_lan() -> Iterator[None]:
 
 @asynccontextmanager
 async def container_cluster(
-    *users: int, docker_modes: Mapping[int, str] = {}, one_member: bool = True, is_isolated: bool = True
+    *users: int,
+    docker_modes: Mapping[int, str] = {},
+    one_member: bool = True,
+    friend_user: int | None = None,
+    is_isolated: bool = True,
 ) -> AsyncIterator[ContainerCluster]:
     """Start one node per uid in `users`, all of one member unless told otherwise.
 
     A failure prints the ends of their logs. `docker_modes` says which users have Docker instead of Podman.
     Unless `is_isolated`, the nodes are on this machine's loopback, and can reach real registries.
+    The node of `friend_user` belongs to another member in any case.
     """
     async with AsyncExitStack() as stack:
         nobody = stack.enter_context(unprivileged_user())
@@ -297,12 +302,13 @@ async def container_cluster(
                 if node is nodes[0]:
                     node.create_group("circle", "hashing", DEFAULT_CONTRIBUTION)
                 else:
+                    request = InviteRequest(own_node=one_member and node.user != friend_user)
                     invited = await nodes[0].ask(
-                        lambda client: client.create_invite(InviteRequest(own_node=one_member))
+                        lambda client, request=request: client.create_invite(request)
                     )
                     friend = "ben" if node is nodes[1] else f"member-of-{node.name}"
                     node.prepare_to_join(
-                        invited.join_token, DEFAULT_CONTRIBUTION, "anna" if one_member else friend
+                        invited.join_token, DEFAULT_CONTRIBUTION, "anna" if request.own_node else friend
                     )
                 await node.start_first_time()
             for node in nodes:

@@ -37,6 +37,7 @@ PARTS = {
     "docker": (
         "tests/cluster/test_docker_failover.py",
         "tests/cluster/test_moving_in_containers.py",
+        "tests/cluster/test_music_folder.py",
         "tests/cluster/test_volume_mounts.py",
         "tests/conformance/environments/test_docker.py",
     ),

@@ -127,6 +127,7 @@ class VolumeExportResponse(msgspec.Struct, frozen=True):
     Attributes:
         secrets: The names of the secrets included in the archive.
         secrets_missing: The names of the secrets that were omitted because this node cannot decrypt them.
+        note: Says where the archive has each directory of a pod's containers.
     """
 
     path: str
@@ -134,6 +135,7 @@ class VolumeExportResponse(msgspec.Struct, frozen=True):
     size_bytes: int
     secrets: tuple[str, ...] = ()
     secrets_missing: tuple[str, ...] = ()
+    note: str = ""
 
 
 class VolumeResizeRequest(msgspec.Struct, frozen=True):

@@ -53,6 +53,7 @@ from colla.client.client import Client
 from colla.model.errors import CollaError
 from colla.model.service import ALL_MEMBERS, MINE, REPLICAS_MAX, OwnLogin
 from colla.model.text import ELSEWHERE
+from colla.model.volume_layout import VolumeLayout
 from colla.project.egress_diagnosis import (
     describe_missing_egress,
     find_unreached_host,
@@ -109,9 +110,8 @@ async def inspect_service(
     size = format_size(report.object_bytes)
     release = report.specification.release_command
     volume = report.specification.volume
-    stored = (
-        f"{format_list(volume.paths)} (at most {format_size(volume.max_size_bytes)})" if volume else "none"
-    )
+    paths = tuple(VolumeLayout(report.specification).directories)
+    stored = f"{format_list(paths)} (at most {format_size(volume.max_size_bytes)})" if volume else "none"
     context.out.print_pairs(
         (
             ("service", report.name),

@@ -32,7 +32,7 @@ async def import_directory(
     name: ServiceArgument,
     directory: Annotated[Path, typer.Argument(metavar="DIR", help="The local directory to copy.")],
     target: Annotated[
-        str, typer.Option("--to", metavar="PATH", help="The directory in the volume. Required.")
+        str, typer.Option("--to", metavar="PATH", help="The directory as the program sees it. Required.")
     ],
     overwrite: Annotated[
         bool, typer.Option("--overwrite", help="Replace files whose size or modification time differs.")
@@ -45,6 +45,7 @@ async def import_directory(
 
     Examples:
         colla volume import photos ~/Pictures --to /data/library
+        colla volume import shop ./seed --to db:/data
     """
     out = context.out
     last = DirectoryImportProgress("")

@@ -344,6 +344,8 @@ async def _export_through_node(
         context.out.warn(
             f"This is the newest state among the online nodes. {format_list(offline)} may have a newer one."
         )
+    if outcome.note:
+        context.out.note(outcome.note)
     if outcome.secrets_missing:
         context.out.warn(
             f"The archive lacks the secrets {format_list(outcome.secrets_missing)}. "
@@ -360,7 +362,7 @@ async def _choose_file_name(
     client: Client, name: str, snapshot: SnapshotInfo | None, path: str, node: str
 ) -> str:
     """Return the name under which an export is saved. It never comes from the node that has the snapshot."""
-    base = PurePath(path).name
+    base = PurePath(path).name.removesuffix(":")
     if snapshot is None or not base:
         return _make_archive_name(name)
     listing = await client.list_snapshot_files(snapshot, path, node=node)

@@ -13,8 +13,10 @@ import re
 from collections.abc import Iterable, Iterator
 from fnmatch import fnmatchcase
 
+from msgspec.structs import replace
+
 from colla.model.errors import CollaError
-from colla.model.service import VOLUMES, ContainerMount, Specification
+from colla.model.service import VOLUMES, ContainerMount, Specification, VolumeSpec
 from colla.model.service_ports import SINGLE_CONTAINER_NAME
 
 
@@ -25,6 +27,14 @@ def volume_name(program: str, target: str) -> str:
     """
     words = re.sub(r"[^\w.-]+", "-", program + target, flags=re.ASCII)[:100]
     return f"{words}-{hashlib.sha256((program + target).encode()).hexdigest()[:8]}"
+
+
+def to_stored_volume(specification: Specification) -> VolumeSpec | None:
+    """Return the volume's settings with patterns that match stored paths."""
+    if (volume := specification.volume) is None:
+        return None
+    convert = VolumeLayout(specification).to_stored_patterns
+    return replace(volume, exclude=convert(volume.exclude), background=convert(volume.background))
 
 
 def is_within(path: str, top: str) -> bool:
@@ -111,6 +121,11 @@ class VolumeLayout:
         if not self._is_pod:
             return tuple(patterns)
         return tuple(dict.fromkeys(stored for pattern in patterns for stored in self._convert(pattern)))
+
+    def describe_archive(self) -> str:
+        """Return a sentence that says where an export has each directory, unless that is its program path."""
+        moved = [f"{path} is {stored[1:]}" for path, stored in self.directories.items() if path != stored]
+        return f"In the archive, {', '.join(moved)}." if moved else ""
 
     def rewrite_message(self, text: str) -> str:
         """Put program paths into a message from code that knows only stored paths."""

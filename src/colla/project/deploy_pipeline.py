@@ -162,5 +162,7 @@ class DeployDestination:
         except CollaError as error:
             text = f"{change.name} does not start until its data is copied. {error.message}"
             raise CollaError(error.code, text, error.hint) from error
-        change = replace(change, findings=(*change.findings, *warn_about_omissions(change.name, last)))
+        change = replace(
+            change, findings=(*change.findings, *warn_about_omissions(change.name, plan.specification, last))
+        )
         return PublishedVersion(change, stored, last)

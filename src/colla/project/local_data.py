@@ -263,6 +263,7 @@ def prepare_import(
         CollaError: `bad_volume`, `data_missing`, `unreadable`, or any error of `find_new_data`.
     """
     found = find_new_data(plan, deployed, in_node=in_node)
+    found.warnings.extend(_warn_about_patterns(plan.specification))
     if plan.from_dockerfile:
         found.warnings.extend(_check_build_context(plan, deployed))
     before = (deployed.volume if deployed else None) or VolumeSpec()
@@ -348,6 +349,14 @@ def _check_build_context(plan: DeployPlan, deployed: Specification | None) -> li
     ]
 
 
+def _warn_about_patterns(specification: Specification) -> Iterator[str]:
+    layout = VolumeLayout(specification)
+    if volume := specification.volume:
+        for pattern in (*volume.exclude, *volume.background):
+            if not layout.to_stored_patterns([pattern]):
+                yield f"The pattern {pattern} has no effect. Use a path in {' or '.join(layout.directories)}."
+
+
 def _format_import(plan: DeployPlan, data: LocalData, directory: str) -> str:
     """Return the command that adds the files of a local directory to the place of `data` in the volume."""
     target = VolumeLayout(plan.specification).to_program_path(data.target) or "PATH"
@@ -369,7 +378,7 @@ def _warn_about_changes(plan: DeployPlan, data: LocalData, imported_ms: int) -> 
         names = format_names(os.path.normpath(data.name / file.relative_to(data.path)) for file in newer)
         code = ""
         if plan.specification.containers:
-            code = f', or let each deployment replace them with `x-colla: {{code: ["{data.name}"]}}`'
+            code = f'. If they are code that every member may read, set `x-colla: {{code: ["{data.name}"]}}`'
         how = f" or with `{_format_import(plan, data, str(data.path))}`" if data.path.is_dir() else ""
         yield (
             f"The local state of {names} is not applied by a deploy, because {data.name} is in a volume that "
@@ -448,10 +457,12 @@ def _scan_owners(directory: Path) -> tuple[set[tuple[int, int]], bool]:
     return owners, True
 
 
-def warn_about_omissions(name: str, progress: DirectoryImportProgress) -> Iterator[Finding]:
+def warn_about_omissions(
+    name: str, specification: Specification, progress: DirectoryImportProgress
+) -> Iterator[Finding]:
     """Yield a warning for each kind of thing that the initial import of the service `name` has left out."""
     for omission in progress.omitted:
-        what = f"/{omission.example}"
+        what = VolumeLayout(specification).rewrite_message(f"/{omission.example}")
         if omission.count > 1:
             what += f" (and {omission.count - 1} more)"
         yield warn_about_service(name, "not_imported", OMISSIONS[omission.reason].format(what))

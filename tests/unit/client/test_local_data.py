@@ -337,6 +337,13 @@ async def test_songs_in_a_folder_that_was_empty_get_a_command(group: RecordingDe
     assert f"with `colla volume import shop {group.project}/music --to /music`" in group.remarks
 
 
+async def test_a_pattern_outside_the_mounts_is_reported(group: RecordingDestination) -> None:
+    settings = "x-colla: {volume: {exclude: [/data/tmp, tmp], background: [/volumes/db/thumbs]}}"
+    await group.deploy({"compose.yaml": compose("db:/data")["compose.yaml"] + settings})
+    assert group.remarks.count("no effect") == 1
+    assert "/volumes/db/thumbs has no effect. Use a path in /data." in group.remarks
+
+
 async def test_a_single_file_of_data_is_not_uploaded_unasked(group: RecordingDestination) -> None:
     with pytest.raises(CollaError, match=r"read:\./film\.mkv.*every member"):
         await group.deploy(compose("./film.mkv:/film.mkv:ro") | {"film.mkv": "\0Peru"})

@@ -77,6 +77,7 @@ from colla.model.service import (
     VolumeSpec,
 )
 from colla.model.volume import add_reserve
+from colla.model.volume_layout import VolumeLayout
 from colla.platforms.local_sockets import listen_on
 from colla.platforms.process_identity import ProcessIdentity
 from colla.tasks import describe_failure, format_traceback, run_all, spawn
@@ -1077,13 +1078,14 @@ class Pod:
     def _start_capture(self, volume: VolumeSpec) -> CaptureSupervisor:
         from colla.environments import sandbox
 
+        layout = VolumeLayout(self.spec.specification)
         sidecar_config = SidecarConfig(
             root=jail.VOLUME_ROOT,
             folders=[
                 to_volume_path(directory) for directory in (VOLUMES, *plan.list_persistent_paths(self.spec))
             ],
-            ignore=list(volume.exclude),
-            background=list(volume.background),
+            ignore=list(layout.to_stored_patterns(volume.exclude)),
+            background=list(layout.to_stored_patterns(volume.background)),
             bytes_max=add_reserve(volume.max_size_bytes),
             replica=self.spec.replica,
             owners=True,

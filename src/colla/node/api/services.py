@@ -379,7 +379,7 @@ def _mark_blocked(line: NodePlacementInfo) -> NodePlacementInfo:
 async def _check_volume(call: ApiCall[Any], service: Service, status: VolumeStatus) -> tuple[Finding, ...]:
     name = call.core.display_name(service)
     capture = await fetch_capture_report(call.node.snapshot_service, service.id, status.primary)
-    return (*check_capture(name, capture), *status.findings)
+    return (*check_capture(name, service.specification, capture), *status.findings)
 
 
 def _warn_about_slow_disks(call: ApiCall[Any], nodes: Sequence[NodeId]) -> tuple[Finding, ...]:

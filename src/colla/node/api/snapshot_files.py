@@ -17,6 +17,7 @@ from colla.api.volumes import VolumeExportResponse
 from colla.capture.protocol import DIRECTORY, FILE, SYMLINK, FileChange, FileEntry
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ObjectId
+from colla.model.volume_layout import VolumeLayout
 from colla.node.api.objects import parse_absolute_path
 from colla.node.api.routes import ApiCall, NodeComponents, RouteTable
 from colla.node.api.snapshots import locate_snapshot
@@ -30,7 +31,7 @@ from colla.node.volumes.snapshots.files import (
     get_name,
     parse_path,
 )
-from colla.node.volumes.snapshots.rpc import PathRequest, SnapshotRef
+from colla.node.volumes.snapshots.rpc import SnapshotRef
 
 KIND_NAMES: Final[Mapping[int, Literal["file", "directory", "symlink"]]] = {
     FILE: "file",
@@ -46,9 +47,8 @@ async def _list_files(call: ApiCall[SnapshotFilesQuery]) -> SnapshotFilesRespons
     """List one page of a directory in a snapshot, or one file."""
     path = parse_path(call.body.path)
     node, ref = await locate_snapshot(call, call.body.service_id, call.path["id"], call.body.node)
-    page = await call.node.snapshots.list_path(
-        node, PathRequest(ref.service, ref.id, path, parse_path(call.body.after))
-    )
+    view = await call.node.snapshots.open_view(node, ref)
+    listed, next_after = await view.list_path(path, parse_path(call.body.after))
     entries = tuple(
         SnapshotFileInfo(
             format_path(get_name(entry.path)),
@@ -57,9 +57,9 @@ async def _list_files(call: ApiCall[SnapshotFilesQuery]) -> SnapshotFilesRespons
             entry.size_bytes,
             max(entry.mtime_ns, 0) / 1e9,
         )
-        for entry in page.entries
+        for entry in listed
     )
-    return SnapshotFilesResponse(format_path(path), entries, entries[-1].name if page.has_more else "")
+    return SnapshotFilesResponse(format_path(path), entries, format_path(next_after))
 
 
 @routes.post(
@@ -84,13 +84,14 @@ async def _export(call: ApiCall[SnapshotExportRequest]) -> VolumeExportResponse:
         return VolumeExportResponse(str(target), files, size_bytes)
     definition, secrets = await call.node.snapshots.load_definition(node, request)
     tree, paths = await open_export(call.node, node, request, definition)
+    note = VolumeLayout(definition.specification).describe_archive()
     if call.body.path:
         # The root directory has no secrets, like any other.
         files, size_bytes = await write_archive(target, commit_at_end(call, tree), {}, paths)
-        return VolumeExportResponse(str(target), files, size_bytes)
+        return VolumeExportResponse(str(target), files, size_bytes, note=note)
     files, size_bytes = await write_archive(target, commit_at_end(call, tree), secrets, paths)
     missing = tuple(secret.name for secret in definition.secrets if secret.name not in secrets)
-    return VolumeExportResponse(str(target), files, size_bytes, tuple(secrets), missing)
+    return VolumeExportResponse(str(target), files, size_bytes, tuple(secrets), missing, note)
 
 
 @contextlib.asynccontextmanager
@@ -102,7 +103,8 @@ async def open_path(
     Raises:
         CollaError: `not_a_file` for a symbolic link, or one of `READ_ERRORS`.
     """
-    rest = node.snapshots.read_path(holder, PathRequest(ref.service, ref.id, path))
+    view = await node.snapshots.open_view(holder, ref)
+    rest = view.read_path(path)
 
     async def read_tree() -> AsyncIterator[FileChange]:
         yield top

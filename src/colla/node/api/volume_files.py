@@ -6,6 +6,7 @@ import asyncio
 import os
 import time
 from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Final
 
 from msgspec.structs import replace
@@ -18,6 +19,7 @@ from colla.core.volumes.requests import DescribeVolume
 from colla.model.errors import CollaError
 from colla.model.service import VOLUMES, Service
 from colla.model.volume import VolumeStatus
+from colla.model.volume_layout import VolumeLayout, is_within, to_stored_volume
 from colla.node.api.objects import parse_absolute_path
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
 from colla.node.api.volumes import wait_for_primary
@@ -25,6 +27,7 @@ from colla.node.volumes.transfer.access import authorize_request
 from colla.node.volumes.transfer.directory_import import DirectoryImport
 from colla.node.volumes.transfer.import_service import ImportCall, ImportCaller
 from colla.platforms import require_linux
+from colla.project.compose.bind_directories import has_entries
 
 STANDBY_STALL_S: Final = 60.0
 """How long an initial import waits for standbys that receive nothing."""
@@ -55,7 +58,9 @@ async def _import_directory(
     if not service.active:
         text = f"{name} is stopped, and files can only be imported while it runs."
         raise CollaError("not_running", text, f"Run `colla start {name}` first.")
-    run = DirectoryImport(parse_absolute_path(body.path), target, overwrite=body.overwrite)
+    source = parse_absolute_path(body.path)
+    await asyncio.to_thread(_check_visible, service, source, body.target)
+    run = DirectoryImport(source, target, overwrite=body.overwrite)
     try:
         status: VolumeStatus = await call.submit(DescribeVolume(service.id))
         if not status.primary or status.blocker:
@@ -66,7 +71,7 @@ async def _import_directory(
                 yield progress
     except CollaError as error:
         # The response may have started, so the error has to be one of its lines.
-        yield DirectoryImportProgress("failed", error=ApiError(error.code, error.message, error.hint))
+        yield _describe_failure(service, error)
 
 
 @routes.post(
@@ -83,7 +88,7 @@ async def _import_initial_data(call: ApiCall[InitialImportRequest]) -> AsyncIter
         async for progress in import_initial_data(call, service, call.body):
             yield progress
     except CollaError as error:
-        yield DirectoryImportProgress("failed", error=ApiError(error.code, error.message, error.hint))
+        yield _describe_failure(service, error)
 
 
 async def import_initial_data(
@@ -93,12 +98,15 @@ async def import_initial_data(
     from colla.node.volumes.transfer.initial_import import InitialImport
 
     authorize_request(call.core, service, call.core.identity.node)
-    volume = service.specification.volume
+    volume = to_stored_volume(service.specification)
     targets = tuple(source.target for source in body.sources)
     if volume is None or not targets or not {*targets} <= {*service.pending_imports}:
         raise CollaError("bad_path", f"{service.name} does not wait for this data.", "Deploy it again.")
     for source in body.sources:
-        _resolve_target(service, source.target)
+        is_inside = any(is_within(source.target, path) for path in (*volume.paths, VOLUMES))
+        if not is_inside or not is_valid_path(os.fsencode(to_volume_path(source.target))):
+            text = f"{source.target} is not in the volume of {service.name}."
+            raise CollaError("bad_path", text, "Deploy it again.")
         parse_absolute_path(source.path or os.sep)
     run = InitialImport(body.sources, volume, keep_owners=service.specification.environment == "container")
     primary = await wait_for_primary(call, service)
@@ -109,7 +117,7 @@ async def import_initial_data(
             if progress.phase in ("replicating", "done"):
                 await _wait_for_standbys(call, service, perform)
     latest = call.core.catalog.require_changeable(service.id, call.core.context.require_member())
-    volume = latest.specification.volume or volume
+    volume = latest.specification.volume or service.specification.volume or volume
     volume = replace(volume, imports=volume.imports | dict.fromkeys(targets, time.time_ns() // 10**6))
     await call.submit(ModifyService(service.id, replace(latest.specification, volume=volume)))
     yield progress
@@ -134,16 +142,31 @@ async def _wait_for_standbys(call: ApiContext, service: Service, perform: Import
         await asyncio.sleep(STANDBY_POLL_S)
 
 
+def _describe_failure(service: Service, error: CollaError) -> DirectoryImportProgress:
+    message = VolumeLayout(service.specification).rewrite_message(error.message)
+    return DirectoryImportProgress("failed", error=ApiError(error.code, message, error.hint))
+
+
 def _resolve_target(service: Service, directory: str) -> bytes:
-    if (volume := service.specification.volume) is None:
+    """Return the stored path of a directory that a program sees. Raises `no_volume` or `bad_path`."""
+    specification = service.specification
+    if specification.volume is None:
         hint = "Deploy it with `--volume DIRECTORY` to add one."
         raise CollaError("no_volume", f"{service.name} has no volume.", hint)
-    paths = dict.fromkeys(
-        (*volume.paths, *([VOLUMES] if service.specification.environment == "container" else []))
-    )
-    target = to_volume_path(directory)
-    is_inside = any(f"{target}/".startswith(f"{to_volume_path(path)}/") for path in paths)
-    if not is_inside or not is_valid_path(os.fsencode(target)):
-        hint = f"Choose a directory in {' or '.join(paths)}."
+    layout = VolumeLayout(specification)
+    stored = layout.to_stored_path(directory if specification.containers else to_volume_path(directory))
+    if stored is None or ".." in directory.split("/") or not is_valid_path(os.fsencode(stored[1:])):
+        hint = f"Choose a directory in {' or '.join(layout.directories) or 'a volume that it mounts'}."
         raise CollaError("bad_path", f"{directory} is not in the volume of {service.name}.", hint)
-    return os.fsencode(target)
+    return os.fsencode(stored[1:])
+
+
+def _check_visible(service: Service, source: Path, directory: str) -> None:
+    """Raise `bad_path` if another mount would hide a subdirectory of `source` from every container."""
+    layout = VolumeLayout(service.specification)
+    stored = os.fsdecode(_resolve_target(service, directory))
+    for relative in layout.list_mounts_below(directory):
+        if layout.to_program_path(f"/{stored}/{relative}") is None and has_entries(source / relative):
+            inner = f"{directory.rstrip('/')}/{relative}"
+            text = f"{service.name} would not see {source / relative}, because {inner} is another mount."
+            raise CollaError("bad_path", text, "Import the subdirectories one by one.")

@@ -57,6 +57,7 @@ from colla.model.volume import (
     add_reserve,
     unsent_writes_warning,
 )
+from colla.model.volume_layout import VolumeLayout
 from colla.node.api.audience import warn_about_site_files
 from colla.node.api.deploy_settings import describe_changes, is_update_unstarted
 from colla.node.api.exclusion import warn_about_allowed_nodes
@@ -189,7 +190,7 @@ async def list_capture_warnings(call: ApiCall[Any]) -> list[Finding]:
     return [
         finding
         for (service, _), report in zip(running, reports, strict=True)
-        for finding in check_capture(core.display_name(service), report)
+        for finding in check_capture(core.display_name(service), service.specification, report)
         if finding.code not in UNSAVED_CODES  # The assessment of fault tolerance reports that.
     ]
 
@@ -219,7 +220,7 @@ async def _get_volume(call: ApiCall[None]) -> VolumeStatusResponse:
     return VolumeStatusResponse(
         service=core.display_name(service),
         consistency=volume_status.consistency,
-        paths=volume.paths,
+        paths=tuple(VolumeLayout(service.specification).directories),
         primary=core.node_name(volume_status.primary) if volume_status.primary else "",
         size_bytes=newest.size_bytes,
         max_size_bytes=volume.max_size_bytes,
@@ -231,7 +232,10 @@ async def _get_volume(call: ApiCall[None]) -> VolumeStatusResponse:
         capture_mode=capture.name,
         capture_reason=capture.text,
         error=volume_status.trouble,
-        findings=(*volume_status.findings, *check_capture(core.display_name(service), capture)),
+        findings=(
+            *volume_status.findings,
+            *check_capture(core.display_name(service), service.specification, capture),
+        ),
         rollback_version=before.version if before else 0,
         rollback_snapshot=shorten_id(rollback_snapshot.source.ref.id) if rollback_snapshot else "",
         purge_at_s=purge_at_s(service),
@@ -354,8 +358,9 @@ async def _import_archive(call: ApiCall[VolumeImportRequest]) -> VolumeRestoreRe
     service = resolve_owned_service(call)
     volume = _require_volume(service)
     owners = service.specification.environment != "process"
+    layout = VolumeLayout(service.specification) if service.specification.containers else None
     archive = await asyncio.to_thread(
-        VolumeArchive, parse_absolute_path(call.body.path), volume.paths, keep_owners=owners
+        VolumeArchive, parse_absolute_path(call.body.path), volume.paths, keep_owners=owners, layout=layout
     )
     with contextlib.closing(archive):
         if archive.size_bytes > add_reserve(volume.max_size_bytes):
@@ -624,7 +629,8 @@ async def _export_volume(call: ApiCall[VolumeExportRequest]) -> VolumeExportResp
         secrets,
         _require_volume(service).paths,
     )
-    return VolumeExportResponse(str(target), files, size_bytes, tuple(secrets), missing)
+    note = VolumeLayout(service.specification).describe_archive()
+    return VolumeExportResponse(str(target), files, size_bytes, tuple(secrets), missing, note)
 
 
 def choose_clone_name(core: Core, original: str) -> str:

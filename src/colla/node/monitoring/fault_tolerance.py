@@ -411,7 +411,11 @@ async def _check_volume(local: ObservingNode, service: Service, volume: VolumeSt
     name = local.core.display_name(service)
     by_code = {finding.code: finding for finding in volume.findings}
     capture = await fetch_capture_report(local.snapshot_service, service.id, volume.primary)
-    over_limit = [finding for finding in check_capture(name, capture) if finding.code in UNSAVED_CODES]
+    over_limit = [
+        finding
+        for finding in check_capture(name, service.specification, capture)
+        if finding.code in UNSAVED_CODES
+    ]
     has_standby = sum(volume_replica.role != "former" for volume_replica in volume.replicas) > 1
     codes = [] if over_limit else ["volume_nearly_full"]
     if has_standby or "guarantee_pending" in by_code:

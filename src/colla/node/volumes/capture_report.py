@@ -9,6 +9,8 @@ from typing import Final
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import NodeId, ServiceId
+from colla.model.service import Specification
+from colla.model.volume_layout import VolumeLayout
 from colla.node.volumes.snapshots.rpc import SnapshotRequest, SnapshotResponse
 from colla.node.volumes.snapshots.service import SnapshotService
 
@@ -39,10 +41,11 @@ async def fetch_capture_report(
     return SnapshotResponse()
 
 
-def check_capture(name: str, report: SnapshotResponse) -> list[Finding]:
+def check_capture(name: str, specification: Specification, report: SnapshotResponse) -> list[Finding]:
     """Return a warning if the report about the service `name` has a problem."""
     if not (problem := report.problem.strip()):
         return []
+    problem = VolumeLayout(specification).rewrite_message(problem)
     code = report.problem_code if report.problem_code in CAPTURE_FIXES else "capture_incomplete"
     is_full = code in (*UNSAVED_CODES, "no_room")
     hint = f"Delete files with `colla exec {name} -- rm FILE`." if is_full else ""

@@ -20,10 +20,12 @@ from colla.node.links.peer_rpc import PeerRpc
 from colla.node.volumes.replica.snapshot_entries import ServiceDefinition
 from colla.node.volumes.snapshots.files import check_page, validate_subtree
 from colla.node.volumes.snapshots.held import may_restore, open_definition_keys
+from colla.node.volumes.snapshots.program_view import ProgramView
 from colla.node.volumes.snapshots.rpc import (
     CONFIRM_SNAPSHOT,
     DELETE_SNAPSHOT,
     DESCRIBE_SNAPSHOT,
+    INSPECT_SNAPSHOT,
     LIST_PATH,
     LIST_SNAPSHOTS,
     READ_PATH,
@@ -96,6 +98,11 @@ class SnapshotClient:
     async def delete(self, node: NodeId, ref: SnapshotRef) -> tuple[SnapshotSummary, ...]:
         """Delete a snapshot on `node`, and return the protected entries under which it stays there."""
         return (await self._rpc.call(node, DELETE_SNAPSHOT, ref, IDLE_TIMEOUT_S)).entries
+
+    async def open_view(self, node: NodeId, request: SnapshotRef) -> ProgramView:
+        """Return the files of a snapshot on `node`, at the paths where its programs saw them."""
+        definition = await self._rpc.call(node, INSPECT_SNAPSHOT, request, RESPONSE_TIMEOUT_S)
+        return ProgramView(self, node, request, definition.specification)
 
     async def load_definition(
         self, node: NodeId, request: SnapshotRef

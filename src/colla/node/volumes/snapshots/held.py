@@ -52,6 +52,7 @@ from colla.node.volumes.snapshots.rpc import (
     CONFIRM_SNAPSHOT,
     DELETE_SNAPSHOT,
     DESCRIBE_SNAPSHOT,
+    INSPECT_SNAPSHOT,
     LIST_PATH,
     LIST_SNAPSHOTS,
     LISTED_MAX,
@@ -153,6 +154,7 @@ class HeldSnapshots:
         """Is set after the first attempt to open each store."""
         self._are_all_open = False
         rpc.register(LIST_SNAPSHOTS, self._list, authorize=rpc.require_member)
+        rpc.register(INSPECT_SNAPSHOT, self._inspect, authorize=self.find)
         rpc.register(DESCRIBE_SNAPSHOT, self._describe, authorize=self.find)
         rpc.register(READ_SNAPSHOT, self._send_tree, authorize=self.find)
         rpc.register(OFFER_SNAPSHOT, self._offer, authorize=self.find)
@@ -342,6 +344,10 @@ class HeldSnapshots:
             if summary.id == ref.id
         ]
         return SnapshotListing(tuple(remaining))
+
+    async def _inspect(self, caller: NodeId, request: SnapshotRef) -> ServiceDefinition:
+        _, entry = await self.find(caller, request)
+        return replace(entry.definition, keys={})
 
     async def _describe(self, caller: NodeId, request: SnapshotRef) -> ServiceDefinition:
         """Return the definition, with the keys of its secrets sealed for the caller if it may restore."""

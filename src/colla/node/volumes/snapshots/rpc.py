@@ -117,6 +117,15 @@ LIST_SNAPSHOTS: Final = RpcMethod(
     limits_each_node=True,
     response_bytes_max=LISTED_MAX * 768,
 )
+INSPECT_SNAPSHOT: Final = RpcMethod(
+    "inspect-snapshot",
+    SnapshotRef,
+    ServiceDefinition,
+    concurrent_max=RPCS_MAX,
+    limits_each_node=True,
+    response_bytes_max=DEFINITION_BYTES_MAX,
+)
+"""Like `DESCRIBE_SNAPSHOT`, but it seals no keys and copies nothing from an archive."""
 DESCRIBE_SNAPSHOT: Final = RpcMethod(
     "describe-snapshot",
     SnapshotRef,

@@ -24,6 +24,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId
 from colla.model.service import IMPORTS_MAX, VolumeSpec
 from colla.model.volume import Count
+from colla.model.volume_layout import to_stored_volume
 from colla.node.links.peer_rpc import PeerRpc, RpcMethod
 from colla.node.volumes.ingest.change_ingest import ChangeIngest
 from colla.node.volumes.ingest.import_channel import import_error
@@ -239,8 +240,9 @@ class ImportService:
         """Return the volume's settings once this node has received the version that waits for the import."""
         for _ in range(round(READY_WAIT_S / SETTLE_POLL_S)):
             known = self._core().catalog.service(request.service)
-            if known and known.specification.volume and {*request.initial} <= {*known.pending_imports}:
-                return known.specification.volume
+            volume = to_stored_volume(known.specification) if known else None
+            if known and volume and {*request.initial} <= {*known.pending_imports}:
+                return volume
             await asyncio.sleep(SETTLE_POLL_S)
         raise import_error("the primary does not expect this data")
 

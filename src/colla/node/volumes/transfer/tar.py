@@ -36,6 +36,7 @@ from colla.capture.protocol import (
 from colla.files.bounded_tar import open_tar
 from colla.model.errors import CollaError
 from colla.model.formats import check_format_version
+from colla.model.volume_layout import VolumeLayout
 from colla.node.storage.durable_files import translate_disk_errors
 from colla.node.volumes.transfer.tar_listing import (
     PATH_ENCODING,
@@ -286,13 +287,20 @@ class VolumeArchive:
         first_loss: The path of one of them.
     """
 
-    def __init__(self, path: Path, directories: Sequence[str], *, keep_owners: bool) -> None:
+    def __init__(
+        self, path: Path, directories: Sequence[str], *, keep_owners: bool, layout: VolumeLayout | None = None
+    ) -> None:
         """Open and validate the archive at `path`.
 
         Args:
             directories: The paths of the service's volume.
             keep_owners: Whether to preserve user and group IDs. Pass False if the workload has only one user.
+            layout: For a pod, what its containers mount. Members may then have program paths too.
         """
+        self._layout = layout
+        mounted = layout.directories if layout else {}
+        self._program_roots = [normalize_path(path) for path in mounted or directories]
+        self._stored_roots = list_volume_roots(list(mounted.values()) or directories)
         self._listing = TarListing(directories, keep_owners=keep_owners)
         self.secrets: dict[str, str] = {}
         self.loss_count = 0
@@ -337,7 +345,7 @@ class VolumeArchive:
         try:
             yield
         except ARCHIVE_ERRORS as error:
-            roots = " ".join(root.decode() for root in self._listing.roots)
+            roots = " ".join(root.decode() for root in self._program_roots)
             hint = (
                 "Use a file written by `colla volume export`, or pack the volume's directories: tar cf "
                 f"FILE {roots}"
@@ -347,6 +355,18 @@ class VolumeArchive:
     def _note_loss(self, path: bytes) -> None:
         self.loss_count += 1
         self.first_loss = self.first_loss or path
+
+    def _add(self, member: tarfile.TarInfo) -> None:
+        path = normalize_path(member.name)
+        if self._layout and not is_in_volume(path, member.isdir(), self._listing.roots):
+            stored = self._layout.to_stored_path(path.decode(*PATH_ENCODING))
+            if stored is None and member.isdir() and is_in_volume(path, True, self._program_roots):
+                return  # It only leads to a mount.
+            member.name = stored or member.name
+            if member.islnk():
+                first = normalize_path(member.linkname).decode(*PATH_ENCODING)
+                member.linkname = self._layout.to_stored_path(first) or first
+        self._listing.add(member)
 
     def _list(self) -> None:
         for member in read_members(self._tar):
@@ -359,11 +379,11 @@ class VolumeArchive:
             elif member.isdev():
                 self._note_loss(normalize_path(member.name))
             else:
-                self._listing.add(member)
+                self._add(member)
         # tarfile does not notice an archive that is truncated between two members.
         assert self._tar.fileobj is not None
         self._tar.fileobj.seek(self._tar.offset)
         if self._tar.fileobj.read(tarfile.BLOCKSIZE) != bytes(tarfile.BLOCKSIZE):
             raise ValueError("it is truncated")
-        if not any(root in self._listing.members for root in self._listing.roots):
+        if not any(root in self._listing.members for root in self._stored_roots):
             raise ValueError("it contains none of the volume's directories")
