@@ -20,6 +20,7 @@ from container_harness import ContainerHarness, isolated_podman, run_in, shell
 from store_node import StoreNode
 from waiting import eventually
 
+from colla.environments.conformance.capture_receiver import InMemoryCaptureReceiver
 from colla.environments.container.engine import container_name
 from colla.environments.container.plan import get_secrets_dir
 from colla.environments.protocol import WorkloadApiAccess
@@ -296,6 +297,41 @@ async def test_tracked_volume_is_captured_with_its_whole_seed_and_its_owners(ben
     node.shut_down()
     place.clear_scratch()
     assert str(place.mount) not in await asyncio.to_thread(Path("/proc/mounts").read_text)
+
+
+@pytest.mark.nightly
+async def test_kill_for_disk_use_drops_the_excluded_ones_of_plain_files(
+    bench: ContainerHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await bench.driver.probe()
+    monkeypatch.setattr("colla.environments.container.driver.WRITTEN_BYTES_MAX", 8 << 20)
+    live = bench.directory / "overfull/live"
+    live.parent.mkdir()
+    node = InMemoryCaptureReceiver()
+    program = ContainerSpec("db", command=("sleep", "infinity"), mounts=(SHARED,))
+    volume = VolumeSpec(max_size_bytes=1 << 20, exclude=("*.tmp",))
+
+    async def start() -> Any:
+        spec = bench.pod_spec(image(), program, volume=volume, volume_dir=str(live))
+        replica, place = await bench.launch(spec)
+        await asyncio.to_thread(node.connect, str(place.capture_socket))
+        await replica.wait_until_listening()
+        return replica, place
+
+    replica, place = await start()
+    await run_in(replica, "db", "echo kept > /seeded/rows")
+    assert await asyncio.to_thread(node.flush) == ""
+    # The kill could come before the program's answer, so the test writes in its place.
+    await bench.tamper("busybox dd if=/dev/zero of=volumes/shared/cache.tmp bs=1M count=20", live)
+    assert "its volumes exceed" in (await replica.wait_for_exit()).message
+    node.close()
+    place.clear_scratch()
+    replica, place = await start()
+    listing = await run_in(replica, "db", "ls /seeded/rows /seeded/*.tmp 2>/dev/null")
+    assert listing.split() == ["/seeded/rows"]
+    await replica.stop("SIGTERM", 0)
+    node.close()
+    place.clear_scratch()
 
 
 @pytest.mark.nightly
