@@ -146,7 +146,7 @@ CONTRIBUTION = {
     "awaits_sandbox": "Whether `process` is enabled automatically as soon as bubblewrap works on this node.",
     "exec": (
         "Whether a service's owner and administrators may run `colla exec` in its replicas on this node. "
-        "Default: no."
+        "Unset means only its owner."
     ),
     "draining": "Whether the node refuses new replicas and moves its current ones away (`colla node drain`).",
     "paused": "Whether the node has stopped running anything for the group (`colla node drain --now`).",

@@ -131,7 +131,7 @@ async def remove_subscription(
 
 async def send_test(
     context: CommandContext,
-    name: Annotated[str, typer.Argument(metavar="[NAME]", help=f"{NAME_HELP} Default: all.")] = "",
+    name: Annotated[str, typer.Argument(metavar="NAME", help=f"{NAME_HELP} Default: all.")] = "",
     via: Annotated[str, typer.Option("--via", metavar="NODE", help="Send it from this node.")] = "",
 ) -> None:
     """Send a test message in the same way as an alert.

@@ -384,7 +384,7 @@ async def _deploy_app(
 async def upgrade_apps(
     context: CommandContext,
     services: Annotated[
-        list[str] | None, typer.Argument(metavar="[SERVICE]...", help="Default: all your active apps.")
+        list[str] | None, typer.Argument(metavar="SERVICE...", help="Default: all your active apps.")
     ] = None,
     check: Annotated[bool, typer.Option("--check", help="Only list the upgrades.")] = False,
     source: FromOption = "",

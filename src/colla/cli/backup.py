@@ -51,7 +51,7 @@ FromOption = Annotated[
 KeyFileOption = Annotated[
     str, typer.Option("--key-file", metavar="FILE", help="A file with the backup key, or - for stdin.")
 ]
-OptionalServiceArgument = Annotated[str, typer.Argument(metavar="[SERVICE]", help="The name of the service.")]
+OptionalServiceArgument = Annotated[str, typer.Argument(metavar="SERVICE", help="The name of the service.")]
 AllOption = Annotated[
     bool, typer.Option("--all", help="All your services, also later ones, except those backed up elsewhere.")
 ]
@@ -342,7 +342,7 @@ async def manage_hosted_repositories(
     context: CommandContext,
     member: Annotated[
         str,
-        typer.Argument(metavar="[MEMBER]", help="The name or ID of the member whose repository to change."),
+        typer.Argument(metavar="MEMBER", help="The name or ID of the member whose repository to change."),
     ] = "",
     rollback: Annotated[
         str, typer.Option("--rollback", metavar="TIME", help="Return it to a time in the last 30 days.")

@@ -61,9 +61,7 @@ async def status(context: CommandContext) -> None:
 
 async def dismiss(
     context: CommandContext,
-    name: Annotated[
-        str, typer.Argument(metavar="[WARNING]", help="The name that `colla status` gives.")
-    ] = "",
+    name: Annotated[str, typer.Argument(metavar="WARNING", help="The name that `colla status` gives.")] = "",
     undo: Annotated[bool, typer.Option("--undo", help="Show the warning again.")] = False,
 ) -> None:
     """Accept the risk that a warning reports, or list the dismissed warnings.

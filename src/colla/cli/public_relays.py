@@ -56,7 +56,7 @@ async def configure_relays(
     relays: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="[RELAYS]...",
+            metavar="RELAYS...",
             help="The group's new list: `default`, `off`, or the URLs of up to four iroh relays.",
         ),
     ] = None,

@@ -49,7 +49,7 @@ async def upgrade(
     context: CommandContext,
     files: Annotated[
         list[Path] | None,
-        typer.Argument(metavar="[FILE]...", help="Bundles to publish."),
+        typer.Argument(metavar="FILE...", help="Bundles to publish."),
     ] = None,
     fetch: Annotated[
         bool, typer.Option("--fetch", help="Download the project's latest release, and publish it.")

@@ -143,8 +143,8 @@ class ModeSwitch:
         elif len(stable) < CONSISTENT_VOTERS_MIN:
             self.fix = "invite"
             why = (
-                f"it needs {CONSISTENT_VOTERS_MIN} online nodes that may store it and are rarely switched "
-                f"off, and has {len(stable)}"
+                f"it needs {CONSISTENT_VOTERS_MIN} online nodes that may store it and are usually "
+                f"on, and has {len(stable)}"
             )
         elif len(current) < CONSISTENT_VOTERS_MIN:
             behind = [candidate.node for candidate in stable if candidate.node not in current]
