@@ -148,9 +148,16 @@ def test_each_thing_that_an_inside_attacker_cannot_do_names_a_test() -> None:
     section = (ROOT / "SECURITY.md").read_text("utf-8").split("## Attackers inside the group\n")[1]
     table = section.split("\n#")[0]
     header, _, *rows = [line.strip("| ").split(" | ") for line in table.splitlines() if line.startswith("|")]
-    claims = [sentence for row in rows for sentence in row[header.index("Cannot")].split(". ")]
-    assert not [claim for claim in claims if "`test_" not in claim]
-    assert_named_tests_exist(" ".join(claims))
+    evidence = read_section("SECURITY.md", "The tests behind these claims")
+    tests_by_attacker = dict(re.findall(r"^- \*\*([^*]+):\*\* (.+)", evidence, re.MULTILINE))
+    assert rows
+    for row in rows:
+        attacker = row[header.index("Attacker")]
+        claims = row[header.index("Cannot")].split(". ")
+        tests_by_claim = tests_by_attacker[attacker].split("; ")
+        assert len(tests_by_claim) == len(claims), attacker
+        assert all("`test_" in tests for tests in tests_by_claim), attacker
+    assert_named_tests_exist(evidence)
 
 
 PAGE = """# A page
