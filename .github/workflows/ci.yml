@@ -37,7 +37,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [volume-faults, volume-store, hangs, large-volumes, volume-apps, space, programs-mariadb, programs-postgresql, compose-apps, compose-comparison, docker, machine, host-setup, upgrades, platforms, conformance, deploy, internet, homes, dns, sign-in, laptops, phones, monitoring, processes, sources, app-upgrades, dashboard, backups, recovery, sites, kubernetes, demo, cluster, rest, readme, chaos, soak, coverage]
+        part: [volume-faults, volume-store, hangs, large-volumes, volume-apps, space, programs-mariadb, programs-postgresql, compose-apps, compose-comparison, docker, machine, host-setup, upgrades, platforms, conformance, deploy, internet, homes, dns, sign-in, laptops, phones, clients, monitoring, processes, sources, app-upgrades, dashboard, backups, recovery, sites, kubernetes, demo, cluster, rest, readme, chaos, soak, coverage]
     steps:
       - uses: actions/checkout@v4
         with:

@@ -20,6 +20,7 @@ PACKAGES = {
     "redis": "redis-server",
     "nginx": "nginx",
     "gitea": "git",
+    "supysonic": "supysonic python3-waitress",
     "wordpress": "apache2 libapache2-mod-php php-mysql wordpress wordpress-theme-twentytwentyone",
     "python": "python3 python3-psycopg2 python3-redis",
 }

@@ -23,12 +23,14 @@ from waiting import eventually
 AVAHI = Path(sys.prefix) / "avahi"
 FILES = {
     "nsswitch.conf": "hosts: files mdns4_minimal [NOTFOUND=return]\n",
+    # Before each lookup, nss-mdns asks unicast DNS about `local`. This address refuses at once.
+    "resolv.conf": "nameserver 127.0.0.1\n",
     "passwd": "root:x:0:0::/root:/bin/sh\navahi:x:0:0::/:/bin/false\n",
     "group": "root:x:0:\navahi:x:0:\n",
     "avahi.conf": "[server]\nenable-dbus=no\nuse-ipv6=no\n[publish]\ndisable-publishing=yes\n",
 }
 START = """mount -t tmpfs none /run
-for file in nsswitch.conf passwd group; do mount --bind $file /etc/$file; done
+for file in nsswitch.conf resolv.conf passwd group; do mount --bind $file /etc/$file; done
 exec "$0" --file "$PWD/avahi.conf" --no-drop-root --no-chroot --no-rlimits"""
 
 needs_avahi = pytest.mark.skipif(not AVAHI.exists(), reason="Avahi is not unpacked; see .ci/nightly")

@@ -64,6 +64,20 @@ fi
 GITEA = f"""
 OWN="/data/gitea /data/git"; export HOME=/data/git USER=gitea GITEA_WORK_DIR=/data/gitea
 {AS_ITS_USER}
+if [ -n "${{!GITEA__*}}" ]; then
+  ini=/data/gitea/custom/conf/app.ini; mkdir -p ${{ini%/*}}
+  for name in ${{!GITEA__*}}; do  # Of two values for a key, Gitea takes the later one.
+    key=${{name#GITEA__}}; printf '\\n[%s]\\n%s = %s\\n' "${{key%%__*}}" "${{key#*__}}" "${{!name}}" >> $ini
+  done
+fi
+"""
+SUPYSONIC = f"""
+OWN=/data
+{AS_ITS_USER}
+[ -e /data/supysonic.db ] || supysonic-cli folder add Music /music
+mkdir -p /tmp/supysonic; rm -f /tmp/supysonic/supysonic.sock
+supysonic-daemon &
+until [ -S /tmp/supysonic/supysonic.sock ]; do kill -0 $!; sleep 0.2; done
 """
 WORDPRESS = """
 if [ ! -e index.php ]; then
@@ -132,6 +146,11 @@ IMAGES: dict[str, dict[str, Any]] = {
     "gitea": {
         "script": GITEA, "Cmd": ["gitea", "web"], "port": 3000, "Volumes": {"/data": {}},
         "program": gitea.PROGRAM,
+    },
+    "supysonic": {
+        "script": SUPYSONIC, "Cmd": ["supysonic-server"], "port": 5722, "Volumes": {"/data": {}},
+        "Env": [PATH, "PYTHONPYCACHEPREFIX=/tmp/bytecode"],
+        "files": {"etc/supysonic": "[base]\ndatabase_uri = sqlite:////data/supysonic.db\n"},
     },
     "python": {"Cmd": ["python3"]},
 }  # fmt: skip
