@@ -113,7 +113,7 @@ def pull_image(name: str, directory: Path, report: ProgressReporter, platform: s
             report(f"Could not pull a newer {name}, so the local image is used.")
         else:
             local_image = full
-    _export_image(engine, local_image, directory)
+    _export_image(engine, local_image, directory, report)
     if reference := _find_pinned_reference(engine, name, local_image):
         (directory / PINNED_REFERENCE_FILE).write_text(reference, "ascii")
     return local_image
@@ -249,7 +249,7 @@ def pull_same_release(
             if failed:
                 text = f"The image {name} for {architecture} cannot be fetched: {output[-1]}"
                 raise CollaError("image_not_pulled", text, "Deploy again.")
-            _export_image(engine, wanted, directory)
+            _export_image(engine, wanted, directory, report)
             return
     raise CollaError("image_other_architecture", why)
 
@@ -343,7 +343,7 @@ def build_image(
         if failed:
             text = "\n  ".join([f"The build of {recipe} failed:", *output])
             raise CollaError("image_not_built", text, "Fix the step that failed, and deploy again.")
-        _export_image(engine, id_file.read_text().strip(), directory)
+        _export_image(engine, id_file.read_text().strip(), directory, report)
 
 
 def qualify_dockerfile_images(dockerfile: str, args: Mapping[str, str]) -> str:
@@ -384,7 +384,8 @@ def _format_option(name: str, value: str) -> list[str]:
     return [f"--{name}={value}"] if value else []
 
 
-def _export_image(engine: str, image: str, directory: Path) -> None:
+def _export_image(engine: str, image: str, directory: Path, report: ProgressReporter) -> None:
+    report("Packing the image")  # Otherwise the last line of the engine, a bare ID, would stay on display.
     directory.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=directory) as scratch:
         archive = Path(scratch) / "image.tar"

@@ -38,6 +38,7 @@ def test_fetching_and_building(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
         assert said[0] == "Fetching docker.io/library/busybox" and any(
             "Copying blob" in line for line in said
         )
+        assert said[-1] == "Packing the image"
         with pytest.raises(CollaError, match="postgress:16 cannot be fetched") as failed:
             pull_image("postgress:16", tmp_path / "none", said.append)
         assert failed.value.hint == "Check its name and its tag."
@@ -53,6 +54,7 @@ def test_fetching_and_building(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
             build_image(context, tmp_path / "broken", said.append, args={"PORT": "81"})
     said.clear()
     pull_image("busybox:1", tmp_path / "again", said.append)
-    assert not said and read_image(tmp_path / "again").id == read_image(tmp_path / "pulled").id
+    assert said == ["Packing the image"]
+    assert read_image(tmp_path / "again").id == read_image(tmp_path / "pulled").id
     with pytest.raises(CollaError, match="cannot be fetched"):
         pull_image("busybox:1", tmp_path / "other", said.append, "linux/s390x")
