@@ -149,7 +149,7 @@ async def test_supysonic_streams_to_a_subsonic_client(tmp_path: Path) -> None:
         await home.colla(owner, "volume", "import", "music", str(tmp_path / "more"), "--to", "/music")
         await eventually(has_scanned, "the server has found the added song")
 
-        domain_url = await home.bind_domain("music")
+        domain_url = await home.bind_domain("music", advice="deploy it again with --public")
         assert "HTTP Error 401" in (await run_client(domain_url, "Too early")).stderr
         published = await home.colla(
             owner, "deploy", str(project), "--public", "--timeout=900", with_stderr=True
@@ -227,7 +227,7 @@ async def test_gitea_serves_git_with_lfs(tmp_path: Path) -> None:
         lan_url = await finish_setup(home, deployed)
         await user.clone_and_push(lan_url, base_url=lan_url)
 
-        domain_url = await home.bind_domain("git")
+        domain_url = await home.bind_domain("git", advice="(at its domain)")
         await user.clone_and_push(domain_url, base_url=domain_url)
         await user.clone_and_push(lan_url, base_url=domain_url)
 

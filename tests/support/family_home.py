@@ -102,13 +102,14 @@ class FamilyHome(ContainerCluster):
         print(f"A client of {url} exited with {done.returncode}.", done.stderr[-800:])
         return done
 
-    async def bind_domain(self, service: str) -> str:
-        """Add the domain, give the service its name there, and return its URL."""
+    async def bind_domain(self, service: str, advice: str = "") -> str:
+        """Add the domain, give the service its name there, and return its URL. colla must print `advice`."""
         name = f"{service}.{DOMAIN}"
         self.internet.set_records(f"*.{DOMAIN}. A {self.internet.addresses[SERVER]}")
         options = ("--acme-directory", self.internet.acme_url, "--gateway", SERVER, "--no-wait")
         await self.colla(self.nodes[0], "domain", "add", DOMAIN, *options)
-        assert f"https://{name}/" in await self.colla(self.nodes[0], "domain", "bind", name, service)
+        bound = await self.colla(self.nodes[0], "domain", "bind", name, service, with_stderr=True)
+        assert f"https://{name}/" in bound and advice in bound
         return f"https://{name}/"
 
     async def cut_power_of_primary(self, service: str) -> None:

@@ -15,6 +15,7 @@ from colla.cli.completion import complete_services
 from colla.cli.context import CommandContext, poll_until
 from colla.cli.domain_setup import CHECK_INTERVAL_S, WAIT_S, DomainSetupGuide, report_base_urls
 from colla.cli.output import format_list, format_stored_on
+from colla.cli.own_login import note_client_addresses
 from colla.client.client import Client
 from colla.files.text_files import read_stdin_lines
 from colla.model.domains import DNS_TUNNEL, GATEWAYS_MAX, PROVIDER_KINDS, check_domains
@@ -354,6 +355,8 @@ async def bind_host(
         _report_change(context, response, text)
         if wait:
             await _show_remaining_steps(context, client, response.domain.name)
+        if not has_port:
+            note_client_addresses(context.out, await client.get_own_login(service))
 
 
 async def unbind_host(
