@@ -172,7 +172,8 @@ def _describe_needs(app: CatalogApp) -> list[tuple[str, str]]:
 
 
 def _describe_test(app: CatalogApp) -> str:
-    return app.tested or "Nothing. colla's developers have not run this app."
+    instead = needs.tested_instead if (needs := _get_needs(app)) else ""
+    return app.tested or f"Nothing. colla's developers have not run this app. {instead}".rstrip()
 
 
 def _show_app(context: CommandContext, app: str, source: str) -> None:

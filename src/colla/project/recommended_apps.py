@@ -43,6 +43,7 @@ class AppNeeds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         own_login: Whether it has its own login, which its clients use because they cannot send colla's token.
         clients: Those clients, as words that follow "in".
         usage: As in `CatalogApp`, like `tested`.
+        tested_instead: What was run of a similar app. The app itself still counts as untested.
         corrections: Faulty pieces of its template's text, and their replacements. A correction has no effect
             once the catalog has changed that piece.
         platforms: The only platforms that it supports, or none if it has no known restriction.
@@ -64,6 +65,7 @@ class AppNeeds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     clients: str = ""
     usage: str = ""
     tested: str = ""
+    tested_instead: str = ""
     corrections: dict[str, str] = {}
     platforms: tuple[str, ...] = ()
     logo_color: str = ""

@@ -115,6 +115,8 @@ def test_a_name_alone_does_not_make_an_app_recommended(colla: Any, catalog: Path
 def test_each_app_says_what_was_run(colla: Any, catalog: Path) -> None:
     assert "tested\tThis version was used in Chromium" in colla("app", "ls", "wiki", "-v").stdout
     assert "tested\tNothing." in colla("app", "ls", "immich", "-v").stdout
+    assert "have not run this app. Gitea" in colla("app", "ls", "forgejo", "-v").stdout
+    assert "Untested." in colla("app", "ls", "forgejo").stdout
     write_catalog(catalog, {"vaultwarden": "image: another"})
     assert "tested\tNothing." in colla("app", "ls", "vaultwarden", "-v", "--from", catalog).stdout
 

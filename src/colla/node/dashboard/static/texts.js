@@ -449,7 +449,10 @@ export const texts = {
       needs?.internet === 'required' && 'Internet',
       needs?.https === 'required' && 'HTTPS',
     ].filter(Boolean).join(' · '),
-    tested: app => ['Tested', app.tested || 'Nothing. colla’s developers have not run this app.'],
+    tested: ({ tested, needs }) => [
+      'Tested',
+      tested || `Nothing. colla’s developers have not run this app. ${needs?.tested_instead ?? ''}`.trim(),
+    ],
     homeNetwork: 'Apps for one home’s network, such as Home Assistant and Pi-hole, are not what colla is '
       + 'for: an app moves between homes, and cannot reach their devices.',
     needs: needs => [
