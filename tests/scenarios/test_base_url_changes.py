@@ -117,3 +117,19 @@ def test_an_administrator_must_be_a_delegate_and_concurrent_names_need_a_restart
     first, second = (host.core.catalog.service(shop) for host in group.hosts)
     assert choose_base_url(first) == choose_base_url(second)
     assert first.specification.version > max(apart)
+
+
+def test_a_former_delegates_name_leaves_the_running_program():
+    group = start_sim_group(2, settle_s=3.0)
+    owner, friend = group.hosts
+    shop = deploy_shop(group, owner)
+    group.call(owner, SetDelegates(shop, (friend.core.context.require_member(),)))
+    group.run(5.0)
+    group.call(friend, SetAcceptedHosts(shop, ("friend.example",)))
+    group.run(20.0)
+    (before,) = list_replicas(group, shop)
+    group.call(owner, SetDelegates(shop, ()))
+    group.run(20.0)
+    (after,) = list_replicas(group, shop)
+    assert choose_base_url(owner.core.catalog.service(shop)) == LOCAL
+    assert after != before
