@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -14,6 +15,8 @@ from msgspec.structs import replace
 from real_nodes import FAILURE, RealNode, make_group
 from sandboxes import needs_bubblewrap
 from waiting import eventually
+
+from colla.api.volumes import VolumeStatusResponse
 
 pytestmark = [pytest.mark.cluster, pytest.mark.nightly, pytest.mark.timeout(600), needs_bubblewrap]
 
@@ -28,15 +31,19 @@ wsgiref.simple_server.make_server("", int(os.environ["PORT"]), answer).serve_for
 DOMAIN = "vault.example.org"
 
 
+async def deploy_vault(node: RealNode, base: Path, *flags: str) -> None:
+    (project := base / "vault").mkdir()
+    (project / "app.py").write_text(PROGRAM)
+    await node.run_colla(
+        "deploy", project, "--command", "python3 app.py", "--volume", "/data", "--own-login", *flags
+    )
+
+
 @pytest.fixture
 async def node(tmp_path: Path) -> AsyncIterator[RealNode]:
-    (project := tmp_path / "vault").mkdir()
-    (project / "app.py").write_text(PROGRAM)
     (made,) = await make_group(tmp_path, "hashing", 1, ("process",))
     try:
-        await made.run_colla(
-            "deploy", project, "--command", "python3 app.py", "--volume", "/data", "--own-login"
-        )
+        await deploy_vault(made, tmp_path)
         yield made
     finally:
         made.cut_power()
@@ -80,6 +87,61 @@ async def test_a_domain_opens_after_the_setup_and_closes_with_older_data(
     restored = await node.run_colla("restore", "vault@fresh", "--yes")
     assert "may not be set up" in restored.text
     assert await post(public, DOMAIN) == 404
+
+
+async def expect_closing(node: RealNode, *command: str | Path) -> str:
+    """Open the app, check that `command` closes it and says so, and return its output."""
+    own = (await node.ask(lambda client: client.get_node())).gateway
+    await node.ask(lambda client: client.set_own_login("vault", "ready"))
+    text = (await node.run_colla(*command)).text
+    assert await post(own, "vault.localhost", Origin="moz-extension://1234") == 403
+    assert "may not be set up" in text
+    assert "--own-login ready" in (await node.run_colla("status")).text
+    return text
+
+
+@pytest.mark.skipif(not shutil.which("restic"), reason="restic is not installed")
+async def test_a_rollback_an_archive_and_a_backup_close_the_app(node: RealNode, tmp_path: Path) -> None:
+    archive = tmp_path / "fresh.tar"
+    await node.ask(lambda client: client.export_volume("vault", archive))
+    await node.run_colla("deploy", tmp_path / "vault", "--env", "MODE=new")
+    await expect_closing(node, "rollback", "vault", "--with-volume", "--yes")
+    await expect_closing(node, "restore", "vault", "--from", archive, "--yes")
+
+    await node.ask(lambda client: client.set_own_login("vault", "ready"))
+    assert "--own-login" not in (await node.run_colla("status")).text
+    await node.run_colla("backup", "enable", "vault", "--to", tmp_path / "repository")
+    await node.run_colla("backup", "run", "vault")
+    restored = await node.run_colla("backup", "restore", "vault", "--name", "copy")
+    assert "may not be set up" in restored.text and "a new address" in restored.text
+    assert (await get_state(node), await get_state(node, "copy")) == ("ready", "setup")
+
+
+@pytest.mark.parametrize(
+    "command", ["failover vault --force --yes", "volume set vault --consistency available --yes"]
+)
+async def test_a_forced_failover_closes_the_app(tmp_path: Path, command: str) -> None:
+    survivor, *others = await make_group(tmp_path, "hashing", 3, ("process",))
+
+    async def inspect() -> VolumeStatusResponse:
+        return await survivor.ask(lambda client: client.get_volume("vault"))
+
+    async def has_three_voters() -> bool:
+        return sum(copy.has_data and copy.role != "learner" for copy in (await inspect()).replicas) == 3
+
+    async def needs_failover() -> bool:
+        return bool((await inspect()).failover_node)
+
+    try:
+        await deploy_vault(survivor, tmp_path, "--consistency", "consistent")
+        await eventually(has_three_voters, "all nodes store the volume")
+        for other in others:
+            other.cut_power()
+        await eventually(needs_failover, "the quorum is lost")
+        await expect_closing(survivor, *command.split())
+    finally:
+        for made in (survivor, *others):
+            made.cut_power()
 
 
 @needs_browser

@@ -8,6 +8,7 @@ import typer
 from msgspec.structs import replace
 
 from colla.api.apps import AppCheckRequest
+from colla.api.services import ServiceInfo
 from colla.cli.command import WAIT_S, TimeoutOption, WaitOption, YesOption, parse_option
 from colla.cli.context import CommandContext
 from colla.cli.contribution_prompt import offer_increase
@@ -258,7 +259,8 @@ async def install(
         unset=parse_unset(unset or ()),
         grants=_parse_grants(grant),
     )
-    is_update = await _confirm_replacement(context, name or found.name, yes)
+    replaced = await _confirm_replacement(context, name or found.name, yes)
+    is_update = replaced is not None
     if found.unsupported and found.name in HOME_NETWORK_APPS:
         context.out.warn(HOME_NETWORK_NOTE)
     if found.name in VIDEO_SERVERS:
@@ -267,7 +269,7 @@ async def install(
         context.out.note(f"Tested: {_describe_test(found)}")
     if not (is_update or found.starter or found.unsupported):
         options = await _check_needs(context, found, options, may_ask=not yes, must_fit=wait)
-    if (needs := _get_needs(found)) and needs.own_login and not (is_update or user_header):
+    if not user_header and _needs_setup(found, replaced):
         options = replace(options, own_login="setup")  # It opens nothing until the owner says so.
     await _deploy_app(context, found, options, values, timeout if wait else None)
     for line in found.list_first_steps(name or found.name):
@@ -288,18 +290,26 @@ def _parse_grants(names: list[str] | None) -> tuple[str, ...]:
     return tuple(names or ())
 
 
-async def _confirm_replacement(context: CommandContext, name: str, yes: bool) -> bool:
-    """Return whether the service exists. Raises `CollaError` (`not_confirmed`) unless it may be replaced."""
+def _needs_setup(app: CatalogApp, replaced: ServiceInfo | None) -> bool:
+    """Return whether the app has its own login, and does not continue with its own data."""
+    installed = replaced.origins.app if replaced else None
+    needs = _get_needs(app)
+    return needs is not None and needs.own_login and (installed is None or installed.name != app.name)
+
+
+async def _confirm_replacement(context: CommandContext, name: str, yes: bool) -> ServiceInfo | None:
+    """Return the service if it exists. Raises `CollaError` (`not_confirmed`) unless it may be replaced."""
     async with context.open_client() as client:
-        if not any(item.name == name for item in await client.list_services()):
-            return False
+        existing = next((item for item in await client.list_services() if item.name == name), None)
+    if existing is None:
+        return None
     conflict = f"A service named {name} already exists"
     context.confirm(
         f"{conflict}. Replace it with this app and keep its volume?",
         yes,
         f"{conflict}. Use --name to choose another name.",
     )
-    return True
+    return existing
 
 
 async def _check_needs(

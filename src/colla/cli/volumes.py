@@ -192,6 +192,7 @@ async def _make_available(context: CommandContext, name: str, yes: bool) -> None
         context.confirm(f"Keep {name} running on one computer?", yes)
         with context.out.show_progress(f"{name}: changing the mode"):
             change = await client.set_consistency(name, "available", report.failover_node)
+            context.out.warn(*change.findings)
             await wait_until_serving(context, client, await client.get_service(name), require_new=False)
     context.out.print_result(
         change,

@@ -45,8 +45,12 @@ def require_setup(own_login: OwnLogin) -> OwnLogin:
 
 def carry_own_login(current: Specification, following: Specification) -> OwnLogin:
     """Return the setting of the version that follows `current`. It stays `ready` only with the same data."""
-    mounts = _list_data_mounts(following)
-    has_same_data = all(mount in mounts for mount in _list_data_mounts(current))
+    before = _list_data_mounts(current)
+    after = _list_data_mounts(following)
+    directories = tuple(f"{target}/" for _, target in before)
+    added = [target for source, target in after if (source, target) not in before]
+    covers_data = any(target.startswith(directories) for target in added)
+    has_same_data = all(mount in after for mount in before) and not covers_data
     if has_same_data and current.environment == following.environment:
         return current.own_login
     return require_setup(current.own_login)

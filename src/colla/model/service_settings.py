@@ -31,6 +31,7 @@ from colla.model.service import (
     SpecificationT,
     VolumeSpec,
 )
+from colla.model.service_ports import make_ports_private
 from colla.model.service_variables import ENV_PREFIX as ENV_PREFIX
 from colla.model.service_variables import (
     list_kept_variables,
@@ -337,6 +338,8 @@ def revert_update(
 
 def keep_restrictions(earlier: SpecificationT, current: Specification) -> SpecificationT:
     """Return an earlier version with the audience of `current`, and otherwise no more open than that."""
+    if current.own_login == "setup":
+        earlier = close_until_setup(earlier)
     public_ports = tuple(port for port in earlier.public_ports if port in current.public_ports)
     opened = (*earlier.expose, *(port for port in earlier.public_ports if port not in public_ports))
     return replace(
@@ -349,6 +352,13 @@ def keep_restrictions(earlier: SpecificationT, current: Specification) -> Specif
         allowed_origins=tuple(name for name in earlier.allowed_origins if name in current.allowed_origins),
         used_by=intersect_callers(earlier.used_by, current.used_by),
     )
+
+
+def close_until_setup(specification: SpecificationT) -> SpecificationT:
+    """Return a version that admits no stranger: in `setup`, or private if it cannot have its own login."""
+    if find_own_login_obstacle(specification):
+        return replace(make_ports_private(specification), public=False)
+    return replace(specification, own_login="setup")
 
 
 def intersect_callers(

@@ -10,11 +10,13 @@ from unittest.mock import AsyncMock
 
 import pytest
 import yaml
+from api_samples import Samples
 
 from colla.api.apps import AppCheckResponse, AppNodeCheck
 from colla.api.protocol import ApiError
 from colla.cli.output import CommandOutput
 from colla.model.errors import CollaError
+from colla.model.service import AppOrigin, SettingOrigins
 from colla.project import engine
 from colla.project.app_catalog import read_catalog, unpack_app
 from colla.project.compose.project import read_compose
@@ -232,4 +234,17 @@ def test_an_app_with_its_own_clients_is_installed_closed(
     node.respond("GET services", ())
     node.respond("POST app-check", AppCheckResponse((ATTIC,)))
     assert colla("app", "install", *words.split(), "--json").exit_code == 0
+    assert deploy.call_args.args[2].own_login == expected
+
+
+@pytest.mark.parametrize(
+    ("installed", "expected"), [(None, "setup"), (AppOrigin("pad"), "setup"), (AppOrigin("navidrome"), "no")]
+)
+def test_an_app_that_replaces_another_service_is_installed_closed(
+    colla: Any, node: Any, monkeypatch: pytest.MonkeyPatch, installed: AppOrigin | None, expected: str
+) -> None:
+    deploy = AsyncMock()
+    monkeypatch.setattr("colla.cli.apps._deploy_app", deploy)
+    node.respond("GET services", (Samples().service("music", origins=SettingOrigins(app=installed)),))
+    assert colla("app", "install", "navidrome", "--name", "music", "--public", "--yes").exit_code == 0
     assert deploy.call_args.args[2].own_login == expected

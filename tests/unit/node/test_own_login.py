@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
@@ -15,10 +17,21 @@ from colla.gateway.identity_proxy import RequestRejectedError
 from colla.gateway.interface import ANONYMOUS_CALLER, OWN_LOGIN_CALLER
 from colla.gateway.tunnel_pool import AccessLevel
 from colla.gateway.tunnels import TunnelHeader
-from colla.model.service import AppOrigin, ContainerMount, ContainerSpec, SettingOrigins, SignedSpecification
+from colla.model.errors import CollaError
+from colla.model.own_login import carry_own_login
+from colla.model.service import (
+    AppOrigin,
+    ContainerMount,
+    ContainerSpec,
+    SettingOrigins,
+    SignedSpecification,
+    VolumeSpec,
+)
 from colla.model.service_ports import list_extra_ports
 from colla.model.service_settings import ServiceSettings, keep_restrictions
+from colla.node.api import backups, restore, services, volumes
 from colla.node.api.deploy_settings import merge_request
+from colla.node.api.routes import ApiContext
 from colla.node.ingress.service_access import authorize_tunnel
 
 
@@ -125,3 +138,162 @@ def test_a_deploy_keeps_ready_only_for_the_same_app_and_data() -> None:
     emptied = build("ready", volume="empty")
     assert deploy(ready, emptied) == "setup"
     assert keep_restrictions(emptied.specification, ready.specification).own_login == "setup"
+
+
+def mount(*targets: str) -> tuple[ContainerSpec, ...]:
+    mounts = tuple(ContainerMount("volume", target, target.rpartition("/")[2]) for target in targets)
+    return (ContainerSpec("web", "image", mounts=mounts),)
+
+
+def make_ready_pod() -> Vault:
+    vault = Vault()
+    vault.modify(environment="container", containers=mount("/data"), volume=VolumeSpec(), own_login="ready")
+    assert vault.admits(OWN_LOGIN_CALLER)
+    return vault
+
+
+@pytest.mark.parametrize("closer", ["owner", "friend"])
+def test_a_later_change_across_a_partition_does_not_reopen_the_app(closer: str) -> None:
+    vault = Vault()
+    group = vault.group
+    vault.call(SetOwnLogin, "ready")
+    vault.call(SetDelegates, (group.get_owner(vault.friend).id,))
+    group.run(2.0)
+    group.partition([vault.owner], [vault.friend])
+    group.call(getattr(vault, closer), SetOwnLogin(vault.id, "setup"))
+    group.run(5.0)
+    other = vault.friend if closer == "owner" else vault.owner
+    group.call(other, ModifyService(vault.id, other.core.catalog.service(vault.id).specification))
+    group.heal()
+    group.run_until(lambda: vault.service.conflicts, 120.0, "both changes are known")
+    assert not vault.admits(OWN_LOGIN_CALLER)
+    vault.call(SetDelegates, ())
+    assert not vault.admits(OWN_LOGIN_CALLER)
+    vault.call(SetOwnLogin, "ready")
+    assert vault.admits(OWN_LOGIN_CALLER)
+
+
+def test_an_administrator_can_close_an_app_but_not_open_it() -> None:
+    group = start_sim_group(2, settle_s=3.0)
+    founder, owner = group.hosts
+    vault = group.deploy("vault", 1, at=owner)
+    group.run(2.0)
+    group.call(founder, SetOwnLogin(vault, "setup"))
+    refusal = group.call(founder, SetOwnLogin(vault, "ready"))
+    assert founder.core.catalog.service(vault).specification.own_login == "setup"
+    assert refusal.code == "not_owner"
+
+
+def test_a_failed_upgrade_that_added_a_directory_leaves_the_app_open() -> None:
+    vault = make_ready_pod()
+    settings = ServiceSettings.from_service(vault.service)
+    upgraded = replace(settings.specification, containers=mount("/data", "/cache"))
+    vault.call(UpdateService, replace(settings, specification=upgraded), release="run")
+    vault.call(ReportReleasePhase, vault.service.release.id, "failed", "")
+    assert vault.service.release.reverted and vault.admits(OWN_LOGIN_CALLER)
+
+
+def test_a_new_directory_that_covers_data_closes_the_app() -> None:
+    ready = make_ready_pod().service.specification
+    assert carry_own_login(ready, replace(ready, containers=mount("/data", "/database"))) == "ready"
+    covered = replace(ready, containers=mount("/data", "/data/db"))
+    assert carry_own_login(ready, covered) == "setup"
+    assert carry_own_login(covered, covered) == "ready"
+
+
+def test_a_rollback_to_a_user_header_does_not_publish_a_closed_app() -> None:
+    closed = replace(Vault().service.specification, public=True, public_ports=("22",), own_login="setup")
+    restored = keep_restrictions(replace(closed, own_login="no", user_header="Remote-User"), closed)
+    assert not restored.is_public and not restored.public_ports
+
+
+def make_call(vault: Vault, **body: Any) -> Any:
+    """Return a call of the local API at the owner's node."""
+    call = Mock(core=vault.owner.core, body=Mock(**body), resolve_service=lambda: vault.service)
+    call.node.core_client.submit = AsyncMock(
+        side_effect=lambda request: vault.group.call(vault.owner, request)
+    )
+    call.submit = lambda request: ApiContext.submit(call, request)
+    return call
+
+
+async def test_an_import_can_be_canceled_and_outlasts_a_word_about_the_old_data(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    vault = make_ready_pod()
+    call = make_call(vault)
+    seen = {}
+
+    async def read_archive() -> Any:
+        seen["open at the start"] = vault.admits(OWN_LOGIN_CALLER)
+        seen["too late to cancel"] = call.operation.commit.called
+        vault.call(SetOwnLogin, "ready")
+        yield Mock()
+
+    async def receive(primary: object, request: object, tree: Any) -> Any:
+        assert [change async for change in tree]
+        seen["open with the new data"] = vault.admits(OWN_LOGIN_CALLER)
+        return SimpleNamespace(name="")
+
+    call.node.snapshot_service.call = receive
+    monkeypatch.setattr(volumes, "wait_for_primary", AsyncMock())
+    outcome = await volumes.restore_from(call, vault.service, read_archive(), 1, {})
+    assert list(seen.values()) == [False] * 3, seen
+    assert [finding.code for finding in outcome.findings] == ["setup_unconfirmed"]
+
+
+@pytest.mark.parametrize("saved", [{"own_login": "setup"}, {"containers": mount("/former")}])
+async def test_a_restore_of_other_data_ends_closed(monkeypatch: pytest.MonkeyPatch, saved: Any) -> None:
+    vault = make_ready_pod()
+    call = make_call(vault)
+
+    async def transfer(*_: object) -> Any:
+        vault.call(SetOwnLogin, "ready")  # The app still has its old data, and asks for the password.
+        return SimpleNamespace(name="")
+
+    call.node.snapshot_service.restore_from = transfer
+    for module in (volumes, restore):
+        monkeypatch.setattr(module, "wait_for_primary", AsyncMock())
+    source = volumes.VolumeSource(vault.owner.node, Mock())
+    monkeypatch.setattr(restore, "check_restore_room", AsyncMock(return_value=source))
+    monkeypatch.setattr(restore, "_restore_key_values", AsyncMock(return_value=(0, [])))
+    definition = Mock(specification=replace(vault.service.specification, **saved), secrets=())
+    prepared = Mock(definition=definition, secrets={}, program_problem="Its program is gone.")
+    await restore._restore_in_place(call, prepared, vault.service)
+    assert not vault.admits(OWN_LOGIN_CALLER)
+
+
+@pytest.mark.parametrize("is_forced", [True, False])
+async def test_a_change_of_mode_closes_the_app_if_it_forces_a_failover(
+    monkeypatch: pytest.MonkeyPatch, is_forced: bool
+) -> None:
+    vault = make_ready_pod()
+    node = vault.owner.node
+    call = make_call(vault, consistency="available", failover_node=vault.owner.core.node_name(node))
+    monkeypatch.setattr(volumes, "fetch_volume_status", AsyncMock(return_value=Mock(voter_sets=())))
+    monkeypatch.setattr(volumes, "choose_failover_node", Mock(return_value=node if is_forced else None))
+    response = await volumes._set_consistency(call)
+    assert vault.admits(OWN_LOGIN_CALLER) != is_forced
+    assert bool(response.findings) == is_forced
+
+
+async def test_a_failed_restore_of_a_backup_does_not_reopen_the_original() -> None:
+    vault = make_ready_pod()
+    before_download = vault.service
+    vault.call(SetOwnLogin, "setup")
+    with pytest.raises(CollaError, match="no room"):
+        async with backups._setting_aside(make_call(vault), before_download):
+            raise CollaError("disk_full", "There is no room.")
+    assert (vault.service.name, vault.service.specification.own_login) == ("vault", "setup")
+
+
+async def test_an_upgrade_that_closes_the_app_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+    vault = make_ready_pod()
+    moved = replace(vault.service.specification, containers=mount("/var/data"))
+    body = DeployRequest(moved, "", 0)
+    settings, kept = merge_request(body, moved, ServiceSettings.from_service(vault.service))
+    monkeypatch.setattr(services, "is_update_unstarted", AsyncMock(return_value=False))
+    call = make_call(vault)
+    call.node.core = call.core
+    change = await services._update_service(call, body, vault.service, settings, {}, kept, "run")
+    assert "setup_unconfirmed" in [finding.code for finding in change.findings]

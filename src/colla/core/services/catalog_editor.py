@@ -333,9 +333,14 @@ class CatalogEditor:
         """Return the records that say whether the app has its own login. The version stays the same.
 
         Raises:
-            CollaError: `bad_option` if that would publish an app that is not set up, or an error of `modify`.
+            CollaError: `bad_option` if that would publish an app that is not set up, `not_owner` for the
+                `ready` of a mere administrator, or an error of `modify`.
         """
-        current = self._require_changeable_entry(service, author).service.specification
+        existing = self._require_changeable_entry(service, author).service
+        current = existing.specification
+        if own_login == "ready" and author not in (existing.owner, *existing.delegates):
+            message = f"Only the owner of {current.name} and its delegates can say that its set-up is done."
+            raise CollaError("not_owner", message, f"Run `colla inspect {current.name}` to see whom to ask.")
         if (current.own_login, own_login) == ("setup", "no") and (current.public or current.public_ports):
             raise CollaError(
                 "bad_option",
@@ -552,9 +557,9 @@ class CatalogEditor:
         A former delegate's records stop counting, which brings back an earlier specification.
         """
         entry = self.catalog.entry(service)
-        writer = self._membership.author_of(entry.record)
+        writers = filter(None, map(self._membership.author_of, entry.records.valid(KIND_SPEC)))
         removed = [member for member in entry.service.delegates if member not in delegates]
-        if writer is None or writer.member not in removed or writer.member == entry.service.owner:
+        if not any(writer.member in removed and writer.member != entry.service.owner for writer in writers):
             return []
         replace = msgspec.structs.replace
         stored = entry.records.authorized(KIND_SPEC)

@@ -3,6 +3,7 @@
 Invariants:
 - Only the owner decides which nodes may run a service; delegates and administrators cannot. Until that
   record is known, only the owner's nodes may run it.
+- A concurrent change never opens an app that waits for its set-up, although the later specification wins.
 - A service's version is the specification's version plus the revisions of its secrets and accepted hosts, so
   it grows whenever the program must restart. Only a failed release phase takes it back, to the one before.
 """
@@ -54,6 +55,7 @@ from colla.core.services.release_records import (
 )
 from colla.model.domains import list_valid_domains
 from colla.model.ids import MemberId, NodeId
+from colla.model.own_login import carry_own_login
 from colla.model.record import Record, RecordKey, Stamp, encode_body
 from colla.model.release_phase import ReleasePhase
 from colla.model.service import (
@@ -67,6 +69,7 @@ from colla.model.service import (
 )
 from colla.model.service_settings import (
     VOLUME_SIZE,
+    close_until_setup,
     has_default_size,
     keep_restriction_origins,
     keep_restrictions,
@@ -169,6 +172,8 @@ def merge_service(records: ServiceRecords, secret_keys: Sequence[RecordKey]) -> 
     owner_records = undominated(records.written_by(owner, records.versions(KIND_RUNS_ON)))
     allowed_nodes = _allowed_nodes(owner_records, adopted, owner)
     body, release = _merge_release(records, decode_spec(valid[0].body), allowed_nodes)
+    if any(decode_spec(record.body).specification.own_login == "setup" for record in valid[1:]):
+        body = msgspec.structs.replace(body, specification=close_until_setup(body.specification))
     version = body.specification.version
     kinds = (
         (KIND_SPEC, valid),
@@ -274,6 +279,8 @@ def _merge_release(
         finished = {path: at_ms for path, at_ms in volume.imports.items() if at_ms}
         volume = replace(earlier, paths=volume.paths, names=volume.names, imports=earlier.imports | finished)
     restored = replace(keep_restrictions(previous.specification, latest), name=latest.name, volume=volume)
+    if latest.own_login == carry_own_login(previous.specification, latest) == "ready":
+        restored = replace(restored, own_login="ready")  # It never needed what the failed version added.
     origins = keep_restriction_origins(previous.origins, body.origins, previous.specification, restored)
     phase = replace(phase, reverted=True, applied_id=previous.release_id if previous.is_guarded else 0)
     return replace(previous, claimed=body.claimed, specification=restored, origins=origins), phase

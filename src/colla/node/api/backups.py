@@ -492,6 +492,9 @@ def adapt_specification(
     if has_login and not find_own_login_obstacle(specification):
         specification = replace(specification, own_login="setup")
         warnings.append(warn_about_setup(name))
+        text = f"{name} has a new address in the home network, which you must enter in its clients."
+        hint = f"Run `colla inspect {name}` to see it."
+        warnings.append(warn_about_service(name, "lan_url_changed", text, hint=hint))
     if manifest.secrets_missing:
         fix = Fix("set_secrets", value=" ".join(manifest.secrets_missing))
         warnings.append(warn_about_service(name, "secrets_missing", "The backup lacks some secrets.", fix))
@@ -578,6 +581,7 @@ async def _setting_aside(call: ApiContext, service: Service | None) -> AsyncIter
     if service is None:
         yield []
         return
+    service = call.core.catalog.service(service.id) or service  # It may have been restricted meanwhile.
     name = f"{service.name[:40].rstrip('-')}-replaced-{service.id.hex()[:4]}"
     await call.submit(ModifyService(service.id, replace(service.specification, name=name, domains=())))
     try:

@@ -66,6 +66,7 @@ from colla.node.api.local_node import (
     warn_about_missing_links,
 )
 from colla.node.api.nat_traversal import add_reachability, check_invite_connectivity, prepare_invite
+from colla.node.api.own_login import warn_about_setup
 from colla.node.api.public_relays import sign_initial_relays
 from colla.node.api.recovery import describe_ended_file, list_recovery_warnings
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, NodeComponents, RouteTable
@@ -179,7 +180,7 @@ def _list_confirmation_requests(core: Core) -> list[Finding]:
 
 
 def _check_ownership_and_writes(core: Core) -> list[Finding]:
-    """Return a warning for each service without an owner, and for each of ours that writes in vain."""
+    """Return a warning for each service without an owner, and each of ours that is closed or loses writes."""
     warnings = []
     for service in core.catalog.services():
         name = core.display_name(service)
@@ -187,6 +188,8 @@ def _check_ownership_and_writes(core: Core) -> list[Finding]:
             text = f"{name} has stopped: {former_owner.text}"
             warnings.append(warn_about_service(name, "owner_left", text, Fix("take_ownership")))
         elif service.owner == core.membership.owner_of(core.identity.node):
+            if service.active and service.specification.own_login == "setup":
+                warnings.append(warn_about_setup(name))
             # Only the node that runs a replica can detect writes outside its volume.
             texts = core.group_events.unpersisted_write_warnings().get(service.id, {})
             warnings += [

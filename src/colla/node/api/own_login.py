@@ -129,7 +129,16 @@ async def return_to_setup(call: ApiContext, service: Service) -> tuple[Finding, 
     latest = (call.core.catalog.service(service.id) or service).specification
     if latest.own_login != "ready":
         return ()
-    await call.submit(ModifyService(service.id, replace(latest, own_login="setup")))
+    # `call.submit` would make it too late to cancel the restore.
+    await call.node.core_client.submit(ModifyService(service.id, replace(latest, own_login="setup")))
+    return (warn_about_setup(call.core.display_name(service)),)
+
+
+async def withdraw_ready(call: ApiContext, service: Service) -> tuple[Finding, ...]:
+    """Do what `return_to_setup` does, but without a new version, so that it also works during a release."""
+    if (call.core.catalog.service(service.id) or service).specification.own_login != "ready":
+        return ()
+    await call.submit(SetOwnLogin(service.id, "setup"))
     return (warn_about_setup(call.core.display_name(service)),)
 
 

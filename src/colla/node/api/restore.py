@@ -25,6 +25,7 @@ from colla.model.encrypted_variables import list_tags
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, warn_about_service
 from colla.model.ids import NodeId, ServiceId, check_name
+from colla.model.own_login import carry_own_login
 from colla.model.service import SecretText, Service, SignedSpecification
 from colla.model.service_ports import keep_opened_ports
 from colla.model.service_settings import ACCESS_SETTINGS, AUDIENCE, ServiceSettings
@@ -284,7 +285,8 @@ async def _restore_in_place(
         source = await check_restore_room(
             call, service, source, prepared.size_bytes, is_chosen=bool(call.body.node)
         )
-        is_set_up = prepared.definition.specification.own_login == "ready"
+        program = (planned or service).specification
+        is_set_up = carry_own_login(prepared.definition.specification, program) == "ready"
         outcome = await restore_from(
             call,
             service,

@@ -112,6 +112,7 @@ from colla.node.api.deploy_settings import (
 )
 from colla.node.api.diagnostics import list_name_conflicts
 from colla.node.api.exclusion import warn_about_allowed_nodes
+from colla.node.api.own_login import warn_about_setup
 from colla.node.api.release_phase import plan_release_phase
 from colla.node.api.routes import (
     WRITE_ERRORS,
@@ -834,6 +835,8 @@ async def _update_service(
         written = await call.submit(SetActive(existing.id, True))
         changes.append(SettingChange("active", values="no -> yes"))
     findings += list_name_conflicts(core, existing.id)
+    if (existing.specification.own_login, settings.specification.own_login) == ("ready", "setup"):
+        findings.append(warn_about_setup(core.display_name(existing)))
     findings += _check_size(call, existing.id, existing.specification.volume)
     if any(change.setting in (AUDIENCE, "public", "public-port", "runs-on") for change in changes):
         findings += _check_audience(call, existing.id)

@@ -36,7 +36,6 @@ from colla.core.services.requests import (
     ServiceWritten,
     SetActive,
     SetConsistency,
-    SetOwnLogin,
     SetSecrets,
     UpdateService,
 )
@@ -62,7 +61,7 @@ from colla.node.api.audience import warn_about_site_files
 from colla.node.api.deploy_settings import describe_changes, is_update_unstarted
 from colla.node.api.exclusion import warn_about_allowed_nodes
 from colla.node.api.objects import parse_absolute_path
-from colla.node.api.own_login import return_to_setup, warn_about_setup
+from colla.node.api.own_login import return_to_setup, warn_about_setup, withdraw_ready
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
 from colla.node.volumes.capture_report import UNSAVED_CODES, check_capture, fetch_capture_report
 from colla.node.volumes.snapshots.maintenance import purge_at_s
@@ -450,12 +449,23 @@ async def restore_from(
     if update:
         await update()
     name = call.core.display_name(service)
+
+    async def keep_closed() -> None:
+        nonlocal findings
+        # Whoever has said `ready` during the transfer has seen only the old data.
+        if not is_set_up:
+            findings += tuple(new for new in await withdraw_ready(call, service) if new not in findings)
+
+    async def finish_transfer() -> None:
+        await keep_closed()
+        await _set_secrets(call, service, changed)
+
     try:
         if isinstance(source, VolumeSource):
             call.operation.commit()
             await _set_secrets(call, service, changed)
         else:
-            source = commit_at_end(call, source, lambda: _set_secrets(call, service, changed))
+            source = commit_at_end(call, source, finish_transfer)
         replaced = await _replace_contents(call, service, source, size_bytes)
     except CollaError as error:
         if call.operation.committed and error.code in _UNCONFIRMED_ERRORS:
@@ -467,6 +477,8 @@ async def restore_from(
             hint = f"{error.hint} Repeat the restore to complete it."
             raise CollaError(error.code, text, hint) from error
         raise
+    finally:
+        await keep_closed()
     undo = snapshot or replaced
     if undo and not call.operation.is_connected():
         text = (
@@ -589,7 +601,8 @@ async def _rollback(call: ApiCall[RollbackRequest]) -> RollbackResponse:
         findings += warn_about_site_files(name, settings.specification)
         if (service.specification.own_login, settings.specification.own_login) == ("ready", "setup"):
             findings += (warn_about_setup(name),)
-    if with_volume and before.own_login != "ready":
+    needs_setup = with_volume and before.own_login != "ready"
+    if needs_setup:
         findings += await return_to_setup(call, service)
     changes = tuple(describe_changes(call, service))
     if snapshot is None:
@@ -601,6 +614,9 @@ async def _rollback(call: ApiCall[RollbackRequest]) -> RollbackResponse:
         raise CollaError(
             error.code, f"The version was rolled back, but the restore did not complete. {error}", hint
         ) from None
+    finally:
+        if needs_setup:
+            findings += tuple(new for new in await withdraw_ready(call, service) if new not in findings)
     return RollbackResponse(name, before.version, replaced, findings, changes)
 
 
@@ -721,10 +737,7 @@ async def _force_failover(call: ApiCall[VolumeFailoverRequest]) -> ServiceChange
         raise CollaError(
             "not_found", text, f"Run `colla volume inspect {name}` to see which nodes have its volume."
         )
-    findings: tuple[Finding, ...] = ()
-    if service.specification.own_login == "ready":  # That node's copy may be old or empty.
-        await call.submit(SetOwnLogin(service.id, "setup"))
-        findings = (warn_about_setup(name),)
+    findings = await withdraw_ready(call, service)  # That node's copy may be old or empty.
     written: ServiceWritten = await call.submit(ForceFailover(service.id, node))
     return ServiceChangeResponse(service.id.hex(), name, written.copies, findings=findings)
 
@@ -748,10 +761,11 @@ async def _set_consistency(call: ApiCall[VolumeConsistencyRequest]) -> ServiceCh
     if node is not None and core.node_name(node) != call.body.failover_node:
         text = f"Nothing was changed, because {name} now needs a forced failover to {core.node_name(node)}."
         raise CollaError("not_confirmed", text, "Try again to see what that risks.")
+    findings = await withdraw_ready(call, service) if node else ()
     written: ServiceWritten = await call.submit(SetConsistency(service.id, mode, node))
     if mode == "available":
         await _wait_until_available(call, service)
-    return ServiceChangeResponse(service.id.hex(), name, written.copies)
+    return ServiceChangeResponse(service.id.hex(), name, written.copies, findings=findings)
 
 
 async def _wait_until_available(call: ApiContext, service: Service) -> None:

@@ -2,7 +2,7 @@
 
 import { encode, request, servicePath } from './api.js'
 import { HideDataButton } from './app-catalog.js'
-import { ActionButton, Card, ErrorNotice, serviceHref, useAction, usePoll } from './components.js'
+import { ActionButton, Card, ErrorNotice, serviceHref, useAction, usePoll, Warning } from './components.js'
 import { capitalize } from './texts.js'
 import { html } from './vendor/preact-htm.js'
 
@@ -21,6 +21,7 @@ const labels = {
   upgrade: 'Upgrade',
   waiting: 'Waiting for the new version to become healthy…',
   upgraded: 'The app was upgraded, and the new version is healthy.',
+  closed: 'It is closed to phone and desktop apps and to the public until you say that its set-up is done.',
   restored: (reason, withData) => 'The upgrade failed, so the previous version '
     + `${withData ? 'and its data were' : 'was'} restored. ${reason}`,
   failed: reason => `The new version does not start. ${reason}`,
@@ -43,6 +44,7 @@ export function AppUpgrade({ service, status, refresh }) {
     <${ErrorNotice} error=${checkError || upgradeError} />
     ${result ? html`<${UpgradeOutcome} ...${{ service, result, refresh }} />`
       : found && html`<${Findings} ...${{ service, found }} />`}
+    ${result && service.specification.own_login === 'setup' && html`<${Warning} text=${labels.closed} />`}
     ${busy && html`<p role="status">${progress?.[service.name] || labels.working}</p><progress></progress>`}
     ${isOwner && html`<p class="buttons">
       ${found?.changes.length > 0 && !result
