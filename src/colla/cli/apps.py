@@ -261,10 +261,7 @@ async def install(
     )
     replaced = await _confirm_replacement(context, name or found.name, yes)
     is_update = replaced is not None
-    if found.unsupported and found.name in HOME_NETWORK_APPS:
-        context.out.warn(HOME_NETWORK_NOTE)
-    if found.name in VIDEO_SERVERS:
-        context.out.warn(VIDEO_SERVER_NOTE)
+    _warn_if_unsuited(context, found)
     if not (is_update or found.unsupported):
         context.out.note(f"Tested: {_describe_test(found)}")
     if not (is_update or found.starter or found.unsupported):
@@ -288,6 +285,13 @@ def _parse_grants(names: list[str] | None) -> tuple[str, ...]:
     if not all(name.startswith(HIDE_PREFIX) for name in names or ()):
         raise typer.BadParameter("an app can only be granted hide:PATH", param_hint="--grant")
     return tuple(names or ())
+
+
+def _warn_if_unsuited(context: CommandContext, app: CatalogApp) -> None:
+    if app.unsupported and app.name in HOME_NETWORK_APPS:
+        context.out.warn(HOME_NETWORK_NOTE)
+    if app.name in VIDEO_SERVERS:
+        context.out.warn(VIDEO_SERVER_NOTE)
 
 
 def _needs_setup(app: CatalogApp, replaced: ServiceInfo | None) -> bool:
