@@ -76,7 +76,8 @@ async def _describe_own_login(call: ApiContext, service: Service) -> OwnLoginInf
     needs = read_recommendations().get(service.origins.app.name) if service.origins.app else None
     if needs and needs.https == "required":
         text = f"The clients of {name} need HTTPS, so they do not work with its address in the home network."
-        hint = "" if urls or obstacles else "Give it a name in a domain, and install it again with --public."
+        also = "" if specification.public else ", and install it again with --public"
+        hint = "" if urls or obstacles else f"Give it a name in a domain{also}."
         findings.append(warn_about_service(name, "clients_need_https", text, hint=hint))
     return OwnLoginInfo(
         name,
