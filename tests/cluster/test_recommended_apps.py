@@ -46,8 +46,6 @@ def publish_stand_in(variables: dict[str, str], script: str) -> dict[str, str]:
     """Put a script in Vaultwarden's place in the registry of `variables`, and return them with a catalog."""
     registry.publish("server", script)
     settings = Path(variables["CONTAINERS_REGISTRIES_CONF"])
-    text = settings.read_text().replace("docker.io", "docker.io/vaultwarden")
-    settings.write_text(text.replace('"\ninsecure', '/library"\ninsecure'))
     catalog = settings.with_name("catalog.json")
     catalog.write_text(json.dumps({"vaultwarden": {"compose": base64.b64encode(TEMPLATE).decode()}}))
     return variables | {"COLLA_COOLIFY_CATALOG": str(catalog)}

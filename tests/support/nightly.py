@@ -75,7 +75,7 @@ PARTS = {
     ),
     "laptops": ("tests/cluster/test_laptops.py", "tests/scenarios/test_laptops.py"),
     "phones": ("tests/cluster/test_phones.py", "tests/cluster/test_own_login_setup.py"),
-    "clients": ("tests/cluster/test_real_clients.py",),
+    "clients": ("tests/cluster/test_real_clients.py", "tests/cluster/test_actual_budget.py"),
     "monitoring": (
         "tests/cluster/test_alerts.py",
         "tests/cluster/test_metrics.py",

@@ -203,7 +203,12 @@ def manifest(name: str, architecture: str = "") -> bytes:
 
 def publish(name: str, script: str) -> None:
     """Make every tag of the image `name` point to a new busybox image that runs a shell script."""
-    PUBLISHED[name] = _build_manifest([oci.layer({})], {"Cmd": ["sh", "-c", script], "Env": [PATH]})
+    publish_layers(name, [oci.layer({})], {"Cmd": ["sh", "-c", script], "Env": [PATH]})
+
+
+def publish_layers(name: str, layers: list[bytes | Path], settings: dict[str, Any]) -> None:
+    """Make every tag of the image `name`, of any owner, point to these layers and this OCI configuration."""
+    PUBLISHED[name] = _build_manifest(layers, settings)
     _describe_blob(PUBLISHED[name], "manifest.v1+json")
 
 
@@ -246,11 +251,11 @@ class _RegistryHandler(BaseHTTPRequestHandler):
         match self.path.split("/")[2:]:
             case ["library", name, "manifests", _] if name in (*IMAGES, "busybox"):
                 blob = manifest(name)
-            case ["library", name, "manifests", reference] if name in PUBLISHED:
+            case [_, name, "manifests", reference] if name in PUBLISHED:
                 blob = _BLOBS.get(reference) or PUBLISHED[name]
             case ["library", "multiarch", "manifests", reference]:
                 blob = _BLOBS.get(reference) or image_index()
-            case ["library", _, "blobs", digest]:
+            case [_, _, "blobs", digest]:
                 blob = _BLOBS[digest]
             case [_, _, *_]:
                 status = 404
