@@ -42,7 +42,7 @@ from colla.node.storage.durable_files import replace_file, translate_disk_errors
 from colla.node.volumes.transfer.tree_stream import BATCH_BYTES, read_in_thread
 from colla.tasks import spawn_awaited
 
-BACKUP_VERSION: Final = 3
+BACKUP_VERSION: Final = 4
 VOLUME = "volume"
 ENTRIES = "entries.jsonl"
 PROGRAM = "program"
