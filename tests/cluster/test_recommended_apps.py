@@ -188,7 +188,6 @@ async def test_installing_offers_to_raise_the_contribution(
             assert disk_mib > 1024
             third = await attic.ask(lambda client: client.get_service("third"))
             assert third.specification.volume and third.specification.volume.max_size_bytes >= 1 << 30
-            for name in ("vaultwarden", "second", "third"):
-                await attic.run_colla("rm", name, "--purge", "--yes")
+            await attic.run_colla("down")  # A power cut would leave the volumes mounted.
         finally:
             attic.cut_power()
