@@ -259,23 +259,34 @@ async def install(
         unset=parse_unset(unset or ()),
         grants=_parse_grants(grant),
     )
-    replaced = await _confirm_replacement(context, name or found.name, yes)
+    await _install_app(context, found, options, values, timeout if wait else None, yes=yes)
+
+
+async def _install_app(
+    context: CommandContext,
+    app: CatalogApp,
+    options: DeployOptions,
+    secrets: dict[str, str],
+    wait_s: float | None,
+    *,
+    yes: bool,
+) -> None:
+    name = options.name or app.name
+    replaced = await _confirm_replacement(context, name, yes)
     is_update = replaced is not None
-    _warn_if_unsuited(context, found)
-    if not (is_update or found.unsupported):
-        context.out.note(f"Tested: {_describe_test(found)}")
-    if not (is_update or found.starter or found.unsupported):
-        options = await _check_needs(context, found, options, may_ask=not yes, must_fit=wait)
-    if not user_header and _needs_setup(found, replaced):
+    _warn_if_unsuited(context, app)
+    if not (is_update or app.unsupported):
+        context.out.note(f"Tested: {_describe_test(app)}")
+    if not (is_update or app.starter or app.unsupported):
+        options = await _check_needs(context, app, options, may_ask=not yes, must_fit=wait_s is not None)
+    if not options.user_header and _needs_setup(app, replaced):
         options = replace(options, own_login="setup")  # It opens nothing until the owner says so.
-    await _deploy_app(context, found, options, values, timeout if wait else None)
-    for line in found.list_first_steps(name or found.name):
+    await _deploy_app(context, app, options, secrets, wait_s)
+    for line in app.list_first_steps(name):
         context.out.note(line)
     if not (is_update or context.out.json):
         async with context.open_client() as client:
-            await offer_first_host(
-                context, client, await client.get_service(name or found.name), may_ask=not yes
-            )
+            await offer_first_host(context, client, await client.get_service(name), may_ask=not yes)
 
 
 def _parse_grants(names: list[str] | None) -> tuple[str, ...]:

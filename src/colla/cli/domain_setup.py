@@ -11,6 +11,7 @@ from colla.api.services import ServiceInfo
 from colla.api.tokens import TokenCreateRequest
 from colla.cli.context import CommandContext, poll_until
 from colla.cli.output import format_qr_code
+from colla.cli.own_login import note_client_addresses
 from colla.client.client import Client
 from colla.model.errors import CollaError
 
@@ -41,6 +42,7 @@ async def offer_hosts(
             response = await client.bind_host(host, service)
             out.note(f"{host} now leads to {service}.")
             report_base_urls(context, response)
+            note_client_addresses(out, await client.get_own_login(service))
         elif not can_ask:
             out.note(f"To give {service} an address, run `colla domain bind {host} {service}`.")
 
