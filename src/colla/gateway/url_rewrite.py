@@ -35,6 +35,9 @@ _RESPONSE_URL_HEADERS = frozenset(
     )
 )
 _BODY_DEPENDENT_HEADERS = frozenset(("content-length", "content-md5", "content-digest", "accept-ranges"))
+_PLAIN_COOKIE_PREFIX = "plain"
+"""Precedes `__Host-` and `__Secure-` in a cookie's name over plain HTTP, where browsers reject such names."""
+_SECURE_COOKIE_PREFIX = "(?i:__Host-|__Secure-)"
 _ORIGIN_END = r"(?![\w.:@-])"
 _LINK_START = r"""(?:(?<=["'])(?<!\\.)(?<!value=.)|(?<=url\()|(?<=\d[wx], ))"""
 """Matches a link's start: in a quoted string (not nested, not a form value), CSS `url(` or a `srcset`."""
@@ -51,6 +54,11 @@ class UrlRewriter:
     def __init__(self, base_url: str, client_origin: str) -> None:
         self._base_url = base_url
         self._client_origin = client_origin
+        self._lacks_secure_cookies = (
+            base_url.startswith("https:")
+            and client_origin.startswith("http:")
+            and not re.search(r"\.localhost(:\d+)?$", client_origin)
+        )
         self._link_type: str | None = None
         self._pending = b""
 
@@ -59,7 +67,7 @@ class UrlRewriter:
 
         This changes Host, Origin, Referer and similar headers. If a client asks for an HTML page or for Git
         LFS at another origin, it also turns off compression and remembers that the response body needs
-        rewriting, so call this first.
+        rewriting, so call this first. `X-Forwarded-Origin` keeps the client's origin for the program.
         """
         scheme, _, host = self._base_url.partition("://")
         overrides = {"host": host, "x-forwarded-host": host, "x-forwarded-proto": scheme}
@@ -68,15 +76,14 @@ class UrlRewriter:
             self._link_type = next((kind for kind in _LINK_TYPES if kind in accepted), None)
         if self._link_type:
             overrides["accept-encoding"] = "identity"
-        return [
-            (
-                name,
-                self._to_base_url(value)
-                if name.lower() in _REQUEST_URL_HEADERS
-                else overrides.get(name.lower(), value),
-            )
-            for name, value in headers
-        ]
+        rewritten = []
+        for name, value in headers:
+            if name.lower() in _REQUEST_URL_HEADERS:
+                value = self._to_base_url(value)
+            elif name.lower() == "cookie" and self._lacks_secure_cookies:
+                value = re.sub(f"(^|; ?){_PLAIN_COOKIE_PREFIX}(?={_SECURE_COOKIE_PREFIX})", r"\1", value)
+            rewritten.append((name, overrides.get(name.lower(), value)))
+        return [*rewritten, ("X-Forwarded-Origin", self._client_origin)]
 
     def _to_base_url(self, address: str) -> str:
         if found := re.match(_origin_pattern(self._client_origin), address, re.IGNORECASE):
@@ -115,14 +122,13 @@ class UrlRewriter:
         return headers
 
     def _rewrite_cookie(self, value: str) -> str:
-        """Remove the cookie attributes that would make a browser at the client's origin reject the cookie."""
+        """Adapt a cookie's name and attributes, so that a browser at the client's origin accepts it."""
         pair, *attributes = value.split(";")
         refused = r"domain=.*"
-        plain = self._client_origin.startswith("http:") and not re.search(
-            r"\.localhost(:\d+)?$", self._client_origin
-        )
-        if plain and self._base_url.startswith("https:"):
-            refused += "|secure|samesite=none"
+        if self._lacks_secure_cookies:
+            refused += "|secure|samesite=none|partitioned"
+            if re.match(_SECURE_COOKIE_PREFIX, pair):
+                pair = _PLAIN_COOKIE_PREFIX + pair
         return ";".join(
             [
                 pair,

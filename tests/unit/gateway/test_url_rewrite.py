@@ -97,6 +97,30 @@ def test_cookie_attributes_are_adapted_to_the_client_url():
     ]
 
 
+@pytest.mark.parametrize("name", ["__Host-id", "__Secure-id", "__host-id"])
+def test_cookie_whose_name_requires_https_returns_from_a_plain_origin(name):
+    head = UpstreamResponseHead(200, "", [("Set-Cookie", f"{name}=1; Path=/;secure; Partitioned")])
+    ((_, line),) = UrlRewriter(BASE_URL, PHONE).rewrite_response_headers(head)
+    pair, *attributes = line.split("; ")
+    assert not pair.startswith("__") and attributes == ["Path=/"], "a browser would reject the cookie"
+    sent = ("Cookie", f"{pair}; plain=x{pair}; {pair}")
+    received = ("Cookie", f"{name}=1; plain=x{pair}; {name}=1")
+    assert received in UrlRewriter(BASE_URL, PHONE).rewrite_request_headers([sent])
+    # Where the prefix works, a sibling host must not be able to plant such a cookie under the other name.
+    for origin in (BASE_URL, "https://other.example", "http://blog.localhost:8642"):
+        assert sent in UrlRewriter(BASE_URL, origin).rewrite_request_headers([sent])
+        assert UrlRewriter(BASE_URL, origin).rewrite_response_headers(head) == head.headers
+
+
+async def test_program_learns_the_origin_that_the_client_used(access, group):
+    async def program(request: web.Request) -> web.Response:
+        return web.json_response(request.headers.getall("X-Forwarded-Origin", []))
+
+    group.locate_only(await group.add(program), base_url=BASE_URL)
+    async with access.ask(headers={"X-Forwarded-Origin": "https://evil.example"}) as answer:
+        assert await answer.json() == [f"http://blog.localhost:{access.port}"]
+
+
 @pytest.mark.parametrize("link", [BASE_URL, ""])
 async def test_absolute_links_are_found_behind_a_redirect(access, group, link):
     async def program(request: web.Request) -> web.Response:
