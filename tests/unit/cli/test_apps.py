@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import base64
 import json
+import os
+import shutil
+import subprocess
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
@@ -16,7 +19,7 @@ from colla.api.apps import AppCheckResponse, AppNodeCheck
 from colla.api.protocol import ApiError
 from colla.cli.output import CommandOutput
 from colla.model.errors import CollaError
-from colla.model.service import AppOrigin, SettingOrigins
+from colla.model.service import AppOrigin, ContainerSpec, SettingOrigins
 from colla.project import engine
 from colla.project.app_catalog import read_catalog, unpack_app
 from colla.project.compose.project import read_compose
@@ -142,6 +145,61 @@ def test_a_known_fault_of_a_template_is_corrected(
     with unpack_app(read_catalog(str(catalog)).apps[0]) as (path, inputs):
         (container,) = read_compose(path, inputs).plan.specification.containers
     assert container.env == variables | {"TZ": "UTC"}
+
+
+NEXTCLOUD_TEMPLATE = b"""
+services:
+  app:
+    image: nextcloud
+    volumes:
+      - 'nextcloud-config:/config'
+      - 'nextcloud-data:/data'
+    healthcheck:
+      test: 'true'
+      retries: 15
+"""
+
+
+def read_nextcloud(catalog: Path) -> tuple[ContainerSpec, dict[str, Any]]:
+    """Return the container of the corrected template, and the contents of its mounted files by path."""
+    catalog.write_text(json.dumps({"nextcloud": {"compose": base64.b64encode(NEXTCLOUD_TEMPLATE).decode()}}))
+    with unpack_app(read_catalog(str(catalog)).apps[0]) as (path, inputs):
+        project = read_compose(path, inputs)
+    (container,) = project.plan.specification.containers
+    return container, {mount.target: project.files.get(mount.source) for mount in container.mounts}
+
+
+@pytest.mark.extended
+def test_nextcloud_keeps_its_volumes_and_gets_time_to_start_and_respond(catalog: Path) -> None:
+    container, files = read_nextcloud(catalog)
+    assert {mount.target for mount in container.mounts if mount.kind == "volume"} == {"/config", "/data"}
+    assert container.healthcheck and container.healthcheck.start_period_s == 300
+    assert files["/etc/nginx/http.d/colla.conf"] == b"absolute_redirect off; fastcgi_read_timeout 1h;"
+
+
+@pytest.mark.extended
+@pytest.mark.skipif(not shutil.which("php"), reason="PHP is not installed")
+@pytest.mark.parametrize(
+    ("target", "origin"),
+    [
+        ("/index.php/login/v2", "http://home.local:20001"),
+        ("/login/flow/grant", "http://home.local:20001"),
+        ("/lostpassword/email?from=/login/v2", "https://cloud.example.org"),
+    ],
+)
+def test_nextcloud_names_its_base_url_except_in_the_login_of_a_client(
+    catalog: Path, target: str, origin: str
+) -> None:
+    script = read_nextcloud(catalog)[1]["/app/www/src/config/colla.config.php"]
+    request = {
+        "SERVICE_FQDN_NEXTCLOUD_80": "https://cloud.example.org",
+        "HTTP_X_FORWARDED_ORIGIN": "http://home.local:20001",
+        "REQUEST_URI": target,
+    }
+    script += b"echo json_encode($CONFIG);"
+    settings = json.loads(subprocess.check_output(["php"], input=script, env=os.environ | request))
+    assert f"{settings['overwriteprotocol']}://{settings['overwritehost']}" == origin
+    assert settings["overwrite.cli.url"] == "https://cloud.example.org"
 
 
 @pytest.mark.extended
