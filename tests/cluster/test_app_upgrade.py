@@ -23,6 +23,11 @@ from real_nodes import RealNode, everything, fetch_front_page
 from sandboxes import needs_bubblewrap
 from waiting import eventually
 
+from colla.model.errors import CollaError
+from colla.model.service import Specification
+from colla.project.compose.context import ComposeInputs
+from colla.project.compose.project import read_compose
+from colla.project.deploy_pipeline import DeployDestination, deploy_project
 from colla.project.starter_apps import RECIPES_DIRECTORY
 
 pytestmark = [pytest.mark.cluster, pytest.mark.nightly, pytest.mark.timeout(1200)]
@@ -188,10 +193,12 @@ async def test_an_upgrade_that_hides_data_needs_consent(attic: RealNode, catalog
         document["services"]["pad"]["tmpfs"] = [f"/www/{name}" for name in names]
         catalog["pad"] = yaml.safe_dump(document)
 
-    registry.publish("pad", SERVE % "one")
+    registry.publish("pad", SERVE % "one", Volumes={"/cache": {}})
     await attic.run_colla("app", "catalog", "coolify")
     await attic.run_colla("app", "install", "pad")
     mount_over_data("a")
+    preview = (await attic.run_colla("app", "upgrade", "--check")).output
+    assert "would no longer be at /www/a" in preview and "/cache" not in preview
     for command in ("upgrade", "install"):
         refusal = await attic.run_colla("app", command, "pad", "--yes", code=1)
         assert "--grant hide:pad:/www/a" in refusal.output
@@ -199,10 +206,60 @@ async def test_an_upgrade_that_hides_data_needs_consent(attic: RealNode, catalog
     mount_over_data("a", "b")
     async with open_dashboard(attic, "service/pad/upgrade") as browser:
         await browser.button("Check for an upgrade").click()
-        await browser.button("Upgrade").click()
         await browser.wait_for_text("would no longer be at /www/b")
+        await browser.button("Upgrade").click()
         await browser.button("Continue without this data").click()
         await browser.wait_for_text("The app was upgraded")
+
+        async def replace_and_hide(target: str) -> None:
+            await browser.tab.locator("form button.primary").click()
+            await browser.button("Replace pad").click()
+            await browser.wait_for_text(f"would no longer be at {target}")
+            assert not await is_mounted(attic, target)
+            await browser.button("Continue without this data").click()
+            await eventually(lambda: is_mounted(attic, target), "the version is published")
+
+        mount_over_data("a", "b", "c")
+        await attic.run_colla("app", "catalog", "coolify")
+        await browser.tab.evaluate("location.hash = '#/app/pad'")
+        await replace_and_hide("/www/c")
+
+        mount_over_data("a", "b", "c", "d")
+        await browser.tab.evaluate("location.hash = '#/deploy'")
+        upload = {"name": "pad.yaml", "mimeType": "text/yaml", "buffer": catalog["pad"].encode()}
+        await browser.tab.locator("input[multiple]").set_input_files(upload)
+        await replace_and_hide("/www/d")
+    await remove_pad(attic)
+
+
+async def is_mounted(node: RealNode, target: str) -> bool:
+    (container,) = (await node.ask(lambda api: api.get_service("pad"))).specification.containers
+    return any(mount.target == target for mount in container.mounts)
+
+
+@pytest.mark.skipif(bool(oci.problem()), reason=oci.problem())
+async def test_a_slow_deploy_does_not_hide_what_another_has_added(attic: RealNode, tmp_path: Path) -> None:
+    registry.publish("pad", SERVE % "one")
+    compose = tmp_path / "pad.yaml"
+
+    async def deploy(mounts: str, seen: Specification | None) -> Specification:
+        """Finish a deploy that began when the service was `seen`."""
+        compose.write_text(
+            yaml.safe_dump({"services": {"pad": {"image": "pad:1", "volumes": mounts.split()}}})
+        )
+        project = read_compose(compose, ComposeInputs(previous=seen))
+        await attic.ask(
+            lambda api: deploy_project(project, DeployDestination(api, {}, seen, needs_capacity=False))
+        )
+        return (await attic.ask(lambda api: api.get_service("pad"))).specification
+
+    first = await deploy("a:/www", None)
+    await deploy("a:/www b:/uploads", first)
+    for seen in (None, first):
+        with pytest.raises(CollaError, match="changed during the deploy"):
+            await deploy("a:/www", seen)
+    assert await is_mounted(attic, "/uploads")
+    await deploy("a:/www b:/uploads", first)
     await remove_pad(attic)
 
 

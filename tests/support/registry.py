@@ -201,9 +201,9 @@ def manifest(name: str, architecture: str = "") -> bytes:
     return _build_manifest(*_parts(name), architecture)
 
 
-def publish(name: str, script: str) -> None:
+def publish(name: str, script: str, **settings: Any) -> None:
     """Make every tag of the image `name` point to a new busybox image that runs a shell script."""
-    publish_layers(name, [oci.layer({})], {"Cmd": ["sh", "-c", script], "Env": [PATH]})
+    publish_layers(name, [oci.layer({})], {"Cmd": ["sh", "-c", script], "Env": [PATH]} | settings)
 
 
 def publish_layers(name: str, layers: list[bytes | Path], settings: dict[str, Any]) -> None:

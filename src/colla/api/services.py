@@ -404,6 +404,10 @@ class DeployRequest(msgspec.Struct, frozen=True):
     """The names of the `secrets` that were generated because the service had none. If it has one of them by
     now, the request fails with `busy`.
     """
+    expected_mounts: str = ""
+    """The `hash_mounts` of the version that the caller has checked for hidden data, or "" for any. If the
+    service now has neither those mounts nor the requested ones, the request fails with `busy`.
+    """
 
     def __repr__(self) -> str:
         return f"DeployRequest({self.specification.name})"

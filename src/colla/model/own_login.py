@@ -12,6 +12,7 @@ from __future__ import annotations
 from typing import Final
 
 from colla.model.errors import CollaError
+from colla.model.mount_changes import find_hidden_paths
 from colla.model.service import OwnLogin, Specification
 
 OWN_LOGIN: Final = "own_login"
@@ -45,21 +46,7 @@ def require_setup(own_login: OwnLogin) -> OwnLogin:
 
 def carry_own_login(current: Specification, following: Specification) -> OwnLogin:
     """Return the setting of the version that follows `current`. It stays `ready` only with the same data."""
-    before = _list_data_mounts(current)
-    after = _list_data_mounts(following)
-    directories = tuple(f"{target}/" for _, target in before)
-    added = [target for source, target in after if (source, target) not in before]
-    covers_data = any(target.startswith(directories) for target in added)
-    has_same_data = all(mount in after for mount in before) and not covers_data
-    if has_same_data and current.environment == following.environment:
+    if current.own_login != "ready":
         return current.own_login
-    return require_setup(current.own_login)
-
-
-def _list_data_mounts(specification: Specification) -> list[tuple[str, str]]:
-    return [
-        (mount.source, mount.target)
-        for container in specification.containers
-        for mount in container.mounts
-        if mount.kind == "volume" and not mount.read_only
-    ]
+    may_lose_accounts = any(hidden.is_writable for hidden in find_hidden_paths(current, following))
+    return "setup" if may_lose_accounts or current.environment != following.environment else "ready"

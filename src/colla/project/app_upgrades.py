@@ -29,8 +29,14 @@ from colla.project.app_catalog import (
     read_catalog_with_limits,
     unpack_app,
 )
-from colla.project.compose.project import ComposeProject, list_short_digests, read_compose
+from colla.project.compose.project import (
+    ComposeProject,
+    list_short_digests,
+    mount_image_volumes,
+    read_compose,
+)
 from colla.project.deploy_plan import DeployOptions
+from colla.project.deployed_data import warn_about_hidden_data
 from colla.project.image_variants import list_image_platforms, refresh_first_variant
 from colla.project.limited_call import call_with_limits
 from colla.project.redeploy import recall_compose_inputs
@@ -166,7 +172,15 @@ def compare_app(
             warnings.append(f"The new definition needs values for {', '.join(missing)}.")
         else:
             changes += _find_newer_images(project, installed, group, report)
+            warnings += _preview_hidden_data(project, service) if changes else []
     return AppUpgrade(service.name, app.name, tuple(changes), tuple(warnings), current.definition)
+
+
+def _preview_hidden_data(project: ComposeProject, service: ServiceInfo) -> list[str]:
+    volumes = {place: engine.list_image_volumes(image.name) for place, image in project.images.items()}
+    specification = mount_image_volumes(project.plan, project.plan.path, volumes)
+    plan = msgspec.structs.replace(project.plan, specification=specification)
+    return warn_about_hidden_data(plan, service.specification)
 
 
 def _find_newer_images(

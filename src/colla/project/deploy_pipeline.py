@@ -19,6 +19,7 @@ from colla.api.objects import ObjectPutResponse
 from colla.api.services import DeployRequest, PlacementCheckRequest, ServiceChangeResponse
 from colla.api.volumes import DirectoryImportProgress, InitialImportRequest
 from colla.model.errors import CollaError
+from colla.model.mount_changes import hash_mounts
 from colla.model.node_platform import NodePlatform
 from colla.model.service import Specification
 from colla.project.compose.project import ComposeProject, stage_project
@@ -149,7 +150,11 @@ class DeployDestination:
         """Upload the files in `directory`, and make the plan the service's next version with its data."""
         stored = await self._upload(directory)
         report("publishing the new version")
-        request = replace(plan.build_request(stored.object, stored.size_bytes), secrets=dict(self._secrets))
+        request = replace(
+            plan.build_request(stored.object, stored.size_bytes),
+            secrets=dict(self._secrets),
+            expected_mounts=hash_mounts(self.deployed),
+        )
         change = await self._api.deploy(request)
         if not plan.import_sources:
             return PublishedVersion(change, stored)

@@ -17,16 +17,14 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from colla.model.mount_changes import find_hidden_paths, keep_one_to_one, list_mounts, match_containers
 from colla.model.service import VOLUMES, ContainerMount, Specification, VolumeSpec
 from colla.model.service_ports import SINGLE_CONTAINER_NAME
-from colla.model.volume_layout import VolumeLayout, is_within, volume_name
+from colla.model.volume_layout import volume_name
 from colla.project.compose.bind_directories import has_entries
-from colla.project.deploy_plan import STATIC, DeployPlan, StagedDirectory
+from colla.project.deploy_plan import DeployPlan, StagedDirectory
 from colla.project.grants import HIDE_PREFIX, GrantRequest, HiddenDataError
 from colla.project.volumes import LocalData, is_in_volume
-
-MountTable = dict[str, str | None]
-"""The stored path of each mount of one container by its target, or None for a mount outside the volume."""
 
 
 def keep_deployed_data(
@@ -63,6 +61,15 @@ def keep_deployed_data(
     return plan, replace(staged, notes=(*staged.notes, *notes))
 
 
+def warn_about_hidden_data(plan: DeployPlan, deployed: Specification) -> list[str]:
+    """Return a sentence for each mount about which the deploy of a pod would ask."""
+    if deployed.volume is None:
+        return []
+    plan, _ = follow_renames(plan, deployed)
+    requests = _request_hidden_mounts(plan, deployed, deployed.volume, ())
+    return [f"In the new version, {text}." for _, text in requests]
+
+
 def follow_renames(plan: DeployPlan, deployed: Specification | None) -> tuple[DeployPlan, list[str]]:
     """Give the volumes of a pod their directories in `deployed`. Return a note for each rename."""
     specification = plan.specification
@@ -70,7 +77,7 @@ def follow_renames(plan: DeployPlan, deployed: Specification | None) -> tuple[De
     if not (specification.containers and volume and deployed and deployed.volume):
         return plan, []
     # A specification that a program has built need not name its volumes.
-    mounted = [_get_directory(path) for table in _list_mounts(deployed).values() for path in table.values()]
+    mounted = [_get_directory(path) for table in list_mounts(deployed).values() for path in table.values()]
     known = {directory: volume.names.get(directory, directory) for directory in filter(None, mounted)}
     known |= deployed.volume.names
     by_name = {name: directory for directory, name in known.items()}
@@ -113,10 +120,10 @@ def _find_renames(
 
     `known` and `wanted` are the names of the deployed directories and of the plan's.
     """
-    before = _list_mounts(deployed)
-    after = _list_mounts(plan.specification)
+    before = list_mounts(deployed)
+    after = list_mounts(plan.specification)
     pairs = []
-    for container, successor in _match_containers(before, after).items():
+    for container, successor in match_containers(before, after).items():
         for target, path in before[container].items():
             new_path = after[successor].get(target) or ""
             old = _get_directory(path)
@@ -127,7 +134,7 @@ def _find_renames(
             is_given_up = _name_grant(container, target) in plan.options.grants
             if is_renamed and not is_given_up and not _brings_other_data(plan, new, known[old]):
                 pairs.append((new, old))
-    return _keep_one_to_one(pairs)
+    return keep_one_to_one(pairs)
 
 
 def _brings_other_data(plan: DeployPlan, directory: str, old_name: str) -> bool:
@@ -164,7 +171,7 @@ def _name_image_volumes(
     volume = plan.specification.volume
     if volume is None:
         return plan
-    paths = _merge_paths(volume, deployed.volume if deployed else None)
+    paths = deployed.volume.add_paths(volume.paths) if deployed and deployed.volume else volume.paths
     names = {
         volume_name(SINGLE_CONTAINER_NAME, target): f"{SINGLE_CONTAINER_NAME}:{target}"
         for target in targets
@@ -174,42 +181,22 @@ def _name_image_volumes(
     return replace(plan, specification=replace(plan.specification, volume=volume))
 
 
-def _merge_paths(volume: VolumeSpec, before: VolumeSpec | None) -> tuple[str, ...]:
-    return before.add_paths(volume.paths) if before else volume.paths
-
-
 def _request_hidden_mounts(
     plan: DeployPlan, deployed: Specification, earlier: VolumeSpec, image_volumes: Sequence[str]
 ) -> Iterator[GrantRequest]:
     """Yield a request for each path at which a container would stop seeing the data that it sees now."""
     volume = plan.specification.volume or earlier
     names = earlier.names | volume.names
-    had_volumes = [
-        path for path in image_volumes if volume_name(SINGLE_CONTAINER_NAME, path) in earlier.names
-    ]
-    before = _list_mounts(deployed, had_volumes)
-    merged = replace(volume, paths=_merge_paths(volume, earlier))
-    after = _list_mounts(replace(plan.specification, volume=merged), image_volumes)
-    successors = _match_containers(before, after)
-    staying = [path for name in after if name in before for path in after[name].values() if path]
-    for container, table in before.items():
-        new_table = after[successors[container]] if container in successors else {}
-        for target in table | new_table:
-            path = _resolve(table, target)
-            new_path = _resolve(new_table, target)
-            if path is None or path == new_path:
-                continue
-            is_shared = any(is_within(path, other) for other in staying)
-            is_taken_over = any(_resolve(other, target) == path for other in after.values())
-            if container not in successors and (is_shared or is_taken_over):
-                continue
-            text = f"the current data of {_describe(path, names)} would no longer be at {target}"
-            if new_path:
-                text += f", where {_describe(new_path, names)} takes its place"
-                data = _find_local_files(plan, new_path)
-                if data and _keeps_data_without(plan, data, earlier, path):
-                    text += f" (to keep the current data there, pass --no-copy {shlex.quote(data.name)})"
-            yield GrantRequest(_name_grant(container, target), text)
+    for hidden in find_hidden_paths(deployed, plan.specification, image_volumes):
+        text = f"the current data of {_describe(hidden.path, names)} would no longer be at {hidden.target}"
+        if hidden.new_path:
+            text += f", where {_describe(hidden.new_path, names)} takes its place"
+            data = _find_local_files(plan, hidden.new_path)
+            if data and _keeps_data_without(plan, data, earlier, hidden.path):
+                text += f" (to keep the current data there, pass --no-copy {shlex.quote(data.name)})"
+        if hidden.is_writable and deployed.own_login == "ready":
+            text += "; the app is then closed to its own clients until you confirm its set-up again"
+        yield GrantRequest(_name_grant(hidden.container, hidden.target), text)
 
 
 def _keeps_data_without(plan: DeployPlan, data: LocalData, earlier: VolumeSpec, path: str) -> bool:
@@ -217,42 +204,6 @@ def _keeps_data_without(plan: DeployPlan, data: LocalData, earlier: VolumeSpec, 
     wanted = plan.specification.volume.names if plan.specification.volume else {}
     directory = path.removeprefix(f"{VOLUMES}/")
     return directory in earlier.names and directory not in wanted and data.name not in earlier.names.values()
-
-
-def _list_mounts(specification: Specification, image_volumes: Sequence[str] = ()) -> dict[str, MountTable]:
-    """Return the mounts of each container. A program or a single image, which has `image_volumes`, is ""."""
-    if specification.environment == STATIC:
-        return {}
-    tables = VolumeLayout(specification).get_mounts()
-    if specification.containers:
-        return tables
-    anonymous = {path: f"{VOLUMES}/{volume_name(SINGLE_CONTAINER_NAME, path)}" for path in image_volumes}
-    return {"": anonymous | {target: path for target, path in tables[""].items() if path != VOLUMES}}
-
-
-def _match_containers(before: dict[str, MountTable], after: dict[str, MountTable]) -> dict[str, str]:
-    """Return the new name of each container that stays. A renamed one is known by its mount targets."""
-    renamed = [
-        (old, new)
-        for old, new in itertools.product(before, after)
-        if old not in after and new not in before
-        if any(path and after[new].get(target) for target, path in before[old].items())
-    ]
-    return {name: name for name in before if name in after} | _keep_one_to_one(renamed)
-
-
-def _keep_one_to_one(pairs: Sequence[tuple[str, str]]) -> dict[str, str]:
-    """Return the pairs that share neither side with another pair."""
-    distinct = dict.fromkeys(pairs)
-    lefts = [left for left, _ in distinct]
-    rights = [right for _, right in distinct]
-    return {left: right for left, right in distinct if lefts.count(left) == rights.count(right) == 1}
-
-
-def _resolve(table: MountTable, path: str) -> str | None:
-    target = max((target for target in table if is_within(path, target)), key=len, default="")
-    stored = table.get(target)
-    return stored + path.removeprefix(target) if stored else None
 
 
 def _get_directory(path: str | None) -> str:

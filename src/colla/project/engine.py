@@ -6,6 +6,7 @@ contacts a registry. Nodes get images from each other.
 
 from __future__ import annotations
 
+import json
 import re
 import shutil
 import subprocess
@@ -185,6 +186,21 @@ def list_image_digests(name: str) -> list[str]:
         if not missing:
             return list(dict.fromkeys(re.findall(r"\b[0-9a-f]{64}\b", output[-1])))
     return []
+
+
+def list_image_volumes(name: str) -> list[str]:
+    """Return the `VOLUME` paths of the engine's image `name`. Raises `CollaError` (`image_not_pulled`)."""
+    _check_image_name(name)
+    engine = _engine()
+    for reference in (qualify_image_name(name), name):
+        # A template that names `Volumes` would fail if the engine omits the empty key.
+        command = [engine, "image", "inspect", "--format", "{{json .Config}}", reference]
+        done = subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, errors="replace", check=False
+        )
+        if not done.returncode:
+            return sorted((json.loads(done.stdout) or {}).get("Volumes") or ())
+    raise _not_pulled_error(engine, name, done.stderr.strip())
 
 
 def _list_repository_digests(engine: str, name: str, image: str) -> list[str]:

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from colla.cli import deploy as deploy_command
 from colla.cli import grant_prompt
+from colla.model.own_login import carry_own_login
 from colla.model.service import Specification
 from colla.model.volume_layout import volume_name
 from colla.node.api.services import _merge_volume_spec
@@ -201,6 +202,7 @@ async def test_hidden_data_returns_under_its_last_name(app):
         ({"web": "a:/x", "db": "b:/x"}, "a:/x", "db:/x"),
         ({"web": "a:/x", "db": "a:/x"}, {"web": "b:/x", "db": "a:/x"}, "web:/x"),
         ({"web": "/x", "db": "/x"}, {"one": "/x", "two": "/x"}, "web:/x db:/x"),
+        ({"db": "a:/x", "backup": "a:/source:ro"}, {"sql": "a:/y", "backup": "a:/source:ro"}, "db:/x"),
     ],
 )
 async def test_change_of_mounts_that_hides_data_asks(app, old, new, places):
@@ -213,12 +215,50 @@ async def test_change_of_mounts_that_hides_data_asks(app, old, new, places):
     [
         ("./data:/x", "./data:/x ./data/inner:/x/inner b:/y"),
         ({"web": "a:/x", "backup": "a:/source:ro"}, "a:/x"),
+        ({"web": "a:/x", "backup": "a:/source:ro"}, {"site": "a:/x"}),
+        ({"web": "a:/x", "backup": "a:/source"}, "a:/x"),
+        ("./data:/x ./data/inner:/x/inner", "./data:/x"),
+        ("a:/x ./music:/music", "b:/x ./songs:/music:ro"),
         ({"web": "a:/x", "db": "b:/x"}, {"one": "a:/x", "two": "b:/x"}),
     ],
 )
-async def test_change_of_mounts_that_hides_nothing_does_not_ask(app, old, new):
+async def test_change_of_mounts_that_hides_nothing_does_not_ask_or_close_the_app(app, old, new):
     await app.compose(old)
+    ready = replace(app.deployed, own_login="ready")
     await app.compose(new)
+    assert carry_own_login(ready, app.deployed) == "ready"
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "own_login"),
+    [
+        ("a:/x", "a:/x b:/x/accounts", "setup"),
+        ({"web": "a:/x", "db": "b:/x"}, {"web": "b:/x", "db": "a:/x"}, "setup"),
+        ({"web": "a:/x", "cron": "a:/x"}, {"web": "b:/x", "cron": "a:/x"}, "setup"),
+        ("a:/x ./music:/music:ro", "a:/x", "ready"),
+    ],
+)
+async def test_app_that_may_lose_its_accounts_is_closed_and_the_question_says_so(app, old, new, own_login):
+    await app.compose(old)
+    ready = replace(app.deployed, own_login="ready")
+    app.deployed = ready
+    with pytest.raises(HiddenDataError) as raised:
+        await app.compose(new)
+    await app.compose(new, grants=tuple(request.name for request in raised.value.requests))
+    assert carry_own_login(ready, app.deployed) == own_login
+    assert ("set-up" in raised.value.message) == (own_login == "setup")
+
+
+async def test_data_that_looks_like_code_is_not_uploaded_when_it_is_mounted_again(app):
+    app.write("family/index.html")
+    await app.compose("./family:/srv:ro", volume_paths=("./family",))
+    source = app.find_source("/srv")
+    await check_asks(partial(app.compose, ""), "hide:web:/srv")
+    await app.compose("./family:/srv:ro")
+    assert app.find_source("/srv") == source
+    await check_asks(partial(app.compose, "./family:/srv:ro", ("./family",)), "hide:web:/srv")
+    await app.compose("./family:/srv:ro")
+    assert app.find_source("/srv") != source
 
 
 @pytest.mark.parametrize("old", ["./data:/data", "rows:/data"])
@@ -260,11 +300,20 @@ async def test_change_between_an_image_and_a_compose_file_asks(app):
     await check_asks(partial(app.deploy, "/db"), "hide:web:/db")
 
 
+async def test_compose_file_that_hides_the_volume_of_a_single_image_asks(app):
+    app.write("Dockerfile", "FROM box")
+    app.image_volumes = ("/db",)
+    await app.deploy("/x")
+    await check_asks(partial(app.compose, "rows:/db"), "hide:/db", "hide:/x")
+
+
 async def test_path_over_the_volume_of_a_single_image_asks(app):
     app.write("Dockerfile", "FROM box")
     app.image_volumes = ("/db",)
     await app.deploy("/x")
+    ready = replace(app.deployed, own_login="ready")
     await check_asks(partial(app.deploy, "/x", "/db"), "hide:/db")
+    assert carry_own_login(ready, app.deployed) == "setup"
 
 
 async def test_renamed_directory_of_a_program_asks(app):

@@ -307,6 +307,16 @@ async def test_read_only_code_follows_each_deploy(
         assert group.uploaded.count(text.encode()) == len(files)
 
 
+@pytest.mark.parametrize("name", [".start.sh.swp", "._start.sh", "start.sh~", "Thumbs.db"])
+@pytest.mark.parametrize("mode", ["ro", "rw"])
+async def test_an_editors_file_does_not_turn_code_into_data(
+    group: RecordingDestination, name: str, mode: str
+) -> None:
+    files = {"hooks/start.sh": "Peru", f"hooks/{name}": "\0unsaved"}
+    assert not await group.deploy(compose(f"./hooks:/hooks:{mode}") | files)
+    assert b"Peru" in group.uploaded and b"unsaved" not in group.uploaded
+
+
 async def test_music_in_a_website_is_private_and_visible_through_both_mounts(
     group: RecordingDestination,
 ) -> None:

@@ -20,6 +20,7 @@ from colla.gateway.tunnels import TunnelHeader
 from colla.model.errors import CollaError
 from colla.model.own_login import carry_own_login
 from colla.model.service import (
+    VOLUMES,
     AppOrigin,
     ContainerMount,
     ContainerSpec,
@@ -62,6 +63,16 @@ class Vault:
             return False
         assert level == AccessLevel.ANONYMOUS
         return True
+
+
+def test_a_deploy_does_not_advise_to_unset_the_login() -> None:
+    wanted = SignedSpecification("a", "process", owner=b"", version=1, object=b"", object_bytes=0)
+    origins = SettingOrigins("files", ("own_login", "public"))
+    current = ServiceSettings(replace(wanted, own_login="ready", public=True), 1, origins)
+    settings, kept = merge_request(
+        DeployRequest(wanted, "", 0, origins=SettingOrigins("files")), wanted, current
+    )
+    assert (settings.specification.own_login, kept) == ("ready", ["public"])
 
 
 def test_only_the_audiences_gateways_pass_clients_and_only_after_the_setup() -> None:
@@ -124,6 +135,7 @@ def test_a_deploy_keeps_ready_only_for_the_same_app_and_data() -> None:
         web = ContainerSpec("web", "image", mounts=(ContainerMount("volume", "/data", volume),))
         signed = {"owner": b"", "version": 1, "object": b"", "object_bytes": 0}
         wanted = SignedSpecification("a", "container", containers=(web,), own_login=own_login, **signed)
+        wanted = replace(wanted, volume=VolumeSpec(paths=(VOLUMES,)))
         return ServiceSettings(wanted, 1, SettingOrigins("files", app=AppOrigin(app)))
 
     def deploy(current: ServiceSettings | None, wanted: ServiceSettings) -> str:

@@ -12,7 +12,7 @@ from colla.core.services.mastership import SERVING
 from colla.core.services.messages import PlacementExplanation
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId
-from colla.model.own_login import carry_own_login, require_setup
+from colla.model.own_login import OWN_LOGIN, carry_own_login, require_setup
 from colla.model.service import MINE, AllowedNodes, OwnLogin, Service, SettingOrigins, SignedSpecification
 from colla.model.service_settings import (
     AUDIENCE,
@@ -119,7 +119,7 @@ def merge_request(
     if asked.source == FILES:
         own = {"replicas": not requested.volume and replicas_origin, "runs_on": runs_on_origin}
         kept += [path for path, origin in own.items() if origin == FLAG and path not in asked.flags]
-    return merged, kept
+    return merged, [path for path in kept if path != OWN_LOGIN]  # No deploy can unset that.
 
 
 def _merge_own_login(body: DeployRequest, current: ServiceSettings | None) -> OwnLogin:

@@ -68,6 +68,7 @@ from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId
 from colla.model.location import ReplicaPhase
+from colla.model.mount_changes import hash_mounts
 from colla.model.release_phase import ReleaseAction
 from colla.model.service import (
     MINE,
@@ -713,6 +714,7 @@ async def _create_or_update_service(call: ApiContext, body: DeployRequest) -> Se
     release = plan_release_phase(call, body, settings, existing)
     if existing is not None:
         return await _update_service(call, body, existing, settings, values, kept, release)
+    _check_mounts_unchanged(body, None, settings.specification)
     activate = body.activate and not values
     written = await call.submit(
         CreateService(settings.specification, settings.replicas, activate, settings.origins, release)
@@ -777,6 +779,14 @@ def _check_access_unchanged(call: ApiContext, existing: Service) -> None:
         raise CollaError("busy", text, "Deploy again.")
 
 
+def _check_mounts_unchanged(body: DeployRequest, latest: Service | None, wanted: SignedSpecification) -> None:
+    """Raise `CollaError` (`busy`) if a deploy could hide data that its caller has not seen."""
+    found = hash_mounts(latest.specification if latest else None)
+    if body.expected_mounts and found not in (body.expected_mounts, hash_mounts(wanted)):
+        text = f"The mounts of {wanted.name} were changed during the deploy, so it could have hidden data."
+        raise CollaError("busy", text, "Nothing was deployed. Deploy again.")
+
+
 def _check_generated_secrets(body: DeployRequest, existing: Service) -> None:
     """Raise `CollaError` (`busy`) if a deploy would replace a password that a database may already have."""
     for secret in existing.secrets:
@@ -821,6 +831,7 @@ async def _update_service(
     findings += await warn_about_allowed_nodes(call, existing, settings.specification.runs_on)
     if has_changes or values or removed or release != "keep":
         _check_access_unchanged(call, existing)
+        _check_mounts_unchanged(body, core.catalog.service(existing.id), settings.specification)
         # The secrets are part of the same write, or the new version could start with the old ones and fail.
         texts = _to_secret_texts(values)
         written = await call.submit(

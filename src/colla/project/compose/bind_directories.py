@@ -48,6 +48,7 @@ _COMPILED_FILE_NAME: Final = re.compile(r".*\.(jar|war|class|dll|wasm|pyc|mo|ico
 _ASSET_FILE_NAME: Final = re.compile(
     r"(?i).*\.(png|jpe?g|gif|webp|avif|pdf|inv|(html|css|js|svg|xml)\.(gz|br))"
 )
+_SCRATCH_FILE_NAME: Final = re.compile(r"\..*\.sw[m-p]|\._.*|.*~|Thumbs\.db")
 _INDEX_PAGES: Final = ("index.html", "index.htm", "index.php")
 
 FileKind = Literal["code", "configuration", "text", "asset", "data"]
@@ -62,6 +63,11 @@ def has_entries(directory: Path) -> bool:
         return True
 
 
+def is_scratch_file(path: str) -> bool:
+    """Return whether an editor or a file manager has left the file, so that it is neither code nor data."""
+    return bool(_SCRATCH_FILE_NAME.fullmatch(path.rpartition("/")[2]))
+
+
 def is_source_code(directory: Path, mounted_as: Sequence[str]) -> bool:
     """Return whether a directory plainly holds only source code.
 
@@ -74,7 +80,7 @@ def is_source_code(directory: Path, mounted_as: Sequence[str]) -> bool:
         return False
     found = walk(
         directory,
-        lambda path: is_excluded(path) or path.split("/")[-1] == "node_modules",
+        lambda path: is_excluded(path) or is_scratch_file(path) or path.split("/")[-1] == "node_modules",
         skip_unreadable=True,
     )
     entries = [entry.location for entry in itertools.islice(found, SCANNED_ENTRIES_MAX + 1)]
@@ -135,7 +141,12 @@ def find_data(directory: Path, mounted_as: Sequence[str], inner: Collection[str]
         return directory
 
     def is_skipped(path: str) -> bool:
-        return is_excluded(path) or path in inner or path.split("/")[-1] in ("node_modules", ".ssh")
+        return (
+            is_excluded(path)
+            or is_scratch_file(path)
+            or path in inner
+            or path.split("/")[-1] in ("node_modules", ".ssh")
+        )
 
     kinds: dict[str, FileKind] = {}
     try:

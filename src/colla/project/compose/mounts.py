@@ -117,10 +117,13 @@ class ComposeMounts:
         self._volume_targets: set[str] = set()
 
     def _recall_volumes(self, previous: Specification, binds: list[YamlMapping]) -> list[str]:
-        """Fill in `_previous_volumes`, and return the sources that replace a data directory at its target."""
+        """Fill in `_previous_volumes`, and return the sources that rename or bring back a data directory."""
         names = previous.volume.names if previous.volume else {}
         vacated = set()
+        uploaded = set()
         for mount in (mount for container in previous.containers for mount in container.mounts):
+            if mount.kind == "content":
+                uploaded.add(mount.target)
             directory = mount.source.partition("/")[0]
             if names.get(directory, "").startswith((".", "/", "~")):
                 source = _normalize_source(names[directory])
@@ -128,11 +131,14 @@ class ComposeMounts:
                 if source not in self._writable_targets:
                     vacated.add(mount.target)
             self._previous_volumes.add(directory)
-        return [
-            bind["source"]
-            for bind in binds
-            if bind["source"] and posixpath.normpath(as_text(bind.get("target"))) in vacated
-        ]
+        stored = {_normalize_source(name) for name in names.values() if name.startswith(".")}
+        sources = []
+        for bind in (bind for bind in binds if bind["source"]):
+            target = posixpath.normpath(as_text(bind.get("target")))
+            is_mounted_again = _normalize_source(bind["source"]) in stored and target not in uploaded
+            if target in vacated or is_mounted_again:
+                sources.append(bind["source"])
+        return sources
 
     def check_requested_volumes(self) -> None:
         """Record an error for each directory that the user asked to persist but that no volume mount covers.

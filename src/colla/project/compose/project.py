@@ -11,7 +11,7 @@ import re
 import shutil
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from fnmatch import fnmatch
 from functools import partial
@@ -58,7 +58,7 @@ from colla.model.service_ports import is_for_audience, list_extra_ports
 from colla.model.service_settings import ENV_PREFIX
 from colla.model.volume_layout import volume_name
 from colla.project import engine
-from colla.project.compose.bind_directories import has_entries
+from colla.project.compose.bind_directories import has_entries, is_scratch_file
 from colla.project.compose.containers import (
     ContainerTranslator,
     ImageSource,
@@ -812,6 +812,8 @@ def write_content(project: ComposeProject, directory: Path) -> list[Path]:
         if path in data:  # A mount of the whole project would otherwise upload its data directories.
             (directory / place / relative).mkdir()
             return True
+        if is_scratch_file(relative):
+            return True
         if path.suffix in compose_suffixes and path.resolve() in project.compose_files:
             return True
         is_secret = PRIVATE_FILE.fullmatch(path.name) or path in project.secret_files
@@ -848,14 +850,21 @@ def write_content(project: ComposeProject, directory: Path) -> list[Path]:
     return left_out
 
 
-def _mount_image_volumes(plan: DeployPlan, directory: Path) -> Specification:
-    """Return the specification with a mount for each `VOLUME` of an image that the file does not mount."""
+def mount_image_volumes(
+    plan: DeployPlan, directory: Path, volumes: Mapping[str, Sequence[str]]
+) -> Specification:
+    """Return the specification with a mount for each `VOLUME` of an image that the file does not mount.
+
+    Args:
+        directory: Holds the project's files.
+        volumes: The `VOLUME`s of each image, by `ContainerSpec.image_dir`.
+    """
     specification = plan.specification
     names = {}
     containers = []
     for container in specification.containers:
         mounts = {mount.target: mount for mount in container.mounts}
-        for path in read_image_volumes(directory / container.image_dir):
+        for path in volumes[container.image_dir]:
             target = posixpath.normpath("/" + path.lstrip("/"))
             if target not in mounts:
                 mounts[target] = ContainerMount("volume", target, volume_name(container.name, target))
@@ -871,7 +880,8 @@ def _mount_image_volumes(plan: DeployPlan, directory: Path) -> Specification:
 
 def _apply_image_metadata(project: ComposeProject, directory: Path) -> Specification:
     """Return the specification with the images' digest, `VOLUME`s, and exposed port if the file has none."""
-    specification = _mount_image_volumes(project.plan, directory)
+    volumes = {place: read_image_volumes(directory / place) for place in project.images}
+    specification = mount_image_volumes(project.plan, directory, volumes)
     containers = {container.name: container for container in specification.containers}
     if len(containers) == 1:
         image = read_pinned_reference(directory / specification.containers[0].image_dir)
