@@ -37,6 +37,7 @@ def resolver(asking: FakeRequester) -> NodeResolver:
     core = SimpleNamespace(
         catalog=SimpleNamespace(by_name=lambda name: service if name == "blog" else None),
         membership=SimpleNamespace(group_name="club"),
+        identity=SimpleNamespace(node=b"n" * 32),
         user=SimpleNamespace(
             watch=lambda service, now: None,
             locations=lambda service: (),

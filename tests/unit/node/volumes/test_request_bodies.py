@@ -204,6 +204,9 @@ async def test_unfinished_uploads_do_not_hold_the_space_of_others(
     def measure_spools() -> int:
         return sum(spool.tell() for spool in files if not spool.closed)
 
+    def measure_store() -> int:
+        return sum(path.stat().st_size for path in a.volume_replica.directory.glob("store.db*"))
+
     def create_spool(dir: Path) -> io.BytesIO:
         files.append(io.BytesIO())
         return files[-1]
@@ -215,8 +218,15 @@ async def test_unfinished_uploads_do_not_hold_the_space_of_others(
         a.contributed_bytes = a.volume_replica.disk_bytes + 6_000_000
     else:
         a.contributed_bytes = 12_000_000  # The reserves grow with it.
-        free_bytes = RESERVE_BYTES + 6_000_000
-        monkeypatch.setattr(shutil, "disk_usage", lambda _: Mock(total=0, free=free_bytes - measure_spools()))
+        disk_bytes = RESERVE_BYTES + 6_000_000 + measure_store()
+
+        def measure_disk(path: Path) -> Mock:
+            """Only the primary's disk is small. A slow run measures it again, after chunks were staged."""
+            is_primary = Path(path).is_relative_to(a.volume_replica.directory.parent)
+            free_bytes = disk_bytes - measure_store() - measure_spools() if is_primary else 1 << 40
+            return Mock(total=0, free=free_bytes)
+
+        monkeypatch.setattr(shutil, "disk_usage", measure_disk)
         await a.data.budget.measure_usage()
     for address in addresses:
         stalled.append(await program.send(put_from(address), FILM[:-1]))
