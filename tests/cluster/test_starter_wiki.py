@@ -281,3 +281,14 @@ async def test_a_pasted_title_fills_in_the_address(
         await tab.evaluate("new Promise(resolve => jQuery(resolve))")
         await tab.fill("#id_title", "Shopping list")
         assert await tab.input_value("#id_slug") == "shopping-list"
+
+
+async def test_pictures_and_spreadsheets_can_be_attached(people: dict[str, aiohttp.ClientSession]) -> None:
+    anna = people["anna"]
+    path = "/_plugin/attachments/"
+    for name in ("cat.png", "costs.xlsx"):
+        token = re.findall(r'name="csrfmiddlewaretoken" value="([^"]*)"', await read_page(anna, path))[0]
+        form = aiohttp.FormData({"csrfmiddlewaretoken": token, "save": "1"})
+        form.add_field("file", b"content", filename=name)
+        async with anna.post(path, data=form) as response:
+            assert f"{name} was successfully added" in await response.text()

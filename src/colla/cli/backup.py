@@ -37,6 +37,7 @@ from colla.cli.output import (
 )
 from colla.cli.restore import wait_until_serving
 from colla.cli.snapshot_selection import parse_time
+from colla.client.client import Client
 from colla.files.text_files import decode_text, read_stdin_lines
 from colla.model.errors import CollaError
 
@@ -60,6 +61,12 @@ AllOption = Annotated[
 def _check_selection(name: str, for_all: bool) -> None:
     if bool(name) == for_all:
         raise CollaError("bad_usage", "It is not clear which services are meant.", "Name one, or pass --all.")
+
+
+async def _note_services_of_others(context: CommandContext, client: Client) -> None:
+    member = (await client.get_node()).member_name
+    if names := [service.name for service in await client.list_services() if service.owner != member]:
+        context.out.note(f"This does not cover the services of other members: {format_list(names)}.")
 
 
 def _read_key(key_file: str) -> str:
@@ -150,6 +157,8 @@ async def enable_backups(
             enabled = await (
                 client.enable_all_backups(request) if for_all else client.enable_backups(name, request)
             )
+        if for_all:
+            await _note_services_of_others(context, client)
     context.out.warn(*enabled.schedule.findings)
     if context.out.json:
         context.out.print_json(enabled)

@@ -242,7 +242,9 @@ def build_install_command(
     if published:
         verify = f"v {SCRIPT_BYTES_MAX} {published.sha256[:SCRIPT_HASH_CHARS]}"
         steps.append(f'a=$r u=$r/install.sh;{verify}&&exec sh -c "$s" - join "$@"')
-    steps.append("echo The download failed. Ask for a file: colla invite --file>&2;exit 1")
+    steps.append(
+        "echo The download failed. It needs curl or wget. Or ask for a file: colla invite --file>&2;exit 1"
+    )
     return f"echo {join_token} | sh -c '{';'.join(steps)}' -"
 
 

@@ -21,6 +21,12 @@ DATA = Path(os.environ["COLLA_DATA"])
 DJANGO_APPS = ("auth", "contenttypes", "sessions", "messages", "staticfiles", "sites", "humanize")
 # The plug-in "editsection" is missing, because it saves over a section that someone else has just changed.
 PLUGINS = ("attachments", "images", "globalhistory", "help", "links", "macros", "redlinks")
+ATTACHMENT_EXTENSIONS = (
+    *("pdf", "txt", "md", "rtf", "epub", "doc", "docx", "odt"),
+    *("csv", "xls", "xlsx", "ods", "ppt", "pptx", "odp"),
+    *("gif", "heic", "jpeg", "jpg", "png", "webp"),
+    *("m4a", "mp3", "ogg", "gpx", "ics", "vcf", "zip"),
+)
 MARKDOWN_EXTENSIONS = [
     *("footnotes", "attr_list", "def_list", "tables", "abbr", "sane_lists"),  # django-wiki's defaults
     *("nl2br", "pymdownx.tasklist", "page_syntax:PageSyntax"),
@@ -110,6 +116,7 @@ settings.configure(
     WIKI_MARKDOWN_KWARGS={"extensions": MARKDOWN_EXTENSIONS},
     WIKI_MARKDOWN_HTML_WHITELIST={"input"},
     WIKI_MARKDOWN_HTML_ATTRIBUTES={"input": is_checkbox_attribute},
+    WIKI_ATTACHMENTS_EXTENSIONS=ATTACHMENT_EXTENSIONS,
     WIKI_ANONYMOUS=False,
     WIKI_ACCOUNT_HANDLING=False,
     # A member's name can pass to another person, so no page is private to a name.
