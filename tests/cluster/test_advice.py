@@ -478,6 +478,7 @@ WITHOUT_CASE = {
         "dismiss", "dismiss --undo", "backup enable --all --to", "secret set --generate",
     ),
     "`test_own_login_setup.py` runs this command.": ("service set --own-login",),
+    "The problem needs a domain. `test_real_clients.py` follows this advice.": ("deploy --public",),
     "The problem needs systemd. `test_machine.py` runs this command.": ("node autostart",),
     "The problem needs restic and a schedule. `test_backups.py` runs these commands.": (
         "backup disable", "backup enable --to", "backup run", "backup hosted", "backup hosted --remove",

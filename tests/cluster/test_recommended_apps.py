@@ -23,7 +23,7 @@ from stored_files import find_stored_files
 from waiting import eventually
 
 from colla.api.apps import AppCheckRequest
-from colla.model.service import VOLUMES
+from colla.model.volume_layout import VolumeLayout
 
 pytestmark = [
     pytest.mark.cluster,
@@ -91,10 +91,9 @@ async def test_app_installs_and_fails_over() -> None:
         await wait_until_serving(owner, app, cluster.nodes)
 
         specification = (await owner.ask(lambda client: client.get_service(app))).specification
-        mounts = [mount for container in specification.containers for mount in container.mounts]
-        volume = next(mount.source for mount in mounts if mount.kind == "volume")
+        directory = next(iter(VolumeLayout(specification).directories))
         source = oci.write_directory(owner.user_directory / "import", {"marker": b"kept"})
-        await cluster.colla(owner, "volume", "import", app, str(source), "--to", f"{VOLUMES}/{volume}/ci")
+        await cluster.colla(owner, "volume", "import", app, str(source), "--to", f"{directory}/ci")
 
         async def has_three_voters() -> bool:
             replicas = (await owner.ask(lambda client: client.get_volume(app))).replicas
