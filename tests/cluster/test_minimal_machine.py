@@ -94,7 +94,7 @@ async def join_and_set_up(group: MachineGroup) -> None:
     tools = [Path(path).name for path in (await group.shell(LIST_TOOLS)).split()]
     assert tools == ["bwrap", "fusermount3", "podman"]
     pid = await group.shell(f"cat {DIRECTORY}/node.pid")
-    print((await group.shell("colla doctor || true", typed="\n\n"))[-2000:])
+    print((await group.accept_defaults("colla doctor || true"))[-2000:])
 
     async def is_equipped() -> bool:
         checks = json.loads(await group.shell("colla doctor --json || true"))

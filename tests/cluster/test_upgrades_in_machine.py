@@ -104,10 +104,10 @@ async def install_wiki_in_three_commands(group: MachineGroup) -> None:
     )
     group.machine.copy_in(group.base / "copy")
     await group.shell("[ -z $(command -v python3 || true) ]")
-    assert "colla group create NAME" in await group.shell("sh copy/install.sh", typed="\n")
-    await group.shell("colla group create circle", typed="\n" * 10)
+    assert "colla group create NAME" in await group.accept_defaults("sh copy/install.sh")
+    await group.accept_defaults("colla group create circle")
     install = f"UV_INDEX_URL={SERVER}/simple colla app install wiki --timeout 900"
-    assert WIKI in await group.shell(install, typed="\n" * 10)
+    assert WIKI in await group.accept_defaults(install)
     await group.shell(EDIT_WIKI)
     assert SENTENCE in await group.shell(f"curl -fsS {WIKI}/")
 

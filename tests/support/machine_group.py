@@ -35,6 +35,10 @@ class MachineGroup(WikiCluster):
         """Run a script in the machine, as `VirtualMachine.run` does, while background writes continue."""
         return await asyncio.to_thread(self.machine.run, script, **options)
 
+    async def accept_defaults(self, script: str) -> str:
+        """Run a script in a terminal of the machine, as `VirtualMachine.run_with_defaults` does."""
+        return await asyncio.to_thread(self.machine.run_with_defaults, script)
+
     async def query(self, words: str) -> Any:
         """Return the JSON output of a colla command in the machine."""
         return json.loads(await self.shell(f"colla {words} --json"))
@@ -42,7 +46,7 @@ class MachineGroup(WikiCluster):
     async def accept_invite(self) -> str:
         """Paste an invite into a terminal of the machine and accept every default. Return what Ben sees."""
         line = ((await self.nodes[0].run_colla("invite")).stdout).strip()
-        seen = await self.shell(line, typed="\n" * 14)
+        seen = await self.accept_defaults(line)
         await self.wait_for_machine()
         return seen
 

@@ -40,6 +40,7 @@ HOST_NAME = "cellar"
 ADDRESS = "10.77.0.2"
 OUTSIDE_ADDRESS = "10.77.0.1"
 BOOT_TIMEOUT_S = 600.0
+PROMPT_ENDINGS = (b": ", b"] ")
 MINIMAL_PACKAGES = (
     "systemd-sysv udev kmod dbus libpam-systemd polkitd openssh-server iproute2 procps curl ca-certificates"
 )
@@ -275,9 +276,7 @@ class VirtualMachine:
             typed: What the user types. If it is not empty, the script has a terminal, and all of its output
                 is in `stdout`.
         """
-        # The machine has no way out, so its node would only warn that no public relay answers.
-        script = f"set -e; PATH=$HOME/.local/bin:$PATH; export COLLA_DEFAULT_RELAYS=\n{script}"
-        command = [*self._build_ssh_command(user), *(("-tt",) if typed else ()), ADDRESS, script]
+        command = self._build_login_command(script, user, has_terminal=bool(typed))
         return subprocess.run(command, input=typed, capture_output=True, text=True, errors="replace")
 
     def run(self, script: str, *, user: str = USER, typed: str = "") -> str:
@@ -285,6 +284,23 @@ class VirtualMachine:
         done = self.attempt(script, user=user, typed=typed)
         assert done.returncode == 0, f"{user} ran: {script}\n{done.stdout}{done.stderr}"
         return done.stdout
+
+    def run_with_defaults(self, script: str) -> str:
+        """Run a script in a terminal, press Enter at each question, and return all that `USER` sees.
+
+        The answers cannot be typed ahead, because apt consumes all waiting input.
+        """
+        command = self._build_login_command(script, USER, has_terminal=True)
+        output = b""
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as login:
+            assert login.stdin and login.stdout
+            while received := login.stdout.read(65536):
+                output += received
+                if output.endswith(PROMPT_ENDINGS):
+                    login.stdin.write(b"\n")
+        seen = output.decode(errors="replace").replace("\r\n", "\n")
+        assert login.returncode == 0, f"{USER} ran: {script}\n{seen}"
+        return seen
 
     def copy_in(self, source: Path, directory: str = ".") -> None:
         """Copy a file or a directory tree into a directory of `USER`, relative to the home directory."""
@@ -297,6 +313,11 @@ class VirtualMachine:
     def read_console(self) -> str:
         """Return the end of what the kernel and systemd have printed."""
         return (self.directory / "console").read_text(errors="replace")[-4000:]
+
+    def _build_login_command(self, script: str, user: str, *, has_terminal: bool) -> list[str]:
+        # The machine has no way out, so its node would only warn that no public relay answers.
+        script = f"set -e; PATH=$HOME/.local/bin:$PATH; export COLLA_DEFAULT_RELAYS=\n{script}"
+        return [*self._build_ssh_command(user), *(("-tt",) if has_terminal else ()), ADDRESS, script]
 
     def _build_ssh_command(self, user: str) -> list[str]:
         options = [f"-o{option}" for option in SSH_OPTIONS]
