@@ -140,6 +140,7 @@ async def test_crashing_update_is_restored_on_every_deploy_path(
     (tmp_path / "recipes").mkdir()
     app = write_app(tmp_path / "recipes" / "shop", "one", settings=volume)
     about = 'slogan = ""\ndocumentation = ""\ncategory = ""\ntags = []\nrequirements = []\nusage = ""\n'
+    about += 'tested = ""\n'
     (app / "app.toml").write_text(f"{about}revision = 1")
     if path == "app":
         assert await run_app_command(attic, app, "install", "shop") == 0

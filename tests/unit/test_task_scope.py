@@ -106,7 +106,9 @@ async def test_generator_can_be_closed_by_another_task() -> None:
 
 
 async def test_reset_of_one_direction_of_a_relay_ends_the_other() -> None:
-    client, upstream = [await asyncio.open_connection(sock=end) for end in socket.socketpair()]
+    end, upstream = socket.socketpair()
+    upstream.setblocking(False)
+    client = await asyncio.open_connection(sock=end)
     client[0].set_exception(ConnectionResetError())
     before = asyncio.all_tasks()
     with closing(client[1]), pytest.raises(ConnectionResetError):

@@ -280,6 +280,8 @@ class _ResponsePhase(Enum):
     BODY = auto()
     UNTIL_CLOSE = auto()
     """The stream's last response, which lasts until the connection closes."""
+    EARLY = auto()
+    """Like `UNTIL_CLOSE`, for a response with a length or chunks that began before its request had ended."""
     UPGRADED = auto()
     """Arbitrary bytes, after an upgrade to WebSocket."""
 
@@ -358,7 +360,7 @@ class IdentityProxyStream:
         while data and not self._closed:
             if self._request is not None and not self._request.is_complete:
                 piece, data = self._request.split_body(data)
-                await self._upstream.write(piece)
+                await self._send_body(piece)
             elif self._phase is _ResponsePhase.IDLE:
                 data = await self._start_request(self._partial_request + data)
             elif self._phase is _ResponsePhase.UPGRADED:
@@ -411,6 +413,12 @@ class IdentityProxyStream:
         await self._upstream.write(head + HEAD_END + piece)
         return rest
 
+    async def _send_body(self, piece: bytes) -> None:
+        # The replica may have refused the request and closed. An error here would abort the tunnel before
+        # that response has left. If there is no response, `read` reports it.
+        with contextlib.suppress(BrokenPipeError):
+            await self._upstream.write(piece)
+
     async def _replace_upstream(self, carrier: ByteStream | None) -> None:
         assert self._connect is not None
         old = self._upstream
@@ -446,8 +454,12 @@ class IdentityProxyStream:
             try:
                 data = await upstream.read(max_bytes)
             except ConnectionError:
+                if self._phase is _ResponsePhase.EARLY and not self._closed:
+                    # The unread body causes a reset, which would discard the response in a tunnel. The
+                    # response's framing still tells the client whether it is complete.
+                    self._end()
                 # A connection that we aborted, to reject a request or to replace it, is expected to fail.
-                if upstream is self._upstream and not self._ready:
+                elif upstream is self._upstream and not self._ready:
                     if not self.delivery_reports or self._phase is not _ResponsePhase.IDLE or self._closed:
                         raise
                     self._end_between_requests()
@@ -535,7 +547,8 @@ class IdentityProxyStream:
             self._is_event_stream = _EVENT_STREAM.search(head) is not None
             self._set_phase(self._get_next_phase(request, status, head))
             if self._upstream_exhausted:
-                closing = b"Connection: close\r\n" if self._phase is _ResponsePhase.UNTIL_CLOSE else b""
+                is_last = self._phase in (_ResponsePhase.UNTIL_CLOSE, _ResponsePhase.EARLY)
+                closing = b"Connection: close\r\n" if is_last else b""
                 head = _CLOSE.sub(b"", head)[:-2] + closing + b"\r\n"
         self._ready += head
         return data[end + 4 :]
@@ -543,7 +556,7 @@ class IdentityProxyStream:
     def _get_next_phase(self, request: _SanitizedRequest, status: int, head: bytes) -> _ResponsePhase:
         """Return the phase that follows this response head."""
         if not request.is_complete:
-            return _ResponsePhase.UNTIL_CLOSE
+            return _ResponsePhase.EARLY if _FRAMING_LINE.search(head) else _ResponsePhase.UNTIL_CLOSE
         if request.method == "HEAD" or status in (204, 304):
             return _ResponsePhase.IDLE
         if (framing := _FRAMING_LINE.search(head)) is None:

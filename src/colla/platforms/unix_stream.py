@@ -6,7 +6,8 @@ and streams cost several times as much as the system calls for both.
 Invariants:
 - At most one read of `READ_BYTES` is buffered, and nothing is buffered for writing.
 - The socket leaves the event loop's selector before it is closed, because its number is reused at once.
-- A failed write leaves reading intact, so the response of a program that closed early is not lost.
+- A failed write raises `BrokenPipeError` and leaves reading intact, so the response of a program that closed
+  early is not lost.
 """
 
 from __future__ import annotations
@@ -113,7 +114,7 @@ class UnixSocketStream:
             except BlockingIOError:
                 sent = 0
             except OSError as error:
-                raise ConnectionResetError("the connection is closed") from error
+                raise BrokenPipeError("the connection is closed") from error
             if sent == len(rest):
                 return
             rest = memoryview(rest)[sent:]

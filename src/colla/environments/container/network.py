@@ -17,7 +17,7 @@ import selectors
 import socket
 import struct
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -319,18 +319,9 @@ class ContainerNetwork:
 
     async def connect(self, address: str, port: int, kind: int = socket.SOCK_STREAM) -> socket.socket:
         """Return a non-blocking socket that is connected to an address inside the container's namespace."""
-        protocol = (
-            socket.IPPROTO_TCP if kind == socket.SOCK_STREAM else 0
-        )  # With this protocol number, asyncio sets TCP_NODELAY.
         with self._enter_namespace():
-            made = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, kind, protocol)
-        try:
-            made.setblocking(False)
-            await asyncio.get_running_loop().sock_connect(made, (address, port))
-        except BaseException:
-            made.close()
-            raise
-        return made
+            made = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, kind)
+        return await connect_socket(made, (address, port))
 
     def close(self) -> None:
         """Stop the listeners inside the container, and delete its veth pairs."""
@@ -395,9 +386,8 @@ class PodConnectionLimiter:
         """
 
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            upstream = await asyncio.open_unix_connection(socket_path, limit=BLOCK_BYTES)
-            upstream[1].write(preamble.encode())
-            await relay_streams((reader, writer), upstream)
+            upstream = await connect_socket(socket.socket(socket.AF_UNIX), socket_path)
+            await relay_streams((reader, writer), upstream, preamble.encode())
 
         return self.limit(serve)
 
@@ -430,16 +420,52 @@ class PodConnectionLimiter:
                 self.open -= 1
 
 
-async def relay_streams(client: StreamPair, upstream: StreamPair) -> None:
-    """Copy data in both directions until both sides have reached end of file."""
-    with closing(upstream[1]):
-        await run_all(_pump(client[0], upstream[1]), _pump(upstream[0], client[1]))
+async def connect_socket(made: socket.socket, address: str | tuple[str, int]) -> socket.socket:
+    """Make a new socket non-blocking, connect it and return it. On failure, close it and raise `OSError`."""
+    try:
+        made.setblocking(False)
+        if made.family != socket.AF_UNIX and made.type == socket.SOCK_STREAM:
+            made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        await asyncio.get_running_loop().sock_connect(made, address)
+    except BaseException:
+        made.close()
+        raise
+    return made
 
 
-async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def relay_streams(client: StreamPair, upstream: socket.socket, preamble: bytes = b"") -> None:
+    """Copy data in both directions until both have ended, and close the non-blocking socket `upstream`.
+
+    A server may refuse an upload and close without reading it, and the client must get that refusal.
+    `upstream` is therefore no asyncio stream, which would discard what it has received when a write fails.
+    It gets `preamble` ahead of the client's data.
+    """
+    with upstream:
+        if preamble:
+            await asyncio.get_running_loop().sock_sendall(upstream, preamble)
+        await run_all(_copy_to_upstream(client[0], upstream), _copy_to_client(upstream, client[1]))
+
+
+async def _copy_to_upstream(reader: asyncio.StreamReader, upstream: socket.socket) -> None:
+    """Copy until either side ends. If `upstream` has closed, the other direction tells the client."""
+    loop = asyncio.get_running_loop()
     while data := await reader.read(BLOCK_BYTES):
+        try:
+            await loop.sock_sendall(upstream, data)
+        except ConnectionError:
+            return
+    with suppress(OSError):
+        upstream.shutdown(socket.SHUT_WR)
+
+
+async def _copy_to_client(upstream: socket.socket, writer: asyncio.StreamWriter) -> None:
+    loop = asyncio.get_running_loop()
+    # The abort that follows a reset would discard buffered data.
+    writer.transport.set_write_buffer_limits(0)
+    while data := await loop.sock_recv(upstream, BLOCK_BYTES):
         writer.write(data)
         await writer.drain()
+        await asyncio.sleep(0)  # While both sockets are ready, nothing above lets other tasks run.
     writer.write_eof()
 
 

@@ -989,7 +989,7 @@ class Pod:
             except ConnectionRefusedError:
                 container.port_targets.pop(port, None)
                 raise
-            await network.relay_streams(client, await asyncio.open_connection(sock=upstream))
+            await network.relay_streams(client, upstream)
 
     # --- limits of the whole pod ---
 

@@ -19,6 +19,7 @@ import codecs
 import itertools
 import math
 import secrets
+import socket
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -29,7 +30,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from colla.environments.container.network import relay_streams
+from colla.environments.container.network import connect_socket, relay_streams
 from colla.environments.container.plan import get_primary_port, resolve_containers
 from colla.environments.kubernetes import manifests
 from colla.environments.kubernetes.cluster import (
@@ -201,9 +202,10 @@ class KubernetesReplica:
                 await relay_streams((reader, writer), await self._connect())
         del self._connections[writer]
 
-    async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    async def _connect(self) -> socket.socket:
+        family = socket.AF_INET6 if ":" in self._address else socket.AF_INET
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
-            return await asyncio.open_connection(self._address, self._port)
+            return await connect_socket(socket.socket(family), (self._address, self._port))
 
     async def wait_until_created(self) -> None:
         """Wait until the container runs, so that the image's download does not use up the start period."""
@@ -212,7 +214,7 @@ class KubernetesReplica:
     async def wait_until_listening(self) -> None:
         while self._port:
             with suppress(OSError):
-                (await self._connect())[1].close()
+                (await self._connect()).close()
                 return
             await asyncio.sleep(CONNECT_RETRY_S)
 

@@ -1111,7 +1111,7 @@ class SocketRelay:
                 self.connecting = False
             if mask & selectors.EVENT_WRITE and self.pending[sock]:
                 self.write(sock)
-            if mask & selectors.EVENT_READ and not self.pending[other]:
+            if mask & selectors.EVENT_READ and not self.at_eof[sock] and not self.pending[other]:
                 data = sock.recv(CHUNK_BYTES)
                 self.pending[other] = data
                 if data:
@@ -1120,7 +1120,7 @@ class SocketRelay:
                     if self.resets and sock is self.upstream and not self.at_eof[other]:
                         sock.send(b"")  # This fails after an abort, but not after a half-close.
                     self.at_eof[sock] = True
-                    other.shutdown(socket.SHUT_WR)
+                    self.write_eof(other)
         except BlockingIOError:
             pass
         except OSError:
@@ -1137,8 +1137,30 @@ class SocketRelay:
     def write(self, sock: socket.socket) -> None:
         """Write as many pending bytes to `sock` as it accepts without blocking."""
         with contextlib.suppress(BlockingIOError):
-            sent = sock.send(self.pending[sock])
-            self.pending[sock] = self.pending[sock][sent:]
+            try:
+                sent = sock.send(self.pending[sock])
+            except ConnectionError:
+                if not self.may_hold_response(sock):
+                    raise
+                self.pending[sock] = b""
+                self.at_eof[self.client] = True
+            else:
+                self.pending[sock] = self.pending[sock][sent:]
+
+    def write_eof(self, sock: socket.socket) -> None:
+        """Tell `sock` that no more data follows."""
+        try:
+            sock.shutdown(socket.SHUT_WR)
+        except OSError:
+            if not self.may_hold_response(sock):
+                raise
+
+    def may_hold_response(self, sock: socket.socket) -> bool:
+        """Return whether `sock` is still read after a write to it has failed.
+
+        A server may refuse an upload and close without reading it. The client must get that refusal.
+        """
+        return sock is self.upstream and not self.resets
 
     def flush(self, deadline_s: float) -> None:
         """Copy the client's remaining data, blocking until `deadline_s` at most. This ends the relay."""
