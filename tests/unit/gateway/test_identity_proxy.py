@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from random import Random
+from unittest.mock import AsyncMock
 
 import pytest
 from aiohttp import web
@@ -178,3 +179,26 @@ async def test_port_forward_rejects_cross_site_requests(access, group, raw):
         assert answer.status == 200
     assert set(replica.requests) == {"GET /own"}
     await forwards.close()
+
+
+async def refuse_upload(response: bytes) -> IdentityProxyStream:
+    """Return a proxy whose program has sent `response` and reset the connection during an upload."""
+    program = AsyncMock()
+    program.write.side_effect = [None, BrokenPipeError()]
+    program.read.side_effect = [response, ConnectionResetError()]
+    proxy = IdentityProxyStream(program, lambda head: head)
+    await proxy.write(b"POST / HTTP/1.1\r\nHost: localhost\r\nContent-Length: 100\r\n\r\n")
+    await proxy.write(b"a part")
+    assert await proxy.read(1000) == response
+    return proxy
+
+
+async def test_a_reset_after_an_early_response_ends_the_stream_in_order():
+    proxy = await refuse_upload(b"HTTP/1.1 413 No\r\nContent-Length: 2\r\n\r\nno")
+    assert await proxy.read(1000) == b""
+
+
+async def test_a_reset_does_not_make_an_early_response_without_a_length_look_complete():
+    proxy = await refuse_upload(b"HTTP/1.1 200 OK\r\n\r\nthe first half")
+    with pytest.raises(ConnectionResetError):
+        await proxy.read(1000)
