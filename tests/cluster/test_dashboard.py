@@ -53,6 +53,8 @@ pytestmark = [
 
 async def drop(tab: Page, directory: Path) -> None:
     """Drag a directory onto the Deploy view."""
+    # The catalog loads later than the drop zone, and pushes it down.
+    await tab.locator(".app-catalog").wait_for()
     await tab.locator(".drop-zone").scroll_into_view_if_needed()
     box = await tab.locator(".drop-zone").bounding_box()
     hand = await tab.context.new_cdp_session(tab)
