@@ -5,6 +5,9 @@ wiki meanwhile and their acknowledgments. If a write is lost or resumes too late
 
 Two starter apps are installed from PyPI. The invite on `members.webp` is useless once its group is gone, but
 it contains this machine's addresses. Record in a network namespace to avoid publishing them.
+
+`recovery.webp` and `files.webp` come from the nightly parts `recovery` and `sources`, which save their views
+in the directory that `COLLA_SCREENSHOTS` names.
 """
 
 from __future__ import annotations
@@ -37,14 +40,16 @@ from dashboard_group import (
 )
 from msgspec.structs import replace
 from PIL import Image, ImageDraw, ImageFont
-from real_nodes import deploy, everything, fetch_front_page
+from real_nodes import deploy, everything, fetch_front_page, get_replica_locations
 from waiting import eventually
 
 from colla.model.service import VolumeSpec
 from demo import wiki
 
 DIRECTORY = Path(__file__).parent.parent / "docs" / "pictures"
-FRAMES = 80
+STARTER_APPS = ("calendar", "files")
+LAST_WRITE_S_MAX = 7.9
+ENDING_S = 2.0
 FRAME_S = 0.1
 CRASH_AT_S = 0.7
 WIDTH = 1040
@@ -188,7 +193,7 @@ async def take_home_screenshot(club: DashboardGroup, victim: str) -> None:
     """Replace two of the sites with starter apps, and save the home page with the forecast for `victim`."""
     for name in SITES[1:]:
         await club.nodes["attic"].ask(lambda client, name=name: client.remove_service(name))
-    for app in ("calendar", "files"):
+    for app in STARTER_APPS:
         await club.visit(f"app/{app}")
         await club.button("Install").click()
         await club.wait_for_text("is ready.")
@@ -234,7 +239,7 @@ async def deploy_wiki(club: DashboardGroup, base: Path) -> str:
 
 
 async def record(club: DashboardGroup, victim: str) -> tuple[list[tuple[float, bytes]], list[float]]:
-    """Record the dashboard while the primary crashes.
+    """Record the dashboard while the primary crashes, and until all apps run again.
 
     Returns:
         The frames with their times, and the time at which each sentence was acknowledged, in seconds.
@@ -261,18 +266,28 @@ async def record(club: DashboardGroup, victim: str) -> tuple[list[tuple[float, b
             answer.raise_for_status()
         return time.time() - began_s
 
+    async def have_apps_moved() -> bool:
+        for app in ("wiki", *STARTER_APPS):
+            locations = await get_replica_locations(club.nodes["attic"], app)
+            if not locations or victim in locations:
+                return False
+        return True
+
     camera.on("Page.screencastFrame", keep)
     await camera.send("Page.startScreencast", {"format": "png"})
     visits = asyncio.gather(*(write(*sentence) for sentence in SENTENCES))
     await asyncio.sleep(CRASH_AT_S)
     await asyncio.to_thread(club.nodes[victim].cut_power)
     acknowledged_s = await visits
-    await asyncio.sleep(began_s + FRAMES * FRAME_S - time.time())
+    await eventually(have_apps_moved)
+    await club.wait_for_text("All apps are running.")
+    await asyncio.sleep(ENDING_S)  # The viewer needs time to read the result.
     await camera.send("Page.stopScreencast")
+    shown.append((time.time() - began_s, await club.tab.screenshot()))
     there = await fetch_front_page(club.nodes["attic"], "wiki") or ""
     if lost := [sentence for _, sentence in SENTENCES if sentence not in there]:
         raise RuntimeError(f"The wiki lost {lost}. This is a bug in colla.")
-    if max(acknowledged_s) > (FRAMES - 1) * FRAME_S:
+    if max(acknowledged_s) > LAST_WRITE_S_MAX:
         raise RuntimeError(
             f"The last sentence was acknowledged after {max(acknowledged_s):.1f} s. Is this machine busy?"
         )
@@ -312,7 +327,8 @@ async def main(base: Path) -> None:
         await take_volume_screenshots(club)
         await take_home_screenshot(club, victim)
         shown, acknowledged_s = await record(club, victim)
-    moments = [number * FRAME_S for number in range(FRAMES)]
+    duration_s, _ = max(shown)
+    moments = [number * FRAME_S for number in range(int(duration_s / FRAME_S))]
     frames = [
         frame(
             at_s, max(screenshot for screenshot in shown if screenshot[0] <= at_s)[1], acknowledged_s, victim
@@ -320,7 +336,11 @@ async def main(base: Path) -> None:
         for at_s in moments
     ]
     # With a shared palette, the GIF stores only what changes between frames.
-    palette = frames[-1].quantize(128, Image.Quantize.MAXCOVERAGE, kmeans=1)
+    samples = frames[::10]
+    sheet = Image.new("RGB", (WIDTH * len(samples), HEIGHT + STRIP))
+    for number, sample in enumerate(samples):
+        sheet.paste(sample, (WIDTH * number, 0))
+    palette = sheet.quantize(128, Image.Quantize.MAXCOVERAGE, kmeans=1)
     first, *rest = (image.quantize(palette=palette, dither=Image.Dither.NONE) for image in frames)
     first.save(DIRECTORY / "loop.gif", save_all=True, append_images=rest, duration=1000 * FRAME_S, loop=0)
     print(f"Review the images before you commit them: {DIRECTORY}")
