@@ -179,7 +179,8 @@ async def add_coolify_with_one_click(browser: DashboardBrowser) -> None:
     await browser.button("CMS").click()
     await browser.tab.get_by_text("2 apps", exact=True).wait_for()
     assert await cards.all_inner_texts() == ["bookstack", "pad"]
-    await browser.tab.locator(".app-icon img").scroll_into_view_if_needed()
+    card = browser.tab.get_by_role("link", name="pad Write together.")
+    await card.locator(".app-icon img").scroll_into_view_if_needed()
     await browser.tab.get_by_label("Search apps").fill("stream VIDEO")
     await cards.filter(has_text="files").wait_for()
     assert await cards.count() == 1 and not await browser.button("Add Coolify’s catalog").count()
