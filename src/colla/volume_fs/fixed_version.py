@@ -20,7 +20,7 @@ from colla.volume_fs.config import VolumeServerConfig
 from colla.volume_fs.device import FuseDevice
 from colla.volume_fs.epochs import NameTarget
 from colla.volume_fs.owners import FileOwners
-from colla.volume_fs.reader import CorruptRowError, StoreReader, connect_read_only
+from colla.volume_fs.reader import CorruptRowError, ServerStoreReader, connect_read_only
 from colla.volume_fs.requests import StoreFileSystem
 from colla.volume_fs.rows import NEWEST, ROOT, InodeRow, PageKey
 from colla.volume_fs.startup import open_fixed_tree
@@ -38,7 +38,7 @@ def make_accessible(mode: int, *, is_directory: bool) -> int:
     return mode & 0o777 | (0o700 if is_directory else 0o600)
 
 
-class _BackupReader(StoreReader):
+class _BackupReader(ServerStoreReader):
     """Shows each inode with accessible permissions, and with a ctime that is a hash of its content.
 
     restic skips a file whose inode number, size, mtime and ctime are as in the last backup, and restores no

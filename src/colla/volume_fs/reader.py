@@ -14,7 +14,7 @@ import sqlite3
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from colla.capture.protocol import (
     PAGE_BYTES,
@@ -55,9 +55,8 @@ BATCH_ROWS: Final = 512
 DEPTH_MAX: Final = 4096
 """How many directories `find_path` follows upward."""
 FREE_INODES_MIN: Final = 1 << 32
-RECOVERY_ATTEMPTS: Final = 1000
-RECOVERY_PAUSE_S: Final = 0.01
-"""A read-only connection cannot rebuild the index of SQLite's log, so it waits for the node to do that."""
+QUERY_RETRIES_MAX: Final = 1000
+RETRY_PAUSE_S: Final = 0.01
 INODE_COLUMNS: Final = "inode, born, value"
 NAME_COLUMNS: Final = "parent, name, inode, state, born, checksum"
 BLOCK_COLUMNS: Final = "block, hash, chunk, overlays, born, checksum"
@@ -118,6 +117,9 @@ class StoreReader:
     Methods block. They raise `sqlite3.Error`, and what `translate` makes of a `CorruptRowError`.
     """
 
+    # A read-only connection cannot rebuild the index of SQLite's log, so it waits for the node to do that.
+    _retried_errors: ClassVar[tuple[int, ...]] = (sqlite3.SQLITE_READONLY,)
+
     def __init__(
         self,
         connection: sqlite3.Connection,
@@ -130,13 +132,13 @@ class StoreReader:
 
     def query(self, statement: str, *values: object) -> list[Any]:
         """Return all rows of an SQL query, unverified."""
-        for _ in range(RECOVERY_ATTEMPTS):
+        for _ in range(QUERY_RETRIES_MAX):
             try:
                 return self._connection.execute(statement, values).fetchall()
             except sqlite3.OperationalError as error:
-                if error.sqlite_errorcode & 0xFF != sqlite3.SQLITE_READONLY:
+                if error.sqlite_errorcode & 0xFF not in self._retried_errors:
                     raise
-            time.sleep(RECOVERY_PAUSE_S)
+            time.sleep(RETRY_PAUSE_S)
         return self._connection.execute(statement, values).fetchall()
 
     def transaction(self) -> contextlib.AbstractContextManager[None]:
@@ -438,3 +440,13 @@ class StoreReader:
         """Return `size_bytes` of what `read_pages` returns from `first_page` on."""
         end = first_page - (-size_bytes // PAGE_BYTES)
         return b"".join(self.read_pages(inode, first_page, end, version))[:size_bytes]
+
+
+class ServerStoreReader(StoreReader):
+    """The reader of a volume's server, which waits for the node's locks.
+
+    The node holds a lock for as long as its disk stalls, and SQLite gives up after 5 to 10 s. That is no
+    damage, and must not fail the program's request. The node does not trust a server, so it never waits long.
+    """
+
+    _retried_errors = (sqlite3.SQLITE_READONLY, sqlite3.SQLITE_BUSY, sqlite3.SQLITE_PROTOCOL)

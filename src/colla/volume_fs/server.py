@@ -44,7 +44,7 @@ from colla.volume_fs.protocol import (
     WriteAllowance,
 )
 from colla.volume_fs.publisher import BackgroundPublisher
-from colla.volume_fs.reader import CorruptRowError, StoreReader, connect_read_only
+from colla.volume_fs.reader import CorruptRowError, ServerStoreReader, connect_read_only
 from colla.volume_fs.requests import WRITE_BYTES_MAX, StoreFileSystem
 from colla.volume_fs.rows import PageKey
 from colla.volume_fs.sender import EpochSender
@@ -288,7 +288,7 @@ def serve(
     owners = FileOwners(config["uid_map"], config["gid_map"], owners=config["owners"])
     try:
         with contextlib.closing(connect_read_only(store_path)) as connection:
-            tree = open_tree(StoreReader(connection), config)
+            tree = open_tree(ServerStoreReader(connection), config)
             VolumeServer(StoreFileSystem(tree, owners), device, control).run(on_control_message)
     except StateReplacedError:
         return

@@ -13,6 +13,7 @@ from contextlib import closing
 from functools import partial
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 from sandboxes import needs_bubblewrap
@@ -53,7 +54,7 @@ from colla.volume_fs.changes import (
     decode_changes,
     encode_changes,
 )
-from colla.volume_fs.reader import FREE_INODES_MIN, StoreReader, connect_read_only
+from colla.volume_fs.reader import FREE_INODES_MIN, ServerStoreReader, StoreReader, connect_read_only
 from colla.volume_fs.rows import (
     INODE_MAX,
     MARKER_INODE,
@@ -598,6 +599,14 @@ fcntl.lockf(file := open(sys.argv[1] + "-shm"), fcntl.LOCK_SH)
 print(flush=True)
 sys.stdin.read()
 """
+STALLED_NODE = """
+import fcntl, sys
+fcntl.lockf(file := open(sys.argv[1] + "-shm", "r+b", buffering=0), fcntl.LOCK_EX, 8, 120)  # the log's locks
+if sys.argv[2] == "recovery":
+    file.write(bytes(96))  # the header of the log's index
+print(flush=True)
+sys.stdin.read()
+"""
 READER = """
 import os, select, sys
 from colla.volume_fs.reader import StoreReader, connect_read_only
@@ -638,6 +647,28 @@ def test_hostile_lock_fails_a_write_instead_of_blocking_it(
             with pytest.raises(CollaError, match="locked it"), translate_store_errors(store.path):
                 commit(store, file(2))
         assert commit(store, file(2)).totals.entries == 1
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("step", ["read", "recovery"])
+def test_server_outwaits_a_node_that_stalls_with_a_lock(
+    store: VolumeStore, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    commit(store, file(2, b"kept"))
+    command = [sys.executable, "-c", STALLED_NODE, store.path, step]
+    with (
+        closing(connect_read_only(store.path)) as connection,
+        subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as node,
+    ):
+        assert node.stdout.readline()
+        # The stall ends only after SQLite has given up.
+        clock = SimpleNamespace(sleep=lambda _: node.communicate())
+        monkeypatch.setattr("colla.volume_fs.reader.time", clock)
+        reader = ServerStoreReader(connection)
+        with reader.transaction():
+            assert reader.read(2, 0, 4) == b"kept"
+            assert connection.in_transaction
+        assert node.returncode == 0
 
 
 @pytest.mark.extended
