@@ -147,12 +147,18 @@ class SmallGroup:
         await eventually(is_replicated, f"all nodes have the data of {app}")
 
     async def pass_time(self, seconds: int, changed_app: str) -> None:
-        """Skip a period, and wait until an app that has changed has a new snapshot and answers again."""
+        """Skip a period, and wait until an app has a snapshot of its last change and answers again."""
+        volume = await self.owner.ask(lambda client: client.get_volume(changed_app))
+        written_s = next(replica.written_at_s for replica in volume.replicas if replica.newest)
+        assert written_s
         skipped_s = self._clocks.advance(seconds)
 
         async def has_new_snapshot() -> bool:
             listing = await self.owner.ask(lambda client: client.list_snapshots(changed_app))
-            return any(snapshot.at_s > skipped_s for snapshot in listing.snapshots)
+            # The hourly snapshot of the previous skip can come seconds late, and have this change already.
+            return any(
+                taken.at_s > skipped_s or taken.written_at_s >= written_s for taken in listing.snapshots
+            )
 
         async def answers() -> bool:
             return (await self.request("GET", changed_app, "")).status == 200
