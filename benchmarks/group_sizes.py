@@ -33,21 +33,6 @@ from colla.model.service import ResourceLimits
 
 QUIET_S = 30.0
 TARGET_KBIT = 8.0
-JOIN_TIMEOUT_S = 180.0
-
-
-async def start_and_join(node: RealNode) -> None:
-    """Start the node, and wait until it has joined, even if it is refused at first.
-
-    All nodes share one address, so they can exceed `untrusted_per_address_max`. The node then retries.
-    """
-
-    async def has_joined() -> bool:
-        report = await node.ask(lambda client: client.get_node())
-        return report.joined
-
-    node.start()
-    await eventually(has_joined, f"{node.name} has joined", JOIN_TIMEOUT_S)
 
 
 async def sees_nodes(node: RealNode, count: int) -> bool:
@@ -90,7 +75,9 @@ async def measure(count: int, seconds: float, services: int) -> None:
             for number, node in enumerate(nodes[1:]):
                 answer = await nodes[0].ask(lambda client: client.create_invite(InviteRequest()))
                 node.prepare_to_join(answer.join_token, everything(), member=f"member{number}")
-                await start_and_join(node)
+                # All nodes share one address, so they can exceed `untrusted_per_address_max`.
+                node.tolerated_join_errors.append("busy")
+                await node.up()
             for node in nodes:
                 await eventually(lambda node=node: sees_nodes(node, count), "all nodes see each other")
             await deploy_sites(nodes, Path(directory), services)
