@@ -10,6 +10,8 @@ from msgspec.structs import replace
 from waiting import eventually
 from wiki_club import STORING, start_club
 
+from colla.model.errors import CollaError
+
 pytestmark = [pytest.mark.cluster, pytest.mark.nightly, needs_browser]
 
 UNRELATED_CODES = ("administrator", "no_backup", "no_recovery_file")
@@ -20,12 +22,18 @@ async def test_family_is_told_its_guarantee_and_not_warned_at_night(tmp_path: Pa
         attic = club.nodes["attic"]
         await club.colla("laptop", "node contribute --contribute all --no-usually-on")
         bag = await club.join("bag", "ben", replace(STORING, usually_on=False))
+        # A new node takes the site of a neighbor that is usually on, which `laptop` was only for a moment.
+        for name in club.nodes:
+            await club.colla(name, "node contribute --label site=home")
         await club.create_wiki(copies=1)
 
         async def is_calm(safety: str) -> bool:
             health = await attic.ask(lambda client: client.get_health())
             warnings = [cause for cause in health.causes if cause.code not in UNRELATED_CODES]
-            return health.services[0].text.startswith(safety) and not warnings
+            shown = health.services[0].text
+            if warnings or not shown.startswith(safety):
+                raise CollaError("not_yet", f"{shown}: {warnings}")
+            return True
 
         await eventually(lambda: is_calm("Has a spare, which may lag"))
         listed = await club.colla("attic", "node ls")
