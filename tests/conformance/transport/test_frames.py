@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
 from waiting import eventually
 
 from colla.node.links import FRAME_BYTES_MAX
+from colla.node.links.iroh_calls import DirectStreamCalls
 
 
 async def test_frames_go_both_ways_in_order(pair) -> None:
@@ -103,6 +105,55 @@ async def test_frames_queued_before_close_link_arrive_and_the_reason_is_shown(pa
     assert b.heard.frames[a.id] == [b"%d" % number for number in range(1000)]
     assert b.heard.closed[a.id] == ["you are not a member any more"]
     assert a.links.path(b.id) is None
+
+
+async def close_before_peer_reads(a, b, frames: list[bytes], monkeypatch: pytest.MonkeyPatch) -> None:
+    """Send `frames` from `a` and close its link. `b` reads none until it has seen the connection end."""
+    link = b.links._peers[a.id].link
+    read = DirectStreamCalls.read
+
+    async def read_late(calls, receiving, bytes_max: int) -> bytes:
+        if b.heard.frames:
+            await link._connection.closed()
+            await eventually(lambda: link.peer_finished or link.closed, "the link has seen the end")
+        return await read(calls, receiving, bytes_max)
+
+    monkeypatch.setattr(DirectStreamCalls, "read", read_late)
+    # This frame completes the read that is already waiting.
+    a.links.send(b.id, b"first", datagram=False)
+    await b.heard.frames_from(a.id, 1)
+    for frame in frames:
+        a.links.send(b.id, frame, datagram=False)
+    a.links.close_link(b.id, "goodbye")
+    await b.heard.until(lambda: a.id in b.heard.closed)
+
+
+@pytest.mark.parametrize("frame_bytes", [4, 400], ids=["one_read", "several_reads"])
+async def test_frames_that_are_unread_when_the_peer_closes_arrive(pair, monkeypatch, frame_bytes) -> None:
+    a, b = pair
+    frames = [number.to_bytes(frame_bytes) for number in range(1000)]
+    await close_before_peer_reads(a, b, frames, monkeypatch)
+    assert b.heard.frames[a.id] == [b"first", *frames]
+    assert b.heard.closed[a.id] == ["goodbye"]
+
+
+@pytest.mark.parametrize("method", ["close_link", "replace_link"])
+async def test_unread_frames_are_dropped_when_this_node_ends_the_link(pair, monkeypatch, method) -> None:
+    a, b = pair
+    link = b.links._peers[a.id].link
+    record = b.heard.on_frame_received
+
+    def end_link_on_request(peer, frame: bytes) -> None:
+        record(peer, frame)
+        if frame == b"end":
+            getattr(b.links, method)(peer, "removed")
+
+    monkeypatch.setattr(b.heard, "on_frame_received", end_link_on_request)
+    await close_before_peer_reads(a, b, [b"end", *[b"late"] * 1000], monkeypatch)
+    await link.closed_event.wait()
+    assert b.heard.frames[a.id] == [b"first", b"end"]
+    assert b.links.counters().frames_in == 2
+    assert b.heard.closed[a.id] == ["removed"]
 
 
 async def test_close_flushes_queued_frames(pair) -> None:

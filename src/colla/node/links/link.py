@@ -8,6 +8,7 @@ Invariants:
 - A link ends once: by the peer, by an error, or by `close_gracefully`, which first sends the queued frames
   and waits for their acknowledgment. `owner.on_link_ended` is called exactly once, unless the owner closed
   the link.
+- If the peer ends the link, every frame that has arrived is delivered first. If this node ends it, none is.
 - Queues are bounded in both count and bytes.
 - Each kind of stream has its own limit, so that tunnels cannot keep volumes from replicating.
 - Any key holder can open a link, because a joining node is not a member yet. Until the peer is accepted, it
@@ -541,7 +542,7 @@ class IrohLink:
         self.accepted = False
         self.closed = False
         self.peer_finished = False
-        """Whether the peer has ended its frame stream. Queued frames then wait for the next link."""
+        """Whether the peer has ended its frame stream or the connection. Frames wait for the next link."""
         self.used_at = asyncio.get_running_loop().time()
         self._connection = connection
         self._control = control
@@ -571,10 +572,9 @@ class IrohLink:
         self._connection.set_max_concurrent_bi_streams(STREAMS_IN_MAX)
         self._wake.set()
         self._writer = self._spawn(self._write_frames(self._control.send()))
-        self._spawn(self._read_frames(self._control.recv()))
+        self._spawn(self._read_until_end())
         self._spawn(self._read_datagrams())
         self._spawn(self._accept_streams())
-        self._spawn(self._watch())
 
     # -- sending ----------------------------------------------------------------------------------------
 
@@ -766,8 +766,11 @@ class IrohLink:
         try:
             await work
         except iroh.IrohError as error:
-            description = self._connection.close_reason()
-            self._end(parse_close_reason(description) if description else describe_error(error))
+            if self._connection.close_reason() is None:
+                self._end(describe_error(error))
+            else:
+                # Frames may still be unread, so only `_read_until_end` may end the link now.
+                self.peer_finished = True
 
     async def _write_frames(self, sending: iroh.SendStream) -> None:
         # Frames take priority over bulk data, so that a heartbeat never waits behind an object transfer.
@@ -796,6 +799,27 @@ class IrohLink:
         # Closing before the peer has acknowledged everything would lose it.
         await sending.stopped()
 
+    async def _read_until_end(self) -> None:
+        """Deliver all of the peer's frames, and then end the link with the peer's reason.
+
+        A closed QUIC connection still returns the data that it has received, and fails the read after that.
+        """
+        reason = "the peer ended the link"
+        try:
+            await self._read_frames(self._control.recv())
+        except iroh.IrohError as error:
+            reason = describe_error(error)
+        else:
+            if self.closed:
+                return
+            self.peer_finished = True
+            # The reason arrives when the connection closes.
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(CLOSE_REASON_TIMEOUT_S):
+                    await self._connection.closed()
+        description = self._connection.close_reason()
+        self._end(parse_close_reason(description) if description else reason)
+
     async def _read_frames(self, receiving: iroh.RecvStream) -> None:
         splitter = FrameSplitter(decompresses=True)
         calls = iroh_calls.DirectStreamCalls()
@@ -815,10 +839,6 @@ class IrohLink:
                 self._counters.count_drop("malformed")
                 self.fail(MALFORMED, f"malformed: {error}")
                 return
-        self.peer_finished = True
-        # The reason arrives when the connection closes, which `_watch` observes.
-        await asyncio.sleep(CLOSE_REASON_TIMEOUT_S)
-        self._end("the peer ended the link")
 
     async def _read_datagrams(self) -> None:
         while True:
@@ -866,9 +886,6 @@ class IrohLink:
             self._connection.set_max_concurrent_bi_streams(self._credit)
         self.used_at = asyncio.get_running_loop().time()
         self._owner.on_stream(self, kind, stream)
-
-    async def _watch(self) -> None:
-        self._end(parse_close_reason(await self._connection.closed()))
 
     def _on_incoming_closed(self, stream: IrohStream) -> None:
         if kind := self._streams.pop(stream):
