@@ -11,8 +11,8 @@ export MAKE_GOALS := $(MAKECMDGOALS)
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-extended test-nightly test-compose bundle bundle-test image check format lock clean
-.PHONY: install release golden docs docs-site screenshots a11y-setup trace-diff bench fuzz paper scale soak
+.PHONY: help demo test test-extended test-nightly test-repeat test-compose bundle bundle-test image check format
+.PHONY: lock clean install release golden docs docs-site screenshots a11y-setup trace-diff bench fuzz paper scale soak
 .PHONY: chaos chaos-volumes chaos-membership chaos-byzantine $(INSTALLED) $(BUILDER)
 
 help: $(INSTALLED) ## install everything into .venv and list the targets
@@ -39,6 +39,9 @@ test-extended: $(INSTALLED) ## run the extended tests: real nodes, sandboxes, al
 
 test-nightly: $(INSTALLED) ## run the nightly tests, for several hours; .ci/nightly also installs what they need
 	@$(BIN)/python -m pytest --tier nightly $(ARGS)
+
+test-repeat: $(INSTALLED) ## look for standard tests that fail by chance, for half an hour (ARGS="--help")
+	@$(BIN)/python -P tests/support/repeat.py $(ARGS)
 
 bundle: $(INSTALLED) ## build the installers that invites deliver, one per platform, in dist/ (ARGS="--platform linux-aarch64")
 	@$(BIN)/python tools/bundle.py $(ARGS)

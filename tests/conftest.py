@@ -28,7 +28,7 @@ from typing import Any
 import pytest
 import pytest_timeout
 from hypothesis import settings
-from nightly import PARTS, UnexpectedSkipCheck, part_of
+from nightly import PARTS, PERMITTED_SKIPS, part_of
 from tiers import TIERS, may_have_standard_tests, tier_of
 from waiting import POLL_S_MAX, LoadAwareDeadline
 
@@ -254,6 +254,38 @@ class PartitionSkipCheck:
         if self.failure_reason:
             terminalreporter.section("partition tests left out", red=True)
             terminalreporter.line(self.failure_reason)
+        return outcome
+
+
+class UnexpectedSkipCheck:
+    """A plugin that fails the run if a test or module is skipped for a reason that is not permitted."""
+
+    def __init__(self) -> None:
+        self.unexpected: list[str] = []
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport | pytest.CollectReport) -> None:
+        if not report.skipped:
+            return
+        reason = report.longrepr[2] if isinstance(report.longrepr, tuple) else str(report.longrepr)
+        if not any(text in reason for text in PERMITTED_SKIPS):
+            self.unexpected.append(f"{report.nodeid}: {reason}")
+
+    def pytest_collectreport(self, report: pytest.CollectReport) -> None:
+        self.pytest_runtest_logreport(report)
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_sessionfinish(self, session: pytest.Session) -> None:
+        if self.unexpected and session.exitstatus == pytest.ExitCode.OK:
+            session.exitstatus = pytest.ExitCode.TESTS_FAILED
+
+    @pytest.hookimpl(wrapper=True, tryfirst=True)  # Prints after pytest's own list of skips.
+    def pytest_terminal_summary(
+        self, terminalreporter: pytest.TerminalReporter
+    ) -> Generator[None, None, None]:
+        outcome = yield
+        if self.unexpected:
+            terminalreporter.section("skips that tests/support/nightly.py does not permit", red=True)
+            terminalreporter.line("\n".join(self.unexpected))
         return outcome
 
 

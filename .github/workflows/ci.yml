@@ -27,8 +27,20 @@ jobs:
       - run: apt-get update -qq && apt-get install -y -qq python3-venv
       - run: .ci/run
 
-  nightly:
+  nightly-parts:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    outputs:
+      parts: ${{ steps.list.outputs.parts }}
+    steps:
+      - uses: actions/checkout@v4
+      - id: list
+        shell: bash # This turns on pipefail.
+        run: .ci/nightly --list | jq --raw-input --null-input --raw-output '"parts=\([inputs])"' >>"$GITHUB_OUTPUT"
+
+  nightly:
+    needs: nightly-parts
     runs-on: ubuntu-24.04
     timeout-minutes: 150
     container:
@@ -37,7 +49,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [volume-faults, volume-store, hangs, large-volumes, volume-apps, space, programs-mariadb, programs-postgresql, compose-apps, compose-comparison, docker, machine, host-setup, upgrades, platforms, conformance, deploy, internet, homes, dns, sign-in, laptops, phones, clients, monitoring, processes, sources, app-upgrades, dashboard, backups, recovery, sites, kubernetes, demo, cluster, rest, readme, chaos, soak, coverage]
+        part: ${{ fromJSON(needs.nightly-parts.outputs.parts) }}
     steps:
       - uses: actions/checkout@v4
         with:

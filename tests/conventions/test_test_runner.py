@@ -7,10 +7,10 @@ import re
 import shutil
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
 import pytest
-import yaml
 from nightly import PARTS, PERMITTED_SKIPS
 
 SKIPPED_PARTITION = """
@@ -91,6 +91,25 @@ def test_long():
 def test_a_wiki_goes_on():
     pass
 """
+FLAKY = """
+import asyncio, pathlib, socket, subprocess, threading
+
+def test_arithmetic():
+    pass
+
+def test_thread():
+    threading.Thread().start()
+
+def test_process():
+    subprocess.run(["true"])
+
+async def test_real_time():
+    await asyncio.sleep(0.001)
+
+def test_socket_that_fails_later():
+    socket.socket().close()
+    pathlib.Path("ran").mkdir()
+"""
 
 
 @pytest.fixture
@@ -103,11 +122,14 @@ def project(tmp_path: Path, root: Path) -> Path:
     return tmp_path
 
 
+def clean_environment() -> dict[str, str]:
+    """Return the environment variables without those that configure this run of the tests."""
+    return {name: value for name, value in os.environ.items() if not name.startswith(("PYTEST", "COLLA"))}
+
+
 def run_tests(project: Path, code: str, *arguments: str, **environment: str) -> tuple[int, str]:
     (project / "test_it.py").write_text(code, "utf-8")
-    inherited = {
-        name: value for name, value in os.environ.items() if not name.startswith(("PYTEST", "COLLA"))
-    }
+    inherited = clean_environment()
     # With the default temporary directory, pytest would spend a minute deleting the files of earlier runs.
     command = [sys.executable, "-m", "pytest", f"--basetemp={project / 'temporary'}", *arguments]
     ended = subprocess.run(command, cwd=project, env=inherited | environment, capture_output=True, text=True)
@@ -213,17 +235,24 @@ def test_the_paths_of_the_nightly_parts_exist(root: Path) -> None:
     assert [path for paths in PARTS.values() for path in paths if not (root / path).exists()] == []
 
 
-def test_the_script_and_the_workflow_run_every_nightly_part(root: Path) -> None:
-    listed = subprocess.run([root / ".ci/nightly", "--list"], capture_output=True, text=True, check=True)
-    workflow = yaml.safe_load((root / ".github/workflows/ci.yml").read_text("utf-8"))
-    assert listed.stdout.split() == [*PARTS, "readme", "chaos", "soak", "coverage"]
-    assert workflow["jobs"]["nightly"]["strategy"]["matrix"]["part"] == [
-        *PARTS,
-        "readme",
-        "chaos",
-        "soak",
-        "coverage",
-    ]
+@pytest.mark.extended
+def test_repeating_selects_tests_by_what_they_do_and_reports_each_failed_round(project: Path) -> None:
+    (project / "test_it.py").write_text(FLAKY, "utf-8")
+    (project / "Makefile").write_text(f"test:\n\t@{sys.executable} -m pytest -rA $(ARGS)\n", "utf-8")
+    # Each phase is too short for a second round.
+    arguments = ["--idle-minutes=0.002", "--busy-minutes=0.002", f"--basetemp={project / 'temporary'}"]
+    command = [sys.executable, "-P", "tests/support/repeat.py", *arguments]
+    ended = subprocess.run(command, cwd=project, env=clean_environment(), capture_output=True, text=True)
+    assert ended.returncode == 1, ended.stdout + ended.stderr
+    passed = Counter(re.findall(r"^PASSED test_it.py::test_(\w+)", ended.stdout, re.MULTILINE))
+    assert passed == {
+        "arithmetic": 1,
+        "thread": 2,
+        "process": 2,
+        "real_time": 2,
+        "socket_that_fails_later": 1,
+    }
+    assert re.search(r"1 of 2 rounds failed\nmake test ARGS=.*--shuffle=\d+", ended.stdout)
 
 
 @pytest.mark.extended

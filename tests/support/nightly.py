@@ -1,12 +1,12 @@
-"""The parts of `.ci/nightly`, and the skips that it permits."""
+"""The parts of `.ci/nightly`, and the skips that it permits.
+
+`.ci/nightly` and the workflow list the parts by running this file before anything is installed, so it may
+import only the standard library.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Generator
-
-import pytest
-
-PARTS = {
+PARTS: dict[str, tuple[str, ...]] = {
     "volume-faults": ("tests/cluster/test_volume_faults.py", "tests/cluster/test_two_disks.py"),
     "volume-store": ("tests/cluster/test_volume_differential.py", "tests/cluster/test_store_faults.py"),
     "hangs": ("tests/cluster/test_hangs.py", "tests/cluster/test_slow_flushes.py"),
@@ -112,8 +112,16 @@ PARTS = {
     "demo": ("tests/cluster/test_demo.py",),
     "cluster": ("tests/cluster/",),
     "rest": ("",),
+    "repeat": (),
+    "readme": (),
+    "chaos": (),
+    "soak": (),
+    "coverage": (),
 }
-"""Part name -> path prefixes. The first match wins, and `rest` matches every path."""
+"""Part name -> path prefixes. The first match wins, and `rest` matches every path.
+
+For a part without prefixes, `.ci/nightly` runs a command of its own.
+"""
 
 PERMITTED_SKIPS = {
     "conformance check does not apply": "The environment declares that it lacks the feature under test.",
@@ -127,35 +135,5 @@ def part_of(nodeid: str) -> str:
     return next(name for name, prefixes in PARTS.items() if nodeid.startswith(prefixes))
 
 
-class UnexpectedSkipCheck:
-    """A pytest plugin that fails the run if a test or module is skipped for a reason that is not
-    permitted.
-    """
-
-    def __init__(self) -> None:
-        self.unexpected: list[str] = []
-
-    def pytest_runtest_logreport(self, report: pytest.TestReport | pytest.CollectReport) -> None:
-        if not report.skipped:
-            return
-        reason = report.longrepr[2] if isinstance(report.longrepr, tuple) else str(report.longrepr)
-        if not any(text in reason for text in PERMITTED_SKIPS):
-            self.unexpected.append(f"{report.nodeid}: {reason}")
-
-    def pytest_collectreport(self, report: pytest.CollectReport) -> None:
-        self.pytest_runtest_logreport(report)
-
-    @pytest.hookimpl(tryfirst=True)
-    def pytest_sessionfinish(self, session: pytest.Session) -> None:
-        if self.unexpected and session.exitstatus == pytest.ExitCode.OK:
-            session.exitstatus = pytest.ExitCode.TESTS_FAILED
-
-    @pytest.hookimpl(wrapper=True, tryfirst=True)  # Prints after pytest's own list of skips.
-    def pytest_terminal_summary(
-        self, terminalreporter: pytest.TerminalReporter
-    ) -> Generator[None, None, None]:
-        outcome = yield
-        if self.unexpected:
-            terminalreporter.section("skips that tests/support/nightly.py does not permit", red=True)
-            terminalreporter.line("\n".join(self.unexpected))
-        return outcome
+if __name__ == "__main__":
+    print(*PARTS, sep="\n")
