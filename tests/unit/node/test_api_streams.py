@@ -1,15 +1,18 @@
-"""A streaming API route releases what it holds as soon as its client has gone."""
+"""A streaming API route reports why it cannot start, and releases what it holds once its client has gone."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
+import pytest
 from aiohttp.http import StreamWriter
 from aiohttp.test_utils import make_mocked_request
 
-from colla.node.api.routes import _stream_response
+from colla.model.errors import CollaError
+from colla.node.api import ROUTES
+from colla.node.api.routes import EARLY_ERROR_WAIT_S, ApiCall, _stream_response, serve_route
 
 
 async def test_a_failed_write_closes_the_handler_without_the_garbage_collector() -> None:
@@ -24,3 +27,17 @@ async def test_a_failed_write_closes_the_handler_without_the_garbage_collector()
     progress = report_progress()  # In a node, the error's traceback holds this reference.
     await _stream_response(make_mocked_request("POST", "/", writer=writer), progress)
     assert writer.write.await_count == 1 and not lock.locked()
+
+
+async def test_exec_reports_a_missing_replica_although_the_search_is_slow(monkeypatch) -> None:
+    async def search_slowly(*arguments: object) -> None:
+        await asyncio.sleep(2 * EARLY_ERROR_WAIT_S)
+        raise CollaError("service_down", "No replica runs there.", "Choose another node.")
+
+    monkeypatch.setattr("colla.node.api.services.choose_command_node", search_slowly)
+    monkeypatch.setattr(ApiCall, "resolve_service", Mock())
+    (route,) = [route for route in ROUTES if route.path == "services/{name}/exec"]
+    request = make_mocked_request("POST", "/")
+    monkeypatch.setattr(type(request), "read", AsyncMock(return_value=b'{"command": ["ls"]}'))
+    with pytest.raises(CollaError, match="No replica"):
+        await serve_route(Mock(), route, request, {"name": "app"})

@@ -7,7 +7,8 @@ pages cannot use the API. Every failure is returned as an `ApiError` with a stab
 A route is a handler decorated with `@routes.get("nodes", *errors)`. Its annotations name the request and
 response structs. The request is decoded from the JSON body, or from the query string for GET and DELETE, and
 is validated before the handler runs. A handler that is an async generator streams one value per line
-(NDJSON).
+(NDJSON). Its errors reach the client only within `EARLY_ERROR_WAIT_S`, so a handler that may fail after a
+wait is a coroutine that returns the generator.
 
 A route that lists the error `canceled` can be canceled until it calls `ApiCall.operation.commit` or submits a
 write (see `node/operations.py`). Any other route commits as soon as it starts.
@@ -19,7 +20,6 @@ import asyncio
 import contextlib
 import functools
 import hmac
-import inspect
 import logging
 import re
 import secrets
@@ -310,7 +310,7 @@ class ApiRoute(Generic[B, A]):
     @property
     def is_streaming(self) -> bool:
         """Whether the response is an NDJSON stream."""
-        return inspect.isasyncgenfunction(self.handler)
+        return get_origin(get_type_hints(self.handler)["return"]) is AsyncIterator
 
     @property
     def reads_query(self) -> bool:
@@ -448,9 +448,11 @@ async def serve_route(
     else:
         operation.commit()
     result = route.handler(ApiCall(node, body, path, operation=operation))
+    if not isinstance(result, AsyncGenerator):
+        result = await result
     if isinstance(result, AsyncGenerator):
         return await _stream_response(request, result)
-    return _json_response(await result)
+    return _json_response(result)
 
 
 def _is_connected(protocol: web.RequestHandler) -> bool:

@@ -623,10 +623,7 @@ async def _exec(call: ApiCall[ServiceExecRequest]) -> AsyncIterator[ServiceExecO
     service = call.resolve_service()
     body = call.body
     node = await choose_command_node(call, service, body.node)
-    async for output in call.node.replica_rpc.exec_command(
-        service.id, body.command, body.timeout_s, node, body.container
-    ):
-        yield output
+    return call.node.replica_rpc.exec_command(service.id, body.command, body.timeout_s, node, body.container)
 
 
 @routes.get("services/{name}/stats", "not_found")
