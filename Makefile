@@ -34,7 +34,7 @@ demo: $(INSTALLED) ## kill nodes under a wiki and a website, and watch both surv
 test: $(INSTALLED) ## run the quick tests and a sample of the others, in a few minutes (ARGS="tests/unit -k presence")
 	@$(BIN)/python -m pytest -n logical --maxprocesses 4 --dist loadscope $(or $(ARGS),--tier standard)
 
-test-extended: $(INSTALLED) ## run the extended tests: real nodes, sandboxes, all scenarios, more seeds
+test-extended: $(INSTALLED) ## run the extended tests: real nodes, sandboxes, all scenarios
 	@$(BIN)/python -m pytest -n 4 --dist loadscope --tier extended $(ARGS)
 
 test-nightly: $(INSTALLED) ## run the nightly tests, for several hours; .ci/nightly also installs what they need

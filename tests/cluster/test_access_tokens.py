@@ -157,6 +157,7 @@ async def test_phone_has_access_until_its_token_is_revoked(lan: LanGroup, tmp_pa
     assert [line.kind for line in audit if "Ben's" in line.text] == ["token_created", "token_revoked"]
 
 
+@pytest.mark.nightly
 async def test_caldav_password_works_at_any_gateway(lan: LanGroup, tmp_path: Path) -> None:
     network, anna, ben = lan
     directory = copy_example("calendar", tmp_path)

@@ -181,6 +181,7 @@ async def test_a_static_site_has_no_allowed_nodes_and_says_who_reads_its_files(
 
 
 @needs_browser
+@pytest.mark.nightly
 async def test_the_owner_is_offered_to_restrict_the_nodes_and_others_see_no_tile(
     owner: RealNode, tmp_path: Path
 ) -> None:
@@ -245,6 +246,7 @@ http.server.HTTPServer((os.environ["HOST"], int(os.environ["PORT"])), Page).serv
 """
 
 
+@pytest.mark.nightly
 async def test_neither_a_service_nor_a_crash_shows_a_variable_outside_the_audience(
     owner: RealNode, tmp_path: Path
 ) -> None:

@@ -58,6 +58,7 @@ async def test_join_token_never_appears_in_a_command_line(
     assert not [words for words in seen if max(line.split(), key=len) in words]
 
 
+@pytest.mark.nightly
 async def test_audit_log_shows_joins_key_sharing_and_exec(
     tmp_path: Path, two: tuple[RealNode, RealNode]
 ) -> None:

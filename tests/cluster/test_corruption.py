@@ -115,6 +115,7 @@ async def test_bit_rot_is_reported_with_a_remedy(attic: RealNode, tmp_path: Path
     )
 
 
+@pytest.mark.nightly
 async def test_clock_skew_and_duplicate_node_key_are_reported(attic: RealNode, tmp_path: Path) -> None:
     cellar = RealNode(tmp_path, "cellar")
     copy = RealNode(tmp_path, "copy")

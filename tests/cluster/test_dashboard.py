@@ -326,6 +326,7 @@ async def test_a_setting_that_refuses_an_app_is_changed_in_place(club: Dashboard
     await club.nodes["attic"].ask(lambda client: client.contribute(everything()))
 
 
+@pytest.mark.nightly
 async def test_failover_matches_the_forecast(club: DashboardGroup, tab: Page) -> None:
     attic = club.nodes["attic"]
     victim = "kitchen-pi"
@@ -360,6 +361,7 @@ async def test_failover_matches_the_forecast(club: DashboardGroup, tab: Page) ->
     await tab.locator(".forecast").wait_for(state="detached")
 
 
+@pytest.mark.nightly
 async def test_a_release_runs_only_after_one_click(club: DashboardGroup, tab: Page, tmp_path: Path) -> None:
     attic = club.nodes["attic"]
     cellar = club.nodes["cellar"]

@@ -128,6 +128,7 @@ async def edit_concurrently(clients: list[CalendarClient]) -> str:
     return found
 
 
+@pytest.mark.nightly
 async def test_a_calendar_edited_through_two_replicas(group: list[RealNode], tmp_path: Path) -> None:
     directory = copy_example("calendar", tmp_path)
     vendor_packages(directory, "radicale")

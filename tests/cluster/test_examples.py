@@ -40,6 +40,7 @@ async def serves_the_guide(node: RealNode) -> bool:
     return True
 
 
+@pytest.mark.nightly
 async def test_website_survives_the_loss_of_a_node(group: list[RealNode], tmp_path: Path) -> None:
     site = tmp_path / "docs"
     command = [sys.executable, str(EXAMPLES_DIRECTORY / "website" / "build.py"), str(site)]

@@ -101,10 +101,17 @@ async def test_acknowledged_writes_survive_the_loss_of_the_primary(tmp_path: Pat
             node.cut_power()
 
 
-@pytest.mark.parametrize(("bug", "rule"), EARLY_RELEASES.values(), ids=list(EARLY_RELEASES))
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=() if name == "early commit" else pytest.mark.nightly)
+        for name in EARLY_RELEASES
+    ],
+)
 async def test_early_release_halts_the_volume_replica(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bug: str, rule: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
+    bug, rule = EARLY_RELEASES[name]
     (tmp_path / "sitecustomize.py").write_text(PLANTED_BUG.format(bug=bug, home_variable=NODE_MARKER_ENV))
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     nodes = await make_group(tmp_path, "hashing", 3, ("process",))

@@ -140,6 +140,7 @@ async def test_restart_keeps_the_port_and_everything_else(tmp_path: Path, founde
     assert (after.port, after.node, after.group) == (before.port, before.node, before.group)
 
 
+@pytest.mark.nightly
 async def test_joining_node_retries_until_a_member_responds(tmp_path: Path, founder: RealNode) -> None:
     join_token = (await founder.ask(lambda client: client.create_invite(InviteRequest()))).join_token
     await founder.stop()

@@ -106,6 +106,7 @@ async def test_guest_node_runs_nothing_despite_its_contribution(tmp_path: Path) 
 
 
 @pytest.mark.partition
+@pytest.mark.nightly
 async def test_removed_members_writes_during_partition_are_discarded(tmp_path: Path) -> None:
     with Network() as network:
         nodes = [RealNode(tmp_path, f"home{n}", network.add(f"home{n}")) for n in (1, 2, 3)]

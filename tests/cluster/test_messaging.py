@@ -20,6 +20,7 @@ EVENTS = 200
 TOPIC = "shop.orders"
 
 
+@pytest.mark.nightly
 async def test_offline_node_catches_up_after_returning(tmp_path: Path) -> None:
     """It receives 50 messages, 200 events and a changed and renamed service, in order and exactly once."""
     first, second, away = nodes = await make_group(tmp_path, "hashing", 3)

@@ -51,6 +51,7 @@ def has_private_bytes(node: RealNode) -> bool:
     return any(PRIVATE_BYTES in path.read_bytes() for path in node.home.rglob("*") if path.is_file())
 
 
+@pytest.mark.nightly
 async def test_data_moves_in_although_the_command_is_killed(tmp_path: Path) -> None:
     digest = write_project(project := tmp_path / "diary")
     deploy = ("deploy", project, "--command", "python3 app.py", "--volume", "instance", "--runs-on", "mine")

@@ -152,6 +152,7 @@ async def test_hole_punched_links_survive_loss_of_public_node(tmp_path: Path) ->
             await wait_until_served(public, "web")
 
 
+@pytest.mark.nightly
 async def test_listed_relay_connects_symmetric_nat(tmp_path: Path) -> None:
     with Network(INTERNET) as network, ExitStack() as stack:
         home_a = network.add_nat_site("home-a")

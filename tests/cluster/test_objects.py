@@ -143,6 +143,7 @@ async def _is_whole(node: RealNode, good: dict[Path, bytes]) -> bool:
     return present == {path.name: data for path, data in good.items()}
 
 
+@pytest.mark.nightly
 async def test_named_objects_are_shared_replaced_and_removed(trio: list[RealNode], tmp_path: Path) -> None:
     anna, ben, carl = trio
     directory = tmp_path / "photos"

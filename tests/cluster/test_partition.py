@@ -52,7 +52,7 @@ async def list_services(client: Client) -> list[tuple[str, bool, int, int]]:
     return [(s.name, s.active, s.desired_replicas, s.version) for s in await client.list_services()]
 
 
-@pytest.mark.parametrize("election", ["hashing", "contention"])
+@pytest.mark.parametrize("election", ["hashing", pytest.param("contention", marks=pytest.mark.nightly)])
 async def test_both_sides_of_partition_serve_and_converge_after_healing(
     tmp_path: Path, election: str
 ) -> None:

@@ -16,6 +16,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.timeout(60
 
 
 @pytest.mark.skipif(bool(power.UNAVAILABLE_REASON), reason=power.UNAVAILABLE_REASON)
+@pytest.mark.nightly
 async def test_repeated_primary_loss_loses_no_confirmed_write(tmp_path: Path) -> None:
     async with wiki_cluster(tmp_path, 3) as cluster:
         await cluster.deploy_wiki(VolumeSpec(consistency="consistent"))

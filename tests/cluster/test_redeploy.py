@@ -56,6 +56,7 @@ async def test_options_survive_a_redeploy_and_return_with_a_rollback(node: RealN
     assert (restored.object, restored.specification.public) == (first.object, False)
 
 
+@pytest.mark.nightly
 async def test_program_keeps_its_options_and_hides_its_secrets(node: RealNode, tmp_path: Path) -> None:
     (app := tmp_path / "app").mkdir()
     (app / "index.html").write_text("Without the command, this directory would be a static site.")

@@ -173,6 +173,7 @@ async def test_program_is_charged_to_its_services_quota(group: QuotaGroup) -> No
     assert not await anna.ask(lambda client: client.list_objects(directory))
 
 
+@pytest.mark.nightly
 async def test_member_and_invitees_have_one_share_and_are_removed_together(group: QuotaGroup) -> None:
     anna = await group.add("anna", replace(everything(), disk_bytes=1_000_000))
     await anna.run_colla("node", "contribute", "--share", "25", code=None, prefix=())

@@ -14,6 +14,7 @@ from waiting import eventually
 pytestmark = pytest.mark.cluster
 
 
+@pytest.mark.nightly
 async def test_restarted_holder_is_asked_again(tmp_path: Path) -> None:
     (film := tmp_path / "film").write_bytes(Random(1).randbytes(48 << 20))
     putter, holder = await make_group(tmp_path, "hashing", 2, ())

@@ -133,6 +133,7 @@ def read_export(archive: Path) -> tuple[list[str], dict[str, str]]:
         return [text for (text,) in opened.execute("SELECT text FROM sentences")], secrets
 
 
+@pytest.mark.nightly
 async def test_an_update_is_rolled_back_with_its_data_and_that_is_undone(cluster: SnapshotCluster) -> None:
     await cluster.deploy("--volume /data")
     assert "no previous version" in await cluster.colla("rollback wiki", code=1)

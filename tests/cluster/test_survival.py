@@ -16,7 +16,7 @@ from colla.model.errors import CollaError
 
 pytestmark = [pytest.mark.cluster]
 
-ELECTIONS = ["hashing", pytest.param("contention", marks=pytest.mark.extended)]
+ELECTIONS = ["hashing", pytest.param("contention", marks=pytest.mark.nightly)]
 
 
 @pytest.fixture

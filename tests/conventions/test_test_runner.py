@@ -216,7 +216,7 @@ def test_each_test_is_in_exactly_one_tier(project: Path) -> None:
     assert sorted(collect("nightly")) == ["cases[both]", "inherited"]
 
 
-@pytest.mark.extended
+@pytest.mark.nightly
 def test_each_nightly_test_is_in_exactly_one_part(project: Path) -> None:
     """Checks one file per listed path, and one file that no list names."""
     prefixes = [prefix for prefixes in PARTS.values() for prefix in prefixes]

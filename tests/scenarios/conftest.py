@@ -1,6 +1,7 @@
 """Fixtures for simulated groups with all safety checks, for both election methods and several seeds.
 
-`COLLA_SCENARIO_SEEDS=50` runs fifty seeds instead of two. A failure prints the command that replays it.
+Seeds after the first are nightly, and `COLLA_SCENARIO_SEEDS=50` makes them fifty in all instead of two.
+A failure prints the command that replays it.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ def election(request: pytest.FixtureRequest) -> ElectionKind:
     return ElectionKind(request.param)
 
 
-@pytest.fixture(params=[0, *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(1, SEEDS))])
+@pytest.fixture(params=[0, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(1, SEEDS))])
 def seed(request: pytest.FixtureRequest) -> int:
     number: int = request.param
     return number
@@ -59,7 +60,7 @@ def new_scenario(request: pytest.FixtureRequest, election: ElectionKind, seed: i
 
     def new(nodes: int, replicas: int = 3, **options: object) -> Scenario:
         name = request.node.nodeid
-        scenario = Scenario(SimGroup(seed, election, replay_command=f"pytest '{name}'", **options))  # type: ignore[arg-type]
+        scenario = Scenario(SimGroup(seed, election, replay_command=f"pytest --tier all '{name}'", **options))  # type: ignore[arg-type]
         scenario.group.grow(nodes)
         scenario.group.run(MEETING_S)
         if replicas:

@@ -4,7 +4,8 @@
   is in one of `SAMPLED_DIRECTORIES`.
 - `extended` tests take more than about half a second each, or repeat a scenario with another seed, election
   method or environment. `make test-extended` runs them. CI runs both tiers for every change.
-- `nightly` tests take minutes or need large third-party programs. `make test-nightly` runs them.
+- `nightly` tests need large third-party programs, or are too slow for every change: the longer tests on real
+  nodes, and most further seeds. `make test-nightly` runs them.
 """
 
 from __future__ import annotations
