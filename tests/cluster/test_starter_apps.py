@@ -63,6 +63,14 @@ for port in {int(line.split()[1][-4:], 16) for line in open("/proc/net/tcp") if 
         print('not-http')
 """
 """Sends a request that names no user to each port in the sandbox, as another service's request arrives."""
+SUSPEND_AUDIO = """() => {
+    Object.defineProperty(AudioContext.prototype, 'state', {value: 'suspended'})
+    window.suspensionNoticed = new Promise(resolve => {
+        const check = () => document.querySelector('#actx_go, #exbox') && resolve()
+        new MutationObserver(check).observe(document.body, {childList: true, subtree: true})
+    })
+}"""
+"""copyparty notices this soon after an upload starts. It then asks for a click, or shows its crash page."""
 
 
 async def run_on_terminal(node: RealNode, *words: str, code: int = 0) -> str:
@@ -375,6 +383,19 @@ async def test_an_upload_shows_its_progress_and_survives_an_outage(
     await page.tab.context.set_offline(False)
     await page.tab.get_by_text("Uploaded 1 file.").wait_for()
     await page.read_text("done")
+    assert await page.download("film.bin") == film.read_bytes()
+
+
+async def test_an_upload_works_while_the_browser_keeps_its_audio_suspended(
+    page: FileSharePage, tmp_path: Path
+) -> None:
+    film = make_file(tmp_path / "film.bin", 16)
+    await page.tab.evaluate(SUSPEND_AUDIO)
+    await page.choose([film])
+    await page.tab.evaluate("suspensionNoticed")
+    assert await page.tab.locator("#exbox").all_inner_texts() == []
+    assert "click this text" not in await page.read_text("suspended")
+    await page.tab.get_by_text("Uploaded 1 file.").wait_for()
     assert await page.download("film.bin") == film.read_bytes()
 
 

@@ -81,14 +81,14 @@ def reserve_name(up2k, folder, job, now, reserve=Up2k._untaken):
     return reserve(up2k, folder, job, now)
 
 
-def answer_handshake(up2k, request, answer=Up2k._handle_json):
+def answer_handshake(up2k, request, *details, answer=Up2k._handle_json):
     """Start or resume an upload. An idle one yields if it has the space or the same content."""
     remove_abandoned(up2k)
     try:
-        return answer(up2k, dict(request))
+        return answer(up2k, dict(request), *details)
     except Pebkac:
         remove_abandoned(up2k, CONTESTED_IDLE_S_MAX)
-        return answer(up2k, request)
+        return answer(up2k, request, *details)
 
 
 def clean_up(up2k):

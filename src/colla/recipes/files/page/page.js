@@ -3,7 +3,7 @@
 (() => {
   const LABELS = {
     opa_up: 'Upload', opa_mkd: 'New folder', gridsel: 'Select', wtico: 'Close',
-    fren: 'Rename', fdel: 'Delete', fcut: 'Move', fpst: 'Move here', selall: 'All', seldl: 'Download', selzip: 'Zip',
+    fren: 'Rename', fdel: 'Delete', fcut: 'Move', fpst: 'Move here', selall: 'All', seldl: 'Download',
   }
   for (const [id, label] of Object.entries(LABELS)) ebi(id).textContent = label
   for (const [id, label] of Object.entries({ bprev: 'Previous', bplay: 'Play or pause', bnext: 'Next' })) {
@@ -19,7 +19,6 @@
     fp_confirm: 'Move these here?',
     fp_ok: 'Moved',
     fd_ok: 'Deleted',
-    mk_noname: 'Type a name first.',
     frb_apply: 'Rename',
     u_emtleak1: 'A file could not be read, so reload this page and choose it again.',
     u_emtleak2: '',
@@ -27,13 +26,14 @@
     u_emtleakf: '',
     u_nav_m: 'What do you want to upload?',  // Phones skip this question.
   })
-  ebi('op_mkdir').querySelector('[name=name]').placeholder = 'Name of the folder'
+  const folderName = ebi('op_mkdir').querySelector('[name=name]')
+  folderName.placeholder = 'Name of the folder'
+  folderName.required = true  // Otherwise the form would close while copyparty asks for a name.
   ebi('op_mkdir').querySelector('[type=submit]').value = 'Create'
   ebi('opa_up').setAttribute('ico', LABELS.opa_up)  // The button shows this again after an upload.
   ebi('opa_up').ariaLabel = LABELS.opa_up
   mpl.pb_mode = 'stop'  // Otherwise the player opens other folders to look for more songs.
   ebi('ops').append(ebi('gridsel'))
-  document.querySelector('meta[name=viewport]').content = 'width=device-width, initial-scale=1'
   settheme.go(matchMedia('(prefers-color-scheme: dark)').matches ? 0 : 1)
 
   function stopSelecting() {
@@ -160,11 +160,14 @@ function showUploads() {
       table.move(file.n, 'ng')
     }
   }
+  // The panel replaces some of the toasts. Only their texts and tags identify them, so page.css cannot.
   const showToast = toast.show
   toast.show = (kind, seconds, text, tag) => {
+    showToast(kind, seconds, text, tag)  // Some callers look for an element in their toast.
+    const isRetry = state.files.includes(tag)
+    if (isRetry) interruptedAtBytes = state.bytes.finished
     const hiddenTexts = [up2k.uc.nagtxt, L.u_scan, L.u_cbusy, L.u_gotpot, L.u_actx].filter(Boolean)
-    if (state.files.includes(tag)) interruptedAtBytes = state.bytes.finished
-    else if (tag !== 'iwwt' && !hiddenTexts.some(hidden => `${text}`.includes(hidden))) showToast(kind, seconds, text, tag)
+    if (isRetry || tag === 'iwwt' || hiddenTexts.some(hidden => `${text}`.includes(hidden))) toast.hide()
   }
   addEventListener('pagehide', () => state.files.filter(file => file.wark && !file.done).forEach(removeParts))
 }
