@@ -1,4 +1,7 @@
-"""A phone that knows only its link: its LAN gateways fail or move, and a stranger poses as one of them."""
+"""A phone that knows only its link.
+
+Its LAN gateways fail or move, a stranger poses as one of them, and its browser is WebKit or Firefox.
+"""
 
 from __future__ import annotations
 
@@ -14,17 +17,21 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from urllib.parse import urlsplit
+from urllib.parse import urljoin, urlsplit
 
 import pytest
 from dashboard_browser import DashboardBrowser, needs_browser, open_browser
+from file_share_page import make_rotated_jpeg, shows_upright_photo
 from mdns_phone import MdnsPhone, needs_avahi, start_phone
 from msgspec.structs import replace
 from namespaces import LAN, Network
+from namespaces import fetch as fetch_from_node
 from playwright.async_api import Error as BrowserError
 from playwright.async_api import Page
 from real_nodes import NODE_MARKER_ENV, RealNode, deploy, everything, get_replica_locations
 from sandboxes import needs_bubblewrap
+from selenium.webdriver import Keys
+from selenium_browser import DRIVERS, SeleniumBrowser, needs_selenium, open_selenium
 from waiting import eventually
 
 from colla import Client
@@ -32,6 +39,7 @@ from colla.api.invites import InviteRequest
 from colla.gateway.sign_in_pages import TOKEN_PATH
 from colla.model.lan import derive_home_port
 from colla.node.storage.settings import SettingsStore
+from colla.project.starter_apps import read_recipes
 
 pytestmark = [
     pytest.mark.cluster,
@@ -448,3 +456,107 @@ async def test_a_client_with_its_own_login_finds_only_gateways_that_serve_its_ap
     await eventually(is_unanswered, "neither gateway answers for the app")
     await attic.ask(lambda client: client.update_contribution(lambda old: replace(old, usually_on=True)))
     await eventually(fetch, "the client reaches the app through attic")
+
+
+def write_in_calendar(browser: SeleniumBrowser) -> None:
+    browser.click("button:enabled", "New event")
+    browser.find("#summary").send_keys("Picnic")
+    browser.check_screen("calendar-editor")
+    browser.click("button", "Save")
+    browser.find(".dhx_cal_data", "Picnic")
+
+
+def write_in_wiki(browser: SeleniumBrowser) -> None:
+    browser.click("a", "Edit")
+    editor = browser.find(".markItUpContainer textarea")
+    editor.clear()
+    editor.send_keys("The picnic is on **Sunday**.")
+    browser.check_screen("wiki-editor")
+    browser.click("button", "Save changes")
+    browser.find("strong", "Sunday")
+
+
+def upload_and_view(browser: SeleniumBrowser, photo: Path) -> None:
+    browser.find("#opa_up", "Upload")
+    # The button would open the system's file chooser, which a driver cannot reach.
+    browser.driver.find_element("id", "file1").send_keys(str(photo))
+    browser.find("#uploads", "Uploaded 1 file.")
+
+    def wait_for_photo(selector: str) -> None:
+        browser.wait_until(
+            lambda: shows_upright_photo(browser.capture_element(selector)), "the photo appears"
+        )
+
+    wait_for_photo("#ggrid img")
+    browser.check_screen("files-uploaded")
+    browser.click("#ggrid > a", photo.name)
+    wait_for_photo("#bbox-overlay.visible img")
+
+
+@needs_selenium
+@pytest.mark.parametrize("engine", DRIVERS)
+async def test_a_first_visit_works_in_other_browsers(home: PhoneHome, tmp_path: Path, engine: str) -> None:
+    attic = home.nodes[0]
+    photo = tmp_path / "beach.jpg"
+    photo.write_bytes(make_rotated_jpeg())
+    writes = {
+        "calendar": (
+            write_in_calendar,
+            ".web/events?start=2020-01-01T00:00Z&end=2200-01-01T00:00Z",
+            b"Picnic",
+        ),
+        "files": (lambda browser: upload_and_view(browser, photo), photo.name, photo.read_bytes()),
+        "wiki": (write_in_wiki, "", b"<strong>Sunday</strong>"),
+    }
+    # The commands download packages, so they run outside the test's network.
+    await asyncio.gather(*(attic.run_colla("app", "install", app, "--yes", prefix=()) for app in writes))
+    token = json.loads((await attic.run_colla("token", "create", "grandma", "--json")).stdout)
+    await eventually(lambda: home.resolve(token["link"]), "the phone finds the gateway")
+
+    hosts = home.network.prefixes
+    with open_selenium(engine, hosts["phone"], tmp_path / "on-phone", home.phone.prefix) as browser:
+        browser.driver.get(token["link"])
+        browser.find("p", "For grandma")
+        browser.check_screen("first-visit")
+        home_page = browser.driver.current_url
+        for app in read_recipes():
+            browser.driver.get(home_page)
+            browser.click("a", app)
+            writes[app][0](browser)
+            browser.check_screen(app)
+    for app, (_, path, content) in writes.items():
+        url = urljoin(token["addresses"][app], f"/{path}")
+        stored = tmp_path / f"stored-{app}"
+        fetched = await home.phone.run("curl", "-fsSu", f"me:{token['password']}", "-o", str(stored), url)
+        assert fetched.returncode == 0, fetched.stderr
+        assert content in stored.read_bytes(), app
+
+    await attic.run_colla("snapshot", "create", "files")
+    # At home, only a node's own computer can open the dashboard.
+    with open_selenium(engine, hosts["attic"], tmp_path / "on-node") as browser:
+        browser.driver.get("http://localhost:8642/")
+        for app in writes:
+            browser.find(".app.running:has(img)", app)
+        browser.wait_until(lambda: "Checking" not in browser.find("main").text, "each app has a verdict")
+        browser.check_screen("dashboard")
+        browser.driver.get("http://localhost:8642/#/service/files/restore")
+        # A click could miss, because the rows move while the notices above them load.
+        browser.find(".moment", "Manual snapshot").send_keys(Keys.ENTER)
+        browser.find("button", "Browse files")
+        browser.check_screen("timeline")
+
+
+@needs_selenium
+@pytest.mark.parametrize("engine", DRIVERS)
+async def test_other_browsers_report_script_errors(home: PhoneHome, tmp_path: Path, engine: str) -> None:
+    faults = ("throw Error('thrown')", "Promise.reject(Error('rejected'))", "Promise.reject('bare')")
+    (site := tmp_path / "faulty").mkdir()
+    (site / "index.html").write_text("".join(f"<script>{fault}</script>" for fault in faults))
+    await deploy(home.nodes[0], site, "faulty", 1)
+    await eventually(lambda: fetch_from_node(home.nodes[0], "faulty"), "the site is served")
+    with (
+        pytest.raises(AssertionError, match="Scripts failed") as failure,
+        open_selenium(engine, home.network.prefixes["attic"], tmp_path / "browser") as browser,
+    ):
+        browser.driver.get("http://faulty.localhost:8642/")
+    assert [word for word in ("thrown", "rejected", "bare") if word not in str(failure.value)] == []

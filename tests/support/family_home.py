@@ -16,9 +16,8 @@ from __future__ import annotations
 import asyncio
 import socket
 import subprocess
-from collections.abc import AsyncIterator, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
-from pathlib import Path
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 from container_cluster import (
@@ -31,14 +30,13 @@ from container_cluster import (
 from internet import DOMAIN, GATEWAY, SmallInternet, needs_internet
 from mdns_phone import MdnsPhone, needs_avahi, start_phone
 from msgspec.structs import replace
-from namespaces import NatSite
+from namespaces import NatSite, enter_network
 from real_nodes import sees_nodes
 from registry import registry
 from unprivileged_user import unprivileged_user
 from waiting import eventually
 
 from colla.api.invites import InviteRequest
-from colla.capture.jail import NAMESPACES, system_call
 from colla.node.storage.settings import SettingsStore
 
 SERVER = "vps"
@@ -58,24 +56,13 @@ class FamilyNode(ContainerNode):
 
     def __init__(self, internet: SmallInternet, site: NatSite, name: str, user: int) -> None:
         super().__init__(internet.directory.parent, name, user)
-        entering = site.add(name)
-        self._network_namespace = Path(f"/proc/{entering[-1]}/ns/net")
-        self.prefix[:0] = internet.add_host(name, entering)
+        self.host_prefix = site.add(name)
+        self.prefix[:0] = internet.add_host(name, self.host_prefix)
         if user:
             self.bind_file(internet.directory / "resolv.conf", "/etc/resolv.conf")
 
-    @contextmanager
-    def enter_network(self) -> Iterator[None]:
-        """Create this thread's sockets on the node's host. The block must not await anything."""
-        with Path("/proc/thread-self/ns/net").open("rb") as before, self._network_namespace.open("rb") as own:
-            system_call("setns", own.fileno(), NAMESPACES["net"])
-            try:
-                yield
-            finally:
-                system_call("setns", before.fileno(), NAMESPACES["net"])
-
     def socket(self, kind: int = socket.SOCK_STREAM) -> socket.socket:
-        with self.enter_network():
+        with enter_network(self.host_prefix):
             return super().socket(kind)
 
 
@@ -133,7 +120,7 @@ async def family_home(*users: int) -> AsyncIterator[FamilyHome]:
             start_phone(internet.network, nobody.directory / "phone", site)
         )
         nodes = [FamilyNode(internet, site, f"home{number}", user) for number, user in enumerate(users, 1)]
-        with nodes[0].enter_network():
+        with enter_network(nodes[0].host_prefix):
             variables = stack.enter_context(registry(nobody.directory))
         try:
             for node in nodes:

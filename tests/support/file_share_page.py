@@ -47,6 +47,17 @@ def make_rotated_jpeg() -> bytes:
     return stored.getvalue()
 
 
+def shows_upright_photo(screenshot: Image.Image) -> bool:
+    """Return whether the screenshot of an element shows the photo of `make_rotated_jpeg`, upright."""
+    shown = screenshot.convert("RGB")
+    for row, color in ((1, (0, 0, 255)), (3, (0, 128, 0))):
+        for column in (1, 3):
+            pixel = shown.getpixel((shown.width * column // 4, shown.height * row // 4))
+            if any(abs(a - b) >= 40 for a, b in zip(pixel, color, strict=True)):
+                return False
+    return True
+
+
 def make_samples(directory: Path) -> list[Path]:
     """Write two photos, a song, a video and a file of several chunks, and return their paths."""
     (directory / "scan.bin").write_bytes(LARGE_FILE)
@@ -132,11 +143,7 @@ class FileSharePage:
         """Assert that the tile of a sample photo shows that photo, upright."""
         thumbnail = self.tile(name).locator("img")
         await thumbnail.evaluate("image => image.decode()")
-        shown = Image.open(io.BytesIO(await thumbnail.screenshot())).convert("RGB")
-        for row, color in ((1, (0, 0, 255)), (3, (0, 128, 0))):
-            for column in (1, 3):
-                pixel = shown.getpixel((shown.width * column // 4, shown.height * row // 4))
-                assert all(abs(a - b) < 40 for a, b in zip(pixel, color, strict=True)), (name, pixel)
+        assert shows_upright_photo(Image.open(io.BytesIO(await thumbnail.screenshot()))), name
 
     async def play_song(self, name: str) -> None:
         """Play a sample song, and seek with a tap on the player's bar."""

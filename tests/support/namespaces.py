@@ -15,11 +15,14 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 
 from real_nodes import RealNode
+
+from colla.capture.jail import NAMESPACES, system_call
 
 HOLD = ("sleep", "infinity")
 LAN = "10.77.0"
@@ -289,6 +292,24 @@ class NatSite:
         network.prefixes[name] = prefix
         network.addresses[name] = address
         return prefix
+
+
+@contextmanager
+def enter_network(prefix: Sequence[str]) -> Iterator[None]:
+    """Create this thread's sockets on another host. This needs root, and the block must not await anything.
+
+    Args:
+        prefix: The command prefix that `add` has returned for the host.
+    """
+    with (
+        Path("/proc/thread-self/ns/net").open("rb") as before,
+        Path(f"/proc/{prefix[-1]}/ns/net").open("rb") as own,
+    ):
+        system_call("setns", own.fileno(), NAMESPACES["net"])
+        try:
+            yield
+        finally:
+            system_call("setns", before.fileno(), NAMESPACES["net"])
 
 
 async def fetch(node: RealNode, service: str) -> str | None:
