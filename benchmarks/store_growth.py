@@ -28,7 +28,6 @@ from collections.abc import Iterator
 from itertools import chain
 from pathlib import Path
 
-from colla.capture.protocol import PAGE_BYTES
 from colla.model.volume import NO_POSITION
 from colla.node.volumes.replication.encoding import decode_part, encode_part
 from colla.node.volumes.replication.wire import SegmentPart
@@ -36,9 +35,10 @@ from colla.node.volumes.storage.comparison import RangeComparison, sum_ranges
 from colla.node.volumes.storage.diff import PlanBatches, diff_versions, name_every_chunk
 from colla.node.volumes.storage.scrub import STEP_BLOCKS, ScrubCursor, scrub_content
 from colla.node.volumes.storage.store import VolumeStore, VolumeVersion
-from colla.volume_fs.changes import InodeChange, NameChange, PageChange, RowChange
-from colla.volume_fs.reader import StoreReader, connect_read_only
-from colla.volume_fs.rows import ROOT, STORE_FILE, InodeRecord
+from colla.volume_format.changes import InodeChange, NameChange, PageChange, RowChange
+from colla.volume_format.pages import PAGE_BYTES
+from colla.volume_format.reader import StoreReader, connect_read_only
+from colla.volume_format.rows import ROOT, STORE_FILE, InodeRecord
 
 FILE_BYTES = 50_000
 DIRECTORY_FILES = 500

@@ -30,7 +30,7 @@ from wiki_cluster import WikiCluster, signal_all, wiki_cluster
 from colla.model.service import VolumeSpec
 from colla.node.volumes.replica.scrubber import SCRUB_MARKER
 from colla.node.volumes.replica.volume_replica import CORRUPT_STORE_FILE
-from colla.volume_fs.reader import CorruptRowError
+from colla.volume_format.reader import CorruptRowError
 
 pytestmark = [
     pytest.mark.cluster,

@@ -32,6 +32,7 @@ from colla.model.service import (
     VolumeSpec,
 )
 from colla.node.storage.settings import NodeSettings, write_settings
+from colla.volume_format.pages import HASH_BYTES
 
 # The program prepares its files before it listens, so a response proves that they were replicated.
 PROGRAM = """
@@ -87,7 +88,7 @@ def write_small_files(target: Path) -> None:
         protocol.FileEntry(b"data/directory", protocol.DIRECTORY, 0o750, 11, 12),
         protocol.PageWrite(b"data/file", 2, b"content"),
         protocol.PathDeletion(b"data/old"),
-        protocol.BlockHashes(b"data/file", b"h" * protocol.HASH_BYTES),
+        protocol.BlockHashes(b"data/file", b"h" * HASH_BYTES),
         protocol.InventoryEnd(),
     )
     (target / "change-frames.txt").write_text(

@@ -12,7 +12,6 @@ from random import Random
 import msgspec
 import pytest
 
-from colla.capture.protocol import BLOCK_BYTES, PAGE_BYTES, ZERO_BLOCK_HASH, MalformedMessageError
 from colla.model.volume import NO_POSITION
 from colla.node.volumes.replication import wire
 from colla.node.volumes.replication.encoding import DeltaPolicy, decode_part, encode_part
@@ -26,7 +25,7 @@ from colla.node.volumes.storage.diff import (
     name_every_chunk,
 )
 from colla.node.volumes.storage.store import EMPTY_VERSION, CorruptStoreError, VolumeStore, VolumeVersion
-from colla.volume_fs.changes import (
+from colla.volume_format.changes import (
     ChunkChange,
     ContentCopy,
     HoleChange,
@@ -35,7 +34,9 @@ from colla.volume_fs.changes import (
     PageChange,
     RowChange,
 )
-from colla.volume_fs.rows import ROOT, ROOT_RECORD, InodeRecord, LocalState, MountState, NameState
+from colla.volume_format.limits import MalformedMessageError
+from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES, ZERO_BLOCK_HASH
+from colla.volume_format.rows import ROOT, ROOT_RECORD, InodeRecord, LocalState, MountState, NameState
 
 ROOM_BYTES = 1 << 40
 SIZES = (0, 1, 5000, BLOCK_BYTES, BLOCK_BYTES + 1, 150_000, 5 * BLOCK_BYTES)

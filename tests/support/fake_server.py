@@ -11,19 +11,13 @@ from typing import Any
 from stored_files import plan_rename
 from volume_replicas import SERVICE, FakeSidecar, VolumeHost
 
-from colla.capture.protocol import (
-    BLOCK_BYTES,
-    PAGE_BYTES,
-    CaptureStatus,
-    SidecarHello,
-    WorkloadExited,
-    count_blocks,
-)
+from colla.capture.protocol import CaptureStatus, SidecarHello, WorkloadExited
 from colla.node.volumes.ingest.trial import VolumeTrial
 from colla.node.volumes.mount.server_socket import ServerSocket
-from colla.volume_fs.changes import InodeChange, NameChange, PageChange, RowChange, encode_changes
+from colla.volume_format.changes import InodeChange, NameChange, PageChange, RowChange, encode_changes
+from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES, count_blocks
+from colla.volume_format.rows import ROOT, InodeRecord, LocalState, NameState
 from colla.volume_fs.protocol import Epoch, EpochRefused, EpochStored, MountAccepted, ServerHello
-from colla.volume_fs.rows import ROOT, InodeRecord, LocalState, NameState
 
 
 def file_rows(inode: int, name: bytes, data: bytes, *, is_pending: bool = False) -> list[RowChange]:

@@ -14,8 +14,8 @@ from wiki_cluster import WikiCluster
 
 from colla.node.daemon import VOLUMES_DIRECTORY
 from colla.node.volumes.replica.volume_replica import STORE_FILE
-from colla.volume_fs.reader import StoreReader, connect_read_only
-from colla.volume_fs.rows import ROOT, NameState
+from colla.volume_format.reader import StoreReader, connect_read_only
+from colla.volume_format.rows import ROOT, NameState
 
 
 async def send_operations(cluster: WikiCluster, at: RealNode, *operations: object) -> tuple[str, list[Any]]:

@@ -21,9 +21,9 @@ import msgspec
 from colla.capture import protocol as capture
 from colla.node.volumes.storage.path_reader import PathReader
 from colla.node.volumes.storage.store import NoRoomError, VolumeStore
+from colla.volume_format.changes import InodeChange, PageChange, decode_changes
+from colla.volume_format.rows import MountState
 from colla.volume_fs import protocol as mount
-from colla.volume_fs.changes import InodeChange, PageChange, decode_changes
-from colla.volume_fs.rows import MountState
 
 T = TypeVar("T")
 NO_ROOM = "the node has no room"

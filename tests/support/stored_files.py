@@ -10,9 +10,9 @@ from typing import NamedTuple
 from colla.api.paths import VOLUMES_NAME
 from colla.node.volumes.storage.path_reader import PathReader
 from colla.node.volumes.storage.store import VolumeStore
-from colla.volume_fs.changes import InodeChange, NameChange, RowChange
-from colla.volume_fs.reader import StoreReader, connect_read_only
-from colla.volume_fs.rows import ROOT, STORE_FILE
+from colla.volume_format.changes import InodeChange, NameChange, RowChange
+from colla.volume_format.reader import StoreReader, connect_read_only
+from colla.volume_format.rows import ROOT, STORE_FILE
 
 
 class StoredFile(NamedTuple):

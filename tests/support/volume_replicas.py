@@ -20,7 +20,7 @@ from waiting import eventually
 
 from colla.capture import protocol
 from colla.capture.fallback.inventory import VolumeInventory
-from colla.capture.protocol import FILE, PAGE_BYTES, FileChange, FileEntry, PageWrite, PathDeletion
+from colla.capture.protocol import FILE, FileChange, FileEntry, PageWrite, PathDeletion
 from colla.capture.supervisor import CaptureSupervisor, SidecarConfig
 from colla.core.contract.effects import (
     BecomePrimary,
@@ -42,6 +42,7 @@ from colla.node.volumes.ingest.sidecar_socket import SidecarSocket
 from colla.node.volumes.ingest.trial import VolumeTrial
 from colla.node.volumes.replica.snapshot_entries import ServiceDefinition
 from colla.tasks import BackgroundTasks
+from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES
 
 SERVICE = ServiceId(b"s" * 16)
 ANNA = MemberId(b"a" * 32)
@@ -80,7 +81,7 @@ def apply_changes(tree: Tree, batch: Iterable[FileChange]) -> Tree:
 
 
 def file(path: bytes, data: bytes) -> list[FileChange]:
-    step = protocol.BLOCK_BYTES
+    step = BLOCK_BYTES
     pages = [PageWrite(path, at // PAGE_BYTES, data[at : at + step]) for at in range(0, len(data), step)]
     return [FileEntry(path, FILE, size=len(data)), *pages]
 

@@ -22,6 +22,8 @@ import stat
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from colla.volume_format.pages import PAGE_BYTES
+
 from .file_tree import (
     KINDS,
     MISSING_ERRNOS,
@@ -35,7 +37,6 @@ from .protocol import (
     FILE,
     LOCAL_PREFIX,
     METADATA_DIR,
-    PAGE_BYTES,
     SYMLINK,
     CaptureFrameDecoder,
     FileEntry,

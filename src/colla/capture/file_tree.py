@@ -15,16 +15,9 @@ import stat
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from .protocol import (
-    BLOCK_BYTES,
-    DIRECTORY,
-    FILE,
-    METADATA_DIR,
-    SYMLINK,
-    FileEntry,
-    count_blocks,
-    is_valid_path,
-)
+from colla.volume_format.pages import BLOCK_BYTES, count_blocks
+
+from .protocol import DIRECTORY, FILE, METADATA_DIR, SYMLINK, FileEntry, is_valid_path
 
 MISSING_ERRNOS: Final = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENXIO)
 """The errors that mean that a path was removed or replaced since it was last seen."""

@@ -18,6 +18,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
+from colla.volume_format.limits import MalformedMessageError
+
 from .connection import (
     STALLED_S_MAX,
     WORKLOAD_EXIT_FD,
@@ -40,7 +42,6 @@ from .protocol import (
     FlushBarrier,
     FlushBarrierAck,
     ImportRequest,
-    MalformedMessageError,
     SidecarHeartbeat,
     SidecarHello,
     StartWorkload,

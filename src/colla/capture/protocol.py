@@ -50,7 +50,7 @@ and a workload that keeps writing then has to wait.
 each message on its own (lengths, no `..`). The code that applies a change must check it against the tree: the
 parent is a directory and not a symlink, pages lie within the file, and the total size is within the limit.
 
-This module uses only the standard library and blake3.
+This module uses only the standard library and `colla.volume_format`.
 """
 
 from __future__ import annotations
@@ -60,29 +60,24 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from blake3 import blake3
+from colla.volume_format.limits import (
+    FILE_BYTES_MAX,
+    NAME_BYTES_MAX,
+    TEXT_BYTES_MAX,
+    XATTRS_BYTES_MAX,
+    MalformedMessageError,
+)
+from colla.volume_format.pages import BLOCK_BYTES, HASH_BYTES, PAGE_BYTES
 
-PAGE_BYTES: Final = 4096
-BLOCK_BYTES: Final = 16 * PAGE_BYTES
-"""Files are compared with one hash per block. The last block of a file may be shorter."""
-HASH_BYTES: Final = 16
 DATA_BYTES_MAX: Final = 1 << 20
 """The largest payload of one `PageWrite` or `BlockHashes` message."""
 PATH_BYTES_MAX: Final = 2048
-NAME_BYTES_MAX: Final = 255
-TEXT_BYTES_MAX: Final = 4095
-"""The maximum length of a symlink target or a user-facing text."""
 FRAME_BYTES_MAX: Final = DATA_BYTES_MAX + PATH_BYTES_MAX + 64
-FILE_BYTES_MAX: Final = 1 << 44
-XATTRS_BYTES_MAX: Final = 128 << 10
-"""The maximum total length of the names and values of one entry's extended attributes."""
 USER_PREFIX: Final = b"user."
 HOST_LABELS: Final = (b"security.selinux", b"security.SMACK64", b"security.ima", b"security.evm")
 """Attributes that the host's kernel gives to every file. They belong to the node, not to the program."""
 MTIME_NS_MIN: Final = -(2**63)
 MTIME_NS_MAX: Final = 2**63 - 1
-DENSE_BYTES: Final = 64 << 20
-"""This much of a file counts toward a volume's size by its length, and the rest without its holes."""
 LINGER_S: Final = 2.0
 HEARTBEAT_INTERVAL_S: Final = 2.0
 # The kinds of entries. Sockets, pipes and devices are not captured.
@@ -102,12 +97,6 @@ SIZE_LIMIT_FILE: Final = "size-limit"
 """A file beside the volume's root, out of the workload's reach, with the current `SizeLimit` in decimal."""
 CAPTURE_MEMORY_FILE: Final = "capture-memory"
 """Another such file, with the bytes of memory that capture needs for the volume's paths and hashes."""
-
-
-class MalformedMessageError(ValueError):
-    """A message between a node and the process that captures a volume's file changes is invalid or
-    unexpected.
-    """
 
 
 def to_volume_path(directory: str) -> str:
@@ -544,50 +533,3 @@ class CaptureFrameDecoder:
             messages.append(decode(bytes(self._buffer[LENGTH.size : end])))
             del self._buffer[:end]
         return messages
-
-
-# -- hashes --------------------------------------------------------------------------------------------------
-
-
-def hash_block(block: bytes | memoryview) -> bytes:
-    """Return the 16-byte hash of a block of up to 64 KiB, computed from the hashes of its 4 KiB pages.
-
-    A volume replica stores page hashes, so it can compare blocks without reading them.
-    """
-    return combine_page_hashes(
-        [hash_page(block[at : at + PAGE_BYTES]) for at in range(0, len(block), PAGE_BYTES)]
-    )
-
-
-def hash_bytes(data: bytes | memoryview) -> bytes:
-    """Return the first 16 bytes of the BLAKE3 hash of `data`."""
-    return blake3(data).digest(HASH_BYTES)
-
-
-def hash_page(page: bytes | memoryview) -> bytes:
-    """Return the 16-byte hash of one 4 KiB page. A short page is padded with zeros."""
-    if len(page) < PAGE_BYTES:
-        page = bytes(page).ljust(PAGE_BYTES, b"\0")
-    return blake3(page).digest(HASH_BYTES)
-
-
-ZERO_PAGE_HASH: Final = hash_page(b"")
-ZERO_BLOCK_HASH: Final = hash_bytes(b"")
-
-
-def trim_page_hashes(page_hashes: list[bytes]) -> list[bytes]:
-    """Return the hashes of a block's pages without those of its trailing zero pages."""
-    end = len(page_hashes)
-    while end and page_hashes[end - 1] == ZERO_PAGE_HASH:
-        end -= 1
-    return page_hashes[:end]
-
-
-def combine_page_hashes(page_hashes: list[bytes]) -> bytes:
-    """Return the hash of the block whose pages have these hashes. Trailing zeros do not change it."""
-    return hash_bytes(b"".join(trim_page_hashes(page_hashes)))
-
-
-def count_blocks(size: int) -> int:
-    """Return the number of 64 KiB blocks in a file of `size` bytes, counting a partial last block."""
-    return -(-size // BLOCK_BYTES)

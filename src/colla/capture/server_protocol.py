@@ -16,7 +16,9 @@ import json
 from dataclasses import dataclass
 from typing import Final, get_args
 
-from .protocol import LOCAL_PREFIX, MalformedMessageError
+from colla.volume_format.limits import MalformedMessageError
+
+from .protocol import LOCAL_PREFIX
 
 ALIAS_PREFIX: Final = LOCAL_PREFIX + b"inode-"
 """This name in the mount's root, followed by an inode number, is the *alias* of a file that is open."""

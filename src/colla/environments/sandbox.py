@@ -52,7 +52,7 @@ from colla.model.service import LimitName
 APP: Final = "/app"
 SCRATCH: Final = "/scratch"
 SHIM_IMPORT_ROOT: Final = Path("/run/colla/lib")
-SHIM_PACKAGES: Final = ("colla/capture", "colla/environments/shim")
+SHIM_PACKAGES: Final = ("colla/capture", "colla/environments/shim", "colla/volume_format")
 """The only parts of colla that a sandbox shows, relative to the import root."""
 SHIM_BOOTSTRAP: Final = (
     "import sys; sys.path += sys.argv.pop(1).splitlines(); "
@@ -223,7 +223,8 @@ def _list_hash_code() -> list[Path]:
 def list_capture_code() -> list[str]:
     """Return the directories from which a volume's sidecar and server load their code."""
     system = (name for name in ("/usr", *SYSTEM_DIRECTORIES) if Path(name).is_dir())
-    own = (get_import_root() / package for package in ("colla/capture", "colla/volume_fs"))
+    packages = ("colla/capture", "colla/volume_format", "colla/volume_fs")
+    own = (get_import_root() / package for package in packages)
     return [*system, *map(str, (*interpreter_directories(), *own, *_list_hash_code()))]
 
 

@@ -20,9 +20,10 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from colla.capture.protocol import PAGE_BYTES
+from colla.volume_format.pages import PAGE_BYTES
+from colla.volume_format.reader import CorruptRowError
+from colla.volume_format.rows import NEWEST, ROOT, PageKey
 from colla.volume_fs.quota import VolumeLimit, VolumeQuotaError
-from colla.volume_fs.reader import CorruptRowError
 from colla.volume_fs.requests import (
     NUMBER,
     RMDIR,
@@ -33,7 +34,6 @@ from colla.volume_fs.requests import (
     WRITE_FROM_MAPPING,
     StoreFileSystem,
 )
-from colla.volume_fs.rows import NEWEST, ROOT, PageKey
 from colla.volume_fs.tree import WalkInProgressError
 
 THROTTLE_BYTES: Final = 6 << 20

@@ -9,9 +9,16 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from colla.capture.protocol import BLOCK_BYTES, PAGE_BYTES
-from colla.volume_fs.changes import ContentCopy, HoleChange, InodeChange, NameChange, PageChange, RowChange
-from colla.volume_fs.rows import BLOCK_PAGES, END_BLOCK, InodeRecord, LocalState, Xattrs, measure_inode
+from colla.volume_format.changes import (
+    ContentCopy,
+    HoleChange,
+    InodeChange,
+    NameChange,
+    PageChange,
+    RowChange,
+)
+from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES
+from colla.volume_format.rows import BLOCK_PAGES, END_BLOCK, InodeRecord, LocalState, Xattrs, measure_inode
 
 ROW_WEIGHT_BYTES: Final = 2048
 """What an inode, a name or a hole weighs, where a page weighs its size. It stands for time and memory."""

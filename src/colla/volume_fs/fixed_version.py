@@ -15,14 +15,15 @@ import stat
 import struct
 from typing import Final
 
-from colla.capture.protocol import HASH_BYTES, PATH_BYTES_MAX
+from colla.capture.protocol import PATH_BYTES_MAX
+from colla.volume_format.pages import HASH_BYTES
+from colla.volume_format.reader import CorruptRowError, ServerStoreReader, connect_read_only
+from colla.volume_format.rows import NEWEST, ROOT, InodeRow, PageKey
 from colla.volume_fs.config import VolumeServerConfig
 from colla.volume_fs.device import FuseDevice
 from colla.volume_fs.epochs import NameTarget
 from colla.volume_fs.owners import FileOwners
-from colla.volume_fs.reader import CorruptRowError, ServerStoreReader, connect_read_only
 from colla.volume_fs.requests import StoreFileSystem
-from colla.volume_fs.rows import NEWEST, ROOT, InodeRow, PageKey
 from colla.volume_fs.startup import open_fixed_tree
 from colla.volume_fs.tree import DirectoryIndex
 

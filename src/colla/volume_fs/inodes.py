@@ -11,7 +11,7 @@ import stat
 import time
 from collections import Counter, OrderedDict
 
-from colla.volume_fs.changes import TIME_NS_MAX, InodeChange
+from colla.volume_format.changes import TIME_NS_MAX, InodeChange
 from colla.volume_fs.epochs import NO_CHARGE, Inode
 from colla.volume_fs.quota import VolumeQuota
 from colla.volume_fs.write_buffer import BufferedPages, WriteBuffer

@@ -25,15 +25,8 @@ import struct
 from dataclasses import dataclass
 from typing import Final
 
-from colla.capture.protocol import (
-    LENGTH,
-    TEXT_BYTES_MAX,
-    CaptureStatus,
-    MalformedMessageError,
-    PrecopyDone,
-    SizeLimit,
-    WorkloadExited,
-)
+from colla.capture.protocol import LENGTH, CaptureStatus, PrecopyDone, SizeLimit, WorkloadExited
+from colla.volume_format.limits import TEXT_BYTES_MAX, MalformedMessageError
 
 MOUNT_FRAME_BYTES_MAX: Final = 32 << 20
 """An epoch has about 4 MiB at most, but one that replaces refused epochs holds the whole write buffer."""

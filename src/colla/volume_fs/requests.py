@@ -22,15 +22,17 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from colla.capture.protocol import BLOCK_BYTES, NAME_BYTES_MAX, PAGE_BYTES, USER_PREFIX
+from colla.capture.protocol import USER_PREFIX
 from colla.capture.server_protocol import ALIAS_PREFIX, UNPUBLISHED_XATTR, UNSEEDED_XATTR
-from colla.volume_fs.changes import TIME_NS_MAX
+from colla.volume_format.changes import TIME_NS_MAX
+from colla.volume_format.limits import NAME_BYTES_MAX
+from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES
+from colla.volume_format.reader import BATCH_ROWS, CorruptRowError
+from colla.volume_format.rows import ROOT
 from colla.volume_fs.contents import FileContents
 from colla.volume_fs.epochs import Inode, Link
 from colla.volume_fs.owners import FileOwners
 from colla.volume_fs.quota import ENTRY_BYTES
-from colla.volume_fs.reader import BATCH_ROWS, CorruptRowError
-from colla.volume_fs.rows import ROOT
 from colla.volume_fs.sqlite_files import TransientFiles
 from colla.volume_fs.status import MountStatus
 from colla.volume_fs.tree import VolumeTree

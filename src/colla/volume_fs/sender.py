@@ -10,7 +10,7 @@ import math
 import time
 from typing import Final
 
-from colla.volume_fs.changes import encode_changes
+from colla.volume_format.changes import encode_changes
 from colla.volume_fs.connections import PolledConnection
 from colla.volume_fs.protocol import BarrierReached, Epoch, MountMessage, ServerHello, encode_mount_message
 from colla.volume_fs.tree import VolumeTree

@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from colla.capture.protocol import MalformedMessageError, PrecopyDone, SizeLimit
+from colla.capture.protocol import PrecopyDone, SizeLimit
 from colla.capture.server_protocol import (
     AttachNode,
     ProbeServer,
@@ -28,6 +28,9 @@ from colla.capture.server_protocol import (
     TakePoint,
     encode_server_message,
 )
+from colla.volume_format.limits import MalformedMessageError
+from colla.volume_format.reader import CorruptRowError, ServerStoreReader, connect_read_only
+from colla.volume_format.rows import PageKey
 from colla.volume_fs.config import VolumeServerConfig
 from colla.volume_fs.connections import PolledConnection, receive_with_socket
 from colla.volume_fs.device import DAMAGED_ROW, DELETION_BYTES_MAX, FULL_BYTES, THROTTLE_BYTES, FuseDevice
@@ -44,9 +47,7 @@ from colla.volume_fs.protocol import (
     WriteAllowance,
 )
 from colla.volume_fs.publisher import BackgroundPublisher
-from colla.volume_fs.reader import CorruptRowError, ServerStoreReader, connect_read_only
 from colla.volume_fs.requests import WRITE_BYTES_MAX, StoreFileSystem
-from colla.volume_fs.rows import PageKey
 from colla.volume_fs.sender import EpochSender
 from colla.volume_fs.startup import free_leftovers, open_tree
 from colla.volume_fs.write_buffer import StateReplacedError

@@ -16,10 +16,10 @@ import struct
 from typing import Final
 
 from colla.capture.file_tree import SQLITE_MAGIC, strip_sqlite_suffix
-from colla.capture.protocol import PAGE_BYTES
+from colla.volume_format.pages import PAGE_BYTES
+from colla.volume_format.rows import NameState
 from colla.volume_fs.contents import FileContents
 from colla.volume_fs.epochs import Inode, Link
-from colla.volume_fs.rows import NameState
 from colla.volume_fs.tree import VolumeTree
 from colla.volume_fs.zones import NameClass
 

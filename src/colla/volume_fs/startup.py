@@ -9,13 +9,13 @@ from typing import Final
 
 from colla.capture.file_tree import KINDS
 from colla.capture.protocol import LOCAL_PREFIX
-from colla.volume_fs.changes import annotate
+from colla.volume_format.changes import annotate
+from colla.volume_format.reader import StoreReader
+from colla.volume_format.rows import ROOT, RULES_INODE, NameState
 from colla.volume_fs.config import VolumeServerConfig
 from colla.volume_fs.epochs import Inode, Link
 from colla.volume_fs.inodes import InodeTable
 from colla.volume_fs.quota import VolumeQuota
-from colla.volume_fs.reader import StoreReader
-from colla.volume_fs.rows import ROOT, RULES_INODE, NameState
 from colla.volume_fs.tree import WALK_NAMES, VolumeTree
 from colla.volume_fs.write_buffer import WriteBuffer
 from colla.volume_fs.zones import NO_PATTERNS, Zone, hash_rules, make_root_zone

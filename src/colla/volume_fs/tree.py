@@ -19,13 +19,14 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from colla.capture.file_tree import KINDS
-from colla.capture.protocol import METADATA_DIR, NAME_BYTES_MAX, PATH_BYTES_MAX
-from colla.volume_fs.changes import LINKS_MAX
+from colla.capture.protocol import METADATA_DIR, PATH_BYTES_MAX
+from colla.volume_format.changes import LINKS_MAX
+from colla.volume_format.limits import NAME_BYTES_MAX
+from colla.volume_format.reader import CorruptRowError
+from colla.volume_format.rows import ROOT, NameState
 from colla.volume_fs.epochs import Inode, Link, NameTarget
 from colla.volume_fs.inodes import InodeTable
 from colla.volume_fs.quota import DEPTH_MAX, ENTRY_BYTES, VolumeLimit, VolumeQuotaError
-from colla.volume_fs.reader import CorruptRowError
-from colla.volume_fs.rows import ROOT, NameState
 from colla.volume_fs.zones import NameClass, Zone
 
 SQLITE_SUFFIXES: Final = (b"-journal", b"-wal", b"-shm")

@@ -15,8 +15,10 @@ import errno
 from collections.abc import Iterator
 from typing import Final
 
-from colla.capture.protocol import PAGE_BYTES
-from colla.volume_fs.changes import InodeChange
+from colla.volume_format.changes import InodeChange
+from colla.volume_format.pages import PAGE_BYTES
+from colla.volume_format.reader import BATCH_ROWS, ZERO_PAGE, CorruptRowError, StoreReader
+from colla.volume_format.rows import BLOCK_PAGES, END_BLOCK, NEWEST, NameRow, NameState
 from colla.volume_fs.epochs import (
     NO_CONTENT,
     ROW_WEIGHT_BYTES,
@@ -27,8 +29,6 @@ from colla.volume_fs.epochs import (
     NameTarget,
     weigh_record,
 )
-from colla.volume_fs.reader import BATCH_ROWS, ZERO_PAGE, CorruptRowError, StoreReader
-from colla.volume_fs.rows import BLOCK_PAGES, END_BLOCK, NEWEST, NameRow, NameState
 
 EPOCH_BYTES: Final = 2 << 20
 """An epoch of this weight is sealed, even if nobody asks for a consistency point."""

@@ -19,7 +19,8 @@ from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 from colla.capture.file_tree import strip_sqlite_suffix
-from colla.capture.protocol import METADATA_DIR, hash_bytes
+from colla.capture.protocol import METADATA_DIR
+from colla.volume_format.pages import hash_bytes
 
 Patterns = frozenset[str]
 """Shell patterns, with one character for each byte."""

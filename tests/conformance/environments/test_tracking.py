@@ -21,11 +21,12 @@ from captured_program import CapturedProgram
 from waiting import eventually
 
 from colla.capture import landlock
-from colla.capture.protocol import CAPTURE_MEMORY_FILE, DENSE_BYTES, WorkloadExited
+from colla.capture.protocol import CAPTURE_MEMORY_FILE, WorkloadExited
 from colla.environments import volume_mounts
 from colla.environments.process import ProcessDriver
 from colla.environments.protocol import EnvironmentCallError
 from colla.environments.runtime import RuntimeDirectory
+from colla.volume_format.limits import DENSE_BYTES
 from colla.volume_fs import server
 from colla.volume_fs.mount import FUSERMOUNT, FUSERMOUNT_PROGRAM, MOUNT_BOOTSTRAP, NAMESPACE
 from colla.volume_fs.quota import LENGTH_BYTES_MAX

@@ -15,13 +15,14 @@ import pytest
 from stored_files import plan_rename
 from volume_replicas import DEFINITION
 
-from colla.capture.protocol import DIRECTORY, FILE, PAGE_BYTES, FileEntry, PageWrite, PathDeletion
+from colla.capture.protocol import DIRECTORY, FILE, FileEntry, PageWrite, PathDeletion
 from colla.model.errors import CollaError
 from colla.model.volume import NO_POSITION
 from colla.node.volumes.replica.snapshot_entries import HistoryRecord
 from colla.node.volumes.storage.path_writer import write_paths
 from colla.node.volumes.storage.store import VolumeStore
 from colla.node.volumes.transfer.salvage import StoreFile
+from colla.volume_format.pages import PAGE_BYTES
 
 CAPACITY_BYTES = 1 << 40
 FILM = Random(0).randbytes(200_000)

@@ -22,13 +22,14 @@ from colla.capture.protocol import (
     CaptureFrameDecoder,
     ConsistencyPoint,
     FileEntry,
-    MalformedMessageError,
     PageWrite,
     PathDeletion,
     encode,
 )
 from colla.environments.conformance.capture_receiver import InMemoryCaptureReceiver
 from colla.environments.shim.main import DiskQuotaMonitor
+from colla.volume_format.limits import MalformedMessageError
+from colla.volume_format.pages import BLOCK_BYTES
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="data are followed on Linux")
 
@@ -106,11 +107,11 @@ def test_full_scan_is_used_without_inotify(captured, monkeypatch):
 
 def test_comparison_that_finds_no_change_reports_progress(captured):
     blocks = 50
-    (captured.data / "film").write_bytes(b"x" * blocks * protocol.BLOCK_BYTES)
+    (captured.data / "film").write_bytes(b"x" * blocks * BLOCK_BYTES)
     assert captured.capture.capture_batch()
     reports = []
     captured.capture.on_progress = lambda: reports.append(None)
-    (captured.data / "film").write_bytes(b"x" * blocks * protocol.BLOCK_BYTES)
+    (captured.data / "film").write_bytes(b"x" * blocks * BLOCK_BYTES)
     assert captured.capture.capture_batch()
     assert len(reports) >= blocks
 

@@ -17,8 +17,8 @@ if sys.platform != "linux":
 
 from captured_volume import CapturedVolume, open_volume
 
-from colla.capture import protocol
 from colla.capture.fallback import comparison
+from colla.volume_format.pages import BLOCK_BYTES
 
 MIB = 1 << 20
 
@@ -131,7 +131,7 @@ def test_mutation_that_trusts_the_prefix_is_caught(volume, monkeypatch, way) -> 
     compare_blocks = comparison.compare_blocks
 
     def trust_prefix(*arguments):
-        end = len(volume.files.get("video", b"")) // protocol.BLOCK_BYTES
+        end = len(volume.files.get("video", b"")) // BLOCK_BYTES
         return (difference for difference in compare_blocks(*arguments) if difference[0] >= end)
 
     monkeypatch.setattr(comparison, "compare_blocks", trust_prefix)

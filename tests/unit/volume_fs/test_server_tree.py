@@ -20,7 +20,9 @@ from colla.capture.server_protocol import FlushRequest, ServerLineDecoder, TakeP
 from colla.capture.supervisor import LAST_BATCH_S_MAX
 from colla.node.volumes.storage.path_reader import PathReader
 from colla.node.volumes.storage.store import VolumeStore
-from colla.volume_fs.changes import decode_changes, encode_changes
+from colla.volume_format.changes import decode_changes, encode_changes
+from colla.volume_format.reader import CorruptRowError, StoreReader, connect_read_only
+from colla.volume_format.rows import ROOT, MountState
 from colla.volume_fs.connections import PolledConnection
 from colla.volume_fs.contents import FileContents
 from colla.volume_fs.device import (
@@ -36,9 +38,7 @@ from colla.volume_fs.owners import FileOwners, IdMap
 from colla.volume_fs.points import PointScheduler
 from colla.volume_fs.protocol import MountFrameDecoder
 from colla.volume_fs.publisher import BackgroundPublisher
-from colla.volume_fs.reader import CorruptRowError, StoreReader, connect_read_only
 from colla.volume_fs.requests import NUMBER, TRANSFER_IN, UNLINK, WRITE, WRITE_FROM_MAPPING, StoreFileSystem
-from colla.volume_fs.rows import ROOT, MountState
 from colla.volume_fs.sender import EpochSender
 from colla.volume_fs.startup import free_leftovers, open_fixed_tree, open_tree
 from colla.volume_fs.write_buffer import StateReplacedError

@@ -18,8 +18,10 @@ import time
 from collections.abc import Callable, Collection, Iterator
 from typing import Final, Protocol
 
+from colla.volume_format.pages import BLOCK_BYTES, HASH_BYTES, hash_block
+
 from ..file_tree import FileTree, VolumeScope, ignore_missing, make_stamp
-from ..protocol import BLOCK_BYTES, FILE, HASH_BYTES, CaptureMessage, PrecopyData, hash_block
+from ..protocol import FILE, CaptureMessage, PrecopyData
 from .inotify import WRITTEN
 from .inventory import ENTRIES_MAX
 from .ledger import CaptureLedger

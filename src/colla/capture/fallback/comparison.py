@@ -14,6 +14,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Final, Protocol
 
+from colla.volume_format.limits import DENSE_BYTES
+from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES, count_blocks, hash_block
+
 from ..file_tree import (
     FileTree,
     VolumeScope,
@@ -24,18 +27,13 @@ from ..file_tree import (
     strip_sqlite_suffix,
 )
 from ..protocol import (
-    BLOCK_BYTES,
-    DENSE_BYTES,
     DIRECTORY,
     FILE,
-    PAGE_BYTES,
     CapturedChange,
     FileCopy,
     FileEntry,
     PageWrite,
     PathDeletion,
-    count_blocks,
-    hash_block,
     is_valid_path,
 )
 from .inotify import METADATA, OPEN, SUSPECT, WRITTEN, InotifyWatcher

@@ -9,20 +9,17 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Final, TypeVar
 
+from colla.volume_format.limits import MalformedMessageError
+from colla.volume_format.pages import BLOCK_BYTES, HASH_BYTES, PAGE_BYTES, ZERO_BLOCK_HASH, count_blocks
+
 from ..protocol import (
-    BLOCK_BYTES,
     DATA_BYTES_MAX,
-    HASH_BYTES,
-    PAGE_BYTES,
-    ZERO_BLOCK_HASH,
     BlockHashes,
     CaptureMessage,
     FileEntry,
     InventoryEnd,
-    MalformedMessageError,
     PathDeletion,
     SidecarHeartbeat,
-    count_blocks,
 )
 
 ENTRIES_MAX: Final = 500_000

@@ -16,8 +16,10 @@ import time
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from colla.volume_format.limits import DENSE_BYTES
+
 from ..file_tree import FileStamp, parent_path
-from ..protocol import DENSE_BYTES, DIRECTORY, FILE, FileEntry
+from ..protocol import DIRECTORY, FILE, FileEntry
 from .inventory import VolumeInventory, measure_inode_bytes, measure_xattrs
 
 RACY_WINDOW_NS: Final = 100_000_000

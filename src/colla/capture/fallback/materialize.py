@@ -13,6 +13,9 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 
+from colla.volume_format.limits import MalformedMessageError
+from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES, hash_block
+
 from ..deployed_files import APP_PREFIX
 from ..file_tree import (
     KINDS,
@@ -24,22 +27,18 @@ from ..file_tree import (
     strip_sqlite_suffix,
 )
 from ..protocol import (
-    BLOCK_BYTES,
     DIRECTORY,
     FILE,
     IMPORT_MARKER_PREFIX,
     METADATA_DIR,
     OVERFULL_MARKER,
-    PAGE_BYTES,
     SYMLINK,
     CaptureMessage,
     FileChange,
     FileEntry,
     InventoryEnd,
-    MalformedMessageError,
     PageWrite,
     PathDeletion,
-    hash_block,
     is_valid_path,
 )
 from .comparison import compare_blocks, read_block_hash

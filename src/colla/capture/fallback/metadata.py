@@ -14,6 +14,8 @@ import tempfile
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
+from colla.volume_format.limits import XATTRS_BYTES_MAX
+
 from ..file_tree import KINDS, FileTree, format_path, ignore_missing
 from ..protocol import (
     DIRECTORY,
@@ -23,7 +25,6 @@ from ..protocol import (
     MTIME_NS_MIN,
     SYMLINK,
     USER_PREFIX,
-    XATTRS_BYTES_MAX,
     FileEntry,
 )
 

@@ -15,8 +15,10 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from colla.volume_format.limits import DENSE_BYTES
+from colla.volume_format.pages import count_blocks
+
 from ..file_tree import FileTree, make_stamp
-from ..protocol import DENSE_BYTES, count_blocks
 from .comparison import read_block_hash
 from .inventory import find_differing_blocks, locate_hash, resize_hashes
 from .ledger import CaptureLedger

@@ -14,6 +14,8 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from colla.volume_format.limits import MalformedMessageError
+
 from ..connection import WORKLOAD_EXIT_FD, NodeDisconnectedError, SidecarConnection, has_workload_exited
 from ..deployed_files import add_initial_files, describe_conflicts
 from ..file_import import FileImporter, is_same_content
@@ -26,7 +28,6 @@ from ..protocol import (
     FlushBarrier,
     FlushBarrierAck,
     ImportRequest,
-    MalformedMessageError,
     PageWrite,
     PathDeletion,
     PrecopyDone,

@@ -13,8 +13,10 @@ from collections.abc import Callable, Collection
 from dataclasses import replace
 from typing import Final
 
+from colla.volume_format.pages import HASH_BYTES, PAGE_BYTES, hash_bytes
+
 from ..file_tree import FileStamp, FileTree, make_stamp
-from ..protocol import FILE, HASH_BYTES, LOCAL_PREFIX, PAGE_BYTES, encode, hash_bytes
+from ..protocol import FILE, LOCAL_PREFIX, encode
 from .inventory import ENTRIES_MAX
 from .ledger import CaptureLedger, LedgerEntry
 from .metadata import inspect_path

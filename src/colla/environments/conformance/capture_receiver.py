@@ -11,14 +11,8 @@ from collections.abc import Callable, Sequence
 from colla.capture import protocol
 from colla.capture.fallback.inventory import VolumeInventory, diff_inventories
 from colla.capture.file_tree import VolumeScope
-from colla.capture.protocol import (
-    BLOCK_BYTES,
-    DIRECTORY,
-    FILE,
-    PAGE_BYTES,
-    CaptureMessage,
-    FileEntry,
-)
+from colla.capture.protocol import DIRECTORY, FILE, CaptureMessage, FileEntry
+from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES, hash_block
 
 
 class InMemoryCaptureReceiver:
@@ -180,7 +174,7 @@ class InMemoryCaptureReceiver:
                 bytes(self.contents[path][at : at + BLOCK_BYTES])
                 for at in range(0, entry.content_bytes, BLOCK_BYTES)
             )
-            inventory.hashes[path] = bytearray().join(map(protocol.hash_block, blocks))
+            inventory.hashes[path] = bytearray().join(map(hash_block, blocks))
         return inventory
 
     def _receive(self) -> CaptureMessage:

@@ -28,19 +28,14 @@ from typing import Final, TypeVar
 import msgspec
 
 from colla.capture.file_tree import FileTree, format_path
-from colla.capture.protocol import (
-    PAGE_BYTES,
-    FileChange,
-    FileEntry,
-    PageWrite,
-    is_valid_path,
-)
+from colla.capture.protocol import FileChange, FileEntry, PageWrite, is_valid_path
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FormatHeader, check_format_version
 from colla.model.service import SettingOrigins, SignedSpecification
 from colla.node.storage.durable_files import replace_file, translate_disk_errors
 from colla.node.volumes.transfer.tree_stream import BATCH_BYTES, read_in_thread
 from colla.tasks import spawn_awaited
+from colla.volume_format.pages import PAGE_BYTES
 
 BACKUP_VERSION: Final = 4
 VOLUME = "volume"

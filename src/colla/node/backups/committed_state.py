@@ -14,7 +14,7 @@ from typing import Final
 
 from colla.capture import protocol
 from colla.capture.fallback.inventory import ENTRIES_MAX, InventoryTooLargeError, VolumeInventory
-from colla.capture.protocol import FileChange, MalformedMessageError
+from colla.capture.protocol import FileChange
 from colla.core.node import Core
 from colla.core.volumes.requests import DescribeVolume
 from colla.model.errors import CollaError
@@ -32,6 +32,7 @@ from colla.node.volumes.snapshots.rpc import CHUNK_BYTES_MAX, VOLUME_HINT
 from colla.node.volumes.storage.path_reader import LongPaths
 from colla.node.volumes.transfer.access import IDLE_TIMEOUT_S, RPCS_MAX, VolumeRequest, authorize_request
 from colla.node.volumes.transfer.tree_stream import BATCH_BYTES
+from colla.volume_format.limits import MalformedMessageError
 
 PRIMARY_WAIT_S = 60.0
 PRIMARY_POLL_S = 0.2

@@ -24,7 +24,6 @@ from colla.capture.file_tree import FileTree, format_path, parent_path
 from colla.capture.protocol import (
     DIRECTORY,
     FILE,
-    PAGE_BYTES,
     SYMLINK,
     FileChange,
     FileEntry,
@@ -34,6 +33,7 @@ from colla.capture.protocol import (
 from colla.model.errors import CollaError, disk_full_error
 from colla.node.backups.backup_tree import VOLUME, BackupTree, remove_below
 from colla.node.storage.durable_files import translate_disk_errors, write_all
+from colla.volume_format.pages import PAGE_BYTES
 from colla.volume_fs.fixed_version import make_accessible
 
 HEADROOM_BYTES: Final = 256 << 20

@@ -25,9 +25,9 @@ from colla.model.errors import CollaError
 from colla.model.text import escape_controls
 from colla.node.volumes.replica.read_view import ReadView
 from colla.node.volumes.storage.store import CorruptPageError
+from colla.volume_format.rows import STORE_FILE
 from colla.volume_fs.fixed_version import PAGE_KEY, READY
 from colla.volume_fs.mount import FUSERMOUNT, FUSERMOUNT_PROGRAM, NAMESPACE
-from colla.volume_fs.rows import STORE_FILE
 
 log = logging.getLogger(__name__)
 

@@ -55,7 +55,7 @@ from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
 from colla.node.volumes.snapshots.history import VolumeHistory
 from colla.platforms.files import sync_directory
 from colla.tasks import BackgroundTasks
-from colla.volume_fs.rows import MountState
+from colla.volume_format.rows import MountState
 
 log = logging.getLogger(__name__)
 

@@ -28,7 +28,7 @@ from restic_repositories import (
 
 from colla.api.backups import BackupInfo, BackupListRequest, BackupRepository
 from colla.capture.fallback.inventory import VolumeInventory
-from colla.capture.protocol import BLOCK_BYTES, FILE, FileChange, FileEntry, PageWrite, hash_block
+from colla.capture.protocol import FILE, FileChange, FileEntry, PageWrite
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ObjectId, ServiceId
 from colla.model.service import Service, SignedSpecification, VolumeSpec
@@ -37,6 +37,7 @@ from colla.node.backups import recovery, restic, schedule
 from colla.node.backups.schedule import BackupPlan, BackupTarget
 from colla.node.backups.service import BackupService
 from colla.node.backups.verification import select_subset
+from colla.volume_format.pages import BLOCK_BYTES, hash_block
 
 pytestmark = [
     pytest.mark.extended,

@@ -13,13 +13,14 @@ from hardware_faults import flip_bit
 from volume_replicas import SERVICE, FakeSidecar, VolumeHost, file, three_hosts
 from waiting import eventually
 
-from colla.capture.protocol import BLOCK_BYTES, PathDeletion, hash_block
+from colla.capture.protocol import PathDeletion
 from colla.core.contract.effects import DropVolumeReplica, FenceVolume, FetchVolumeState, ReplicateToStandbys
 from colla.model.ids import ServiceId
 from colla.node.links import LinkError
 from colla.node.volumes.replication import chunk_transfer, wire
 from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
 from colla.node.volumes.storage.path_writer import write_paths
+from colla.volume_format.pages import BLOCK_BYTES, hash_block
 
 pytestmark = pytest.mark.extended
 

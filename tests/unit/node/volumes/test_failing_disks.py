@@ -17,7 +17,7 @@ from fake_server import file_rows
 
 from colla.model.volume import NO_POSITION
 from colla.node.volumes.storage.store import VolumeStore
-from colla.volume_fs.reader import connect_read_only
+from colla.volume_format.reader import connect_read_only
 
 pytestmark = [
     pytest.mark.extended,

@@ -28,6 +28,7 @@ from colla.capture.fallback import comparison, inventory, stamp_log
 from colla.capture.file_tree import make_stamp
 from colla.capture.protocol import DIRECTORY, FileEntry
 from colla.node.volumes.storage.path_reader import PathReader, StoredPath
+from colla.volume_format.pages import HASH_BYTES, hash_block
 
 PHOTO = randbytes(300_000)
 OTHER = randbytes(300_000)
@@ -135,7 +136,7 @@ def test_overlong_stamp_log_is_rewritten_with_all_files(volume):
     (log := volume.data.with_name(stamp_log.STAMP_LOG.decode())).write_bytes(OTHER)
     (volume.data / "note").touch()
     volume.settle()
-    assert log.stat().st_size == 2 * protocol.HASH_BYTES
+    assert log.stat().st_size == 2 * HASH_BYTES
 
 
 def test_write_through_a_background_name_outlives_that_name(volume):
@@ -152,9 +153,7 @@ def test_holes_are_not_read_and_a_new_hole_is_captured(volume, monkeypatch):
         os.pwrite(opened.fileno(), b"island", 5_000_000)
     assert volume.commit()["album/photo"] == photo.read_bytes()
     blocks = []
-    monkeypatch.setattr(
-        comparison, "hash_block", lambda data: blocks.append(data) or protocol.hash_block(data)
-    )
+    monkeypatch.setattr(comparison, "hash_block", lambda data: blocks.append(data) or hash_block(data))
     volume.restart()
     assert len(blocks) == 1
 

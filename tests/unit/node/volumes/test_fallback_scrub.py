@@ -25,9 +25,10 @@ from waiting import eventually
 from colla.capture.fallback import scrub
 from colla.capture.fallback.sidecar import CaptureScheduler
 from colla.capture.file_tree import make_stamp
-from colla.capture.protocol import BLOCK_BYTES, CaptureStatus, FlushBarrier, FlushBarrierAck
+from colla.capture.protocol import CaptureStatus, FlushBarrier, FlushBarrierAck
 from colla.core.volumes.requests import SuspendProgram
 from colla.node.volumes.manager import SUSPEND_S
+from colla.volume_format.pages import BLOCK_BYTES
 
 PHOTO = randbytes(300_000)
 REPORT = CaptureStatus("freeze", "", "/note is corrupt.", "file_corrupt")

@@ -17,7 +17,7 @@ from hardware_faults import flip_bit
 from volume_replicas import DEFINITION, SERVICE, VolumeHost, three_hosts
 from waiting import eventually
 
-from colla.capture.protocol import BLOCK_BYTES, PAGE_BYTES, FlushBarrierAck, PrecopyDone, hash_page
+from colla.capture.protocol import FlushBarrierAck, PrecopyDone
 from colla.core.contract.effects import FenceVolume, SaveBranch
 from colla.core.contract.events import VolumeOperationFailed, VolumeOperationSucceeded, VolumeReplicaFailed
 from colla.model.errors import CollaError
@@ -28,9 +28,10 @@ from colla.node.volumes.replica import scrubber
 from colla.node.volumes.replica.budget import count_storable_bytes
 from colla.node.volumes.storage import database, scrub
 from colla.node.volumes.storage.store import CorruptStoreError, VolumeStore
-from colla.volume_fs.changes import InodeChange, NameChange, PageChange
+from colla.volume_format.changes import InodeChange, NameChange, PageChange
+from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES, hash_page
+from colla.volume_format.rows import ROOT, InodeRecord, LocalState
 from colla.volume_fs.protocol import BarrierReached, PrecopyRequest, RepairRequest, RepairResult
-from colla.volume_fs.rows import ROOT, InodeRecord, LocalState
 
 Pair = tuple[VolumeHost, VolumeHost, FakeServer]
 PHOTO = randbytes(300_000)

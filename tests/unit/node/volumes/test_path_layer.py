@@ -17,19 +17,7 @@ import pytest
 from stored_files import plan_long_paths, plan_rename
 from volume_replicas import file
 
-from colla.capture.protocol import (
-    BLOCK_BYTES,
-    DIRECTORY,
-    FILE,
-    FILE_BYTES_MAX,
-    PAGE_BYTES,
-    SYMLINK,
-    FileCopy,
-    FileEntry,
-    MalformedMessageError,
-    PageWrite,
-    PathDeletion,
-)
+from colla.capture.protocol import DIRECTORY, FILE, SYMLINK, FileCopy, FileEntry, PageWrite, PathDeletion
 from colla.model.errors import CollaError
 from colla.model.volume import NO_POSITION
 from colla.node.volumes.replica.read_view import ReadView
@@ -41,8 +29,10 @@ from colla.node.volumes.storage.store import EMPTY_VERSION, CorruptStoreError, N
 from colla.node.volumes.transfer.tar import VolumeArchive, write_archive
 from colla.node.volumes.transfer.tree_stream import read_in_thread, validated_changes
 from colla.node.volumes.transfer.zip import stream_zip
-from colla.volume_fs.changes import InodeChange, NameChange
-from colla.volume_fs.rows import ROOT, InodeRecord, LocalState, NameState
+from colla.volume_format.changes import InodeChange, NameChange
+from colla.volume_format.limits import FILE_BYTES_MAX, MalformedMessageError
+from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES
+from colla.volume_format.rows import ROOT, InodeRecord, LocalState, NameState
 
 CAPACITY_BYTES = 1 << 40
 NOISE = Random(0).randbytes(4 * BLOCK_BYTES)

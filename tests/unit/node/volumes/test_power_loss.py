@@ -18,8 +18,8 @@ from colla.capture.protocol import PathDeletion
 from colla.core.contract.effects import FenceVolume
 from colla.node.volumes.replica import maintenance, volume_replica
 from colla.node.volumes.storage import store
-from colla.volume_fs.changes import NameChange
-from colla.volume_fs.rows import ROOT
+from colla.volume_format.changes import NameChange
+from colla.volume_format.rows import ROOT
 
 pytestmark = pytest.mark.skipif(bool(power.UNAVAILABLE_REASON), reason=power.UNAVAILABLE_REASON)
 

@@ -28,7 +28,7 @@ from colla.capture.fallback.metadata import NOTES
 from colla.node.volumes.ingest.change_ingest import ChangeIngest
 from colla.node.volumes.replication import sending
 from colla.node.volumes.storage.path_reader import PathReader
-from colla.volume_fs.reader import StoreReader
+from colla.volume_format.reader import StoreReader
 
 pytestmark = pytest.mark.extended
 

@@ -18,16 +18,7 @@ from link_streams import PIPE_BYTES_MAX, MemoryStream, stream_pair
 from volume_replicas import SERVICE, FakeSidecar, VolumeHost, file, three_hosts
 from waiting import eventually
 
-from colla.capture.protocol import (
-    BLOCK_BYTES,
-    DIRECTORY,
-    FILE,
-    ConsistencyPoint,
-    FileCopy,
-    FileEntry,
-    FlushBarrierAck,
-    hash_block,
-)
+from colla.capture.protocol import DIRECTORY, FILE, ConsistencyPoint, FileCopy, FileEntry, FlushBarrierAck
 from colla.core.contract.effects import SetOutputGate
 from colla.gateway.identity_proxy import IdentityProxyStream, RequestSummary
 from colla.gateway.output_gate import OutputGateStream, ReplicationWaiter
@@ -39,6 +30,7 @@ from colla.node.volumes.replication import chunk_transfer
 from colla.node.volumes.storage.store import RESERVE_BYTES
 from colla.node.volumes.uploads import request_bodies
 from colla.node.volumes.uploads.request_bodies import BlockExtractor, VolumeRequestPolicy
+from colla.volume_format.pages import BLOCK_BYTES, hash_block
 
 FILM = randbytes(1_500_000)
 PHOTO = randbytes(200_000)

@@ -26,8 +26,8 @@ from colla.node.volumes.snapshots import held, restore
 from colla.node.volumes.snapshots.rpc import OFFER_SNAPSHOT, RESTORE_DIFFERENCE, SnapshotRef, SnapshotRequest
 from colla.node.volumes.snapshots.tunnel import TunnelStream
 from colla.node.volumes.storage.path_reader import PathReader
-from colla.volume_fs.changes import InodeChange, NameChange
-from colla.volume_fs.rows import MARKER_INODE, ROOT, LocalState, MountState, NameState
+from colla.volume_format.changes import InodeChange, NameChange
+from colla.volume_format.rows import MARKER_INODE, ROOT, LocalState, MountState, NameState
 
 pytestmark = pytest.mark.extended
 

@@ -9,10 +9,10 @@ from hardware_faults import flip_bit
 from volume_replicas import file, three_hosts
 from waiting import eventually
 
-from colla.capture.protocol import BLOCK_BYTES, PAGE_BYTES
 from colla.node.volumes.replica import scrubber
 from colla.node.volumes.storage.errors import CorruptStoreError
 from colla.node.volumes.storage.scrub_schedule import SCRUB_INTERVAL_S
+from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES
 
 
 async def test_scrub_keeps_its_schedule_across_restarts(tmp_path, monkeypatch) -> None:

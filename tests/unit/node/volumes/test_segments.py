@@ -11,7 +11,6 @@ import msgspec
 import pytest
 from volume_replicas import SERVICE, three_hosts
 
-from colla.capture.protocol import BLOCK_BYTES, ZERO_BLOCK_HASH, MalformedMessageError
 from colla.core.contract.effects import ReplicateFromPrimary
 from colla.core.contract.events import VolumeReplicaFailed
 from colla.model.volume import NO_POSITION
@@ -20,7 +19,7 @@ from colla.node.volumes.replication import wire
 from colla.node.volumes.replication.encoding import decode_part
 from colla.node.volumes.storage.diff import PageSpan, PlannedChange
 from colla.node.volumes.storage.store import VolumeStore
-from colla.volume_fs.changes import (
+from colla.volume_format.changes import (
     ChunkChange,
     ContentCopy,
     HoleChange,
@@ -29,7 +28,9 @@ from colla.volume_fs.changes import (
     PageChange,
     encode_changes,
 )
-from colla.volume_fs.rows import ROOT, InodeRecord, NameState
+from colla.volume_format.limits import MalformedMessageError
+from colla.volume_format.pages import BLOCK_BYTES, ZERO_BLOCK_HASH
+from colla.volume_format.rows import ROOT, InodeRecord, NameState
 
 FILE = InodeRecord(stat.S_IFREG, size=8 * BLOCK_BYTES, links=1)
 DIRECTORY = InodeRecord(stat.S_IFDIR, links=1)

@@ -15,16 +15,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from rpc_network import RpcNetwork
 
-from colla.capture.protocol import (
-    DIRECTORY,
-    FILE,
-    PAGE_BYTES,
-    SYMLINK,
-    FileEntry,
-    PageWrite,
-    PathDeletion,
-    encode,
-)
+from colla.capture.protocol import DIRECTORY, FILE, SYMLINK, FileEntry, PageWrite, PathDeletion, encode
 from colla.core.contract.roles import Role
 from colla.core.contract.views import MemberInfo
 from colla.core.services.requests import RemoveService
@@ -42,6 +33,7 @@ from colla.node.volumes.transfer import import_service
 from colla.node.volumes.transfer.import_service import IMPORT_FILES, ImportCall, ImportService
 from colla.node.volumes.transfer.tar import SECRETS_FILE, VolumeArchive, write_archive
 from colla.node.volumes.transfer.tree_stream import validated_changes
+from colla.volume_format.pages import PAGE_BYTES
 
 NOISE = Random(1).randbytes(3 << 20)
 ODD = b"data/\xff\n\\" + b"x" * 200

@@ -18,15 +18,6 @@ from types import SimpleNamespace
 import pytest
 from sandboxes import needs_bubblewrap
 
-from colla.capture.protocol import (
-    BLOCK_BYTES,
-    DENSE_BYTES,
-    PAGE_BYTES,
-    MalformedMessageError,
-    count_blocks,
-    hash_block,
-    hash_page,
-)
 from colla.model.errors import CollaError
 from colla.model.volume import NO_POSITION
 from colla.node.volumes.storage import collection, database, row_writer
@@ -42,7 +33,7 @@ from colla.node.volumes.storage.store import (
     VolumeVersion,
     translate_store_errors,
 )
-from colla.volume_fs.changes import (
+from colla.volume_format.changes import (
     ChunkChange,
     ContentCopy,
     HoleChange,
@@ -54,8 +45,10 @@ from colla.volume_fs.changes import (
     decode_changes,
     encode_changes,
 )
-from colla.volume_fs.reader import FREE_INODES_MIN, ServerStoreReader, StoreReader, connect_read_only
-from colla.volume_fs.rows import (
+from colla.volume_format.limits import DENSE_BYTES, MalformedMessageError
+from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES, count_blocks, hash_block, hash_page
+from colla.volume_format.reader import FREE_INODES_MIN, ServerStoreReader, StoreReader, connect_read_only
+from colla.volume_format.rows import (
     INODE_MAX,
     MARKER_INODE,
     NEWEST,
@@ -609,7 +602,7 @@ sys.stdin.read()
 """
 READER = """
 import os, select, sys
-from colla.volume_fs.reader import StoreReader, connect_read_only
+from colla.volume_format.reader import StoreReader, connect_read_only
 assert not os.access(sys.argv[1] + "-shm", os.W_OK)
 reader = StoreReader(connect_read_only(sys.argv[1]))
 while True:
@@ -625,7 +618,7 @@ while True:
 KILLED_WRITER = """
 import os, pathlib, sys
 from colla.node.volumes.storage.store import VolumeStore
-from colla.volume_fs.changes import decode_changes
+from colla.volume_format.changes import decode_changes
 store = VolumeStore(pathlib.Path(sys.argv[1]))
 store.write(decode_changes(sys.stdin.buffer.read()), 1 << 30)
 with store.transaction():
@@ -663,7 +656,7 @@ def test_server_outwaits_a_node_that_stalls_with_a_lock(
         assert node.stdout.readline()
         # The stall ends only after SQLite has given up.
         clock = SimpleNamespace(sleep=lambda _: node.communicate())
-        monkeypatch.setattr("colla.volume_fs.reader.time", clock)
+        monkeypatch.setattr("colla.volume_format.reader.time", clock)
         reader = ServerStoreReader(connection)
         with reader.transaction():
             assert reader.read(2, 0, 4) == b"kept"

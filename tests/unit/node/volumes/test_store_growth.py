@@ -15,7 +15,7 @@ from unittest.mock import DEFAULT, Mock
 import pytest
 from volume_replicas import SERVICE, file, three_hosts
 
-from colla.capture.protocol import BLOCK_BYTES, DIRECTORY, FILE, ZERO_BLOCK_HASH, FileEntry
+from colla.capture.protocol import DIRECTORY, FILE, FileEntry
 from colla.model.volume import NO_POSITION
 from colla.node.volumes.replication import receiving
 from colla.node.volumes.storage import (
@@ -28,8 +28,9 @@ from colla.node.volumes.storage import (
 )
 from colla.node.volumes.storage.scrub import verify_version
 from colla.node.volumes.storage.store import NoRoomError, VolumeStore
-from colla.volume_fs.changes import ChunkChange, InodeChange, NameChange, PageChange, RowChange
-from colla.volume_fs.rows import MARKER_INODE, ROOT, InodeRecord, LocalState, MountState, NameState
+from colla.volume_format.changes import ChunkChange, InodeChange, NameChange, PageChange, RowChange
+from colla.volume_format.pages import BLOCK_BYTES, ZERO_BLOCK_HASH
+from colla.volume_format.rows import MARKER_INODE, ROOT, InodeRecord, LocalState, MountState, NameState
 from colla.volume_fs.startup import open_tree
 
 ROOM_BYTES = 1 << 40

@@ -56,8 +56,9 @@ from colla.node.volumes.replication import chunk_transfer, sending, wire
 from colla.node.volumes.replication import segments as replication
 from colla.node.volumes.snapshots.restore import VolumeRestore
 from colla.node.volumes.transfer.offline_export import find_volumes
-from colla.volume_fs.changes import InodeChange
-from colla.volume_fs.rows import ROOT, InodeRecord
+from colla.volume_format.changes import InodeChange
+from colla.volume_format.pages import PAGE_BYTES, hash_page
+from colla.volume_format.rows import ROOT, InodeRecord
 
 Group = tuple[VolumeHost, VolumeHost, VolumeHost, FakeSidecar]
 PHOTO = randbytes(300_000)
@@ -336,7 +337,7 @@ async def test_writes_of_fenced_primary_are_unacknowledged_and_kept_as_branch(gr
 async def test_only_nodes_authorized_by_core_may_read_or_write(group: Group) -> None:
     a, b, c, _ = group
     photo = await b.volume_replica.run(lambda: b.volume_replica.store.reader.find_name(ROOT, b"photo"))
-    page = wire.PageRequest(SERVICE, (photo.inode, 0, protocol.hash_page(PHOTO[:4096])))
+    page = wire.PageRequest(SERVICE, (photo.inode, 0, hash_page(PHOTO[:4096])))
     feeding = wire.StartReplication(SERVICE, a.volume_replica.ballot)
     fetching = wire.FetchStateRequest(SERVICE, a.volume_replica.head.position)
 
@@ -391,7 +392,7 @@ async def test_corrupt_page_is_repaired_from_live_files_as_last_resort(group: Gr
         *diff_inventories(
             await program.reconnect(),
             sound,
-            lambda path, page, size: PageWrite(path, page, PHOTO[page * protocol.PAGE_BYTES :][:size]),
+            lambda path, page, size: PageWrite(path, page, PHOTO[page * PAGE_BYTES :][:size]),
         ),
         ConsistencyPoint(),
     )

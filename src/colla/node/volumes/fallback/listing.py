@@ -15,17 +15,11 @@ from colla.capture.fallback.inventory import (
     locate_hash,
     resize_hashes,
 )
-from colla.capture.protocol import (
-    BLOCK_BYTES,
-    DIRECTORY,
-    PAGE_BYTES,
-    FileChange,
-    PageWrite,
-    encode,
-)
+from colla.capture.protocol import DIRECTORY, FileChange, PageWrite, encode
 from colla.node.volumes.replica.volume_replica import VolumeReplica
 from colla.node.volumes.storage.path_reader import LongPaths, PathReader
 from colla.node.volumes.storage.store import VolumeVersion
+from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES
 
 LISTED_PER_STEP: Final = 1024
 """How many entries and hashes are listed in one visit to the store's thread."""

@@ -16,11 +16,7 @@ from colla.capture.fallback.inventory import (
     measure_listed_bytes,
 )
 from colla.capture.file_tree import VolumeScope
-from colla.capture.protocol import (
-    CapturedChange,
-    MalformedMessageError,
-    encode,
-)
+from colla.capture.protocol import CapturedChange, encode
 from colla.model.errors import CollaError
 from colla.model.ids import short_id
 from colla.model.volume import VolumeBallot, VolumePosition, add_reserve
@@ -34,7 +30,9 @@ from colla.node.volumes.storage.path_reader import PathTooLongError
 from colla.node.volumes.storage.path_writer import write_paths
 from colla.node.volumes.storage.store import NoRoomError, VolumeVersion
 from colla.tasks import race
-from colla.volume_fs.rows import MARKER_INODE
+from colla.volume_format.limits import DENSE_BYTES, MalformedMessageError
+from colla.volume_format.pages import HASH_BYTES, PAGE_BYTES, count_blocks
+from colla.volume_format.rows import MARKER_INODE
 
 log = logging.getLogger(__name__)
 
@@ -160,8 +158,8 @@ class FallbackSession(CaptureSession):
             await connection.send_unless_closed(encode(protocol.PrecopyDone()))
 
     def _estimate_listed_bytes(self) -> int:
-        blocks = protocol.count_blocks(self.volume_replica.store.open_version.totals.size_bytes)
-        return max(self._listed_bytes, blocks * protocol.HASH_BYTES) + sum(self._long_files.values())
+        blocks = count_blocks(self.volume_replica.store.open_version.totals.size_bytes)
+        return max(self._listed_bytes, blocks * HASH_BYTES) + sum(self._long_files.values())
 
     async def _send(self, portions: AsyncIterator[bytes]) -> None:
         async for frames in portions:
@@ -255,10 +253,10 @@ class FallbackSession(CaptureSession):
         """Return how much the next change counts toward `BULK_BYTES`. A copy follows its file's entry."""
         if isinstance(change, protocol.FileEntry):
             self._last_entry_bytes = change.size
-            if change.size > protocol.DENSE_BYTES and len(self._long_files) < LONG_FILES_MAX:
+            if change.size > DENSE_BYTES and len(self._long_files) < LONG_FILES_MAX:
                 self._long_files[change.path] = measure_listed_bytes(change)
         if isinstance(change, protocol.FileCopy):
-            return self._last_entry_bytes + protocol.PAGE_BYTES
+            return self._last_entry_bytes + PAGE_BYTES
         return len(change.data) if isinstance(change, protocol.PageWrite) else 0
 
     def _repair_pages(self, changes: list[CapturedChange]) -> None:
@@ -266,9 +264,9 @@ class FallbackSession(CaptureSession):
         store = self.volume_replica.store
         for write in (change for change in changes if isinstance(change, protocol.PageWrite)):
             for key in list(store.corrupt_pages):
-                at = (key[1] - write.first_page) * protocol.PAGE_BYTES
+                at = (key[1] - write.first_page) * PAGE_BYTES
                 if 0 <= at < len(write.data):
-                    store.repair_page(key, write.data[at : at + protocol.PAGE_BYTES])
+                    store.repair_page(key, write.data[at : at + PAGE_BYTES])
 
     def _store_batch(
         self,

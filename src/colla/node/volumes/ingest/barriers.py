@@ -11,10 +11,11 @@ import math
 import time
 
 from colla.capture import protocol
-from colla.capture.protocol import MalformedMessageError, encode
+from colla.capture.protocol import encode
 from colla.node.volumes.ingest.sidecar_socket import SidecarSocket
 from colla.node.volumes.replica import invariants
 from colla.node.volumes.replica.volume_replica import VolumeReplica
+from colla.volume_format.limits import MalformedMessageError
 
 LOCAL_COMMIT_S_MAX = 0.1
 """How long the next flush barrier waits for the previous one to reach this disk."""

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from colla.capture import protocol
-from colla.capture.protocol import CaptureStatus, MalformedMessageError
+from colla.capture.protocol import CaptureStatus
 from colla.model.errors import CollaError
 from colla.model.ids import short_id
 from colla.model.volume import VolumeBallot
@@ -18,6 +18,7 @@ from colla.node.volumes.ingest.session import CaptureSession
 from colla.node.volumes.ingest.sidecar_socket import SidecarSocket
 from colla.node.volumes.replica.volume_replica import SESSION_ERRORS, StorageRole
 from colla.node.volumes.storage.store import CorruptPageError
+from colla.volume_format.limits import MalformedMessageError
 
 log = logging.getLogger(__name__)
 

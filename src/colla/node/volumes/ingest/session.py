@@ -11,7 +11,7 @@ import abc
 from collections.abc import Awaitable
 
 from colla.capture import protocol
-from colla.capture.protocol import CaptureStatus, MalformedMessageError
+from colla.capture.protocol import CaptureStatus
 from colla.core.contract.events import ReplicaMaterialized
 from colla.model.errors import CollaError
 from colla.model.volume import VolumeBallot
@@ -19,6 +19,7 @@ from colla.node.volumes.ingest.change_ingest import ChangeIngest
 from colla.node.volumes.ingest.import_channel import ImportChannel
 from colla.node.volumes.ingest.sidecar_socket import SidecarSocket
 from colla.tasks import race
+from colla.volume_format.limits import MalformedMessageError
 
 BACKGROUND_BACKLOG_S = 0.2
 """The pre-copy of background files queues less than that of an upload, and so gives way to it."""

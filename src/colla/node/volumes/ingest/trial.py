@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 from colla.model.errors import CollaError
 from colla.model.volume import VolumeBallot
 from colla.node.volumes.replica.volume_replica import StorageRole, VolumeReplica
-from colla.volume_fs.rows import MARKER_INODE, MountState
+from colla.volume_format.rows import MARKER_INODE, MountState
 
 MARKER_FORMAT_VERSION: Final = 2
 

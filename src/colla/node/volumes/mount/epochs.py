@@ -10,14 +10,14 @@ from __future__ import annotations
 
 from functools import partial
 
-from colla.capture.protocol import MalformedMessageError
 from colla.model.volume import VolumeBallot, VolumePosition, add_reserve
 from colla.node.volumes.ingest.change_ingest import NO_ROOM, ChangeIngest
 from colla.node.volumes.replica.fencing import make_fenced_error
 from colla.node.volumes.storage.store import NoRoomError, StaleEpochError, VolumeStore, VolumeVersion
-from colla.volume_fs.changes import PageChange, iterate_changes
+from colla.volume_format.changes import PageChange, iterate_changes
+from colla.volume_format.limits import MalformedMessageError
+from colla.volume_format.rows import MARKER_INODE, MountState
 from colla.volume_fs.protocol import Epoch, ServerHello
-from colla.volume_fs.rows import MARKER_INODE, MountState
 
 OVER_LIMIT = "the data exceeds the `size` limit in [volume]"
 LOCAL_SPARE_BYTES = 4 << 30

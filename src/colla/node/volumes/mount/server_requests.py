@@ -8,13 +8,14 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import islice
 
-from colla.capture.protocol import MalformedMessageError, PrecopyDone
+from colla.capture.protocol import PrecopyDone
 from colla.node.volumes.ingest.change_ingest import ChangeIngest
 from colla.node.volumes.ingest.session import BACKGROUND_BACKLOG_S
 from colla.node.volumes.mount.server_socket import ServerSocket
 from colla.node.volumes.storage.store import CorruptPageError, NoRoomError
+from colla.volume_format.limits import MalformedMessageError
+from colla.volume_format.reader import StoreReader
 from colla.volume_fs.protocol import PrecopyRequest, RepairRequest, RepairResult
-from colla.volume_fs.reader import StoreReader
 
 REPAIRS_MAX = 1024
 """How many repairs may be queued. Further ones fail at once."""

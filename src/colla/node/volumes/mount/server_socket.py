@@ -7,7 +7,7 @@ import socket
 from collections import deque
 from typing import cast
 
-from colla.capture.protocol import MalformedMessageError
+from colla.volume_format.limits import MalformedMessageError
 from colla.volume_fs.protocol import MountFrameDecoder, MountMessage, encode_mount_message
 
 UNSENT_BYTES_MAX = 1 << 20

@@ -14,7 +14,7 @@ from collections.abc import Awaitable
 from dataclasses import replace
 
 from colla.capture import protocol
-from colla.capture.protocol import CaptureStatus, MalformedMessageError, SizeLimit, WorkloadExited, encode
+from colla.capture.protocol import CaptureStatus, SizeLimit, WorkloadExited, encode
 from colla.model.volume import VolumeBallot, add_reserve
 from colla.node.volumes.ingest.change_ingest import ChangeIngest
 from colla.node.volumes.ingest.session import CaptureSession
@@ -24,6 +24,7 @@ from colla.node.volumes.mount.server_requests import ServerRequests
 from colla.node.volumes.mount.server_socket import ServerSocket
 from colla.node.volumes.storage.store import CorruptPageError
 from colla.ticks import sleep_until_tick
+from colla.volume_format.limits import MalformedMessageError
 from colla.volume_fs.protocol import (
     BarrierReached,
     Epoch,

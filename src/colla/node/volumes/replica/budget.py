@@ -24,12 +24,12 @@ from functools import cached_property
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 
-from colla.capture.protocol import PAGE_BYTES
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, ServiceId, short_id
 from colla.model.volume import STORE_SLACK_BYTES
 from colla.node.volumes.storage.store import RESERVE_BYTES, VolumeTotals
 from colla.ticks import sleep_until_tick
+from colla.volume_format.pages import PAGE_BYTES
 
 log = logging.getLogger(__name__)
 

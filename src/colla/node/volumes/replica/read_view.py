@@ -6,11 +6,12 @@ from collections.abc import AsyncIterator, Iterator
 from functools import partial
 from typing import Final
 
-from colla.capture.protocol import PAGE_BYTES, FileChange, FileEntry
+from colla.capture.protocol import FileChange, FileEntry
 from colla.node.volumes.replica.volume_replica import VolumeReplica
 from colla.node.volumes.storage.path_reader import LongPaths, PathReader, PathSpan, PathTooLongError
 from colla.node.volumes.storage.scrub import verify_version
 from colla.node.volumes.storage.store import VolumeVersion
+from colla.volume_format.pages import PAGE_BYTES
 
 READ_BYTES: Final = 1 << 20
 """About how much one visit to the store's thread reads. An entry counts as a page."""

@@ -22,7 +22,6 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from colla.capture.protocol import MalformedMessageError
 from colla.core.contract.effects import LocalEvent
 from colla.core.contract.events import (
     SegmentStored,
@@ -67,7 +66,8 @@ from colla.node.volumes.storage.store import (
 from colla.node.watchdog import ROUND_S, WatchedThread, probe_disk
 from colla.tasks import BackgroundTasks, spawn_awaited
 from colla.ticks import sleep_until_tick
-from colla.volume_fs.rows import STORE_FILE as STORE_FILE
+from colla.volume_format.limits import MalformedMessageError
+from colla.volume_format.rows import STORE_FILE as STORE_FILE
 
 log = logging.getLogger(__name__)
 

@@ -22,7 +22,6 @@ from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from colla.capture.protocol import BLOCK_BYTES, ZERO_PAGE_HASH, MalformedMessageError
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, short_id
 from colla.node.volumes.replica.budget import STORE_COST
@@ -34,6 +33,8 @@ from colla.node.volumes.replication.repair import repair_page
 from colla.node.volumes.storage.chunks import VolumeChunk
 from colla.node.volumes.storage.store import NoRoomError, VolumeStore, VolumeVersion
 from colla.tasks import race, run_all
+from colla.volume_format.limits import MalformedMessageError
+from colla.volume_format.pages import BLOCK_BYTES, ZERO_PAGE_HASH
 
 log = logging.getLogger(__name__)
 

@@ -16,7 +16,6 @@ from typing import Annotated, NamedTuple
 import msgspec
 from msgspec import Meta
 
-from colla.capture.protocol import FILE_BYTES_MAX, PAGE_BYTES, MalformedMessageError
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.node.volumes.replication import wire
 from colla.node.volumes.storage.diff import (
@@ -34,8 +33,10 @@ from colla.node.volumes.storage.store import (
     VolumeVersion,
     translate_store_errors,
 )
-from colla.volume_fs.changes import ContentCopy, PageChange, RowChange, encode_changes, iterate_changes
-from colla.volume_fs.rows import BLOCK_PAGES, INODE_MAX, ROOT
+from colla.volume_format.changes import ContentCopy, PageChange, RowChange, encode_changes, iterate_changes
+from colla.volume_format.limits import FILE_BYTES_MAX, MalformedMessageError
+from colla.volume_format.pages import PAGE_BYTES
+from colla.volume_format.rows import BLOCK_PAGES, INODE_MAX, ROOT
 
 log = logging.getLogger(__name__)
 

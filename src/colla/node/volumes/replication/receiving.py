@@ -17,7 +17,6 @@ import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from colla.capture.protocol import BLOCK_BYTES, PAGE_BYTES, MalformedMessageError
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, short_id
 from colla.node.volumes.replica.upload_limiter import IDLE_TIMEOUT_S
@@ -29,7 +28,9 @@ from colla.node.volumes.storage.chunks import VolumeChunk
 from colla.node.volumes.storage.comparison import sum_ranges
 from colla.node.volumes.storage.diff import PlanBatches, diff_versions, find_oldest_within, load_changes
 from colla.node.volumes.storage.store import EMPTY_VERSION, CorruptPageError, VolumeStore, VolumeVersion
-from colla.volume_fs.changes import InodeChange, PageChange, RowChange
+from colla.volume_format.changes import InodeChange, PageChange, RowChange
+from colla.volume_format.limits import MalformedMessageError
+from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES
 
 log = logging.getLogger(__name__)
 

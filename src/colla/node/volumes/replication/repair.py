@@ -6,11 +6,11 @@ import asyncio
 import logging
 from functools import partial
 
-from colla.capture.protocol import MalformedMessageError
 from colla.model.ids import short_id
 from colla.node.volumes.replica.volume_replica import VolumeReplica
 from colla.node.volumes.replication import wire
 from colla.node.volumes.storage.store import PageKey
+from colla.volume_format.limits import MalformedMessageError
 
 log = logging.getLogger(__name__)
 

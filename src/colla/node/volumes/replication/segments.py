@@ -22,7 +22,6 @@ from collections import deque
 from collections.abc import AsyncIterator
 from functools import partial
 
-from colla.capture.protocol import MalformedMessageError
 from colla.core.contract.events import CatchUpProgressed, SegmentStored, VolumeTransferProgressed
 from colla.model.ids import NodeId, short_id
 from colla.model.volume import VolumeBallot, VolumePosition
@@ -49,6 +48,7 @@ from colla.node.volumes.storage.store import (
 )
 from colla.tasks import race
 from colla.ticks import sleep_until_tick
+from colla.volume_format.limits import MalformedMessageError
 
 log = logging.getLogger(__name__)
 

@@ -8,7 +8,6 @@ from collections import Counter
 from functools import partial
 from typing import assert_never
 
-from colla.capture.protocol import MalformedMessageError
 from colla.model.ids import NodeId, ServiceId, short_id
 from colla.node.links import LinkStream
 from colla.node.volumes.replica.fencing import run_fenceable
@@ -20,6 +19,7 @@ from colla.node.volumes.replica.volume_replica import (
 from colla.node.volumes.replication import wire
 from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
 from colla.node.volumes.replication.segments import StandbySession, serve_fetch
+from colla.volume_format.limits import MalformedMessageError
 
 log = logging.getLogger(__name__)
 

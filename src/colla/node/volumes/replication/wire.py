@@ -22,10 +22,6 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 import msgspec
 from msgspec import Meta
 
-from colla.capture import protocol
-from colla.capture.protocol import (
-    MalformedMessageError,
-)
 from colla.model.ids import NodeId, ServiceId
 from colla.model.volume import Count, VolumeBallot, VolumePosition
 from colla.node.links import LinkError, LinkStream
@@ -34,7 +30,9 @@ from colla.node.volumes.replica.context import VolumeContext
 from colla.node.volumes.replica.upload_limiter import IDLE_TIMEOUT_S, UploadLimiter
 from colla.node.volumes.storage.comparison import PARTS_MAX, RANGES_MAX, RangeSum, RowRange
 from colla.node.volumes.storage.diff import BATCH_BYTES
-from colla.volume_fs.rows import INODE_MAX
+from colla.volume_format.limits import MalformedMessageError
+from colla.volume_format.pages import BLOCK_BYTES, HASH_BYTES, PAGE_BYTES
+from colla.volume_format.rows import INODE_MAX
 
 if TYPE_CHECKING:
     from zstandard import ZstdCompressionDict
@@ -47,9 +45,9 @@ BASES_MAX = 128
 FRAME_BYTES_MAX = 2 << 20
 REQUEST_BYTES_MAX = 4096
 READ_AHEAD_BYTES = 16384
-CHUNKS_PER_MESSAGE_MAX = PART_BYTES_MAX // protocol.PAGE_BYTES
+CHUNKS_PER_MESSAGE_MAX = PART_BYTES_MAX // PAGE_BYTES
 
-HashBytes = Annotated[bytes, Meta(max_length=protocol.HASH_BYTES)]
+HashBytes = Annotated[bytes, Meta(max_length=HASH_BYTES)]
 InodeNumber = Annotated[int, Meta(ge=0, le=INODE_MAX)]
 ChunkNames = Annotated[tuple[HashBytes, ...], Meta(max_length=CHUNKS_PER_MESSAGE_MAX)]
 
@@ -90,7 +88,7 @@ class PageRequest(ReplicationMessage, frozen=True, tag=2):
 class PageResponse(ReplicationMessage, frozen=True, tag=3):
     """The data of the requested page, or empty bytes if the peer does not have it."""
 
-    data: Annotated[bytes, Meta(max_length=protocol.PAGE_BYTES)]
+    data: Annotated[bytes, Meta(max_length=PAGE_BYTES)]
 
 
 class ReceiverState(ReplicationMessage, frozen=True, tag=4):
@@ -194,7 +192,7 @@ class ChunkResponse(ReplicationMessage, frozen=True, tag=11):
     """
 
     sizes: Annotated[
-        tuple[Annotated[int, Meta(ge=0, le=protocol.BLOCK_BYTES)], ...],
+        tuple[Annotated[int, Meta(ge=0, le=BLOCK_BYTES)], ...],
         Meta(max_length=CHUNKS_PER_MESSAGE_MAX),
     ]
     data: bytes

@@ -18,7 +18,6 @@ from colla.capture.protocol import (
     DIRECTORY,
     FILE,
     METADATA_DIR,
-    PAGE_BYTES,
     FileChange,
     FileEntry,
     PageWrite,
@@ -29,6 +28,7 @@ from colla.model.manifest import ChunkSlice, ManifestEntry
 from colla.node.objects import ObjectStore
 from colla.node.volumes.snapshots.rpc import PAGE_ENTRIES_MAX, DirectoryPage, ListedFile, PathRequest
 from colla.node.volumes.transfer.tree_stream import TreeStream, bad_data_error, validated_changes
+from colla.volume_format.pages import PAGE_BYTES
 
 PROGRAM_DIRECTORY: Final = b"program"
 """Where the snapshot of a service without a volume has its files."""

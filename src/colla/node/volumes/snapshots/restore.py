@@ -22,7 +22,7 @@ from typing import Final, cast
 import msgspec
 
 from colla.capture import protocol
-from colla.capture.protocol import DENSE_BYTES, FileChange, FileEntry, MalformedMessageError
+from colla.capture.protocol import FileChange, FileEntry
 from colla.core.contract.events import WriteAcknowledged
 from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
@@ -58,8 +58,9 @@ from colla.node.volumes.storage.path_writer import TreeReplacement
 from colla.node.volumes.storage.store import VolumeTotals, VolumeVersion
 from colla.node.volumes.transfer.access import IDLE_TIMEOUT_S
 from colla.node.volumes.transfer.tree_stream import TreeStream, bad_data_error, validated_batches
-from colla.volume_fs.changes import PageChange, RowChange, decode_changes, encode_changes
-from colla.volume_fs.rows import MARKER_INODE
+from colla.volume_format.changes import PageChange, RowChange, decode_changes, encode_changes
+from colla.volume_format.limits import DENSE_BYTES, MalformedMessageError
+from colla.volume_format.rows import MARKER_INODE
 
 ROW_BYTES: Final = 192
 """What a change adds to the store apart from its content."""

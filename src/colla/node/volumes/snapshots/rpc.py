@@ -14,7 +14,7 @@ from msgspec import Meta
 
 from colla.api.snapshots import SnapshotReason
 from colla.capture import protocol
-from colla.capture.protocol import FileChange, FileEntry, MalformedMessageError, PageWrite
+from colla.capture.protocol import FileChange, FileEntry, PageWrite
 from colla.core.node import Core
 from colla.core.services.manual_snapshots import SnapshotId, SnapshotName
 from colla.model.errors import CollaError
@@ -25,6 +25,8 @@ from colla.node.links.peer_rpc import RpcMethod
 from colla.node.volumes.replica.snapshot_entries import ServiceDefinition
 from colla.node.volumes.transfer.access import IDLE_TIMEOUT_S, RPCS_MAX, VolumeRequest, authorize_request
 from colla.node.volumes.transfer.tree_stream import TreeStream, bad_data_error, validated_batches
+from colla.volume_format.limits import MalformedMessageError
+from colla.volume_format.pages import HASH_BYTES
 
 CHUNK_BYTES_MAX: Final = 4 << 20
 TUNNEL_BYTES_MAX: Final = 128 << 10
@@ -187,7 +189,7 @@ class RetainVersionRequest(VolumeRequest, frozen=True):
     reason: RequestedReason
     version: Count
     position: VolumePosition
-    digest: Annotated[bytes, Meta(max_length=protocol.HASH_BYTES)]
+    digest: Annotated[bytes, Meta(max_length=HASH_BYTES)]
     name: SnapshotName = ""
 
 

@@ -15,7 +15,6 @@ from typing import Final
 
 import msgspec
 
-from colla.capture.protocol import HASH_BYTES
 from colla.core.node import Core
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FormatHeader, check_format_version
@@ -29,6 +28,7 @@ from colla.node.volumes.snapshots.retention import HOUR_S
 from colla.node.volumes.storage.store import EMPTY_VERSION, VolumeTotals, VolumeVersion
 from colla.platforms.files import sync_directory
 from colla.ticks import sleep_until_tick
+from colla.volume_format.pages import HASH_BYTES
 
 log = logging.getLogger(__name__)
 

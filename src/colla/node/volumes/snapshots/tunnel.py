@@ -11,7 +11,6 @@ import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from typing import Final
 
-from colla.capture.protocol import MalformedMessageError
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId
 from colla.node.links import LinkStream
@@ -29,6 +28,7 @@ from colla.node.volumes.snapshots.rpc import (
 from colla.node.volumes.transfer.access import IDLE_TIMEOUT_S
 from colla.node.volumes.transfer.tree_stream import bad_data_error
 from colla.tasks import TaskScope
+from colla.volume_format.limits import MalformedMessageError
 
 QUEUED_MAX: Final = 4
 

@@ -1,4 +1,4 @@
-"""Stores the versions of one volume replica in a SQLite file, whose format `colla.volume_fs.rows` defines.
+"""Stores the versions of one volume replica, in the format that `colla.volume_format.rows` defines.
 
 - `store`: `VolumeStore`, through which all else writes. `versions` and `errors` have its types.
 - `database`: the file, its log and its disk space.

@@ -15,20 +15,20 @@ import sqlite3
 from collections.abc import Callable
 from typing import Final
 
-from colla.capture.protocol import (
+from colla.node.volumes.storage.chunks import ChunkTable, VolumeChunk
+from colla.node.volumes.storage.errors import check_ascending
+from colla.volume_format.limits import MalformedMessageError
+from colla.volume_format.pages import (
     BLOCK_BYTES,
     PAGE_BYTES,
     ZERO_BLOCK_HASH,
     ZERO_PAGE_HASH,
-    MalformedMessageError,
     combine_page_hashes,
     count_blocks,
     hash_page,
 )
-from colla.node.volumes.storage.chunks import ChunkTable, VolumeChunk
-from colla.node.volumes.storage.errors import check_ascending
-from colla.volume_fs.reader import StoreReader
-from colla.volume_fs.rows import (
+from colla.volume_format.reader import StoreReader
+from colla.volume_format.rows import (
     BLOCK_PAGES,
     END_BLOCK,
     BlockRow,

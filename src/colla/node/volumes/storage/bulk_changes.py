@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 from colla.node.volumes.storage.collection import MATCH_KEY
 from colla.node.volumes.storage.errors import CorruptStoreError, check_ascending
-from colla.volume_fs.rows import TABLE_KEYS
+from colla.volume_format.rows import TABLE_KEYS
 
 STEP_ROWS = 1024
 

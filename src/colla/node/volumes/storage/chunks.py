@@ -17,7 +17,7 @@ import sqlite3
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from colla.capture.protocol import (
+from colla.volume_format.pages import (
     BLOCK_BYTES,
     HASH_BYTES,
     PAGE_BYTES,
@@ -26,7 +26,7 @@ from colla.capture.protocol import (
     hash_page,
     trim_page_hashes,
 )
-from colla.volume_fs.rows import split_hashes
+from colla.volume_format.rows import split_hashes
 
 DELETE_BATCH = 256
 """How many chunks one step of garbage collection deletes, so that writes can run in between."""
@@ -46,7 +46,7 @@ class VolumeChunk(NamedTuple):
 
     @property
     def hash(self) -> bytes:
-        """The 16-byte name of the chunk, which equals `protocol.hash_block(data)`."""
+        """The 16-byte name of the chunk, which equals `hash_block(data)`."""
         return combine_page_hashes(self.page_hashes)
 
     def get_page(self, index: int) -> bytes:

@@ -14,9 +14,9 @@ from itertools import groupby, pairwise
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
-from colla.capture.protocol import BLOCK_BYTES, HASH_BYTES
 from colla.node.volumes.storage.errors import check_ascending
-from colla.volume_fs.rows import BLOCK_PAGES, TABLE_KEYS
+from colla.volume_format.pages import BLOCK_BYTES, HASH_BYTES
+from colla.volume_format.rows import BLOCK_PAGES, TABLE_KEYS
 
 COLLECTED_ROWS_MAX = 2048
 """One step looks at about this many rows, so that writes can run in between."""

@@ -23,12 +23,13 @@ from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
-from colla.capture.protocol import HASH_BYTES, NAME_BYTES_MAX, MalformedMessageError
 from colla.node.volumes.storage.diff import ChunkPolicy, PlannedChange, plan_block
 from colla.node.volumes.storage.store import CorruptStoreError, VolumeStore, VolumeVersion
-from colla.volume_fs.changes import HoleChange, InodeChange, NameChange
-from colla.volume_fs.reader import BATCH_ROWS, INODE_COLUMNS, NAME_COLUMNS, StoreReader
-from colla.volume_fs.rows import (
+from colla.volume_format.changes import HoleChange, InodeChange, NameChange
+from colla.volume_format.limits import NAME_BYTES_MAX, MalformedMessageError
+from colla.volume_format.pages import HASH_BYTES
+from colla.volume_format.reader import BATCH_ROWS, INODE_COLUMNS, NAME_COLUMNS, StoreReader
+from colla.volume_format.rows import (
     BLOCK_PAGES,
     END_BLOCK,
     INODE_MAX,

@@ -20,12 +20,12 @@ import threading
 from pathlib import Path
 from typing import Final
 
-from colla.capture.protocol import PAGE_BYTES, hash_bytes
 from colla.model.formats import check_format_version
 from colla.node.volumes.storage.errors import NoRoomError
 from colla.platforms.files import open_descriptor, rewrite_file, sync_directory, sync_file
-from colla.volume_fs.reader import connect_read_only
-from colla.volume_fs.rows import SCHEMA, STORE_VERSION
+from colla.volume_format.pages import PAGE_BYTES, hash_bytes
+from colla.volume_format.reader import connect_read_only
+from colla.volume_format.rows import SCHEMA, STORE_VERSION
 
 RESERVE_BYTES = 32 << 20
 """Disk space that is left free so that the node can still persist its promises."""

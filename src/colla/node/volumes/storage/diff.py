@@ -14,12 +14,19 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import groupby, product
 from typing import Any, NamedTuple
 
-from colla.capture.protocol import BLOCK_BYTES, PAGE_BYTES, ZERO_BLOCK_HASH
 from colla.node.volumes.storage.errors import check_ascending
 from colla.node.volumes.storage.store import CorruptStoreError, VolumeStore
-from colla.volume_fs.changes import ChunkChange, HoleChange, InodeChange, NameChange, PageChange, RowChange
-from colla.volume_fs.reader import BATCH_ROWS, StoreReader
-from colla.volume_fs.rows import BLOCK_PAGES, END_BLOCK, BlockRow, InodeRow
+from colla.volume_format.changes import (
+    ChunkChange,
+    HoleChange,
+    InodeChange,
+    NameChange,
+    PageChange,
+    RowChange,
+)
+from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES, ZERO_BLOCK_HASH
+from colla.volume_format.reader import BATCH_ROWS, StoreReader
+from colla.volume_format.rows import BLOCK_PAGES, END_BLOCK, BlockRow, InodeRow
 
 BATCH_BYTES = 256 * 1024
 """The target size of a batch, by `measure_change`."""

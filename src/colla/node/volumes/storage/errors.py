@@ -8,10 +8,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from colla.capture.protocol import MalformedMessageError
 from colla.model.errors import CollaError, disk_full_error
 from colla.node.storage.durable_files import translate_disk_errors
-from colla.volume_fs.rows import PageKey
+from colla.volume_format.limits import MalformedMessageError
+from colla.volume_format.rows import PageKey
 
 
 class StaleEpochError(MalformedMessageError):

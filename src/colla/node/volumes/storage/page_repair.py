@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from colla.capture.protocol import PAGE_BYTES, hash_page
-from colla.volume_fs.reader import BLOCK_COLUMNS, StoreReader
-from colla.volume_fs.rows import BLOCK_PAGES, END_BLOCK, INODE_MAX, PageKey, decode_overlays
+from colla.volume_format.pages import PAGE_BYTES, hash_page
+from colla.volume_format.reader import BLOCK_COLUMNS, StoreReader
+from colla.volume_format.rows import BLOCK_PAGES, END_BLOCK, INODE_MAX, PageKey, decode_overlays
 
 
 class _PagePlace(NamedTuple):

@@ -12,22 +12,13 @@ import stat
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
-from colla.capture.protocol import (
-    BLOCK_BYTES,
-    DIRECTORY,
-    FILE,
-    PATH_BYTES_MAX,
-    SYMLINK,
-    USER_PREFIX,
-    ZERO_BLOCK_HASH,
-    FileEntry,
-    PageWrite,
-)
+from colla.capture.protocol import DIRECTORY, FILE, PATH_BYTES_MAX, SYMLINK, USER_PREFIX, FileEntry, PageWrite
 from colla.model.errors import CollaError
 from colla.node.volumes.storage.scratch import ScratchTable
 from colla.node.volumes.storage.store import CorruptStoreError, VolumeStore, VolumeVersion
-from colla.volume_fs.reader import StoreReader
-from colla.volume_fs.rows import (
+from colla.volume_format.pages import BLOCK_BYTES, ZERO_BLOCK_HASH
+from colla.volume_format.reader import StoreReader
+from colla.volume_format.rows import (
     ANNOTATION_INODES,
     BLOCK_PAGES,
     ROOT,

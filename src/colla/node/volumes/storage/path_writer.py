@@ -14,24 +14,19 @@ from collections.abc import Iterable, Iterator
 from typing import Final, assert_never
 
 from colla.capture.protocol import (
-    BLOCK_BYTES,
     DIRECTORY,
-    PAGE_BYTES,
     PATH_BYTES_MAX,
     CapturedChange,
     FileChange,
     FileCopy,
     FileEntry,
-    MalformedMessageError,
     PageWrite,
     PathDeletion,
-    count_blocks,
-    hash_page,
 )
 from colla.node.volumes.storage.path_reader import ENTRY_KINDS, PathReader, iterate_shared_names, join_path
 from colla.node.volumes.storage.scratch import ScratchTable
 from colla.node.volumes.storage.store import VolumeStore
-from colla.volume_fs.changes import (
+from colla.volume_format.changes import (
     TIME_NS_MAX,
     ChunkChange,
     HoleChange,
@@ -41,7 +36,9 @@ from colla.volume_fs.changes import (
     RowChange,
     annotate,
 )
-from colla.volume_fs.rows import BLOCK_PAGES, END_BLOCK, NEWEST, ROOT, RULES_INODE, InodeRecord
+from colla.volume_format.limits import MalformedMessageError
+from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES, count_blocks, hash_page
+from colla.volume_format.rows import BLOCK_PAGES, END_BLOCK, NEWEST, ROOT, RULES_INODE, InodeRecord
 
 BUFFERED_CHANGES_MAX: Final = 256
 SWEPT_NAMES: Final = 1024

@@ -7,13 +7,12 @@ from typing import Final, assert_never
 
 from msgspec.structs import replace
 
-from colla.capture.protocol import BLOCK_BYTES, PAGE_BYTES, MalformedMessageError
 from colla.node.volumes.storage.block_writer import ROW_BYTES, BlockWriter, OpenInode, build_ending
 from colla.node.volumes.storage.chunks import ChunkTable
 from colla.node.volumes.storage.database import StoreDatabase
 from colla.node.volumes.storage.errors import CorruptStoreError
 from colla.node.volumes.storage.versions import LocalTotals, OpenChanges, StoreMetadata, VolumeTotals
-from colla.volume_fs.changes import (
+from colla.volume_format.changes import (
     ChunkChange,
     ContentCopy,
     HoleChange,
@@ -23,8 +22,10 @@ from colla.volume_fs.changes import (
     RowChange,
     validate_change,
 )
-from colla.volume_fs.reader import BATCH_ROWS, StoreReader
-from colla.volume_fs.rows import (
+from colla.volume_format.limits import MalformedMessageError
+from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES
+from colla.volume_format.reader import BATCH_ROWS, StoreReader
+from colla.volume_format.rows import (
     ANNOTATION_INODES,
     ROOT,
     ROOT_RECORD,

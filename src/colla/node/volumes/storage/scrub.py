@@ -11,8 +11,8 @@ from typing import Final, NamedTuple
 from colla.node.volumes.storage.errors import CorruptPageError, CorruptStoreError, check_ascending
 from colla.node.volumes.storage.store import VolumeStore
 from colla.node.volumes.storage.versions import VolumeVersion
-from colla.volume_fs.reader import BATCH_ROWS, BLOCK_COLUMNS
-from colla.volume_fs.rows import (
+from colla.volume_format.reader import BATCH_ROWS, BLOCK_COLUMNS
+from colla.volume_format.rows import (
     BLOCK_PAGES,
     SCHEMA,
     TABLE_KEYS,

@@ -31,7 +31,6 @@ from typing import TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from colla.capture.protocol import PAGE_BYTES, ZERO_BLOCK_HASH, MalformedMessageError, hash_page
 from colla.model.errors import CollaError
 from colla.model.volume import NO_POSITION, VolumePosition
 from colla.node.volumes.storage.bulk_changes import end_rows, revert_rows
@@ -56,9 +55,11 @@ from colla.node.volumes.storage.versions import (
     VolumeTotals,
     VolumeVersion,
 )
-from colla.volume_fs.changes import ChunkChange, PageChange, RowChange, annotate, is_local_change
-from colla.volume_fs.reader import JOINED_TRANSACTION, CorruptRowError, StoreReader
-from colla.volume_fs.rows import (
+from colla.volume_format.changes import ChunkChange, PageChange, RowChange, annotate, is_local_change
+from colla.volume_format.limits import MalformedMessageError
+from colla.volume_format.pages import PAGE_BYTES, ZERO_BLOCK_HASH, hash_page
+from colla.volume_format.reader import JOINED_TRANSACTION, CorruptRowError, StoreReader
+from colla.volume_format.rows import (
     BLOCK_PAGES,
     CLOCK_RECORD,
     HEAD_RECORD,

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from colla.capture.protocol import MalformedMessageError
 from colla.node.volumes.storage.versions import OpenChanges
-from colla.volume_fs.reader import BATCH_ROWS, StoreReader
-from colla.volume_fs.rows import ROOT, RULES_INODE
+from colla.volume_format.limits import MalformedMessageError
+from colla.volume_format.reader import BATCH_ROWS, StoreReader
+from colla.volume_format.rows import ROOT, RULES_INODE
 
 MARK_STEPS: Final = 16
 """A walk to the root remembers one in so many directories, so that ordinary trees need no memory."""

@@ -6,9 +6,9 @@ from typing import Literal
 
 import msgspec
 
-from colla.capture.protocol import HASH_BYTES
 from colla.model.volume import NO_POSITION, VolumePosition
-from colla.volume_fs.rows import ROOT, MountState
+from colla.volume_format.pages import HASH_BYTES
+from colla.volume_format.rows import ROOT, MountState
 
 
 class VolumeTotals(msgspec.Struct, frozen=True, array_like=True):

@@ -22,12 +22,10 @@ from colla.capture import file_import
 from colla.capture.file_import import ADDED, COMPARE, REPLACED, SAME, SETTLE, WRITE
 from colla.capture.file_tree import FileTree, make_stamp, parent_path
 from colla.capture.protocol import (
-    BLOCK_BYTES,
     DIRECTORY,
     FILE,
     HOST_LABELS,
     METADATA_DIR,
-    PAGE_BYTES,
     FileChange,
     FileEntry,
     PageWrite,
@@ -39,6 +37,7 @@ from colla.model.errors import CollaError
 from colla.node.volumes.ingest.import_channel import import_error
 from colla.node.volumes.storage.scratch import ScratchTable
 from colla.node.volumes.transfer.import_service import ImportCall, ImportCaller
+from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES
 
 PIECE_BYTES: Final = 4 * BLOCK_BYTES
 BATCH_BYTES: Final = 700 << 10

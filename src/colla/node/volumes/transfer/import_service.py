@@ -32,6 +32,8 @@ from colla.node.volumes.replica.volume_replica import VolumeReplica
 from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
 from colla.node.volumes.transfer.access import IDLE_TIMEOUT_S, RPCS_MAX, VolumeRequest, authorize_request
 from colla.node.volumes.transfer.store_import import StoreImporter
+from colla.volume_format.limits import MalformedMessageError
+from colla.volume_format.pages import PAGE_BYTES
 
 FRAME_BYTES_MAX: Final = protocol.DATA_BYTES_MAX + 1024
 BACKLOG_S: Final = 0.5
@@ -112,7 +114,7 @@ async def open_local_import(volumes: ImportVolumes, service: ServiceId) -> Async
             return b""
         try:
             changes = protocol.CaptureFrameDecoder().feed(call.frames)
-        except protocol.MalformedMessageError as error:
+        except MalformedMessageError as error:
             raise import_error(str(error)) from error
         if call.step == WRITE or call.added_bytes or call.added_entries:
             _check_limits(ingest.volume_replica, call, is_over_limit=ingest.is_over_limit)
@@ -151,7 +153,7 @@ async def open_initial_import(
             await _make_room(volume_replica, call)
         try:
             return await importer.perform(call.step, call.frames)
-        except protocol.MalformedMessageError as error:
+        except MalformedMessageError as error:
             raise import_error(str(error)) from error
 
     async with volumes.suspend_program(service):
@@ -174,7 +176,7 @@ def _check_limits(volume_replica: VolumeReplica, call: ImportCall, *, is_over_li
 
 async def _make_room(volume_replica: VolumeReplica, call: ImportCall) -> None:
     """Check that all announced files fit, and free the space for those in this call."""
-    content_bytes = call.added_bytes + call.added_entries * protocol.PAGE_BYTES + len(call.frames)
+    content_bytes = call.added_bytes + call.added_entries * PAGE_BYTES + len(call.frames)
     has_room = await volume_replica.room.has_room(content_bytes)
     if not (has_room and await volume_replica.budget.make_room(volume_replica.service, len(call.frames))):
         hint = "Free disk space on them, or run `colla node contribute --disk SIZE` there."

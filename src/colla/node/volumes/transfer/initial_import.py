@@ -22,15 +22,7 @@ from typing import IO, Final
 from colla.api.volumes import DirectoryImportProgress, InitialImportSource
 from colla.capture.file_import import SETTLE
 from colla.capture.file_tree import VolumeScope
-from colla.capture.protocol import (
-    DIRECTORY,
-    FILE,
-    PAGE_BYTES,
-    FileChange,
-    FileEntry,
-    PageWrite,
-    to_volume_path,
-)
+from colla.capture.protocol import DIRECTORY, FILE, FileChange, FileEntry, PageWrite, to_volume_path
 from colla.files.bounded_tar import open_tar
 from colla.files.source_files import walk
 from colla.model.errors import CollaError
@@ -47,6 +39,7 @@ from colla.node.volumes.transfer.tar_listing import (
     read_members,
 )
 from colla.platforms.files import NO_FOLLOW, open_descriptor, read_xattrs
+from colla.volume_format.pages import PAGE_BYTES
 
 SQLITE_SUFFIXES: Final = ("-wal", "-journal")
 """The files that hold committed or undone transactions of a database. SQLite rebuilds its `-shm` file."""

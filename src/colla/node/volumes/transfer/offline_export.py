@@ -20,7 +20,7 @@ from colla.node.volumes.transfer.salvage import LossReporter, SalvagedTree, Stor
 from colla.node.volumes.transfer.tar import write_archive
 from colla.node.volumes.transfer.tar_listing import PATH_ENCODING
 from colla.node.volumes.transfer.tree_stream import read_in_thread
-from colla.volume_fs.rows import HEAD_RECORD, HISTORY_RECORD, STORE_FILE, STORE_VERSION
+from colla.volume_format.rows import HEAD_RECORD, HISTORY_RECORD, STORE_FILE, STORE_VERSION
 
 _PLACES: Final = ("", "*/", "volumes/*/", "*/volumes/*/", "left/*/volumes/*/")
 """Where stores are, seen from the directory of a volume, of all volumes, of a group, and of all groups."""

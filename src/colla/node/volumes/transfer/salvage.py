@@ -16,25 +16,22 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from colla.capture.protocol import (
-    BLOCK_BYTES,
-    DIRECTORY,
-    PAGE_BYTES,
-    PATH_BYTES_MAX,
-    ZERO_PAGE_HASH,
-    FileEntry,
-    PageWrite,
-    combine_page_hashes,
-    hash_bytes,
-    hash_page,
-)
+from colla.capture.protocol import DIRECTORY, PATH_BYTES_MAX, FileEntry, PageWrite
 from colla.model.errors import DECODE_ERRORS
 from colla.node.volumes.storage.path_reader import join_path, make_entry
 from colla.node.volumes.storage.scratch import ScratchTable
 from colla.node.volumes.storage.store import StoreMetadata
 from colla.node.volumes.transfer.sqlite_file import RowCell, SqliteFile
-from colla.volume_fs import rows
-from colla.volume_fs.rows import BLOCK_PAGES, ROOT, BlockRow, InodeRecord, InodeRow, NameRow
+from colla.volume_format import rows
+from colla.volume_format.pages import (
+    BLOCK_BYTES,
+    PAGE_BYTES,
+    ZERO_PAGE_HASH,
+    combine_page_hashes,
+    hash_bytes,
+    hash_page,
+)
+from colla.volume_format.rows import BLOCK_PAGES, ROOT, BlockRow, InodeRecord, InodeRow, NameRow
 
 LOST_AND_FOUND: Final = b"lost+found"
 _SCHEMA_PAGE: Final = 1

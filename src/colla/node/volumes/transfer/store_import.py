@@ -27,11 +27,9 @@ from colla.capture.protocol import (
     IMPORT_MARKER_PREFIX,
     METADATA_DIR,
     MTIME_NS_MIN,
-    PAGE_BYTES,
     CaptureFrameDecoder,
     FileChange,
     FileEntry,
-    MalformedMessageError,
     PageWrite,
     PathDeletion,
     to_volume_path,
@@ -46,6 +44,8 @@ from colla.node.volumes.replica.volume_replica import StorageRole, VolumeReplica
 from colla.node.volumes.storage.path_reader import PathReader
 from colla.node.volumes.storage.path_writer import write_paths
 from colla.node.volumes.storage.scratch import ScratchTable
+from colla.volume_format.limits import MalformedMessageError
+from colla.volume_format.pages import PAGE_BYTES
 
 UNCONFIRMED_MAX: Final = 32
 """How many commits may be ahead of the quorum, so that the progress shown is that of the replication."""

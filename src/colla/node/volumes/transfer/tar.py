@@ -23,16 +23,7 @@ from typing import IO, Final
 
 import msgspec
 
-from colla.capture.protocol import (
-    DIRECTORY,
-    FILE,
-    METADATA_DIR,
-    PAGE_BYTES,
-    SYMLINK,
-    FileChange,
-    FileEntry,
-    PageWrite,
-)
+from colla.capture.protocol import DIRECTORY, FILE, METADATA_DIR, SYMLINK, FileChange, FileEntry, PageWrite
 from colla.files.bounded_tar import open_tar
 from colla.model.errors import CollaError
 from colla.model.formats import check_format_version
@@ -57,6 +48,7 @@ from colla.node.volumes.transfer.tree_stream import (
     validated_batches,
 )
 from colla.platforms.files import create_private_file, sync_directory, sync_file
+from colla.volume_format.pages import PAGE_BYTES
 
 EXPORT_VERSION: Final = 2
 VERSION_COMMENT: Final = "colla export format "

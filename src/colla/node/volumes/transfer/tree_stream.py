@@ -11,17 +11,10 @@ import asyncio
 from collections.abc import AsyncIterable, AsyncIterator, Iterator
 from typing import Final, TypeAlias, TypeVar
 
-from colla.capture.protocol import (
-    DIRECTORY,
-    FILE,
-    PAGE_BYTES,
-    FileChange,
-    FileEntry,
-    PageWrite,
-    is_valid_path,
-)
+from colla.capture.protocol import DIRECTORY, FILE, FileChange, FileEntry, PageWrite, is_valid_path
 from colla.model.errors import CollaError
 from colla.node.volumes.storage.scratch import ScratchTable
+from colla.volume_format.pages import PAGE_BYTES
 
 BATCH_BYTES: Final = 1 << 20
 """The approximate size of a batch that is passed to a thread or sent to a peer."""

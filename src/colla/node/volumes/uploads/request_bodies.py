@@ -32,7 +32,6 @@ import urllib.parse
 from collections.abc import Awaitable, Callable, Hashable
 from functools import partial
 
-from colla.capture.protocol import BLOCK_BYTES, PAGE_BYTES
 from colla.fair_pool import widen_address
 from colla.gateway.http1 import SAFE_METHODS, ChunkedDecoder
 from colla.gateway.identity_proxy import RequestRejectedError, RequestSummary
@@ -54,7 +53,8 @@ from colla.node.volumes.replica.spools import Spool, choose_spool_to_evict
 from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
 from colla.node.volumes.uploads.relaxed_reads import RelaxedRead
 from colla.tasks import spawn
-from colla.volume_fs.reader import BATCH_ROWS
+from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES
+from colla.volume_format.reader import BATCH_ROWS
 
 log = logging.getLogger(__name__)
 

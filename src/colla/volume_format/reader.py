@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
-from colla.capture.protocol import (
+from colla.volume_format.pages import (
     PAGE_BYTES,
     ZERO_PAGE_HASH,
     combine_page_hashes,
@@ -24,7 +24,7 @@ from colla.capture.protocol import (
     hash_bytes,
     hash_page,
 )
-from colla.volume_fs.rows import (
+from colla.volume_format.rows import (
     BLOCK_PAGES,
     END_BLOCK,
     INODE_MAX,

@@ -12,17 +12,15 @@ import struct
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple, assert_never
 
-from colla.capture.protocol import (
+from colla.volume_format.limits import (
     FILE_BYTES_MAX,
-    HASH_BYTES,
     NAME_BYTES_MAX,
-    PAGE_BYTES,
     TEXT_BYTES_MAX,
     XATTRS_BYTES_MAX,
     MalformedMessageError,
-    count_blocks,
 )
-from colla.volume_fs.rows import (
+from colla.volume_format.pages import HASH_BYTES, PAGE_BYTES, count_blocks
+from colla.volume_format.rows import (
     END_BLOCK,
     INODE_MAX,
     LOCAL_FORMAT,

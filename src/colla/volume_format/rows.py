@@ -17,14 +17,8 @@ import struct
 import zlib
 from typing import Final, NamedTuple
 
-from colla.capture.protocol import (
-    BLOCK_BYTES,
-    DENSE_BYTES,
-    FILE_BYTES_MAX,
-    HASH_BYTES,
-    PAGE_BYTES,
-    hash_bytes,
-)
+from colla.volume_format.limits import DENSE_BYTES, FILE_BYTES_MAX
+from colla.volume_format.pages import BLOCK_BYTES, HASH_BYTES, PAGE_BYTES, hash_bytes
 
 STORE_VERSION: Final = 6
 """The format version of the file, stored as SQLite's `user_version`. SQLite reports 0 if it is unset."""
