@@ -186,6 +186,8 @@ class VolumeContents(msgspec.Struct, frozen=True):
         branches: Diverged states of the volume that lost to another and were saved here, newest first.
         reclaimable_bytes: The part of `disk_bytes` that gives way to writes.
         plain_bytes: The further space of plain files, on a node that cannot mount.
+        damaged_position: None unless the node has lost a part of its newest state. It is then the position
+            that the node had reached, or `NO_POSITION` if that is lost too, and `position` is `NO_POSITION`.
     """
 
     position: VolumePosition = NO_POSITION
@@ -196,6 +198,7 @@ class VolumeContents(msgspec.Struct, frozen=True):
     reclaimable_bytes: Count = 0
     plain_bytes: Count = 0
     space: SpaceState = "ample"
+    damaged_position: VolumePosition | None = None
 
     @property
     def charged_bytes(self) -> int:
