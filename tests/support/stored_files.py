@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import sqlite3
 from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
@@ -34,6 +35,16 @@ def find_stored_files(home: Path, name: str) -> list[StoredFile]:
                     record = reader.read_inode(inode).record
                     found.append(StoredFile(record.uid, reader.read(inode, 0, record.size)))
     return found
+
+
+def damage_content(store_path: Path, needle: bytes) -> None:
+    """Overwrite each stored copy of `needle`, which must lie within one page of a file, with other bytes."""
+    with closing(sqlite3.connect(store_path, timeout=60)) as database, database:
+        rows = database.execute("SELECT id, data FROM contents WHERE instr(data, ?)", [needle]).fetchall()
+        assert rows
+        for content, data in rows:
+            damaged = data.replace(needle, bytes(byte ^ 0xFF for byte in needle))
+            database.execute("UPDATE contents SET data = ? WHERE id = ?", [damaged, content])
 
 
 def plan_long_paths(store: VolumeStore, top: bytes) -> list[RowChange]:
