@@ -7,6 +7,7 @@
 | `retained_versions.py` | the versions that it keeps readable |
 | `waiters.py`, `fencing.py` | waiting for its state; work that a fence interrupts |
 | `maintenance.py`, `scrubber.py` | syncing and garbage collection; finding corruption early |
+| `disk_faults.py` | the repaired faults and the unreadable files that its owners are told of |
 | `room.py`, `standby_room.py` | whether a write fits here, and on the standbys |
 | `budget.py`, `spools.py`, `trash.py` | the space of all volumes, of uploads, and of deleted directories |
 | `read_view.py`, `snapshot_entries.py` | reading one version by path; the list of retained versions |

@@ -11,6 +11,7 @@ from colla.model.ids import NodeId, ServiceId
 from colla.model.volume import GateState, VolumeContents
 from colla.node.volumes.replica.budget import NodeBudget, NodeSpace
 from colla.node.volumes.replica.context import StorageRole, VolumeContext
+from colla.node.volumes.replica.disk_faults import DiskFaults
 from colla.node.volumes.storage.store import CorruptPageError, PageKey, VolumeStore, VolumeVersion
 
 T = TypeVar("T")
@@ -23,6 +24,7 @@ class StoredVolume(Protocol):
     directory: Path
     context: VolumeContext
     budget: NodeBudget
+    faults: DiskFaults
     role: StorageRole
     gate: GateState
     authorized_peers: tuple[NodeId, ...]

@@ -46,6 +46,7 @@ from colla.node.volumes.replica import invariants
 from colla.node.volumes.replica.budget import NO_SPACE, NodeBudget, NodeSpace
 from colla.node.volumes.replica.context import StorageRole as StorageRole
 from colla.node.volumes.replica.context import VolumeContext as VolumeContext
+from colla.node.volumes.replica.disk_faults import DiskFaults
 from colla.node.volumes.replica.maintenance import ReplicaMaintenance
 from colla.node.volumes.replica.retained_versions import RetainedVersions
 from colla.node.volumes.replica.room import ReplicaRoom
@@ -135,6 +136,7 @@ class VolumeReplica(RetainedVersions):
         self.budget = budget
         self.room = ReplicaRoom(self)
         self.scrubber = StoreScrubber(self)
+        self.faults = DiskFaults(service, context, self._report_contents)
         self.spools: list[Spool] = []
         self.staged_s = -math.inf
         """When chunks were last staged, in seconds of `time.monotonic()`."""
@@ -458,7 +460,10 @@ class VolumeReplica(RetainedVersions):
             if written is self._written_history:  # The store may have been reopened meanwhile.
                 self.synced_history = written
             if branches != self.branches:
-                self.context.post(VolumeContentsChanged(self.service, self.contents))
+                self._report_contents()
+
+    def _report_contents(self) -> None:
+        self.context.post(VolumeContentsChanged(self.service, self.contents))
 
     # -- garbage collection ---------------------------------------------------------------------------------
 
