@@ -82,6 +82,18 @@ class PageChange(NamedTuple):
     data: bytes
 
 
+class LostPageChange(NamedTuple):
+    """Sets a page to its hash without its content, and makes its block present.
+
+    Reading the page then fails as if it were corrupt, until it is repaired. A page that has this hash already
+    is left alone. A mount's server may not send this change.
+    """
+
+    inode: int
+    page: int
+    hash: bytes
+
+
 class ChunkChange(NamedTuple):
     """Sets a block to a chunk that is stored or supplied. `ZERO_BLOCK_HASH` needs no chunk."""
 
@@ -97,12 +109,12 @@ class ContentCopy(NamedTuple):
     source: int
 
 
-RowChange = InodeChange | NameChange | HoleChange | PageChange | ChunkChange | ContentCopy
+RowChange = InodeChange | NameChange | HoleChange | PageChange | LostPageChange | ChunkChange | ContentCopy
 
 _HEADER: Final = struct.Struct("<BQQI")
 """A change's kind, its inode or parent, one further number, and the length of the bytes that follow."""
 _END: Final = struct.Struct("<Q")
-_INODE, _NAME, _HOLE, _PAGE, _CHUNK, _COPY = range(6)
+_INODE, _NAME, _HOLE, _PAGE, _CHUNK, _COPY, _LOST = range(7)
 
 
 def annotate(inode: int, value: bytes) -> InodeChange:
@@ -175,6 +187,8 @@ def _is_well_formed(change: RowChange) -> bool:
             return is_valid_inode and is_valid_name(name) and 0 <= state <= NameState.EXCLUDED
         case PageChange(_, first_page, data):
             return bool(data) and 0 <= first_page * PAGE_BYTES <= FILE_BYTES_MAX - len(data)
+        case LostPageChange(_, page, page_hash):
+            return 0 <= page * PAGE_BYTES < FILE_BYTES_MAX and len(page_hash) == HASH_BYTES
         case ChunkChange(_, block, chunk_hash):
             return 0 <= block < END_BLOCK and len(chunk_hash) == HASH_BYTES
         case HoleChange(_, first_block, end_block):
@@ -208,6 +222,8 @@ def _split_change(change: RowChange) -> tuple[int, int, bytes]:
             return _NAME, inode, bytes([state]) + name
         case PageChange(_, first_page, data):
             return _PAGE, first_page, data
+        case LostPageChange(_, page, page_hash):
+            return _LOST, page, page_hash
         case ChunkChange(_, block, chunk_hash):
             return _CHUNK, block, chunk_hash
         case HoleChange(_, first_block, end_block):
@@ -226,6 +242,8 @@ def _join_change(kind: int, inode: int, number: int, tail: bytes) -> RowChange:
         return NameChange(inode, tail[1:], number, tail[0])
     if kind == _PAGE:
         return PageChange(inode, number, tail)
+    if kind == _LOST:
+        return LostPageChange(inode, number, tail)
     if kind == _CHUNK:
         return ChunkChange(inode, number, tail)
     if kind == _HOLE:

@@ -38,6 +38,7 @@ from colla.volume_format.changes import (
     ContentCopy,
     HoleChange,
     InodeChange,
+    LostPageChange,
     NameChange,
     PageChange,
     RowChange,
@@ -544,6 +545,28 @@ def test_corrupt_pages_of_a_snapshot_are_found_and_repaired(store: VolumeStore, 
     commit(store, file(4, BLOCKS[1][:PAGE_BYTES] + NOISE))
     assert not store.corrupt_pages
     assert store.reader.read(3, 0, BLOCK_BYTES + 1, snapshot.number) == NOISE + b"x"
+
+
+def test_lost_page_fails_until_it_is_repaired_and_harms_no_shared_chunk(store: VolumeStore) -> None:
+    snapshot = commit(store, file(2, NOISE) + file(3, NOISE))
+    lost = LostPageChange(2, 1, hash_page(b"new"))
+    commit(store, decode_changes(encode_changes([lost])))
+    with pytest.raises(CorruptPageError) as failure:
+        store.reader.read(2, 1, PAGE_BYTES)
+    assert failure.value.page == lost
+    assert store.reader.read(2, 2, PAGE_BYTES) == NOISE[2 * PAGE_BYTES : 3 * PAGE_BYTES]
+    assert store.repair_page(lost, b"new")
+    assert store.reader.read(2, 1, 4) == b"new\0"
+    assert store.reader.read(3, 0, BLOCK_BYTES) == NOISE
+    assert store.reader.read(2, 0, BLOCK_BYTES, snapshot.number) == NOISE
+
+
+def test_lost_page_is_refused_beyond_its_file_and_from_a_mount(store: VolumeStore) -> None:
+    commit(store, file(2, NOISE))
+    with pytest.raises(MalformedMessageError, match="within a file"):
+        commit(store, [LostPageChange(2, 16, hash_page(b"new"))])
+    with pytest.raises(MalformedMessageError, match="without its content"):
+        write_epoch(store, [LostPageChange(2, 1, hash_page(b"new"))])
 
 
 def test_staged_chunks_are_bounded_and_collected_only_while_unused(store: VolumeStore) -> None:

@@ -33,7 +33,14 @@ from colla.node.volumes.storage.store import (
     VolumeVersion,
     translate_store_errors,
 )
-from colla.volume_format.changes import ContentCopy, PageChange, RowChange, encode_changes, iterate_changes
+from colla.volume_format.changes import (
+    ContentCopy,
+    LostPageChange,
+    PageChange,
+    RowChange,
+    encode_changes,
+    iterate_changes,
+)
 from colla.volume_format.limits import FILE_BYTES_MAX, MalformedMessageError
 from colla.volume_format.pages import PAGE_BYTES
 from colla.volume_format.rows import BLOCK_PAGES, INODE_MAX, ROOT
@@ -220,6 +227,6 @@ def _decode_item(item: bytes | PageSpan) -> PlannedChange:
             raise MalformedMessageError("a page range exceeds the limits")
         return item
     changes = list(islice(iterate_changes(item), 2))
-    if len(changes) != 1 or isinstance(change := changes[0], PageChange | ContentCopy):
+    if len(changes) != 1 or isinstance(change := changes[0], PageChange | LostPageChange | ContentCopy):
         raise MalformedMessageError("the part's plan has an unexpected change")
     return change

@@ -27,7 +27,7 @@ from colla.volume_format.pages import (
     count_blocks,
     hash_page,
 )
-from colla.volume_format.reader import StoreReader
+from colla.volume_format.reader import ZERO_PAGE, StoreReader
 from colla.volume_format.rows import (
     BLOCK_PAGES,
     END_BLOCK,
@@ -144,6 +144,13 @@ class BlockWriter:
         else:
             overlays = {index: page for index, page in overlays.items() if page[0] != ZERO_PAGE_HASH}
         self._replace(file, old, block, name, chunk, overlays)
+
+    def write_lost_page(self, file: OpenInode, page: int, page_hash: bytes) -> None:
+        """Apply a `LostPageChange`. The page gets a place of its own, into which a repair can write."""
+        if page * PAGE_BYTES >= file.size:
+            raise MalformedMessageError("the page does not lie within a file")
+        block, index = divmod(page, BLOCK_PAGES)
+        self._lay_over(file, self._find_block(file, block), block, index, VolumeChunk(ZERO_PAGE, [page_hash]))
 
     def write_chunk(self, file: OpenInode, block: int, name: bytes) -> None:
         """Apply a `ChunkChange`."""

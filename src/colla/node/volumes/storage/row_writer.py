@@ -17,6 +17,7 @@ from colla.volume_format.changes import (
     ContentCopy,
     HoleChange,
     InodeChange,
+    LostPageChange,
     NameChange,
     PageChange,
     RowChange,
@@ -98,6 +99,8 @@ class RowWriter:
                 self._set_name(change)
             case PageChange(inode, first_page, data):
                 self._blocks.write_pages(self._open_file(inode), first_page, data)
+            case LostPageChange(inode, page, page_hash):
+                self._blocks.write_lost_page(self._open_file(inode), page, page_hash)
             case ChunkChange(inode, block, chunk_hash):
                 self._blocks.write_chunk(self._open_file(inode), block, chunk_hash)
             case HoleChange(inode, first_block, end_block):

@@ -55,7 +55,14 @@ from colla.node.volumes.storage.versions import (
     VolumeTotals,
     VolumeVersion,
 )
-from colla.volume_format.changes import ChunkChange, PageChange, RowChange, annotate, is_local_change
+from colla.volume_format.changes import (
+    ChunkChange,
+    LostPageChange,
+    PageChange,
+    RowChange,
+    annotate,
+    is_local_change,
+)
 from colla.volume_format.limits import MalformedMessageError
 from colla.volume_format.pages import PAGE_BYTES, ZERO_BLOCK_HASH, hash_page
 from colla.volume_format.reader import JOINED_TRANSACTION, CorruptRowError, StoreReader
@@ -262,6 +269,8 @@ class VolumeStore:
             for change in changes:
                 if change[0] == MARKER_INODE:
                     raise MalformedMessageError("a mount may not change the marker of a trial")
+                if isinstance(change, LostPageChange):
+                    raise MalformedMessageError("a mount may not write a page without its content")
                 self._apply(writer, change)
             if (written := writer.finish()) is not self.metadata:
                 written = replace(written, changes=replace(written.changes, author="mount"))
