@@ -24,6 +24,7 @@ from file_cluster import (
     wait_for_standbys,
 )
 from real_nodes import RealNode
+from stored_files import damage_content
 from waiting import eventually
 from wiki_cluster import WikiCluster, signal_all, wiki_cluster
 
@@ -68,9 +69,7 @@ def has_photo(node: RealNode) -> bool:
 
 
 def corrupt_photo(node: RealNode) -> None:
-    with closing(sqlite3.connect(find_store(node), timeout=60)) as database, database:
-        statement = "UPDATE contents SET data = randomblob(length(data)) WHERE instr(data, ?)"
-        assert database.execute(statement, [PHOTO[100_000:100_016]]).rowcount
+    damage_content(find_store(node), PHOTO[100_000:100_016])
     assert not has_photo(node)
 
 

@@ -6,10 +6,9 @@ import asyncio
 import inspect
 import os
 import signal
-import sqlite3
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, Literal
 
@@ -19,6 +18,7 @@ from finding_texts import join_findings
 from hardware_faults import record_low_uptime
 from msgspec.structs import replace
 from real_nodes import RealNode, get_replica_locations
+from stored_files import damage_all_content
 from waiting import eventually
 from wiki_cluster import (
     DEFAULT_CONTRIBUTION,
@@ -314,13 +314,7 @@ async def test_corrupt_page_is_fetched_from_another_node(tmp_path: Path, consist
             primary, lambda data: all(replica.online and not replica.lag_writes for replica in data.replicas)
         )
         await fail_power(corrupt)
-        with (
-            closing(
-                sqlite3.connect(next(corrupt.directory.glob(f"{VOLUMES_DIRECTORY}/*/{STORE_FILE}")))
-            ) as disk,
-            disk,
-        ):
-            assert disk.execute("UPDATE contents SET data = randomblob(length(data))").rowcount
+        damage_all_content(next(corrupt.directory.glob(f"{VOLUMES_DIRECTORY}/*/{STORE_FILE}")))
         await corrupt.up()
         await cluster.wait_for_primary(3)
         await fail_power(primary, destroyed=primary)

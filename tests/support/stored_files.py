@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import itertools
-import sqlite3
+import os
+import re
 from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
@@ -13,7 +14,7 @@ from colla.node.volumes.storage.path_reader import PathReader
 from colla.node.volumes.storage.store import VolumeStore
 from colla.volume_format.changes import InodeChange, NameChange, RowChange
 from colla.volume_format.reader import StoreReader, connect_read_only
-from colla.volume_format.rows import ROOT, STORE_FILE
+from colla.volume_format.rows import CONTENT_FILE, ROOT, STORE_FILE
 
 
 class StoredFile(NamedTuple):
@@ -39,12 +40,20 @@ def find_stored_files(home: Path, name: str) -> list[StoredFile]:
 
 def damage_content(store_path: Path, needle: bytes) -> None:
     """Overwrite each stored copy of `needle`, which must lie within one page of a file, with other bytes."""
-    with closing(sqlite3.connect(store_path, timeout=60)) as database, database:
-        rows = database.execute("SELECT id, data FROM contents WHERE instr(data, ?)", [needle]).fetchall()
-        assert rows
-        for content, data in rows:
-            damaged = data.replace(needle, bytes(byte ^ 0xFF for byte in needle))
-            database.execute("UPDATE contents SET data = ? WHERE id = ?", [damaged, content])
+    with store_path.with_name(CONTENT_FILE).open("r+b") as file:
+        offsets = [match.start() for match in re.finditer(re.escape(needle), file.read())]
+        assert offsets
+        for offset in offsets:
+            file.seek(offset)
+            file.write(bytes(byte ^ 0xFF for byte in needle))
+
+
+def damage_all_content(store_path: Path) -> None:
+    """Overwrite all chunks and pages of a store with random bytes."""
+    with store_path.with_name(CONTENT_FILE).open("r+b") as file:
+        size_bytes = os.fstat(file.fileno()).st_size
+        assert size_bytes
+        file.write(os.urandom(size_bytes))
 
 
 def plan_long_paths(store: VolumeStore, top: bytes) -> list[RowChange]:

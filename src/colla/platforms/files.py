@@ -6,10 +6,13 @@ the system, and whatever is created in a private directory inherits that list.
 
 from __future__ import annotations
 
+import ctypes
 import errno
+import functools
 import os
 import re
 import stat
+import struct
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -38,6 +41,9 @@ IN_USE_PAUSE_S = 0.05
 LOCK_OFFSET: Final = 1 << 30
 """The byte that is locked on Windows. It lies beyond the content, because nobody can read a locked byte."""
 EXECUTABLE_PREFIXES: Final = (b"#!", b"\x7fELF")
+_F_PUNCHHOLE: Final = 99
+_PUNCH_HOLE_AND_KEEP_SIZE: Final = 3
+_NO_HOLE_ERRORS: Final = (errno.EOPNOTSUPP, errno.ENOTSUP, errno.ENOSYS, errno.ENOTTY, errno.EINVAL)
 _WINDOWS_CHARACTERS: Final = re.compile(r'[<>:"|?*]')
 _WINDOWS_DEVICES: Final = re.compile(r"con|prn|aux|nul|conin\$|conout\$|(com|lpt)[0-9¹²³]", re.IGNORECASE)
 
@@ -45,6 +51,42 @@ _WINDOWS_DEVICES: Final = re.compile(r"con|prn|aux|nul|conin\$|conout\$|(com|lpt
 def open_descriptor(path: Path | str, flags: int, mode: int = 0o600) -> int:
     """Like `os.open`, but Windows does not translate line endings. Children do not inherit the result."""
     return os.open(path, flags | getattr(os, "O_BINARY", 0), mode)
+
+
+def write_at(descriptor: int, data: bytes, offset: int) -> None:
+    """Write all of `data` at `offset`. On Windows, only one thread at a time may use the descriptor."""
+    rest = memoryview(data)
+    while rest:
+        if sys.platform == "win32":
+            os.lseek(descriptor, offset, os.SEEK_SET)
+            written = os.write(descriptor, rest)
+        else:
+            written = os.pwrite(descriptor, rest, offset)
+        offset += written
+        rest = rest[written:]
+
+
+def punch_hole(descriptor: int, offset: int, size_bytes: int) -> None:
+    """Return the space of a part of a file to the disk. A file system without holes keeps the part."""
+    try:
+        if sys.platform == "win32":
+            windows.punch_hole(descriptor, offset, size_bytes)
+        elif sys.platform == "darwin":
+            fcntl.fcntl(descriptor, _F_PUNCHHOLE, struct.pack("IIqq", 0, 0, offset, size_bytes))
+        elif _load_fallocate()(descriptor, _PUNCH_HOLE_AND_KEEP_SIZE, offset, size_bytes):
+            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    except OSError as error:
+        if error.errno not in _NO_HOLE_ERRORS:
+            raise
+
+
+@functools.cache
+def _load_fallocate() -> Callable[[int, int, int, int], int]:
+    library = ctypes.CDLL(None, use_errno=True)
+    # The offsets of musl's only variant have 64 bits too.
+    fallocate = getattr(library, "fallocate64", None) or library.fallocate
+    fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
+    return fallocate
 
 
 def read_xattrs(path: Path) -> dict[str, bytes]:

@@ -36,6 +36,8 @@ _SHARE_READ_WRITE = 3
 _CREATE_NEW = 1
 _FILE_ATTRIBUTE_NORMAL = 0x80
 _FILE_PERSISTENT_ACLS = 0x8
+_SET_SPARSE = 0x900C4
+_SET_ZERO_DATA = 0x980C8
 _JOB_EXTENDED_LIMITS = 9
 _JOB_LIMIT_TIME_AND_MEMORY = 0x2 | 0x100
 _PAGE_READWRITE = 0x4
@@ -54,6 +56,15 @@ def _check(result: Any) -> Any:
     if not result:
         raise ctypes.WinError(ctypes.get_last_error())
     return result
+
+
+def punch_hole(descriptor: int, offset: int, size_bytes: int) -> None:
+    """Make an open file sparse, and deallocate a part of it. Source: FSCTL_SET_ZERO_DATA."""
+    handle = c_void_p(msvcrt.get_osfhandle(descriptor))
+    returned = wintypes.DWORD()
+    part = struct.pack("<qq", offset, offset + size_bytes)
+    for code, data in ((_SET_SPARSE, b"\1"), (_SET_ZERO_DATA, part)):
+        _check(_kernel.DeviceIoControl(handle, code, data, len(data), None, 0, byref(returned), None))
 
 
 # -- users and access control --------------------------------------------------------------------------------

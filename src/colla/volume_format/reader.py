@@ -14,7 +14,7 @@ import sqlite3
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, ClassVar, Final
+from typing import IO, Any, ClassVar, Final
 
 from colla.volume_format.pages import (
     PAGE_BYTES,
@@ -26,6 +26,7 @@ from colla.volume_format.pages import (
 )
 from colla.volume_format.rows import (
     BLOCK_PAGES,
+    CONTENT_FILE,
     END_BLOCK,
     INODE_MAX,
     MOUNT_FORMAT,
@@ -47,6 +48,7 @@ from colla.volume_format.rows import (
     compute_name_checksum,
     decode_inode_row,
     decode_overlays,
+    list_place_pages,
     split_hashes,
     weigh_block,
 )
@@ -73,6 +75,8 @@ _FIND_BLOCK: Final = (
     f"SELECT {BLOCK_COLUMNS}, {_IS_ALIVE} FROM blocks WHERE inode = ?2 AND block = ?3 AND {_LATEST}"
 )
 ZERO_PAGE: Final = bytes(PAGE_BYTES)
+_SHORTAGES: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
+"""These errors of a read say nothing about the disk."""
 
 
 class CorruptRowError(OSError):
@@ -83,10 +87,37 @@ class CorruptRowError(OSError):
         self.page = page
 
 
-def connect_read_only(path: str | os.PathLike[str]) -> sqlite3.Connection:
-    """Open a store for one thread at a time. This needs only read access to it and its -wal and -shm files.
+class StoreConnection(sqlite3.Connection):
+    """A connection to a store's database, which also reads the content file at `content_path`."""
 
-    The process must not open and close these files in any other way, because that releases SQLite's locks.
+    content_path: Path
+    _content: IO[bytes] | None = None
+
+    def read_content(self, pages: range) -> bytes:
+        """Return pages of the content file, or fewer bytes at its end. Raises `OSError`."""
+        if self._content is None:
+            self._content = self.content_path.open("rb", buffering=0)
+        self._content.seek(pages.start * PAGE_BYTES)
+        return self._content.read(len(pages) * PAGE_BYTES)
+
+    def close(self) -> None:
+        """Close both files."""
+        super().close()
+        if self._content is not None:
+            self._content.close()
+
+
+def connect_store(database: str | Path, directory: Path, **options: Any) -> StoreConnection:
+    """Connect like `sqlite3.connect`, without implicit transactions. `directory` has the content file."""
+    connection = sqlite3.connect(database, factory=StoreConnection, isolation_level=None, **options)
+    connection.content_path = directory / CONTENT_FILE
+    return connection
+
+
+def connect_read_only(path: str | os.PathLike[str]) -> StoreConnection:
+    """Open a store for one thread at a time. This needs only read access to its files.
+
+    The process must not open and close SQLite's files in any other way, because that releases its locks.
 
     Raises:
         OSError: The store has another format.
@@ -94,7 +125,7 @@ def connect_read_only(path: str | os.PathLike[str]) -> sqlite3.Connection:
     """
     uri = f"{Path(path).absolute().as_uri()}?mode=ro"
     with contextlib.ExitStack() as stack:
-        connection = sqlite3.connect(uri, uri=True, isolation_level=None, check_same_thread=False)
+        connection = connect_store(uri, Path(path).absolute().parent, uri=True, check_same_thread=False)
         stack.callback(connection.close)
         query = StoreReader(connection).query
         query("PRAGMA cell_size_check = ON")
@@ -122,7 +153,7 @@ class StoreReader:
 
     def __init__(
         self,
-        connection: sqlite3.Connection,
+        connection: StoreConnection,
         translate: Callable[[CorruptRowError], Exception] = lambda error: error,
     ) -> None:
         # Damage can turn a blob into text that cannot be decoded.
@@ -158,9 +189,9 @@ class StoreReader:
 
     # -- metadata --
 
-    def read_record(self, record: int) -> bytes | None:
-        """Return a row of the table `metadata`, if it exists."""
-        for value, checksum in self.query("SELECT value, hash FROM metadata WHERE id = ?", record):
+    def read_record(self, record: int, table: str = "metadata") -> bytes | None:
+        """Return a row of one of `METADATA_TABLES`, if it exists."""
+        for value, checksum in self.query(f"SELECT value, hash FROM {table} WHERE id = ?", record):
             if not isinstance(value, bytes) or hash_bytes(value) != checksum:
                 raise self._build_error("its metadata does not match its checksum")
             return value
@@ -376,39 +407,36 @@ class StoreReader:
             raise self._build_error("a chunk is missing")
         return hashes
 
-    def read_content(self, content: int) -> bytes:
-        """Return a row of `contents` unverified, or b"" if it is missing. It lacks its trailing zeros."""
-        rows = self.query("SELECT CAST(data AS BLOB) FROM contents WHERE id = ?", content) if content else []
-        return (rows[0][0] or b"") if rows else b""
+    def read_place(self, place: int, first: int = 0, end: int = BLOCK_PAGES) -> list[bytes]:
+        """Return the pages of a place with the indexes from `first` to before `end`, unverified.
 
-    def _read_contents(self, contents: list[int]) -> dict[int, bytes | None]:
-        if not contents:
-            return {}
-        marks = ",".join("?" * len(contents))
-        query = f"SELECT id, CAST(data AS BLOB) FROM contents WHERE id IN ({marks})"
-        return dict(self.query(query, *contents))
+        A page that the disk cannot read, or that the place does not have, is b"".
+        """
+        pages = list_place_pages(place)[first:end]
+        try:
+            data = self._connection.read_content(pages) if pages else b""
+        except OSError as error:
+            if error.errno in _SHORTAGES:
+                raise
+            if len(pages) > 1:
+                return [self.read_place(place, index, index + 1)[0] for index in range(first, end)]
+            data = b""
+        return [data[index * PAGE_BYTES : (index + 1) * PAGE_BYTES] for index in range(end - first)]
 
     def read_block(self, inode: int, row: BlockRow, first: int = 0, end: int = BLOCK_PAGES) -> list[bytes]:
         """Return the pages of a block with the indexes from `first` to before `end`, with 4 KiB each."""
         hashes = self.read_page_hashes(row)
-        overlays = decode_overlays(row.overlays)
-        contents = self._read_contents([overlays[at][1] for at in range(first, end) if at in overlays])
-        chunk = None
-        pages = []
+        pages = self.read_place(row.chunk, first, end)
+        for index, (_, place) in decode_overlays(row.overlays).items():
+            if first <= index < end:
+                pages[index - first] = self.read_place(place, 0, 1)[0]
         for index in range(first, end):
+            page = pages[index - first]
             if hashes[index] == ZERO_PAGE_HASH:
-                pages.append(ZERO_PAGE)
-                continue
-            if index in overlays:
-                page = contents.get(overlays[index][1]) or b""
-            else:
-                chunk = chunk or self.read_content(row.chunk)
-                page = chunk[index * PAGE_BYTES : (index + 1) * PAGE_BYTES]
-            page = page.ljust(PAGE_BYTES, b"\0")
-            if hash_page(page) != hashes[index]:
+                pages[index - first] = ZERO_PAGE
+            elif len(page) < PAGE_BYTES or hash_page(page) != hashes[index]:
                 key = (inode, row.block * BLOCK_PAGES + index, hashes[index])
-                raise self._build_error(f"a page of inode {inode} does not match its hash", key)
-            pages.append(page)
+                raise self._build_error(f"a page of inode {inode} is unreadable or has changed", key)
         return pages
 
     def read_pages(self, inode: int, first: int, end: int, version: int = NEWEST) -> list[bytes]:

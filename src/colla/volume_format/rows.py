@@ -1,8 +1,11 @@
-"""The format of a store: multi-version (MVCC) rows for inodes, names and blocks, in one SQLite file.
+"""The format of a store: multi-version (MVCC) rows for inodes, names and blocks, in a SQLite database.
 
 Each row has the version that created it (`born`) and possibly the one that replaced it (`died`). A 64 KiB
 block of a file has one row, or is a hole. That row names a chunk, which files share, and the single pages
 that lie over the chunk. This form is each node's own choice, because the block's hash depends only on data.
+
+Chunks and pages are in the content file, at *places* that the rows name. Each row that cannot be derived from
+others is in two B-trees, like the ditto blocks of ZFS, so that one bad sector of the database loses nothing.
 
 Other nodes have the *shared* names, and the inodes that have such a name. All other rows are *local*. The
 digest is a sum over the shared inodes and names. An inode's row has the sum over its blocks, so it changes
@@ -20,9 +23,13 @@ from typing import Final, NamedTuple
 from colla.volume_format.limits import DENSE_BYTES, FILE_BYTES_MAX
 from colla.volume_format.pages import BLOCK_BYTES, HASH_BYTES, PAGE_BYTES, hash_bytes
 
-STORE_VERSION: Final = 6
+STORE_VERSION: Final = 7
 """The format version of the file, stored as SQLite's `user_version`. SQLite reports 0 if it is unset."""
 STORE_FILE: Final = "store.db"
+CONTENT_FILE: Final = "store.db-content"
+DAMAGED_FILES: Final = "damaged-*.db"
+"""Damaged databases that have more than could be rebuilt. They name places in the same content file."""
+PLACE_LENGTH_BITS: Final = 17
 ROOT: Final = 1
 INODE_MAX: Final = (1 << 62) - 1
 RULES_INODE: Final = INODE_MAX - 1
@@ -35,8 +42,9 @@ END_BLOCK: Final = FILE_BYTES_MAX // BLOCK_BYTES
 NEWEST: Final = 1 << 62
 """A version that sees every row that has not been replaced, including those of the open version."""
 SUM_MODULUS: Final = 1 << 8 * HASH_BYTES
-HEAD_RECORD, HISTORY_RECORD, CLOCK_RECORD, MOUNT_RECORD = range(4)
+HEAD_RECORD, HISTORY_RECORD, CLOCK_RECORD, MOUNT_RECORD, SPACE_RECORD = range(5)
 """The rows of the table `metadata`. They are separate, so that a commit rewrites no list of snapshots."""
+METADATA_TABLES: Final = ("metadata", "metadata_copy")
 MOUNT_FORMAT: Final = struct.Struct("<8Q")
 """The value of `MOUNT_RECORD`: a `MountState` and a `StoreUsage`."""
 
@@ -59,29 +67,43 @@ TABLE_KEYS: Final = {
 VISIBLE: Final = "+born <= ?1 AND (+died IS NULL OR +died > ?1)"
 """Matches the rows of version `?1`. The signs keep SQLite from using the indexes of `born` and `died`."""
 
+ROW_COLUMNS: Final = {
+    "inodes": "died, local_since, links, parent, has_local, value",
+    "names": "died, local_since, inode, state, checksum",
+    "blocks": "died, local_since, hash, chunk, overlays, checksum",
+}
+"""The columns after the key, in the tables whose index `TABLE_born` is a complete second copy."""
+
 # A dead row has `local_since` if it was local from that version on, so that no snapshot needs it there.
 _LIFETIME: Final = "born INT, died INT, local_since INT"
-_COMMON_INDEXES: Final = "".join(
-    f"CREATE INDEX {table}_born ON {table} (born);"
+_LOCAL_INDEXES: Final = "".join(
     f"CREATE INDEX {table}_dead_local ON {table} (died) WHERE local_since IS NOT NULL;"
     for table in TABLE_KEYS
 )
+_COPIES: Final = "".join(
+    f"CREATE INDEX {table}_born ON {table} (born, {TABLE_KEYS[table].removesuffix(', born')}, {columns});"
+    for table, columns in ROW_COLUMNS.items()
+)
 # `links`, `parent` and `has_local` repeat parts of an inode's `value` for queries. `names_died` and
 # `blocks_died` include the live rows, so that listing those takes no longer if many versions are retained.
+# The copies come last, so that their first pages lie far from those of the tables.
 SCHEMA: Final = f"""
 PRAGMA page_size = {PAGE_BYTES}; PRAGMA auto_vacuum = INCREMENTAL; PRAGMA journal_mode = WAL; BEGIN;
+CREATE TABLE metadata (id INTEGER PRIMARY KEY, value BLOB, hash BLOB);
 CREATE TABLE inodes (inode INT, {_LIFETIME}, links INT, parent INT, has_local INT, value BLOB,
     PRIMARY KEY (inode, born)) WITHOUT ROWID;
 CREATE TABLE names (parent INT, name BLOB, {_LIFETIME}, inode INT, state INT, checksum INT,
     PRIMARY KEY (parent, name, born)) WITHOUT ROWID;
 CREATE TABLE blocks (inode INT, block INT, {_LIFETIME}, hash BLOB, chunk INT, overlays BLOB, checksum INT,
     PRIMARY KEY (inode, block, born)) WITHOUT ROWID;
-CREATE TABLE pages (content INTEGER PRIMARY KEY, {_LIFETIME});
 CREATE TABLE chunks (content INTEGER PRIMARY KEY, hash BLOB UNIQUE, page_hashes BLOB, refs INT,
     expires_s INT);
-CREATE TABLE contents (id INTEGER PRIMARY KEY, data BLOB);
-CREATE TABLE metadata (id INTEGER PRIMARY KEY, value BLOB, hash BLOB);
-{_COMMON_INDEXES}
+CREATE TABLE pages (content INTEGER PRIMARY KEY, {_LIFETIME});
+CREATE TABLE free_extents (first INTEGER PRIMARY KEY, count INT, checksum INT);
+CREATE TABLE freed_extents (first INTEGER PRIMARY KEY, count INT, checksum INT);
+CREATE INDEX free_sizes ON free_extents (count);
+{_LOCAL_INDEXES}
+CREATE INDEX pages_born ON pages (born);
 CREATE INDEX inodes_died ON inodes (died) WHERE died IS NOT NULL;
 CREATE INDEX pages_died ON pages (died) WHERE died IS NOT NULL;
 CREATE INDEX names_died ON names (died);
@@ -90,8 +112,9 @@ CREATE INDEX inode_names ON names (inode, died, state);
 CREATE INDEX local_names ON names (state) WHERE state AND died IS NULL;
 CREATE INDEX local_inodes ON inodes (inode) WHERE has_local AND died IS NULL;
 CREATE INDEX unreferenced ON chunks (expires_s) WHERE refs = 0;
-CREATE TRIGGER free_page AFTER DELETE ON pages BEGIN DELETE FROM contents WHERE id = old.content; END;
-CREATE TRIGGER free_chunk AFTER DELETE ON chunks BEGIN DELETE FROM contents WHERE id = old.content; END;
+{_COPIES}
+CREATE INDEX chunks_copy ON chunks (content, page_hashes);
+CREATE TABLE metadata_copy (id INTEGER PRIMARY KEY, value BLOB, hash BLOB);
 CREATE TRIGGER release_chunk AFTER DELETE ON blocks WHEN old.chunk BEGIN
     UPDATE chunks SET refs = refs - 1, expires_s = expires_s * (refs > 1) WHERE content = old.chunk; END;
 PRAGMA user_version = {STORE_VERSION}; COMMIT;
@@ -178,7 +201,7 @@ class NameRow(NamedTuple):
 
 
 class BlockRow(NamedTuple):
-    """A stored block. `chunk` is the chunk's ID in `contents`, or 0, and `overlays` is encoded `Overlays`."""
+    """A stored block. `chunk` is the chunk's place, or 0, and `overlays` is encoded `Overlays`."""
 
     block: int
     hash: bytes
@@ -188,7 +211,7 @@ class BlockRow(NamedTuple):
 
 
 Overlays = dict[int, tuple[bytes, int]]
-"""Maps the index of a page in its block to its hash and its ID in `contents`, which is 0 for zeros."""
+"""Maps the index of a page in its block to its hash and its place, which is 0 for zeros."""
 
 
 class MountState(NamedTuple):
@@ -315,6 +338,22 @@ def encode_overlays(overlays: Overlays) -> bytes:
 def decode_overlays(data: bytes) -> Overlays:
     """Reverse `encode_overlays`."""
     return {index: (page_hash, content) for index, page_hash, content in _OVERLAY.iter_unpack(data)}
+
+
+def encode_place(first_page: int, size_bytes: int) -> int:
+    """Return the number that names 1 to 65,536 bytes from a page of the content file on."""
+    return first_page << PLACE_LENGTH_BITS | size_bytes
+
+
+def get_place_bytes(place: int) -> int:
+    """Return the length of the content at a place, without its trailing zeros."""
+    return place % (1 << PLACE_LENGTH_BITS)
+
+
+def list_place_pages(place: int) -> range:
+    """Return the pages of the content file that a place takes."""
+    first = place >> PLACE_LENGTH_BITS
+    return range(first, first - (-get_place_bytes(place) // PAGE_BYTES))
 
 
 def split_hashes(joined: bytes) -> list[bytes]:

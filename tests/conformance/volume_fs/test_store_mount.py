@@ -23,6 +23,7 @@ if not CAN_MOUNT:
 
 from mounted_volume import run_mounted
 from store_node import NO_ROOM, StoreNode
+from stored_files import damage_content
 
 from colla.capture.protocol import SizeLimit
 from colla.capture.server_protocol import UNPUBLISHED_XATTR
@@ -311,8 +312,8 @@ def test_corrupt_page_is_repaired_or_fails(node, mount, monkeypatch, can_repair)
     content = random.randbytes(200_000)
     with mount() as data:
         (data / "file").write_bytes(content)
-    damage = "UPDATE contents SET data = CAST('bad' || substr(data, 4) AS BLOB)"
-    node.call(lambda: node.store.reader.query(damage))
+    for at in range(0, len(content), 65536):
+        damage_content(node.path, content[at : at + 16])
     handle = node._on_server_message
 
     def repair(message) -> None:

@@ -19,7 +19,7 @@ import psutil
 import pytest
 from capture_methods import CAN_MOUNT
 from restic_repositories import KEY, create_fast_repository
-from stored_files import plan_long_paths
+from stored_files import damage_content, plan_long_paths
 from volume_replicas import DEFINITION, SERVICE, VolumeHost, apply_changes, file, three_hosts
 from waiting import eventually
 
@@ -99,13 +99,8 @@ class BackupGroup:
 
 
 async def corrupt_photo(*hosts: VolumeHost) -> None:
-    def corrupt() -> None:
-        database = host.volume_replica.store._db
-        query = "UPDATE contents SET data = randomblob(length(data)) WHERE length(data) > 60000"
-        assert database.execute(query).rowcount
-
     for host in hosts:
-        await host.volume_replica.run(corrupt)
+        damage_content(host.volume_replica.store.path, PHOTO[9000:9016])
 
 
 @pytest.fixture(params=[NAMESPACE, FUSERMOUNT])

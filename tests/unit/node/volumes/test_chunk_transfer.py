@@ -9,7 +9,7 @@ from pathlib import Path
 from random import randbytes
 
 import pytest
-from hardware_faults import flip_bit
+from stored_files import damage_content
 from volume_replicas import SERVICE, FakeSidecar, VolumeHost, file, three_hosts
 from waiting import eventually
 
@@ -237,8 +237,7 @@ async def test_chunk_that_is_corrupt_on_the_primary_is_repaired_for_a_new_standb
     await a.wait_replicated_to(b, c)
     await c.do(DropVolumeReplica, True)
     await a.data.close()
-    path = a.volume_replica.directory / "store.db"
-    flip_bit(path, path.read_bytes().index(FILM[2_000_000:2_000_016]))
+    damage_content(a.volume_replica.directory / "store.db", FILM[2_000_000:2_000_016])
     a.start()
     await a.become_primary(b, c)
     await a.wait_replicated_to(c)

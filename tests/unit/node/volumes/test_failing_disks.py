@@ -16,8 +16,10 @@ import pytest
 from fake_server import file_rows
 
 from colla.model.volume import NO_POSITION
+from colla.node.volumes.storage import database
 from colla.node.volumes.storage.store import VolumeStore
 from colla.volume_format.reader import connect_read_only
+from colla.volume_format.rows import CONTENT_FILE
 
 pytestmark = [
     pytest.mark.extended,
@@ -85,13 +87,20 @@ def fail_log_and_evict_it(writer: Writer) -> None:
     writer.reopen()
 
 
+def fail_content(writer: Writer) -> None:
+    power.fail_syncs(writer.path.with_name(CONTENT_FILE), 1)
+
+
 def fail_after_partial_checkpoint(writer: Writer) -> None:
+    database.CHECKPOINT_BYTES = writer.log.stat().st_size + 1
     with writer.hold_read():
         writer.acknowledge(9)
     power.fail_syncs(writer.path, 1)
 
 
-@pytest.mark.parametrize("fault", ["fail_log", "fail_log_and_evict_it", "fail_after_partial_checkpoint"])
+@pytest.mark.parametrize(
+    "fault", ["fail_log", "fail_log_and_evict_it", "fail_content", "fail_after_partial_checkpoint"]
+)
 def test_failed_sync_and_a_later_power_cut_lose_nothing(tmp_path: Path, fault: str) -> None:
     path = tmp_path / "store.db"
     VolumeStore(path).close()

@@ -19,6 +19,7 @@ if sys.platform != "linux":
 
 from captured_volume import PlainVolume, open_volume
 from hardware_faults import flip_bit_silently
+from stored_files import damage_all_content
 from volume_replicas import SERVICE, FakeSidecar, file, three_hosts
 from waiting import eventually
 
@@ -153,7 +154,7 @@ async def test_program_with_unsaved_writes_is_not_restarted(sidecar, caplog):
 
 async def test_program_is_not_restarted_if_the_store_is_corrupt_too(sidecar, caplog):
     local = sidecar.host.volume_replica
-    await local.run(lambda: local.store._db.execute("UPDATE contents SET data = x'07'").rowcount)
+    damage_all_content(local.store.path)
     await sidecar.send(REPORT)
     await eventually(lambda: "cannot repair" in caplog.text)
     assert not sidecar.host.requests

@@ -11,6 +11,7 @@ from pathlib import Path
 from random import randbytes
 
 import pytest
+import stored_files
 from link_streams import MemoryStream
 from msgspec.structs import replace
 from snapshot_nodes import SnapshotNode, Wiki, start_wiki
@@ -252,10 +253,8 @@ async def test_program_writes_on_while_the_snapshot_is_fetched(
 
 
 async def damage_content(node: SnapshotNode, start: bytes) -> None:
-    """Clear the stored page or chunk that begins with `start`."""
-    replica = node.storage.volume_replica
-    update = "UPDATE contents SET data = zeroblob(length(data)) WHERE instr(data, ?) = 1"
-    assert await replica.run(lambda: replica.store._db.execute(update, (start,)).rowcount)
+    """Damage the stored page that begins with `start`."""
+    stored_files.damage_content(node.storage.volume_replica.store.path, start[:16])
 
 
 @pytest.mark.parametrize("has_intact_copy", [True, False])

@@ -36,14 +36,22 @@ async def test_scrub_keeps_its_schedule_across_restarts(tmp_path, monkeypatch) -
 
 @pytest.mark.parametrize(
     "part",
-    ["names_died", "inode_names", "blocks_born", "pages_born", "sqlite_autoindex_chunks_1", "free pages"],
+    [
+        "names_died",
+        "inode_names",
+        "blocks_born",
+        "pages_born",
+        "sqlite_autoindex_chunks_1",
+        "chunks_copy",
+        "free pages",
+    ],
 )
 async def test_scrub_finds_a_flipped_bit_outside_the_tables(tmp_path, part) -> None:
     def damage() -> None:
         database = host.volume_replica.store._db
         path = host.volume_replica.directory / "store.db"
         database.executescript(
-            "INSERT INTO contents VALUES (999, zeroblob(50000)); DELETE FROM contents WHERE id = 999;"
+            "INSERT INTO metadata VALUES (99, zeroblob(50000), 0); DELETE FROM metadata WHERE id = 99;"
             "PRAGMA wal_checkpoint(TRUNCATE)"
         )
         if index := database.execute("SELECT rootpage FROM sqlite_master WHERE name = ?", (part,)).fetchone():

@@ -17,6 +17,7 @@ from types import SimpleNamespace
 
 import pytest
 from sandboxes import needs_bubblewrap
+from stored_files import damage_all_content
 
 from colla.model.errors import CollaError
 from colla.model.volume import NO_POSITION
@@ -50,6 +51,7 @@ from colla.volume_format.limits import DENSE_BYTES, MalformedMessageError
 from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES, count_blocks, hash_block, hash_page
 from colla.volume_format.reader import FREE_INODES_MIN, ServerStoreReader, StoreReader, connect_read_only
 from colla.volume_format.rows import (
+    CONTENT_FILE,
     INODE_MAX,
     MARKER_INODE,
     NEWEST,
@@ -232,8 +234,10 @@ def test_retained_versions_match_a_model_whatever_the_form_of_their_rows(
     last = store.clear()
     while store.collect_garbage([last.number], including_staged=True):
         pass
-    for table in (*TABLE_KEYS, "chunks", "contents"):
+    for table in (*TABLE_KEYS, "chunks"):
         assert not store.reader.query(f"SELECT 1 FROM {table}")
+    store.shrink()
+    assert not store.path.with_name(CONTENT_FILE).stat().st_size
 
 
 def is_tree(inodes: dict[int, InodeRecord | None], names: dict[tuple[int, bytes], int]) -> bool:
@@ -405,11 +409,11 @@ def test_snapshot_retains_no_local_content(store: VolumeStore) -> None:
     commit(store, file(4))
     assert list(store.begin_measurement([snapshot.number]).step()) == [frozenset()]
     collect(store, snapshot)
-    assert not store.local_bytes and not store.reader.query("SELECT 1 FROM contents")
+    assert not store.local_bytes and not store._database.content.used_bytes
 
 
 def test_snapshot_shares_a_renamed_file_until_it_is_deleted(store: VolumeStore) -> None:
-    snapshot = commit(store, file(2, content := NOISE + b"a page of its own"))
+    snapshot = commit(store, file(2, content := NOISE + b"a page of its own".ljust(PAGE_BYTES)))
     rename = [NameChange(ROOT, b"2", 0), NameChange(ROOT, b"new", 2)]
     for changes, old_bytes in (rename, 0), ([*delete(2), NameChange(ROOT, b"new", 0)], len(content)):
         collect(store, snapshot, commit(store, changes))
@@ -530,11 +534,14 @@ def test_check_of_the_indexes_takes_the_same_work_for_each_row(store: VolumeStor
     assert 2 * counts[0] < counts[1] < 3.3 * counts[0]
 
 
-@pytest.mark.parametrize("damage", ["DELETE FROM contents", "UPDATE contents SET data = x'07'"])
+@pytest.mark.parametrize("damage", ["truncate", "overwrite"])
 def test_corrupt_pages_of_a_snapshot_are_found_and_repaired(store: VolumeStore, damage: str) -> None:
     snapshot = commit(store, file(2, bytes(40 * BLOCK_BYTES)) + file(3, NOISE + b"x"))
     commit(store, delete(3))
-    store._db.execute(damage)
+    if damage == "truncate":
+        os.truncate(store.path.with_name(CONTENT_FILE), 0)
+    else:
+        damage_all_content(store.path)
     scrub(store)
     assert len(store.corrupt_pages) == 17
     with pytest.raises(CorruptPageError) as failure:
@@ -646,7 +653,7 @@ store = VolumeStore(pathlib.Path(sys.argv[1]))
 store.write(decode_changes(sys.stdin.buffer.read()), 1 << 30)
 with store.transaction():
     store.clear()
-    store._db.execute("INSERT INTO contents VALUES (NULL, zeroblob(4000000))")
+    store._db.execute("INSERT INTO metadata VALUES (99, zeroblob(4000000), 0)")
     os.kill(os.getpid(), 9)
 """
 

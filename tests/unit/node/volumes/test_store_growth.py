@@ -107,7 +107,7 @@ def test_collection_keeps_few_free_pages_and_unreferenced_chunks(store, monkeypa
     while store.collect_garbage([head]):
         assert store.chunks.measure_unreferenced_bytes() <= 8 * BLOCK_BYTES
         assert store.reader.query("PRAGMA freelist_count")[0][0] < 256
-    assert not store.reader.query("SELECT 1 FROM contents")
+    assert not store._database.content.used_bytes
 
 
 @pytest.mark.extended
@@ -142,7 +142,7 @@ async def test_history_is_measured_in_steps_that_collection_does_not_disturb(tmp
             state, _ = await asyncio.gather(measurement, replica.drop_recent_versions())
             monkeypatch.undo()
         held_bytes = sum(size for holders, size in state.old_content.items() if old.number in holders)
-        assert BLOCK_BYTES < held_bytes - 600 * 70 < BLOCK_BYTES + 2000
+        assert BLOCK_BYTES < held_bytes - 600 * 110 < BLOCK_BYTES + 2000
         assert max(counts) < 200
 
 
@@ -171,7 +171,7 @@ def test_deleting_a_file_takes_no_statement_per_block(store, monkeypatch):
     assert store.reader.read(2, 99, 4, old) == b"page"
     assert len(list(store.reader.iterate_blocks(2, version=old))) == 500
     count_steps(store, partial(store.collect_garbage, [head]))
-    assert not store.reader.query("SELECT 1 FROM blocks UNION SELECT 1 FROM contents")
+    assert not store.reader.query("SELECT 1 FROM blocks") and not store._database.content.used_bytes
 
 
 def test_a_restore_deletes_a_large_directory_in_steps(store, monkeypatch):

@@ -16,7 +16,7 @@ from unittest.mock import Mock
 
 import pytest
 from capture_methods import for_each_method
-from hardware_faults import flip_bit
+from stored_files import damage_content
 from volume_replicas import (
     DEFINITION,
     SERVICE,
@@ -85,8 +85,7 @@ async def group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
 async def restart(host: VolumeHost, damaged: bytes = b"") -> VolumeContents:
     await host.data.close()
     if damaged:
-        path = host.volume_replica.directory / volume_replicas.STORE_FILE
-        flip_bit(path, path.read_bytes().index(damaged))
+        damage_content(host.volume_replica.directory / volume_replicas.STORE_FILE, damaged)
     host.start()
     return (await host.do(FenceVolume, b"")).contents
 

@@ -6,16 +6,16 @@ keeps its small deltas. Once they hide much of the chunk, its other pages become
 Invariants:
 - A file has no block beyond its size, and only zeros beyond it in its last block.
 - A row of `pages` lives from the birth of the first block row that names it to the death of the last one.
-- A page that is copied keeps its hash and is not verified, so a corrupt one stays evident and repairable.
+- Only verified pages are copied, so a read that fails for a moment damages nothing.
 """
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Callable
 from typing import Final
 
 from colla.node.volumes.storage.chunks import ChunkTable, VolumeChunk
+from colla.node.volumes.storage.database import StoreDatabase
 from colla.node.volumes.storage.errors import check_ascending
 from colla.volume_format.limits import MalformedMessageError
 from colla.volume_format.pages import (
@@ -37,6 +37,7 @@ from colla.volume_format.rows import (
     compute_block_checksum,
     decode_overlays,
     encode_overlays,
+    get_place_bytes,
     weigh_block,
 )
 
@@ -75,13 +76,14 @@ class BlockWriter:
 
     def __init__(
         self,
-        connection: sqlite3.Connection,
+        database: StoreDatabase,
         reader: StoreReader,
         chunks: ChunkTable,
         version: int,
         on_growth: Callable[[int], None],
     ) -> None:
-        self._execute = connection.execute
+        self._execute = database.connection.execute
+        self._content = database.content
         self._reader = reader
         self._chunks = chunks
         self._version = version
@@ -135,10 +137,11 @@ class BlockWriter:
         if chunk:
             exposed = [at for at in range(BLOCK_PAGES) if at not in overlays and hashes[at] != ZERO_PAGE_HASH]
             if len(overlays) > min(OVERLAYS_MAX, len(exposed) // 2):
-                beneath = VolumeChunk(self._reader.read_content(chunk), hashes)
-                for index in exposed:
-                    overlays[index] = self._insert_page(hashes[index], beneath.get_page(index))
-                chunk = 0
+                beneath = self._reader.read_place(chunk)
+                if all(hash_page(beneath[index]) == hashes[index] for index in exposed):
+                    for index in exposed:
+                        overlays[index] = self._insert_page(hashes[index], beneath[index])
+                    chunk = 0
         if chunk:
             self._chunks.add_reference(chunk)
         else:
@@ -157,11 +160,10 @@ class BlockWriter:
         old = self._find_block(file, block)
         if old and old.hash == name:
             return
-        found = (0, 0) if name == ZERO_BLOCK_HASH else self._chunks.locate(name)
-        if found is None:
+        chunk = 0 if name == ZERO_BLOCK_HASH else self._chunks.locate(name)
+        if chunk is None:
             raise MalformedMessageError("a chunk is neither stored nor supplied")
-        chunk, length = found
-        if max(1, length) > min(BLOCK_BYTES, file.size - block * BLOCK_BYTES):
+        if max(1, get_place_bytes(chunk)) > min(BLOCK_BYTES, file.size - block * BLOCK_BYTES):
             raise MalformedMessageError("a chunk does not fit its block")
         if chunk:
             self._chunks.add_reference(chunk)
@@ -215,10 +217,10 @@ class BlockWriter:
             old = self._find_block(file, row.block)
             if old and old.hash == row.hash:
                 continue
-            overlays = {
-                index: self._insert_page(page_hash, self._reader.read_content(content))
-                for index, (page_hash, content) in decode_overlays(row.overlays).items()
-            }
+            overlays = {}
+            for index, (page_hash, _) in decode_overlays(row.overlays).items():
+                (page,) = self._reader.read_block(source.number, row, index, index + 1)
+                overlays[index] = self._insert_page(page_hash, page)
             if row.chunk:
                 self._chunks.add_reference(row.chunk)
             self._replace(file, old, row.block, row.hash, row.chunk, overlays)
@@ -232,9 +234,9 @@ class BlockWriter:
     def _insert_page(self, page_hash: bytes, data: bytes) -> tuple[bytes, int]:
         if page_hash == ZERO_PAGE_HASH:
             return page_hash, 0
-        content = self._execute("INSERT INTO contents VALUES (NULL, ?)", (data.rstrip(b"\0"),)).lastrowid or 0
+        content = self._content.add(data.ljust(PAGE_BYTES, b"\0"))
         self._execute("INSERT INTO pages VALUES (?, ?, NULL, NULL)", (content, self._version))
-        self._on_growth(len(data))
+        self._on_growth(PAGE_BYTES)
         return page_hash, content
 
     def _replace(

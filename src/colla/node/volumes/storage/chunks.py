@@ -2,8 +2,7 @@
 
 A chunk is one 64 KiB block of a file, without its trailing zeros, named by the block's hash. Files,
 versions and snapshots that contain the same block share one chunk. A chunk can also be *staged*: stored ahead
-of the version that will need it. Chunks live in the store's SQLite file, so a synced version implies that its
-chunks are synced too (decision 0049).
+of the version that will need it. A chunk's data are in the content file, at the place that is its row's key.
 
 Invariants:
 - `refs` is the number of rows in `blocks` that name the chunk, and both change in the same transaction.
@@ -13,10 +12,10 @@ Invariants:
 from __future__ import annotations
 
 import math
-import sqlite3
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from colla.node.volumes.storage.database import StoreDatabase
 from colla.volume_format.pages import (
     BLOCK_BYTES,
     HASH_BYTES,
@@ -26,7 +25,7 @@ from colla.volume_format.pages import (
     hash_page,
     trim_page_hashes,
 )
-from colla.volume_format.rows import split_hashes
+from colla.volume_format.rows import get_place_bytes, split_hashes
 
 DELETE_BATCH = 256
 """How many chunks one step of garbage collection deletes, so that writes can run in between."""
@@ -57,8 +56,10 @@ class VolumeChunk(NamedTuple):
 class ChunkTable:
     """The `chunks` table of one store. Methods block, and those that write need an open transaction."""
 
-    def __init__(self, database: sqlite3.Connection) -> None:
-        self._db = database
+    def __init__(self, database: StoreDatabase) -> None:
+        self._db = database.connection
+        self._reader = database.reader
+        self._content = database.content
         self._staged_since_count = 0
         self.unreferenced_bytes = 0
         """The last result of `measure_unreferenced_bytes`, with an estimate of the changes since."""
@@ -74,25 +75,23 @@ class ChunkTable:
 
     def get(self, name: bytes) -> VolumeChunk | None:
         """Return a chunk, or None if it is missing or its row is corrupt. The caller verifies the data."""
-        row = self._db.execute(
-            "SELECT CAST(page_hashes AS BLOB), CAST(data AS BLOB) FROM chunks "
-            "LEFT JOIN contents ON id = content WHERE hash = ?",
-            (name,),
-        ).fetchone()
+        query = "SELECT CAST(page_hashes AS BLOB), content FROM chunks WHERE hash = ?"
+        row = self._db.execute(query, (name,)).fetchone()
         page_hashes = _split_verified_hashes(name, row[0]) if row else None
-        return VolumeChunk(row[1] or b"", page_hashes) if page_hashes is not None else None
+        if page_hashes is None:
+            return None
+        pages = self._reader.read_place(row[1], 0, len(page_hashes))
+        data = b"".join([page.ljust(PAGE_BYTES, b"\0") for page in pages])
+        return VolumeChunk(data[: get_place_bytes(row[1])], page_hashes)
 
-    def locate(self, name: bytes) -> tuple[int, int] | None:
-        """Return a chunk's ID in `contents` and length, or None if it is missing or its row is corrupt."""
-        row = self._db.execute(
-            "SELECT CAST(page_hashes AS BLOB), content, length(data) FROM chunks "
-            "LEFT JOIN contents ON id = content WHERE hash = ?",
-            (name,),
-        ).fetchone()
-        return (row[1], row[2] or 0) if row and hash_bytes(row[0] or b"") == name else None
+    def locate(self, name: bytes) -> int | None:
+        """Return a chunk's place, or None if it is missing or its row is corrupt."""
+        query = "SELECT CAST(page_hashes AS BLOB), content FROM chunks WHERE hash = ?"
+        row = self._db.execute(query, (name,)).fetchone()
+        return row[1] if row and hash_bytes(row[0] or b"") == name else None
 
     def put(self, chunk: VolumeChunk, expires_s: int = 0, *, is_referenced: bool = False) -> int:
-        """Store a chunk, and return its ID in `contents`. A stored copy that is corrupt is overwritten.
+        """Store a chunk, and return its place. A stored copy that is corrupt is overwritten.
 
         Args:
             expires_s: The Unix time until which the chunk is kept without a reference.
@@ -105,7 +104,7 @@ class ChunkTable:
         execute = self._db.execute
         row = execute("SELECT content FROM chunks WHERE hash = ?", (name,)).fetchone()
         if row is None:
-            content = execute("INSERT INTO contents VALUES (NULL, ?)", (data,)).lastrowid or 0
+            content = self._content.add(data)
             execute(
                 "INSERT INTO chunks VALUES (?, ?, ?, ?, ?)", (content, name, joined, is_referenced, expires_s)
             )
@@ -113,9 +112,13 @@ class ChunkTable:
                 self.unreferenced_bytes += len(chunk.data)
             return content
         content = int(row[0])
-        if self.get(name) != (data, page_hashes):
-            execute("REPLACE INTO contents VALUES (?, ?)", (content, data))
+        stored = self.get(name)
+        if stored is None:
             execute("UPDATE chunks SET page_hashes = ? WHERE content = ?", (joined, content))
+        for index in range(len(page_hashes)):
+            page = data[index * PAGE_BYTES : (index + 1) * PAGE_BYTES]
+            if stored is None or stored.get_page(index) != page:
+                self._content.repair(content, index, page)
         if expires_s:
             execute("UPDATE chunks SET expires_s = ? WHERE content = ?", (expires_s, content))
         if is_referenced:

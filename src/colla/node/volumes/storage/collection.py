@@ -15,8 +15,8 @@ from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from colla.node.volumes.storage.errors import check_ascending
-from colla.volume_format.pages import BLOCK_BYTES, HASH_BYTES
-from colla.volume_format.rows import BLOCK_PAGES, TABLE_KEYS
+from colla.volume_format.pages import HASH_BYTES, PAGE_BYTES
+from colla.volume_format.rows import TABLE_KEYS
 
 COLLECTED_ROWS_MAX = 2048
 """One step looks at about this many rows, so that writes can run in between."""
@@ -25,20 +25,16 @@ MEASURED_ROWS_MAX = 2048
 OldContent = Mapping[frozenset[int], int]
 """Maps sets of version numbers to the bytes that exactly those versions have, and the head does not."""
 
-_CONTENT_BYTES: Final = "(SELECT length(data) + min(length(data) / 8, 512) FROM contents WHERE id = content)"
 _ROW_BYTES: Final = {
-    "inodes": "50 + length(value)",
-    "names": "70 + 4 * length(name)",
-    "blocks": "70 + length(overlays)",
-    "pages": f"40 + {_CONTENT_BYTES}",
+    "inodes": "60 + 2 * length(value)",
+    "names": "80 + 4 * length(name)",
+    "blocks": "110 + 2 * length(overlays)",
+    "pages": f"50 + {PAGE_BYTES}",
 }
 """The sizes of a row with its indexes, with about what SQLite adds to them."""
 _END: Final = "coalesce(local_since, died)"
-# Looking up the length of every chunk would take a random read for each 64 KiB.
 _CHUNK_COLUMNS: Final = f"""chunk, (SELECT refs FROM chunks WHERE content = chunk), (
-    SELECT 60 + length(page_hashes) + CASE length(page_hashes)
-        WHEN {BLOCK_PAGES * HASH_BYTES} THEN {BLOCK_BYTES + 512} ELSE {_CONTENT_BYTES} END
-    FROM chunks WHERE content = chunk
+    SELECT 90 + length(page_hashes) * (2 + {PAGE_BYTES // HASH_BYTES}) FROM chunks WHERE content = chunk
 )"""
 MATCH_KEY: Final = {
     table: " AND ".join(f"{column} = ?" for column in key.split(", ")) for table, key in TABLE_KEYS.items()

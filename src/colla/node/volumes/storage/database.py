@@ -1,7 +1,7 @@
-"""The SQLite file of a store: its only writing connection, its write-ahead log and its disk space.
+"""The files of a store: the only writing connection, the write-ahead log, the content and their disk space.
 
 A mount's server reads the file from another process, and may be stopped or hostile. So no wait for one of its
-locks is long, and a log that it keeps from being rewound counts as used space.
+locks is long, and the log and freed content that it keeps from being reused count as used space.
 
 After a failed sync, the kernel treats the lost pages as written, and later syncs succeed (Rebello et al.,
 "Can Applications Recover from fsync Failures?", 2020). So such a failure ends all syncs and checkpoints, and
@@ -15,17 +15,33 @@ import errno
 import os
 import shutil
 import sqlite3
+import struct
 import sys
 import threading
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from colla.model.formats import check_format_version
-from colla.node.volumes.storage.errors import NoRoomError
-from colla.platforms.files import open_descriptor, rewrite_file, sync_directory, sync_file
+from colla.model.volume import NO_POSITION, VolumePosition
+from colla.node.volumes.storage.content_file import ContentFile, ContentSpace
+from colla.node.volumes.storage.errors import CorruptStoreError, NoRoomError
+from colla.node.volumes.storage.sync_mark import MARK_SUFFIX, SyncMark, encode_mark, read_mark
+from colla.node.volumes.storage.versions import StoreMetadata
+from colla.platforms.files import open_descriptor, rewrite_file, sync_directory, sync_file, write_at
 from colla.volume_format.pages import PAGE_BYTES, hash_bytes
-from colla.volume_format.reader import connect_read_only
-from colla.volume_format.rows import SCHEMA, STORE_VERSION
+from colla.volume_format.reader import StoreReader, connect_store
+from colla.volume_format.rows import (
+    CONTENT_FILE,
+    DAMAGED_FILES,
+    HEAD_RECORD,
+    METADATA_TABLES,
+    SCHEMA,
+    SPACE_RECORD,
+    STORE_VERSION,
+)
 
 RESERVE_BYTES = 32 << 20
 """Disk space that is left free so that the node can still persist its promises."""
@@ -39,10 +55,12 @@ INDEX_HEADER_BYTES: Final = 48
 FREE_PAGES_MAX = 16384
 """SQLite searches the list of free pages for each one that it returns, so that list must stay short."""
 LOG_BYTES_MAX = 16 << 20
-"""Readers can keep SQLite from rewinding its log. After each such growth, the node waits for them."""
+"""Readers can keep the log and freed content from being reused. After each such growth, the node waits."""
 CHECKPOINT_WAIT_MS: Final = 100
 LOCK_WAIT_MS = 2000
 """An honest reader holds a lock that a write needs only for an instant."""
+SPACE_FORMAT: Final = struct.Struct("<6Q")
+"""The value of `SPACE_RECORD`: the number of transactions so far, and a `ContentSpace`."""
 
 _PRAGMAS: Final = f"""
 PRAGMA synchronous = NORMAL; PRAGMA secure_delete = OFF; PRAGMA cell_size_check = ON;
@@ -52,46 +70,77 @@ PRAGMA temp_store = MEMORY; PRAGMA fullfsync = ON;
 
 
 class StoreDatabase:
-    """An open store file.
+    """An open store.
 
     Attributes:
-        used_bytes: The disk space of the content after the last transaction.
-        overhead_bytes: The further space of free pages and of the log.
+        reader: Raises `CorruptStoreError` for all damage.
+        used_bytes: The disk space of the rows and their content after the last transaction.
+        overhead_bytes: The further space of free pages, of freed content and of the log.
     """
 
     def __init__(self, path: Path) -> None:
-        """Open or create the file at `path` and sync its contents to disk."""
+        """Open or create the store at `path` and sync it to disk. Damaged files are left as they are."""
         self._path = path
         self._sync_lock = threading.Lock()
         self._sync_error: OSError | None = None
-        self._pinned_log_bytes = 0
+        self._pinned_bytes = 0
         self._grace_end_bytes = sys.maxsize
+        self._changes_at_begin = 0
+        self._is_drained = False
+        """Whether the last checkpoint was complete, so that the freed content can be released."""
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        has_content = _get_size(path.with_name(CONTENT_FILE)) > 0
+        synced = read_mark(path)
+        if (has_content or synced.transactions) and not _get_size(path):
+            raise CorruptStoreError("its database is missing")
         _distrust_log(path)
         with contextlib.ExitStack() as stack:
             closed_last = stack.enter_context(contextlib.ExitStack())
-            self.connection = sqlite3.connect(path, isolation_level=None, timeout=LOCK_WAIT_MS / 1000)
+            self.connection = connect_store(path, path.parent, timeout=LOCK_WAIT_MS / 1000)
             stack.callback(self.connection.close)
-            self.connection.executescript(_PRAGMAS)
-            if not self._query_number("SELECT count(*) FROM sqlite_master"):
-                self.connection.executescript(SCHEMA)
-            check_format_version(path, self._query_number("PRAGMA user_version"), STORE_VERSION)
-            # The last connection deletes the -wal and -shm files unless it is read-only. They must stay,
-            # because a confined reader cannot create them. Python lacks SQLITE_FCNTL_PERSIST_WAL.
-            closed_last.callback(connect_read_only(path).close)
+            self.reader = StoreReader(self.connection, lambda error: CorruptStoreError(error.strerror))
+            self._open_database(closed_last)
+            transactions, space = decode_space(self.reader.read_record(SPACE_RECORD))
+            if transactions < synced.transactions or (has_content and not transactions):
+                raise CorruptStoreError("it lacks transactions that it had synced")
+            self._mark = SyncMark(transactions, self._read_position())
+            self.content = ContentFile(path.with_name(CONTENT_FILE), self.connection, space)
+            stack.callback(self.content.close)
             self._wal_fd = open_descriptor(f"{path}-wal", os.O_RDWR)
             stack.callback(os.close, self._wal_fd)
+            self._mark_fd = open_descriptor(f"{path}{MARK_SUFFIX}", os.O_RDWR | os.O_CREAT)
+            stack.callback(os.close, self._mark_fd)
             self.sync()
             for directory in path.parents[:3]:
                 sync_directory(directory)
             self._measure_files()
             self._closing = stack.pop_all()
 
+    def _open_database(self, closed_last: contextlib.ExitStack) -> None:
+        # The last connection moves the log into the file and deletes the -wal and -shm files, unless it is
+        # read-only. A damaged store must not change, and a confined reader cannot create those files.
+        # Python lacks SQLITE_FCNTL_PERSIST_WAL.
+        if _get_size(self._path):
+            _attach_reader(self._path, closed_last)
+        self.connection.executescript(_PRAGMAS)
+        if not self._query_number("SELECT count(*) FROM sqlite_master"):
+            self.connection.executescript(SCHEMA)
+            _attach_reader(self._path, closed_last)
+        check_format_version(self._path, self._query_number("PRAGMA user_version"), STORE_VERSION)
+
+    def _read_position(self) -> VolumePosition:
+        value = self.reader.read_record(HEAD_RECORD)
+        return msgspec.msgpack.decode(value, type=StoreMetadata).head.position if value else NO_POSITION
+
     def close(self) -> None:
-        """Move the log into the file if that is possible, and close both."""
+        """Move the log into the file if that is possible, and close all files."""
         # As in SQLite's own close, a failed checkpoint loses nothing, because the log stays.
-        with self._closing, contextlib.suppress(sqlite3.Error):
+        with self._closing, contextlib.suppress(sqlite3.Error, OSError):
             self._truncate_log()
+
+    def abandon(self) -> None:
+        """Close all files without a checkpoint, which could spread the damage of a log."""
+        self._closing.close()
 
     def sync(self) -> None:
         """Make all completed transactions durable. Any thread may call this. A failure is permanent."""
@@ -99,32 +148,72 @@ class StoreDatabase:
         with self._sync_lock:
             if self._sync_error is not None:
                 raise self._sync_error
+            mark = self._mark
             try:
                 sync_file(self._wal_fd, data_only=True)
+                write_at(self._mark_fd, encode_mark(mark), 0)
             except OSError as error:
                 self._sync_error = error
                 raise
 
     def save_record(self, record: int, value: bytes) -> None:
-        """Write a row of the table `metadata`."""
-        self.connection.execute("REPLACE INTO metadata VALUES (?, ?, ?)", (record, value, hash_bytes(value)))
+        """Write a row to both `METADATA_TABLES`."""
+        save_record(self.connection, record, value)
 
     def begin(self) -> None:
-        """Start a transaction, after rewinding a log that has grown long."""
-        if self._log_bytes > self._pinned_log_bytes + LOG_BYTES_MAX:
-            self._truncate_log()
-        elif self._pinned_log_bytes:
-            self._truncate_log(wait_ms=0)
-        self.connection.execute("BEGIN IMMEDIATE")
+        """Start a transaction, after making a long log and much freed content reusable."""
+        if self._waste_bytes > self._pinned_bytes + LOG_BYTES_MAX:
+            self._reclaim()
+        elif self._pinned_bytes:
+            self._reclaim(wait_ms=0)
+        else:
+            self._release_content()
+        self._begin()
 
-    def commit(self) -> None:
-        """End the transaction."""
+    def _begin(self) -> None:
+        self.connection.execute("BEGIN IMMEDIATE")
+        self._changes_at_begin = self.connection.total_changes
+
+    def commit(self, position: VolumePosition) -> None:
+        """End the transaction, which leaves the head at `position`."""
+        self._commit(position)
+        if self._log_bytes > CHECKPOINT_BYTES:
+            # The transaction stands, and stays in the log. The next sync reports a failed one again.
+            with contextlib.suppress(sqlite3.Error, OSError):
+                self._checkpoint("PASSIVE")
+
+    def _commit(self, position: VolumePosition) -> None:
+        self.content.prepare_commit()
+        transactions = self._mark.transactions
+        if self.connection.total_changes != self._changes_at_begin:
+            transactions += 1
+            self._is_drained = False
+            self._save_space(transactions)
         sizes = self._measure_pages()
         self.connection.execute("COMMIT")
+        self.content.on_commit()
+        self._mark = SyncMark(transactions, position)
         self._set_sizes(*sizes)
-        if self._log_bytes > CHECKPOINT_BYTES:
-            with contextlib.suppress(sqlite3.Error):  # The transaction stands, and stays in the log.
-                self._checkpoint("PASSIVE")
+
+    def _save_space(self, transactions: int) -> None:
+        self.save_record(SPACE_RECORD, SPACE_FORMAT.pack(transactions, *self.content.space))
+
+    def roll_back(self) -> None:
+        """Undo the transaction."""
+        try:
+            self.connection.rollback()
+        finally:
+            self.content.roll_back()
+
+    @contextlib.contextmanager
+    def _own_transaction(self) -> Iterator[None]:
+        self._begin()
+        try:
+            yield
+            self._commit(self._mark.position)
+        except BaseException:
+            self.roll_back()
+            raise
 
     def check_capacity(self, capacity_bytes: int, deleted_bytes: int = 0) -> None:
         """Raise `NoRoomError` if the transaction grows beyond `capacity_bytes` or the disk's reserve.
@@ -132,9 +221,10 @@ class StoreDatabase:
         Args:
             deleted_bytes: How much smaller it makes the files. Their space is free only after the commit.
         """
+        self.content.record_freed()
         used_bytes = self._measure_pages()[0]
-        if self._pinned_log_bytes:
-            used_bytes += self._log_bytes
+        if self._pinned_bytes:
+            used_bytes += self._waste_bytes
         if used_bytes <= self.used_bytes:
             return
         if used_bytes <= capacity_bytes and shutil.disk_usage(self._path).free >= RESERVE_BYTES:
@@ -146,8 +236,13 @@ class StoreDatabase:
 
     @property
     def is_log_pinned(self) -> bool:
-        """Whether a reader keeps a long log from being rewound, so that every write takes more space."""
-        return bool(self._pinned_log_bytes)
+        """Whether a reader keeps the log and freed content from reuse, so that every write takes space."""
+        return bool(self._pinned_bytes)
+
+    @property
+    def _waste_bytes(self) -> int:
+        """The space that only a complete checkpoint makes reusable."""
+        return self._log_bytes + self.content.freed_bytes
 
     def vacuum_step(self, free_pages_min: int = 2 * SLACK_PAGES) -> bool:
         """Return some free pages to the file system if there are enough, and return whether it did."""
@@ -155,7 +250,7 @@ class StoreDatabase:
             return False
         # Pages move through the log, so small steps need little space themselves if it can be rewound.
         if self._log_bytes > LOG_BYTES_MAX:
-            self._truncate_log()
+            self._reclaim()
         if self.is_log_pinned:
             return False
         self.connection.executescript(f"PRAGMA incremental_vacuum({SLACK_PAGES})")
@@ -167,24 +262,44 @@ class StoreDatabase:
         """Do a `vacuum_step` if that must precede further deletions, and return whether it did."""
         return self.vacuum_step(FREE_PAGES_MAX)
 
+    def limit_freed_content(self) -> None:
+        """Return freed content to the file system if there is enough of it."""
+        self._end_needless_hold()
+        if self.content.freed_bytes >= SLACK_PAGES * PAGE_BYTES:
+            self._reclaim(wait_ms=0 if self.is_log_pinned else CHECKPOINT_WAIT_MS)
+
     def shrink(self) -> None:
-        """Return the free pages and the log to the file system."""
-        self._truncate_log()
+        """Return the freed content, the free pages and the log to the file system."""
+        self._end_needless_hold()
+        self._reclaim()
         for _ in range(0, self._query_number("PRAGMA freelist_count"), SLACK_PAGES):
             if not self.vacuum_step(1):
                 break
-        self._truncate_log()
+        self._reclaim()
+
+    def _end_needless_hold(self) -> None:
+        directory = self._path.parent
+        if self.content.space.held_end and not any(directory.glob(DAMAGED_FILES)):
+            for leftover in directory.glob(f"{DAMAGED_FILES}-*"):
+                leftover.unlink()
+            with self._own_transaction():
+                self.content.end_hold()
+                self._save_space(self._mark.transactions)
 
     def _checkpoint(self, mode: str) -> None:
         if self._sync_error is not None:
             return
+        # Afterward, the file must not be taken back to a part of the log, so the mark must cover all of it.
+        self.sync()
         try:
-            self._query_number(f"PRAGMA wal_checkpoint({mode})")
+            is_busy, frames, copied = self.connection.execute(f"PRAGMA wal_checkpoint({mode})").fetchone()
         except sqlite3.OperationalError as error:
             # SQLite's next attempt would skip the pages that it has copied while a reader held it up.
             if error.sqlite_errorcode == sqlite3.SQLITE_IOERR_FSYNC:
                 self._sync_error = OSError(errno.EIO, os.strerror(errno.EIO))
             raise
+        # A checkpoint stops at the oldest state that a reader still sees.
+        self._is_drained = not is_busy and frames == copied
 
     def _truncate_log(self, wait_ms: int = CHECKPOINT_WAIT_MS) -> None:
         self._query_number(f"PRAGMA busy_timeout = {wait_ms}")
@@ -192,19 +307,35 @@ class StoreDatabase:
             self._checkpoint("TRUNCATE")
         finally:
             self._query_number(f"PRAGMA busy_timeout = {LOCK_WAIT_MS}")
+
+    def _reclaim(self, wait_ms: int = CHECKPOINT_WAIT_MS) -> None:
+        self._truncate_log(wait_ms)
+        self._release_content()
         self._measure_files()
-        if self._log_bytes <= LOG_BYTES_MAX:
-            self._pinned_log_bytes = 0
+        if self._waste_bytes <= LOG_BYTES_MAX:
+            self._pinned_bytes = 0
         elif wait_ms:
-            self._pinned_log_bytes = self._log_bytes
+            self._pinned_bytes = self._waste_bytes
+
+    def _release_content(self) -> None:
+        if not (self._is_drained and self.content.freed_bytes):
+            return
+        end_page = self.content.space.end_page
+        while self.content.freed_bytes:
+            with self._own_transaction():
+                self.content.release()
+        if self.content.space.end_page < end_page:
+            self.sync()  # After a power cut, a short file would otherwise look damaged.
+            self.content.trim()
 
     def _query_number(self, query: str) -> int:
         return int(self.connection.execute(query).fetchall()[0][0])
 
     def _measure_pages(self) -> tuple[int, int]:
-        """Return the bytes of the file's used pages and of its free ones."""
+        """Return the bytes of the used pages of both files, and of the database's free ones."""
         free_bytes = self._query_number("PRAGMA freelist_count") * PAGE_BYTES
-        return self._query_number("PRAGMA page_count") * PAGE_BYTES - free_bytes, free_bytes
+        rows_bytes = self._query_number("PRAGMA page_count") * PAGE_BYTES - free_bytes
+        return rows_bytes + self.content.used_bytes, free_bytes
 
     def _measure_files(self) -> None:
         self._set_sizes(*self._measure_pages())
@@ -212,13 +343,46 @@ class StoreDatabase:
     def _set_sizes(self, used_bytes: int, free_bytes: int) -> None:
         self._log_bytes: int = os.fstat(self._wal_fd).st_size
         self.used_bytes: int = used_bytes
-        self.overhead_bytes = free_bytes + self._log_bytes
+        self.overhead_bytes = free_bytes + self._waste_bytes
+
+
+def save_record(connection: sqlite3.Connection, record: int, value: bytes) -> None:
+    """Write a row to both `METADATA_TABLES`."""
+    row = (record, value, hash_bytes(value))
+    for table in METADATA_TABLES:
+        connection.execute(f"REPLACE INTO {table} VALUES (?, ?, ?)", row)
+
+
+def decode_space(value: bytes | None) -> tuple[int, ContentSpace]:
+    """Return the number of transactions and the use of the content file from a `SPACE_RECORD`, if any."""
+    transactions, *space = SPACE_FORMAT.unpack(value or bytes(SPACE_FORMAT.size))
+    return transactions, ContentSpace(*space)
+
+
+def _attach_reader(path: Path, stack: contextlib.ExitStack) -> None:
+    """Hold a read-only connection to the database until `stack` closes."""
+    reader = sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True)
+    stack.callback(reader.close)
+    reader.execute("PRAGMA user_version").fetchall()
+
+
+def _get_size(path: Path) -> int:
+    try:
+        return path.stat().st_size
+    except FileNotFoundError:
+        return 0
 
 
 def _distrust_log(path: Path) -> None:
     """Make the next sync store all of a closed store's log, and make SQLite verify it as after a crash."""
-    with contextlib.suppress(FileNotFoundError):
+    try:
         if rewrite_file(Path(f"{path}-wal")):
             # SQLite rebuilds an index that a server keeps open only if its header is invalid.
             with Path(f"{path}-shm").open("r+b") as index:
                 index.write(bytes(INDEX_HEADER_BYTES))
+    except FileNotFoundError:
+        return
+    except OSError as error:
+        if error.errno == errno.EIO:
+            raise CorruptStoreError("its log cannot be read") from error
+        raise

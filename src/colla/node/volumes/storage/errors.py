@@ -13,6 +13,8 @@ from colla.node.storage.durable_files import translate_disk_errors
 from colla.volume_format.limits import MalformedMessageError
 from colla.volume_format.rows import PageKey
 
+_READ_ERRORS = (sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ)
+
 
 class StaleEpochError(MalformedMessageError):
     """An epoch has another generation than the store, or does not follow the last stored one."""
@@ -33,7 +35,7 @@ class CorruptPageError(CollaError):
 
 
 class CorruptStoreError(CollaError):
-    """The structure of a volume's store file is corrupt, so its versions can no longer be read."""
+    """A store's database is damaged or could not be read, so it must be rebuilt (`rebuild.py`)."""
 
     def __init__(self, reason: object) -> None:
         super().__init__(
@@ -66,8 +68,9 @@ def translate_store_errors(path: Path) -> Iterator[None]:
         with translate_disk_errors(path):
             yield
     except sqlite3.DatabaseError as error:
-        code = getattr(error, "sqlite_errorcode", 0) & 0xFF
-        if code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
+        extended_code = getattr(error, "sqlite_errorcode", 0)
+        code = extended_code & 0xFF
+        if code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB) or extended_code in _READ_ERRORS:
             raise CorruptStoreError(error) from error
         if code == sqlite3.SQLITE_BUSY:
             text = "The volume replica on this node cannot be used, because another process has locked it."

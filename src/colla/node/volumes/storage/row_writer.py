@@ -67,7 +67,7 @@ class RowWriter:
         self._before = metadata
         self._capacity_bytes = capacity_bytes
         self._version = metadata.head.number + 1
-        self._blocks = BlockWriter(database.connection, reader, chunks, self._version, self.count_growth)
+        self._blocks = BlockWriter(database, reader, chunks, self._version, self.count_growth)
         self._inodes: dict[int, OpenInode] = {}
         totals = metadata.uncommitted or metadata.head.totals
         self._sum = int.from_bytes(totals.digest)

@@ -23,7 +23,7 @@ from colla.volume_format.rows import (
 )
 
 STEP_BLOCKS: Final = 32
-INDEXED_TABLES: Final = {**TABLE_KEYS, "chunks": "content"}
+INDEXED_TABLES: Final = {**TABLE_KEYS, "chunks": "content", "free_extents": "first"}
 PARTIAL_CHECK_SINCE: Final = (3, 33)
 """An older SQLite can check only the whole file."""
 
@@ -114,6 +114,7 @@ def verify_indexes(store: VolumeStore) -> Iterator[bool]:
     can_check = sqlite3.sqlite_version_info >= PARTIAL_CHECK_SINCE
     if can_check and query("PRAGMA quick_check(sqlite_master)") != [(b"ok",)]:
         raise CorruptStoreError("its list of free pages is damaged")
+    yield from store.verify_bookkeeping()
     for table, key in INDEXED_TABLES.items():
         after = (-1,) * len(key.split(", "))
         statement = (

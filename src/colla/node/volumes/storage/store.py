@@ -1,4 +1,4 @@
-"""The on-disk store of one volume replica: a multi-version (MVCC) file tree in a SQLite database.
+"""The on-disk store of one volume replica: a multi-version (MVCC) file tree.
 
 Nothing is overwritten, so versions share unchanged rows and a state is identified by a number. The
 replication log is the newest versions, and a snapshot is a retained one. Changes of any size accumulate in
@@ -44,7 +44,7 @@ from colla.node.volumes.storage.errors import (
     StaleEpochError,
     translate_store_errors,
 )
-from colla.node.volumes.storage.page_repair import find_intact_page, plan_repair
+from colla.node.volumes.storage.page_repair import find_intact_page, overwrite_page
 from colla.node.volumes.storage.row_writer import RowWriter
 from colla.node.volumes.storage.validation import validate_open_version
 from colla.node.volumes.storage.versions import (
@@ -73,8 +73,10 @@ from colla.volume_format.rows import (
     HISTORY_RECORD,
     INODE_MAX,
     MARKER_INODE,
+    METADATA_TABLES,
     MOUNT_FORMAT,
     MOUNT_RECORD,
+    SPACE_RECORD,
     STORE_VERSION,
     MountState,
     PageKey,
@@ -106,7 +108,7 @@ RecordT = TypeVar("RecordT", bound=msgspec.Struct | float)
 
 
 class VolumeStore:
-    """The SQLite file that holds this node's copy of a volume, as several numbered versions of its file tree.
+    """The files that hold this node's copy of a volume, as several numbered versions of its file tree.
 
     Methods block and raise raw SQLite and OS errors, so call them inside `translate_store_errors`. All but
     `sync` must be called from one thread.
@@ -122,11 +124,12 @@ class VolumeStore:
         self.path = path
         self.corrupt_pages: dict[PageKey, None] = {}
         with contextlib.ExitStack() as stack:
-            self._database = stack.enter_context(contextlib.closing(StoreDatabase(path)))
+            self._database = StoreDatabase(path)
+            stack.callback(self._database.abandon)
             self._db = self._database.connection
             self._collector = RowCollector(self._db)
             self.reader = StoreReader(self._db, self._report_corruption)
-            self.chunks = ChunkTable(self._db)
+            self.chunks = ChunkTable(self._database)
             self.metadata = self._load_record(HEAD_RECORD, StoreMetadata())
             self.clock_s = self._load_record(CLOCK_RECORD, 0.0)
             if not self.mount_state.generation:
@@ -136,13 +139,22 @@ class VolumeStore:
                     self.metadata = StoreMetadata(mount=MountState(1 + secrets.randbits(62)))
             stack.pop_all()
 
+    @property
+    def is_content_truncated(self) -> bool:
+        """Whether the content file was shorter than the rows say when the store was opened."""
+        return self._database.content.is_truncated
+
     def _load_record(self, record: int, default: RecordT) -> RecordT:
         value = self.reader.read_record(record)
         return default if value is None else msgspec.msgpack.decode(value, type=type(default))
 
     def close(self) -> None:
-        """Close the database file."""
+        """Close the files."""
         self._database.close()
+
+    def abandon(self) -> None:
+        """Close the files without writing to them, because they are damaged."""
+        self._database.abandon()
 
     def sync(self) -> None:
         """Make all completed transactions durable. Any thread may call this, while writes continue."""
@@ -194,11 +206,11 @@ class VolumeStore:
             if self.metadata != before:
                 self._database.save_record(HEAD_RECORD, _encode_record(self.metadata))
                 self._database.save_record(MOUNT_RECORD, _encode_mount_record(self.metadata))
-            self._database.commit()
+            self._database.commit(self.metadata.head.position)
         except BaseException:
             self.metadata = before
             self.corrupt_pages.update(corrupt_pages)
-            self._db.rollback()
+            self._database.roll_back()
             raise
 
     def write(
@@ -409,14 +421,23 @@ class VolumeStore:
         except BaseException:
             self._collector.reset()
             raise
+        if not has_more:
+            self._database.limit_freed_content()
         return has_more or self._database.vacuum_step()
+
+    def verify_bookkeeping(self) -> Iterator[bool]:
+        """Check both copies of the metadata, and the lists of free space. Yield True after each step."""
+        for record in range(SPACE_RECORD + 1):
+            if len({self.reader.read_record(record, table) for table in METADATA_TABLES}) > 1:
+                raise CorruptStoreError("the two copies of its metadata differ")
+        yield from self._database.content.verify_extents()
 
     def drop_cache(self) -> None:
         """Empty SQLite's page cache, which could hide damage that another connection sees."""
         self._db.execute("PRAGMA shrink_memory")
 
     def shrink(self) -> None:
-        """Return the free pages and the write-ahead log to the file system."""
+        """Return freed content, free pages and the write-ahead log to the file system."""
         self._database.shrink()
 
     def _report_corruption(self, error: CorruptRowError) -> CollaError:
@@ -455,8 +476,7 @@ class VolumeStore:
         if len(data) > PAGE_BYTES or hash_page(data) != name[2]:
             return False
         with self.transaction():
-            for row in plan_repair(self.reader, name, data):
-                self._db.execute("REPLACE INTO contents VALUES (?, ?)", row)
+            overwrite_page(self.reader, self._database.content, name, data)
             self.corrupt_pages.pop(name, None)
         return True
 
