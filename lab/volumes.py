@@ -402,11 +402,17 @@ class VolumeScenarioGenerator:
         if len(self._nodes) >= 3 and self._rng.random() < 0.35:
             # The first node stays, because it belongs to the service's owner.
             return [actions.ExpelNode(at_s=at_s, node=self._rng.choice(self._nodes[1:]), by="n0")]
-        return self._one_of(
+        drawn = self._one_of(
             actions.Wipe(at_s=at_s, node=node, lasts_s=self._draw_gap_s()),
             actions.RestoreOldDisk(at_s=at_s, node=node, restore_after_s=self._draw_gap_s()),
             actions.CorruptVolume(at_s=at_s, node=node),
         )
+        return [self._draw_corruption(at_s, node)] if isinstance(drawn[0], actions.CorruptVolume) else drawn
+
+    def _draw_corruption(self, at_s: float, node: str) -> AnyAction:
+        lasts_s = self._rng.choice((None, None, 0.0, self._draw_gap_s()))
+        loses_position = self._rng.random() < 0.3
+        return actions.CorruptVolume(at_s=at_s, node=node, lasts_s=lasts_s, loses_position=loses_position)
 
 
 def generate_volume_scenario(seed: int) -> Scenario:

@@ -1138,11 +1138,18 @@ class PauseProgram(ServiceChange, frozen=True, kw_only=True):
 
 
 class CorruptVolume(MemberAction, frozen=True, kw_only=True):
-    """An action that makes a host detect corruption in all of its volume replicas."""
+    """An action that makes a host detect corruption in all of its volume replicas.
+
+    They are whole again after `lasts_s`, or never if that is None. With `loses_position`, they do not know
+    meanwhile how far they had got.
+    """
+
+    lasts_s: Seconds | None = None
+    loses_position: bool = False
 
     def apply_to(self, host: SimHost, context: ScenarioContext) -> bool:
         for service in host.volumes.disk:
-            host.volumes.get_replica(service).corrupt()
+            host.volumes.get_replica(service).corrupt(self.lasts_s, loses_position=self.loses_position)
         return bool(host.volumes.disk)
 
 

@@ -12,6 +12,7 @@ A note is *confirmed* once any response, even to a read, has contained it. The i
    in sync.
 6. No program is frozen for more than ten seconds.
 7. When a response leaves, as many disks hold its notes as were promised; see `sim.disk_count`.
+8. A host continues from a damaged state only after a forced failover.
 
 Clients send requests to every host that runs the program, including a deposed primary. They inspect disks and
 output gates, never a core's state.
@@ -293,11 +294,16 @@ class VolumeClients(HostObserver):
         if service != self.service:
             return
         state = host.volumes.get_state(service)
+        damage = before.damage
+        is_new = state.position not in self._contents and state.position.ballot.node == host.node
+        if damage and is_new and state.position.ballot.epoch == damage.reached.ballot.epoch:
+            self._raise_violation(f"(8) {host.name} continues from a damaged state by itself", host)
         if self._contents.setdefault(state.position, state.notes) != state.notes:
             self._raise_violation(
                 f"(2) {host.name} has different contents than were written at that position", host
             )
-        if state.notes[: len(before.notes)] == before.notes and len(state.branches) >= len(before.branches):
+        had = before.readable_notes
+        if state.readable_notes[: len(had)] == had and len(state.branches) >= len(before.branches):
             return
         lost = self._find_unstored(list(self.confirmed_notes))
         if lost and not by_fault:

@@ -86,6 +86,7 @@ HELD_RESPONSES_MAX = 256
 STALL_NOTICED_S = 60.0
 """The seconds after which the node's watchdog reports a stalled disk."""
 DISK_FULL_MESSAGE = "the disk is full"
+UNREADABLE_MESSAGE = "the store cannot be read"
 
 Notes = tuple[int, ...]
 
@@ -119,6 +120,20 @@ class VolumeWorkload(msgspec.Struct, frozen=True):
     stop_bytes: int = 0
 
 
+class SimDamage(msgspec.Struct, frozen=True):
+    """A state that a volume replica cannot make whole.
+
+    Attributes:
+        reached: Its true position.
+        reported: The same, or `NO_POSITION` if the damage has cost that too.
+        notes: What can still be read of it.
+    """
+
+    reached: VolumePosition
+    reported: VolumePosition
+    notes: Notes
+
+
 class SimVolumeState(msgspec.Struct, frozen=True):
     """The contents of a simulated volume replica on disk."""
 
@@ -126,10 +141,17 @@ class SimVolumeState(msgspec.Struct, frozen=True):
     notes: Notes = ()
     written_ms: int = 0
     branches: tuple[tuple[VolumeBranch, Notes], ...] = ()
+    damage: SimDamage | None = None
+    """While this is set, `position` and `notes` are empty."""
+
+    @property
+    def readable_notes(self) -> Notes:
+        """The notes of the current state, or what is left of them."""
+        return self.damage.notes if self.damage else self.notes
 
     def has_note(self, note: int) -> bool:
-        """Return whether the note is in the current state or in any branch."""
-        return note in self.notes or any(note in notes for _, notes in self.branches)
+        """Return whether the note can be read from the current state or from any branch."""
+        return note in self.readable_notes or any(note in notes for _, notes in self.branches)
 
 
 EMPTY_STATE = SimVolumeState()
@@ -230,6 +252,7 @@ class SimVolumeStore:
         self.programs: dict[ServiceId, SimProgram] = {}
         self.workload = VolumeWorkload()
         self.freezes_hang = False
+        self.fences_fail = False
         self.space: SpaceState = "ample"
         self._replicas: dict[ServiceId, SimVolumeReplica] = {}
 
@@ -312,6 +335,15 @@ class SimVolumeStore:
         if is_stalled:
             self.host.world.after(1.0, self._report_stall)
 
+    def end_damage(self, service: ServiceId, damage: SimDamage) -> None:
+        """Make a damaged state whole, as a successful retry does, unless it has been replaced."""
+        if self.get_state(service).damage is not damage:
+            return
+        if self.host.is_running:
+            self.get_replica(service).recover(damage)
+        # The node may be off, or may die before its retry has ended.
+        self.host.world.after(RETRY_S, self.end_damage, service, damage)
+
     def restore(self, disk: dict[ServiceId, SimVolumeState]) -> None:
         """Replace all synced states with those of an older or empty disk. No node process may be running."""
         for service in self.disk | disk:
@@ -360,16 +392,38 @@ class SimVolumeReplica:
         if self._syncing is not None and self._volumes.rng.random() < 0.5:
             self._volumes.set_state(self._service, self._syncing)
 
-    def corrupt(self) -> None:
-        """Simulate the detection of corruption: drop the state, keep the branches, and tell the core."""
+    def corrupt(self, lasts_s: float | None, *, loses_position: bool) -> None:
+        """Simulate a store that cannot be read, and tell the core. The branches stay.
+
+        Args:
+            lasts_s: When the state is whole again. With 0, it is rebuilt at once. With None, its first note
+                is gone for good.
+            loses_position: Whether the position is unknown meanwhile.
+        """
 
         def on_detected(_: bool) -> None:
-            self._volumes.set_state(
-                self._service, SimVolumeState(branches=self.state.branches), by_fault=True
-            )
-            self._fail("a page is corrupt", damaged=True)
+            state = self.state
+            if lasts_s != 0 and state.position != NO_POSITION:
+                reported = NO_POSITION if loses_position else state.position
+                damage = SimDamage(state.position, reported, state.notes if lasts_s else state.notes[1:])
+                damaged = SimVolumeState(branches=state.branches, damage=damage)
+                self._volumes.set_state(self._service, damaged, by_fault=True)
+                if lasts_s:
+                    self._world.after(lasts_s, self._volumes.end_damage, self._service, damage)
+            self._fail_to_read()
 
         self._write(lambda state: state, on_detected)
+
+    def recover(self, damage: SimDamage) -> None:
+        """Make the state whole if it still has this damage, and let the core fence and read it again."""
+
+        def on_retried(_: bool) -> None:
+            if self.state.damage is damage:
+                whole = self._make_state(damage.reached, damage.notes, self.state)
+                self._volumes.set_state(self._service, whole)
+                self._fail_to_read()
+
+        self._write(lambda state: state, on_retried)
 
     def _schedule(self, seconds: float, call: Callable[..., None], *arguments: Any) -> None:
         if self._host.process is not None:
@@ -398,7 +452,10 @@ class SimVolumeReplica:
             case FenceVolume(id=request, reader=reader):
                 self._set_role(SimReplicaRole())
                 self._reader = reader
-                self._write(lambda state: state, partial(self._report_outcome, request))
+                if self._volumes.fences_fail:
+                    self._post_event(VolumeOperationFailed(request, UNREADABLE_MESSAGE))
+                else:
+                    self._write(lambda state: state, partial(self._report_outcome, request))
             case ReplicateFromPrimary(id=request, ballot=ballot):
                 self._set_role(SimReplicaRole(standby_ballot=ballot))
                 self._write(lambda state: state, partial(self._report_outcome, request))
@@ -429,33 +486,44 @@ class SimVolumeReplica:
             else VolumeOperationFailed(request, DISK_FULL_MESSAGE)
         )
 
-    def _fail(self, reason: str, *, damaged: bool = False) -> None:
+    def _fail(self, reason: str) -> None:
         self._set_role(SimReplicaRole())
-        self._post_event(VolumeReplicaFailed(self._service, reason, damaged))
+        self._post_event(VolumeReplicaFailed(self._service, reason))
+
+    def _fail_to_read(self) -> None:
+        self._set_role(SimReplicaRole())
+        self._post_event(VolumeReplicaFailed(self._service, UNREADABLE_MESSAGE, "read"))
 
     def _with_branch(self, effect: SaveBranch, state: SimVolumeState) -> SimVolumeState:
-        if any(branch.position == state.position for branch, _ in state.branches):
+        position = state.damage.reported if state.damage else state.position
+        notes = state.readable_notes
+        if any((branch.position, kept) == (position, notes) for branch, kept in state.branches):
             return state
         name = f"branch{len(state.branches) + 1}"
-        size_bytes = self._bytes_between((), state.notes)
+        size_bytes = self._bytes_between((), notes)
         branch = VolumeBranch(
-            name, state.position, self._now_ms(), effect.why, effect.answers, size_bytes, effect.until_ms
+            name, position, self._now_ms(), effect.why, effect.answers, size_bytes, effect.until_ms
         )
-        return replace(state, branches=(*state.branches, (branch, state.notes)))
+        return replace(state, branches=(*state.branches, (branch, notes)))
 
     def _become_primary(self, effect: BecomePrimary) -> None:
         role = self._set_role(SimReplicaRole())
 
+        def relabel(state: SimVolumeState) -> SimVolumeState:
+            if state.damage is None:
+                return replace(state, position=VolumePosition(effect.ballot, state.position.number))
+            if effect.ancestors:
+                return state  # The damage came after the election.
+            return self._make_state(VolumePosition(effect.ballot, 1), state.damage.notes, state)
+
         def on_position_written(written: bool) -> None:
+            written = written and self.state.damage is None
             self._report_outcome(effect.id, written)
             if written and self.role is role:
                 role.primary_ballot = effect.ballot
                 self._run_replication_loop(role)
 
-        self._write(
-            lambda state: replace(state, position=VolumePosition(effect.ballot, state.position.number)),
-            on_position_written,
-        )
+        self._write(relabel, on_position_written)
 
     # -- the disk -------------------------------------------------------------------------------------------
 
@@ -510,6 +578,7 @@ class SimVolumeReplica:
             state.written_ms,
             branches[-BRANCHES_REPORTED_MAX:],
             space=self._volumes.space,
+            damaged_position=state.damage.reported if state.damage else None,
         )
 
     def _bytes_between(self, old: Notes, new: Notes) -> int:

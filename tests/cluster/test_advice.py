@@ -483,7 +483,7 @@ WITHOUT_CASE = {
     "The problem needs restic and a schedule. `test_backups.py` runs these commands.": (
         "backup disable", "backup enable --to", "backup run", "backup hosted", "backup hosted --remove",
         "backup hosted --rollback", "backup hosted --transfer-to", "node contribute --deny-member",
-        "backup restore",
+        "backup restore", "backup restore --name",
     ),
     "The problem needs a service with standbys. `test_standbys.py` runs these commands.": (
         "drill", "service move", "service set --prefer",

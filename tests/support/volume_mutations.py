@@ -16,11 +16,13 @@ from volume_scenarios import SimulatedWiki
 from colla.core.volumes import branches, invariants, quorum
 from colla.core.volumes.controller import VolumeController
 from colla.core.volumes.messages import LeaseAck, LeaseRenew, Nack, Prepare, Promise
+from colla.model.volume import NO_POSITION
 from lab.chaos import SeedCase
 from lab.volumes import SEEDS_PER_GROUP, SHORT_TIMEOUTS, run_seed
 from sim import scenario_actions as acts
 from sim import volumes
 from sim.disk_count import GRACE_S
+from sim.host import SimHost
 from sim.network import MessageLossRule
 from sim.scenario import InitialService, Scenario, ScenarioRun
 
@@ -37,6 +39,11 @@ def patch_attribute(owner: object, name: str, value: object) -> Callable[[Monkey
 def keep_own_state(patch: MonkeyPatch) -> None:
     patch.setattr(quorum, "node_with_newest_state", lambda _, me: me)
     patch.setattr(branches, "was_wrongly_superseded", lambda *_: False)
+
+
+def ignore_damage_in_elections(patch: MonkeyPatch) -> None:
+    patch.setattr(quorum, "has_only_damaged_copies", lambda *_: False)
+    patch.setattr(quorum, "has_stale_disk", lambda *_: False)
 
 
 def run_faults_then_recover(wiki: SimulatedWiki, seconds: float, *these: acts.Action) -> None:
@@ -203,12 +210,58 @@ def only_standby_is_behind_slow_uplink(seed: int) -> None:
     run_faults_then_recover(SimulatedWiki("consistent", nodes=2), GRACE_S + 8.0, slow, large)
 
 
+def lone_node_is_damaged(seed: int) -> None:
+    wiki = SimulatedWiki("available", nodes=1)
+    wiki.apply(acts.CorruptVolume(at_s=0, node="writer"))
+    wiki.group.run(10.0)
+
+
+def damaged_bootstrap_node_forgets_its_votes(seed: int) -> None:
+    wiki = SimulatedWiki("available", nodes=1)
+    wiki.apply(acts.CorruptVolume(at_s=0, node="writer"))
+    wiki.group.run(0.1)
+    wiki.restart_without_votes(wiki.group[0])
+    wiki.group.run(10.0)
+
+
+def damage_unnoticed(wiki: SimulatedWiki, host: SimHost) -> None:
+    """Damage the host's copy while it is off, so that no watermark shows how far it had got."""
+    host.power_off()
+    state = host.volumes.get_state(wiki.service)
+    damage = volumes.SimDamage(state.position, NO_POSITION, state.notes)
+    host.volumes.set_state(wiki.service, volumes.SimVolumeState(damage=damage), by_fault=True)
+    host.start()
+
+
+def primary_restarts_damaged_after_write_to_one_disk(seed: int) -> None:
+    wiki = SimulatedWiki("consistent", nodes=2)
+    primary, standby = wiki.clients.rank_hosts()
+    wiki.clients.write_interval_s = None
+    wiki.group.run(2.0)
+    standby.power_off()
+    wiki.group.run(20.0)
+    count = len(wiki.clients.writes)
+    wiki.clients.write()
+    # The power fails before the primary has stored its new watermark.
+    assert wiki.group.world.run_until(lambda: len(wiki.clients.writes) > count, 1.0, 0.0005) is not None
+    damage_unnoticed(wiki, primary)
+    standby.start()
+    wiki.group.run(20.0)
+
+
+def desktop_is_damaged_while_laptop_sleeps(seed: int) -> None:
+    wiki = SimulatedWiki("available", nodes=2, laptops=("n1",))
+    sleep = acts.Suspend(at_s=0, node="n1", lasts_s=20.0)
+    run_faults_then_recover(wiki, 21.0, sleep, acts.CorruptVolume(at_s=19.0, node="n0"))
+
+
 FIRST_SEED = 2000
 LOST_WRITE_VIOLATION = ("volume (1): a response lacks an acknowledged note", r"\([12]\) n\d")
 GATE_VIOLATION = (
     "volume (4): two output gates are open, or an older one opens after a newer one",
     r"\(4\) the output gate",
 )
+DAMAGE_VIOLATION = ("volume (8): a program starts on a damaged state without a forced failover", r"\(8\) ")
 VOLUME_MUTATIONS = (
     (
         "any node may create the first configuration",
@@ -274,6 +327,31 @@ VOLUME_MUTATIONS = (
         *LOST_WRITE_VIOLATION,
         patch_attribute(quorum, "has_stale_disk", lambda *_: False),
         only_restored_and_lagging_voters_remain,
+    ),
+    (
+        "a damaged node with an unknown position counts as if it had reached its watermark",
+        *LOST_WRITE_VIOLATION,
+        patch_attribute(quorum, "find_lost_position", lambda _, status: status.watermarks[0].stored),
+        primary_restarts_damaged_after_write_to_one_disk,
+    ),
+    (
+        "a lone damaged node elects itself",
+        *DAMAGE_VIOLATION,
+        ignore_damage_in_elections,
+        lone_node_is_damaged,
+    ),
+    (
+        "a damaged bootstrap node bootstraps again",
+        *DAMAGE_VIOLATION,
+        patch_attribute(quorum, "would_bootstrap_from_damage", lambda *_: False),
+        damaged_bootstrap_node_forgets_its_votes,
+    ),
+    (
+        "a damaged state is not saved as a branch",
+        "volume (3): the last copy of an acknowledged note is overwritten",
+        r"\(3\) n\d discards",
+        patch_attribute(branches, "describe_damaged_loss", lambda *_, **__: None),
+        desktop_is_damaged_while_laptop_sleeps,
     ),
     (
         "a witness counts toward the write quorum",

@@ -8,6 +8,7 @@ from typing import Literal
 
 from colla.core.contract.views import ElectionKind
 from colla.core.volumes.requests import DescribeVolume
+from colla.core.volumes.voter import ENTRY_PREFIX
 from colla.model.volume import Consistency, VolumeBranch, VolumeStatus
 from sim import scenario_actions as acts
 from sim.host import SimHost
@@ -78,6 +79,14 @@ class SimulatedWiki:
         status = self.group.call(at, DescribeVolume(self.service))
         assert isinstance(status, VolumeStatus), status
         return status
+
+    def restart_without_votes(self, host: SimHost) -> None:
+        """Restart the host without its voting state, but with its volume replica."""
+        host.power_off()
+        durable = host.disk.snapshot()
+        del durable.local_entries[ENTRY_PREFIX + self.service.hex()]
+        host.disk.restore(durable)
+        host.start()
 
     def roles(self) -> list[str]:
         return sorted(volume_replica.role for volume_replica in self.status(self.primary).replicas)

@@ -23,6 +23,7 @@ class VolumeReplicaInfo(msgspec.Struct, frozen=True):
         written_at_s: When it received its latest write (Unix time).
         disk_bytes: Its disk usage, including older states that it retains.
         error: What is wrong with it, or empty.
+        is_damaged: Whether its disk has lost a part of its newest state. `has_data` is then false.
     """
 
     node: str
@@ -35,6 +36,7 @@ class VolumeReplicaInfo(msgspec.Struct, frozen=True):
     written_at_s: float = 0.0
     disk_bytes: int = 0
     error: str = ""
+    is_damaged: bool = False
 
 
 class VolumeStatusResponse(msgspec.Struct, frozen=True):

@@ -117,7 +117,7 @@ async def inspect_volume(
             ),
         )
     if report.error:
-        out.warn(f"{report.error}. {report.remedy}" if report.remedy else report.error)
+        out.warn(f"{report.error}. {report.remedy}".strip() if report.remedy else report.error)
     for finding in report.findings:
         (out.note if finding.status == "ok" else out.warn)(str(finding))
 
@@ -387,7 +387,7 @@ async def fail_over(
     ] = False,
     yes: YesOption = False,
 ) -> None:
-    """Continue a service whose volume waits for offline nodes.
+    """Continue a service whose volume waits for offline nodes, or is damaged.
 
     A laptop that wakes alone waits for the computers that may have run the service since. Any member can then
     start it from the laptop's copy, without --force. If both sides write, the one with more writes wins.
@@ -410,6 +410,8 @@ async def fail_over(
                 await _start_from_copy(context, client, report, node_name, yes)
                 return
             context.out.warn(f"--force sets aside all newer writes. `colla failover {name}` is safer.")
+        if report.remedy and report.remedy.action == "accept_damage":
+            node_name = node_name or report.remedy.value
         node_name = node_name or next((item.node for item in report.replicas if item.newest), "")
         if not node_name:
             hint = (
@@ -465,6 +467,12 @@ async def _start_from_copy(
 def _format_failover_risk(report: VolumeStatusResponse, node_name: str) -> str:
     if report.primary == node_name and all(item.online for item in report.replicas):
         return f"{node_name} has every acknowledged write."
+    damaged = [item.node for item in report.replicas if item.is_damaged]
+    if node_name in damaged:
+        return (
+            f"The copy on {node_name} is damaged, so files and recent writes may be missing. A program that "
+            "finds a file missing may start again with empty data. The damaged database is kept."
+        )
     at_s = next(
         (item.written_at_s for item in report.replicas if item.node == node_name and item.has_data), None
     )
@@ -473,9 +481,8 @@ def _format_failover_risk(report: VolumeStatusResponse, node_name: str) -> str:
         data_text = (
             f"the writes up to {format_time(at_s)} ({format_duration(max(0.0, time.time() - at_s))} ago)"
         )
-    others = format_list(
-        [item.node for item in report.replicas if not item.online and item.role != "witness"], "other nodes"
-    )
+    offline = [item.node for item in report.replicas if not item.online and item.role != "witness"]
+    others = format_list([*offline, *damaged], "other nodes")
     return (
         f"{node_name} has {data_text}. Acknowledged writes may be missing, if only {others} stored them. "
         f"If those nodes return, such writes are saved as a snapshot and are not merged."

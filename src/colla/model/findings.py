@@ -32,6 +32,7 @@ FixAction = Literal[
     "scale_volume",
     "make_available",
     "start_from_copy",
+    "accept_damage",
     "discard_writes",
     "show_diverged",
     "take_snapshot",

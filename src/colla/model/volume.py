@@ -201,6 +201,16 @@ class VolumeContents(msgspec.Struct, frozen=True):
     damaged_position: VolumePosition | None = None
 
     @property
+    def is_damaged(self) -> bool:
+        """Whether the node has lost a part of its newest state."""
+        return self.damaged_position is not None
+
+    @property
+    def reached_position(self) -> VolumePosition:
+        """The position of the newest state, whether that is whole or damaged."""
+        return self.position if self.damaged_position is None else self.damaged_position
+
+    @property
     def charged_bytes(self) -> int:
         """The space that counts against the node's contribution and a member's share."""
         return max(0, self.disk_bytes - self.reclaimable_bytes) + self.plain_bytes
@@ -223,6 +233,7 @@ BlockerCode = Literal[
     "other_primary",
     "newer_data_offline",
     "may_have_run_elsewhere",
+    "volume_damaged",
     "fetching",
     "takeover_failed",
     # A node does not store the volume.
@@ -250,6 +261,7 @@ _BLOCKER_TEXTS: dict[BlockerCode, str] = {
     "other_primary": "another node is the primary",
     "newer_data_offline": "an offline node may have newer data",
     "may_have_run_elsewhere": "it may have run on a computer that is out of reach",
+    "volume_damaged": "a disk has damaged its volume",
     "fetching": "fetching its volume",
     "takeover_failed": "the volume's voters did not elect this node as primary",
     "leaving": "this node is shutting down",
@@ -330,7 +342,9 @@ class VolumeReplicaStatus(msgspec.Struct, frozen=True):
 
     @property
     def trouble(self) -> str:
-        """The words for `blocker`, for display only."""
+        """The words for `blocker`, or for damage, for display only."""
+        if self.blocker is None and self.contents is not None and self.contents.is_damaged:
+            return "its disk has damaged this copy"
         return self.blocker.describe() if self.blocker else ""
 
 

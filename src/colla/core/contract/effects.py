@@ -240,6 +240,9 @@ class BecomePrimary(VolumeEffect, frozen=True):
 
     `ancestors` lists, for earlier ballots, the last sequence number that this copy's history includes. A
     standby at or before such a position can catch up without a full comparison.
+
+    Only after a forced failover is the copy damaged and `ancestors` empty. It then continues with what is
+    left, at sequence number 1.
     """
 
     id: int
@@ -279,7 +282,7 @@ class SaveBranch(VolumeEffect, frozen=True):
     """Asks the runtime to keep a backup (a branch) of this node's copy of a volume that has diverged.
 
     The copy must have been stopped with `FenceVolume`, and does not change. Nothing happens if that state is
-    already saved.
+    already saved. Of a damaged copy, what is left is saved under its `damaged_position`.
 
     Attributes:
         why: The reason, for users.

@@ -5,7 +5,7 @@ All events are immutable values, named in the past tense, so that traces can pri
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, Literal
 
 import msgspec
 
@@ -506,16 +506,21 @@ class VolumeContentsChanged(CoreEvent, frozen=True):
     contents: VolumeContents
 
 
+StoreAccess = Literal["read", "write"]
+
+
 class VolumeReplicaFailed(CoreEvent, frozen=True):
     """This node's copy of a service's volume accepts no more changes, because the disk is full or failing.
 
-    If `corrupted` is true, the copy counts as empty, and the node does not vote in elections of the volume's
-    primary until it has caught up from another node.
+    Attributes:
+        access: What failed. After a `write`, the copy is left alone for a while. After a `read`, the next
+            `FenceVolume` reports what the copy holds now: all that it had, or a `damaged_position`. The
+            runtime also sends `read` when a damaged copy has become whole again.
     """
 
     service: ServiceId
     why: str
-    corrupted: bool = False
+    access: StoreAccess = "write"
 
 
 class VolumeInvariantViolated(CoreEvent, frozen=True):

@@ -68,7 +68,7 @@ def _list_ballots(message: VolumeProtocolMessage | LineageReply | VolumeStatusRe
 
 
 def _list_status_ballots(status: VoterStatus) -> list[VolumeBallot]:
-    ballots = [status.promised, status.contents.position.ballot]
+    ballots = [status.promised, status.contents.position.ballot, status.contents.reached_position.ballot]
     ballots += [status.configuration.ballot] if status.configuration else []
     ballots += [written.ballot for written in status.lineage]
     ballots += [branch.position.ballot for branch in status.contents.branches]

@@ -167,3 +167,21 @@ def describe_loss(lineage: Lineage, winner: Lineage, *, is_unsent: bool = False)
         answers,
         bool(answers) or not related,
     )
+
+
+def describe_damaged_loss(lineage: Lineage, winner: Lineage, *, is_unsent: bool) -> BranchReason | None:
+    """Like `describe_loss`, for a damaged volume replica. `lineage` is empty if its position is unknown.
+
+    The counts of responses are stored only now and then, so only a quorum proves that no client was told of
+    the lost writes.
+    """
+    if not lineage:
+        return BranchReason("its disk had errors, and it may have writes that the other nodes lack", 0, True)
+    loss = describe_loss(lineage, winner, is_unsent=is_unsent)
+    if loss is None:
+        return None
+    had_quorum = all(ballot_range.consistent for ballot_range in diverging_ranges(lineage, winner))
+    if had_quorum and not loss.needs_attention:
+        return loss
+    why = "its disk had errors, and another node continued without its last writes"
+    return BranchReason(why, loss.answers, True)

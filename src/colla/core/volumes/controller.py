@@ -51,6 +51,7 @@ from colla.core.contract.events import (
     SegmentStored,
     SnapshotsMeasured,
     SnapshotUsage,
+    StoreAccess,
     VolumeContentsChanged,
     VolumeDiskStallChanged,
     VolumeInvariantViolated,
@@ -78,7 +79,6 @@ from colla.core.volumes.messages import (
     VolumeStatusQuery,
     VolumeStatusReply,
     VoterStatus,
-    VoterWatermark,
 )
 from colla.core.volumes.primary import PrimaryState
 from colla.core.volumes.requests import HandOverVolumes, StartFromLocalCopy, SuspendProgram
@@ -419,12 +419,11 @@ class VolumeController:
             if node == self._context.me:
                 self._captured_s = now.boot_s
 
-    def on_storage_failed(self, why: VolumeBlocker, corrupted: bool, now: Instant) -> None:
+    def on_storage_failed(self, why: VolumeBlocker, access: StoreAccess, now: Instant) -> None:
         """Stop using the local volume replica, as `VolumeSubsystem.on_volume_replica_failed` describes."""
         voter = self.voter
-        if corrupted:
-            voter.raise_watermarks([VoterWatermark(self._context.me, NO_POSITION, voter.contents.position)])
-            voter.store(voter.state, now)
+        if access == "read":
+            voter.record_read_failure(why, now)
         else:
             voter.record_failure(why, now)
         self._give_up(RoleTrigger.STORAGE_FAILED, why, now)
@@ -1458,19 +1457,18 @@ class VolumeSubsystem:
     @handles(VolumeContentsChanged)
     def on_contents_changed(self, service: ServiceId, contents: VolumeContents, now: Instant) -> None:
         if (controller := self.controllers.get(service)) is not None:
-            voter = controller.voter
-            voter.contents = replace(contents, position=voter.contents.position) if voter.fenced else contents
+            controller.voter.on_contents_changed(contents)
 
     @handles(VolumeReplicaFailed)
-    def on_volume_replica_failed(self, service: ServiceId, why: str, corrupted: bool, now: Instant) -> None:
+    def on_volume_replica_failed(
+        self, service: ServiceId, why: str, access: StoreAccess, now: Instant
+    ) -> None:
         """Stop using this node's copy of a volume after a storage error, and give up being its primary.
 
-        The program is stopped, and `why` is the reason for users. If the data are `corrupted`, the node
-        records how far they had reached, so that its vote does not count until it has caught up again.
-        Otherwise the copy is not used for a backoff period.
+        The program is stopped, and `why` is the reason for users.
         """
         if (controller := self.controllers.get(service)) is not None:
-            controller.on_storage_failed(VolumeBlocker("storage_failed", why), corrupted, now)
+            controller.on_storage_failed(VolumeBlocker("storage_failed", why), access, now)
 
     @handles(VolumeInvariantViolated)
     def on_invariant_violated(self, service: ServiceId, report: str, now: Instant) -> None:

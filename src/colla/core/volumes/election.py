@@ -161,7 +161,9 @@ class PrimaryElection:
             )
             adopted = log.format_position(self.result.status.contents.position)
             outcome = f"adopts {adopted} from {name(self.result.source)}"
-            if self.result.status.contents.position == NO_POSITION:
+            if self.result.status.contents.is_damaged:
+                outcome = "continues with what is left of its damaged copy"
+            elif self.result.status.contents.position == NO_POSITION:
                 outcome = "begins with an empty volume"
             log.write("volume_election", f"has the promises of {votes}; {outcome}")
         elif self.wait_reason != ELECTING:
@@ -329,6 +331,8 @@ class PrimaryElection:
                     return VolumeBlocker("other_primary", text)
         # An empty new volume would replace the data if this node had only lost its disk.
         if configuration is None and quorum.may_bootstrap(service.origin, context.me):
+            if quorum.would_bootstrap_from_damage(context, service.origin, statuses):
+                return find_election_blocker(context, service, statuses)
             unconfirmed = self.ballot is None and quorum.unconfirmed_before_bootstrap(
                 context, service, statuses
             )
@@ -372,6 +376,8 @@ class PrimaryElection:
             return self.ballot is not None or not quorum.unconfirmed_before_bootstrap(
                 context, service, statuses
             )
+        if quorum.has_only_damaged_copies([statuses[node] for node in supporters]):
+            return False
         # A voter that has lost data may have lost the only copy of a write within this quorum.
         trusted = [node for node in quorum.trusted_voters(statuses) if node in supporters]
         if configuration.consistent:

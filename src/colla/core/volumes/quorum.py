@@ -19,7 +19,7 @@ from colla.core.volumes.messages import VolumeConfiguration, VoterSet, VoterStat
 from colla.model.contribution import AgentKind
 from colla.model.ids import NodeId, ServiceId
 from colla.model.service import Service, VolumeOrigin
-from colla.model.volume import NO_POSITION, VolumeBallot
+from colla.model.volume import NO_POSITION, VolumeBallot, VolumePosition
 
 
 def is_eligible_voter(context: Context, service: ServiceId, node: NodeId) -> bool:
@@ -54,13 +54,43 @@ def unconfirmed_before_bootstrap(
     asked first. The result is those that are missing from the responses in `statuses`, or is empty if there
     is no such risk.
     """
-    entry = context.presence.entry(service.origin.bootstrap_node)
-    first = statuses.get(service.origin.bootstrap_node)
-    # A node that has run without a break, or that still knows the volume, has forgotten nothing.
-    if (entry and entry.announcement.began_ms == service.origin.began_ms) or (first and first.configuration):
+    if not _may_have_bootstrapped(context, service.origin, statuses):
         return []
     nodes = (node.id for node in context.membership.nodes())
     return [node for node in nodes if node not in statuses and is_eligible_voter(context, service.id, node)]
+
+
+def _may_have_bootstrapped(
+    context: Context, origin: VolumeOrigin, statuses: Mapping[NodeId, VoterStatus]
+) -> bool:
+    """Return whether the bootstrap node may have begun this epoch, although no configuration shows that."""
+    entry = context.presence.entry(origin.bootstrap_node)
+    first = statuses.get(origin.bootstrap_node)
+    # A node that has run without a break, or that still knows the volume, has forgotten nothing.
+    has_run_since = entry is not None and entry.announcement.began_ms == origin.began_ms
+    return not (has_run_since or (first and first.configuration))
+
+
+def would_bootstrap_from_damage(
+    context: Context, origin: VolumeOrigin, statuses: Mapping[NodeId, VoterStatus]
+) -> bool:
+    """Return whether the bootstrap node would begin from a damaged copy that its owner has not accepted.
+
+    A forced failover accepts the damage from before its epoch, but none that came later.
+    """
+    first = statuses.get(origin.bootstrap_node)
+    if first is None or not first.contents.is_damaged:
+        return False
+    return _may_have_bootstrapped(context, origin, statuses)
+
+
+def has_only_damaged_copies(statuses: Collection[VoterStatus]) -> bool:
+    """Return whether some node has a damaged copy and none has a whole one.
+
+    An election among these nodes would start the program on an empty or partial tree.
+    """
+    is_any_whole = any(status.contents.position != NO_POSITION for status in statuses)
+    return not is_any_whole and any(status.contents.is_damaged for status in statuses)
 
 
 def includes_tie_breaker(voter_set: VoterSet, acks: Collection[NodeId]) -> bool:
@@ -231,9 +261,9 @@ def has_stale_disk(node: NodeId, status: VoterStatus, watermarks: Iterable[Voter
 
     Such a node may also have forgotten its earlier votes, so its vote does not count. `status` is its report,
     and `watermarks` hold the progress that each voter is known to have reached. A node that has no list of
-    the volume's replicas at all also counts as stale.
+    the volume's replicas at all also counts as stale, and so does a damaged one.
     """
-    if status.configuration is None:
+    if status.configuration is None or status.contents.is_damaged:
         return True
     accepted = status.configuration.version
     stored = status.contents.position
@@ -266,9 +296,17 @@ def can_recover_corrupt_primary(
     trusted = trusted_voters(statuses)
     if primary is None or primary.configuration != configuration or primary.contents.position != NO_POSITION:
         return False
-    had = max((mark.stored for mark in primary.watermarks if mark.node == node), default=NO_POSITION)
+    had = find_lost_position(node, primary)
     is_recoverable = any(status.contents.position >= had > NO_POSITION for status in statuses.values())
     return is_recoverable and all(voter in (node, *trusted) for voter in configuration.voting)
+
+
+def find_lost_position(node: NodeId, status: VoterStatus) -> VolumePosition:
+    """Return how far `node` had got before it lost its data, or `NO_POSITION` if that is unknown."""
+    if status.contents.damaged_position == NO_POSITION:
+        return NO_POSITION  # Its watermark is stored only now and then, so it may lack acknowledged writes.
+    recorded = (mark.stored for mark in status.watermarks if mark.node == node)
+    return max((status.contents.reached_position, *recorded))
 
 
 def trusted_voters(statuses: Mapping[NodeId, VoterStatus]) -> list[NodeId]:

@@ -42,12 +42,28 @@ def choose_failover_node(context: Context, status: VolumeStatus) -> NodeId | Non
     return max(newest, key=lambda node: (node == status.primary, context.is_stable(node), node), default=None)
 
 
+def _choose_surviving_node(context: Context, status: VolumeStatus) -> NodeId | None:
+    """Return the executor with the newest whole copy, or else with the newest damaged one."""
+    executors = context.executors_for(status.service)
+    copies = {
+        replica.node: (contents.position, contents.reached_position, context.is_stable(replica.node))
+        for replica in status.replicas
+        if (contents := replica.contents)
+        and replica.node in executors
+        and (contents.position != NO_POSITION or contents.is_damaged)
+    }
+    return max(copies, key=lambda node: (copies[node], node), default=None)
+
+
 def find_remedy(context: Context, name: str, status: VolumeStatus) -> Fix | None:
     """Return the action with which the service `name` would run without the offline nodes, if any."""
     if status.blocker and status.blocker.code == "may_have_run_elsewhere":
         holders = _list_positions(status)
         holder = context.me if context.me in holders else next(iter(holders), context.me)
         return Fix("start_from_copy", name, "" if holder == context.me else context.node_name(holder))
+    if status.blocker and status.blocker.code == "volume_damaged":
+        survivor = _choose_surviving_node(context, status)
+        return Fix("accept_damage", name, value=context.node_name(survivor)) if survivor else None
     target = choose_failover_node(context, status)
     offline = _list_unresponsive(status)
     if target is None or not offline:

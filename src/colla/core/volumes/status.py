@@ -150,6 +150,29 @@ def _describe_no_quorum(context: Context, service: Service, missing: Iterable[No
     )[:REASON_CHARS_MAX]
 
 
+def _explain_damage(
+    context: Context,
+    service: Service,
+    configuration: VolumeConfiguration | None,
+    statuses: Mapping[NodeId, VoterStatus],
+) -> VolumeBlocker:
+    """Return the blocker for an election that damaged volume replicas prevent."""
+    damaged = [node for node, status in statuses.items() if status.contents.is_damaged]
+    offline = [
+        node
+        for node in (configuration.data_nodes if configuration else ())
+        if not context.presence.is_present(node) and quorum.is_eligible_voter(context, service.id, node)
+    ]
+    cause = f"the disk of {format_node_names(context, damaged)} has damaged its volume"
+    if offline:
+        cause += f". To use another copy, switch on {format_node_names(context, offline)}"
+    hint = (
+        f". To continue with what is left, {_manual_failover_hint(service)}. If it has a backup, you can "
+        f"instead run `colla backup restore {service.name} --name NEW_NAME`"
+    )
+    return VolumeBlocker("volume_damaged", cause[: REASON_CHARS_MAX - len(hint)] + hint)
+
+
 def too_few_disks_message(context: Context, service: Service, reasons: Mapping[NodeId, str]) -> str:
     """Return the message for a primary that has its lease, but too few standbys that store its writes.
 
@@ -235,13 +258,16 @@ def find_election_blocker(
     online = eligible_online_nodes(context, service.id)
     configuration = quorum.newest_configuration(statuses.values(), service.origin.epoch)
     if configuration is None:
+        if quorum.would_bootstrap_from_damage(context, service.origin, statuses):
+            return _explain_damage(context, service, None, statuses)
         first = service.origin.bootstrap_node
         needed = (
             quorum.unconfirmed_before_bootstrap(context, service, statuses) if first in online else [first]
         )
         absent = [node for node in needed if node not in online]
         return explain_no_quorum(context, service, absent) if absent else None
-    trusted = quorum.trusted_voters(statuses)
+    if quorum.has_only_damaged_copies(statuses.values()):
+        return _explain_damage(context, service, configuration, statuses)
     missing = [
         node
         for node in dict.fromkeys((*configuration.voting, configuration.ballot.node))
@@ -266,8 +292,21 @@ def find_election_blocker(
             text = f"waiting up to {wait_s:.0f} s for {names}, which may have newer data"
             return VolumeBlocker("newer_data_offline", text)
         return None
+    return _find_quorum_blocker(context, service, configuration, statuses, missing)
+
+
+def _find_quorum_blocker(
+    context: Context,
+    service: Service,
+    configuration: VolumeConfiguration,
+    statuses: Mapping[NodeId, VoterStatus],
+    missing: Sequence[NodeId],
+) -> VolumeBlocker | None:
+    """Return why a `consistent` volume has no quorum without the `missing` nodes, or None if it has one."""
     if quorum.can_recover_corrupt_primary(configuration, statuses):
         return None
+    online = eligible_online_nodes(context, service.id)
+    trusted = quorum.trusted_voters(statuses)
     obstacles = {
         "the disk is full on {}. Free some space": [node for node in online if context.disk_full(node)],
         "the disk of {} has lost data. Wait until all other volume replicas are online": [
@@ -281,6 +320,8 @@ def find_election_blocker(
         configuration, [node for node in online if not any(node in some for some in obstacles.values())]
     ):
         return None
+    if any(status.contents.is_damaged and node in configuration.voting for node, status in statuses.items()):
+        return _explain_damage(context, service, configuration, statuses)
     offline = [
         node
         for node in missing
@@ -521,7 +562,9 @@ class VolumeStatusCollector:
         nodes_with_data = sorted(
             node
             for node, status in statuses.items()
-            if status.contents.position != NO_POSITION or status.contents.branches
+            if status.contents.position != NO_POSITION
+            or status.contents.branches
+            or status.contents.is_damaged
         )
         # A removed or disallowed node may still be in the configuration, but it no longer counts.
         listed = (

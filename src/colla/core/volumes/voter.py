@@ -2,7 +2,7 @@
 
 Invariants: a promise is durable, and the volume replica fenced, before the promise is sent. A configuration
 is durable before it is acknowledged. A state's lineage is durable before the state itself. Data that
-replication would overwrite are first saved as a branch.
+replication would overwrite are first saved as a branch, even if they are damaged.
 """
 
 from __future__ import annotations
@@ -55,6 +55,8 @@ COPY_AGE_S_MAX = 7 * 86400
 COPY_AGE_STEP_S = 3600
 """The precision of that age, which limits the writes to disk."""
 ENTRY_PREFIX = "voter/"
+FENCE_RETRY_FIRST_S = 1.0
+"""The pause after a failed fence. It doubles up to `disk_failure_backoff_s`."""
 
 ExclusionPhase = Literal["", "uncompared", "compared"]
 
@@ -74,7 +76,8 @@ class StoredVoterState(msgspec.Struct, frozen=True, array_like=True):
             Each must acknowledge a switch to `consistent` mode.
         sent_segment: From a program's orderly stop until other nodes have its last writes, the last segment
             that they have. Otherwise None.
-        unsent_branch: The position of the latest branch that holds such writes.
+        unsent_branch: The position of the latest branch that holds such writes, or what is left of a
+            damaged copy. Users are warned until it is deleted.
         exclusion: Set from when this node learns that it is disallowed until it next follows or becomes a
             primary. It is `compared` once a primary or a local branch has all the local writes.
         laptop_copies: For other nodes that are often off, the Unix time in seconds at which this node last
@@ -125,7 +128,9 @@ class VolumeVoter:
         self.replicating = False
         self._pending_operation: int | None = None
         self._failure: VolumeBlocker | None = None
-        self._failure_s = NEVER
+        self._failure_until_s = NEVER
+        self._fence_retry_s = FENCE_RETRY_FIRST_S
+        self._read_failed_s = NEVER
         self.violation: VolumeBlocker | None = None
         """The report of a violated invariant, which counts as a failure that never expires."""
         # Leases acknowledged before this start are forgotten, but they can only have gone to the promised
@@ -134,7 +139,7 @@ class VolumeVoter:
         self._last_prepared = NO_VOLUME_BALLOT
         self._last_prepared_s = NEVER
         self._rejected_ballot = self._stepped_down = NO_VOLUME_BALLOT
-        self._branched_position = NO_POSITION
+        self._branched_position: VolumePosition | None = None
         self._renewal: LeaseRenew | None = None
         self._last_ack: LeaseAck | None = None
         self.primary_seen_s = NEVER
@@ -194,10 +199,22 @@ class VolumeVoter:
 
         def done(failure: VolumeBlocker | None, now: Instant) -> None:
             self.fenced = failure is None
-            self.record_failure(failure, now)
+            if failure is None:
+                self._fence_retry_s = FENCE_RETRY_FIRST_S
+                return
+            # A fence disturbs no other node, and the fault may have passed already.
+            self._back_off(failure, self._fence_retry_s, now)
+            self._fence_retry_s = min(2 * self._fence_retry_s, self._config.disk_failure_backoff_s)
 
         self.fenced = self.replicating = False
         self.run_operation(partial(FenceVolume, reader=self.state.promised.node), done)
+
+    def on_contents_changed(self, contents: VolumeContents) -> None:
+        """Note what storage reports between operations. The state of a fenced copy stays as it was fenced."""
+        if self.fenced:
+            known = self.contents
+            contents = replace(contents, position=known.position, damaged_position=known.damaged_position)
+        self.contents = contents
 
     def record_failure(self, failure: VolumeBlocker | None, now: Instant) -> None:
         """Record that a storage operation failed. None means success and is ignored.
@@ -206,15 +223,32 @@ class VolumeVoter:
         this volume.
         """
         if failure is not None:
-            self._failure = replace(failure, detail=failure.detail[:REASON_CHARS_MAX])
-            self._failure_s = now.boot_s
-            self.log.write_detail("volume_failed", self._failure, self._failure.describe(), now)
+            self._back_off(failure, self._config.disk_failure_backoff_s, now)
+
+    def record_read_failure(self, failure: VolumeBlocker, now: Instant) -> None:
+        """Record that the local data could not be read. The next fence shows what is left of them.
+
+        The node does not back off, unless data that seemed whole have failed twice in a short time.
+        """
+        self._branched_position = None  # Another loss may be under the same unknown position.
+        if self.contents.is_damaged:
+            return
+        self.raise_watermarks([VoterWatermark(self._context.me, stored=self.contents.position)])
+        self.store(self.state, now)
+        if now.boot_s - self._read_failed_s < self._config.disk_failure_backoff_s:
+            self.record_failure(failure, now)
+        self._read_failed_s = now.boot_s
+
+    def _back_off(self, failure: VolumeBlocker, seconds: float, now: Instant) -> None:
+        self._failure = replace(failure, detail=failure.detail[:REASON_CHARS_MAX])
+        self._failure_until_s = max(self._failure_until_s, now.boot_s + seconds)
+        self.log.write_detail("volume_failed", self._failure, self._failure.describe(), now)
 
     def recent_failure(self, now: Instant) -> VolumeBlocker | None:
-        """Return why a storage operation failed in the last `disk_failure_backoff_s` seconds, or None."""
+        """Return the failure of a storage operation after which this node still backs off, or None."""
         if self.violation is not None:
             return self.violation
-        return self._failure if now.boot_s - self._failure_s < self._config.disk_failure_backoff_s else None
+        return self._failure if now.boot_s < self._failure_until_s else None
 
     def store(self, state: StoredVoterState, now: Instant) -> None:
         """Set this node's voting state for the volume, and write it to disk if it has changed.
@@ -249,8 +283,10 @@ class VolumeVoter:
 
     @property
     def lineage(self) -> Lineage:
-        """This node's write history: what each primary wrote, oldest first, or `()` if it has no data."""
-        at = self.contents.position
+        """This node's write history: what each primary wrote, oldest first, or `()` without whole data."""
+        return self._lineage_up_to(self.contents.position)
+
+    def _lineage_up_to(self, at: VolumePosition) -> Lineage:
         if at == NO_POSITION:
             return ()
         *ancestors, last = self._lineage_of(at.ballot) or (BallotRange(at.ballot, 0),)
@@ -259,7 +295,8 @@ class VolumeVoter:
     @property
     def has_unsent_writes(self) -> bool:
         """Whether the local data have writes of a stopped program that a successor may lack."""
-        return self.state.sent_segment is not None and self.contents.position.number > self.state.sent_segment
+        sent = self.state.sent_segment
+        return sent is not None and self.contents.reached_position.number > sent
 
     def expect_lineage(self, lineage: Lineage) -> None:
         """Remember the write history (`lineage`) of the data that this node is about to receive or write.
@@ -267,8 +304,11 @@ class VolumeVoter:
         The history of the current data is kept too, so that either can be identified after a crash. Only
         memory changes, so the caller must call `store` before the data arrive.
         """
+        current: tuple[Lineage, ...] = (self._lineage_up_to(self.contents.reached_position),)
+        if self.contents.damaged_position == NO_POSITION:
+            current = self.state.lineages[:2]  # The data may become whole again, with either history.
         lineages = {
-            ranges[-1].ballot: ranges[-BALLOT_RANGES_MAX:] for ranges in (self.lineage, lineage) if ranges
+            ranges[-1].ballot: ranges[-BALLOT_RANGES_MAX:] for ranges in (*current, lineage) if ranges
         }
         self.state = replace(self.state, lineages=tuple(lineages.values()))
 
@@ -478,7 +518,7 @@ class VolumeVoter:
         me = self._context.me
         if configuration is None or configuration.required_disks == 1 or me not in configuration.voting:
             return False
-        at = self.contents.position
+        at = self.contents.reached_position
         others = [mark.node for mark in self.state.watermarks if mark.node != me and mark.stored >= at]
         return not quorum.has_min_replicas(configuration, others)
 
@@ -653,12 +693,13 @@ class VolumeVoter:
 
         contribution = self._context.own.contribution
         stays = listed and (contribution.paused or contribution.draining)
+        has_data = self.contents.position != NO_POSITION or self.contents.is_damaged
         if wanted:
             self.fenced = False
             if self.state.dismissed_ms:
                 self.store(replace(self.state, dismissed_ms=0), now)
             self.run_operation(partial(ReplicateFromPrimary, ballot=ballot), done)
-        elif not stays and not self.state.dismissed_ms and self.contents.position != NO_POSITION:
+        elif not stays and not self.state.dismissed_ms and has_data:
             self.store(replace(self.state, dismissed_ms=now.wall_ms), now)
 
     def compare_after_exclusion(self, winner: Lineage, now: Instant) -> None:
@@ -669,7 +710,7 @@ class VolumeVoter:
         if not self.prepare_overwrite(winner, now):
             return
         state = replace(self.state, exclusion="compared")
-        at = self.contents.position
+        at = self.contents.reached_position
         if any(branch.position == at and not branch.until_ms for branch in self.contents.branches):
             state = replace(state, unsent_branch=at)
         self.store(state, now)
@@ -680,21 +721,17 @@ class VolumeVoter:
         If writes would be lost, this starts saving the local data as a branch and returns False. Call it
         again when that has finished.
         """
-        at = self.contents.position
+        at = self.contents.reached_position
         is_unsent = self.state.sent_segment is not None
-        loss = (
-            None
-            if winner and winner[-1].ballot == at.ballot
-            else branches.describe_loss(self.lineage, winner, is_unsent=is_unsent)
-        )
-        if (
-            loss is None
-            or at == self._branched_position
-            or any(branch.position == at for branch in self.contents.branches)
-        ):
+        loss = self._describe_loss(winner)
+        # A branch with an unknown position may be from an earlier loss.
+        is_saved = at != NO_POSITION and any(branch.position == at for branch in self.contents.branches)
+        if loss is None or is_saved or at == self._branched_position:
             if is_unsent:
                 unsent_branch = at if loss else self.state.unsent_branch
                 self.store(replace(self.state, sent_segment=None, unsent_branch=unsent_branch), now)
+            elif loss and loss.needs_attention and self.contents.is_damaged:
+                self.store(replace(self.state, unsent_branch=at), now)
             return True
 
         def done(failure: VolumeBlocker | None, now: Instant) -> None:
@@ -716,3 +753,23 @@ class VolumeVoter:
         until_ms = 0 if loss.needs_attention else now.later(self._config.branch_retention_s).wall_ms
         self.run_operation(partial(SaveBranch, why=loss.why, answers=loss.answers, until_ms=until_ms), done)
         return False
+
+    def _describe_loss(self, winner: Lineage) -> branches.BranchReason | None:
+        """Return what the local data have that data with the write history `winner` lack, or None."""
+        is_unsent = self.state.sent_segment is not None
+        if not self.contents.is_damaged:
+            if winner and winner[-1].ballot == self.contents.position.ballot:
+                return None
+            return branches.describe_loss(self.lineage, winner, is_unsent=is_unsent)
+        if winner and winner[-1].ballot == self.state.promised and self._has_data_of_current_primary():
+            return None
+        lineage = self._lineage_up_to(self.contents.reached_position)
+        return branches.describe_damaged_loss(lineage, winner, is_unsent=is_unsent)
+
+    def _has_data_of_current_primary(self) -> bool:
+        """Return whether the damaged data came from the promised node's term, so that it has them all."""
+        reached = self.contents.reached_position
+        if reached == NO_POSITION:
+            stored = (mark.stored for mark in self.state.watermarks if mark.node == self._context.me)
+            reached = max(stored, default=NO_POSITION)
+        return reached.ballot == self.state.promised and reached.number > 0

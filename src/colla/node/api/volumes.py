@@ -261,6 +261,7 @@ def _describe_volume_replica(
         written_at_s=contents.written_ms / 1000,
         disk_bytes=contents.disk_bytes,
         error=volume_replica.trouble,
+        is_damaged=contents.is_damaged,
     )
 
 

@@ -11,10 +11,16 @@ from colla.core.contract.effects import DurableState
 from colla.core.contract.time import Instant
 from colla.core.presence.last_seen import UptimeTracker
 from colla.core.volumes import branches, quorum
-from colla.core.volumes.messages import BALLOT_RANGES_MAX, BallotRange, VolumeConfiguration, VoterSet
+from colla.core.volumes.messages import (
+    BALLOT_RANGES_MAX,
+    BallotRange,
+    VolumeConfiguration,
+    VoterSet,
+    VoterStatus,
+)
 from colla.core.volumes.placement import VolumeCandidate, plan_placement
 from colla.model.ids import MemberId, NodeId
-from colla.model.volume import VolumeBallot
+from colla.model.volume import NO_POSITION, VolumeBallot, VolumeContents
 
 NODES = A, B, C, D, E = tuple(NodeId(bytes([number]) * 32) for number in range(5))
 ONE, TWO = (VolumeBallot(1, term, A) for term in (1, 2))
@@ -47,6 +53,13 @@ def test_joint_configuration_needs_both_voter_sets() -> None:
     )
     assert quorum.durable_segment(configuration, {A: 9, B: 9, C: 9}) == -1
     assert quorum.lease_start_s(configuration, {A: 9.0, B: 8.0, E: 2.0}) == 2.0
+
+
+def test_damaged_voter_is_not_trusted_even_without_a_watermark() -> None:
+    configuration = VolumeConfiguration(ONE, 1, VoterSet((A, B), "consistent"))
+    empty = VoterStatus(ONE, configuration)
+    damaged = VoterStatus(ONE, configuration, VolumeContents(damaged_position=NO_POSITION))
+    assert quorum.trusted_voters({A: damaged, B: empty}) == [B]
 
 
 def test_descendant_wins_over_ancestor_with_higher_ballot() -> None:

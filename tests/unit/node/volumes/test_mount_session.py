@@ -271,7 +271,7 @@ async def test_standby_takes_over_from_a_store_that_the_server_finds_damaged(
             await a.data.prepare_live_directory(SERVICE, is_mounted=True)
     else:
         server.line.send(RepairRequest(0, 0, b""))
-    assert (await eventually(lambda: a.events_of(VolumeReplicaFailed)))[0].corrupted
+    assert (await eventually(lambda: a.events_of(VolumeReplicaFailed)))[0].access == "read"
     assert server.ingest.find_gate_blocker()
     await b.become_primary(a)
     await b.wait_replicated_to(a)

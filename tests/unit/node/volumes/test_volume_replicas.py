@@ -404,7 +404,7 @@ async def test_corrupt_store_is_quarantined_and_resynced(group: Group) -> None:
     a, b, c, program = group
     assert (await restart(b, damaged=b"SQLite format")).position == NO_POSITION
     assert (
-        b.events_of(VolumeReplicaFailed)[0].corrupted
+        b.events_of(VolumeReplicaFailed)[0].access == "read"
         and (b.volume_replica.directory / volume_replicas.CORRUPT_STORE_FILE).exists()
     )
     await a.feed(b, c)

@@ -57,6 +57,11 @@ const labels = {
   confirmStartFromCopy: service => `The copy of ${service} on this computer may be outdated. `
     + 'If there are changes both here and on another computer, the side with more of them wins when '
     + 'they meet again. The other side’s changes become a snapshot and are not merged.',
+  acceptDamage: service => `Continue ${service} with what is left`,
+  confirmAcceptDamage: (service, node) => `${service} continues from the copy on ${node}. Files and recent `
+    + 'changes may be missing, and an app that finds a file missing may start again with empty data. What '
+    + 'can be read of a damaged copy is kept. You can restore a backup instead, if there is one.',
+  restoreBackup: 'Restore from a backup',
   snapshot: 'Take a snapshot',
   confirmSnapshot: service => `Take a snapshot of ${service} now?`,
   changePort: 'Change the port',
@@ -311,6 +316,10 @@ const SERVICE_BUTTONS = {
   start_from_copy: ({ fix, name, path, ask }) => !fix.node
     && ask(labels.startFromCopy(name), labels.confirmStartFromCopy(name),
       () => request('POST', `${path}/volume/start-from-copy`)),
+  accept_damage: ({ fix: { value: node }, name, path, ask, ifAllowed }) => ifAllowed(html`
+    ${ask(labels.acceptDamage(name), labels.confirmAcceptDamage(name, node),
+      () => request('POST', `${path}/volume/failover`, { node }))}
+    ${link('#/restore-backup', labels.restoreBackup)}`),
   discard_writes: ({ name, path, ask, ifAllowed }) =>
     ifAllowed(ask(labels.discard, labels.confirmDiscard(name), () => request('POST', `${path}/restart`))),
   take_snapshot: ({ name, path, ask, ifAllowed }) =>

@@ -230,7 +230,7 @@ class VolumeReplica(RetainedVersions):
                     self.fence()
                     self._reset_versions(EMPTY_VERSION)
                     self.generation += 1
-                    self.context.post(VolumeReplicaFailed(self.service, error.message, corrupted=True))
+                    self.context.post(VolumeReplicaFailed(self.service, error.message, "read"))
                 raise
 
     def report_unrepaired(self, corruption: CorruptPageError) -> None:
