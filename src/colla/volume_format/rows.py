@@ -10,6 +10,9 @@ others is in two B-trees, like the ditto blocks of ZFS, so that one bad sector o
 Other nodes have the *shared* names, and the inodes that have such a name. All other rows are *local*. The
 digest is a sum over the shared inodes and names. An inode's row has the sum over its blocks, so it changes
 whenever they do, and sharing or withdrawing a file changes no row of its content.
+
+These sums are checksums against accidents. Rows with any chosen sum are found in a minute (Wagner, "A
+Generalized Birthday Problem", 2002).
 """
 
 from __future__ import annotations

@@ -7,6 +7,7 @@ page, which the node sends back once it has repaired the page. The server ends w
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import select
 import socket
@@ -15,9 +16,11 @@ import stat
 import struct
 from typing import Final
 
+from blake3 import blake3
+
 from colla.capture.protocol import PATH_BYTES_MAX
 from colla.volume_format.pages import HASH_BYTES
-from colla.volume_format.reader import CorruptRowError, ServerStoreReader, connect_read_only
+from colla.volume_format.reader import CorruptRowError, ServerStoreReader, StoreConnection, connect_read_only
 from colla.volume_format.rows import NEWEST, ROOT, InodeRow, PageKey
 from colla.volume_fs.config import VolumeServerConfig
 from colla.volume_fs.device import FuseDevice
@@ -32,6 +35,7 @@ PAGE_KEY: Final = struct.Struct(f"<QQ{HASH_BYTES}s")
 RETRY_MS: Final = 200
 """How often the deadlines of requests that wait for a repair are checked."""
 CTIME_BITS: Final = 60
+CACHED_CTIMES_MAX: Final = 4096
 
 
 def make_accessible(mode: int, *, is_directory: bool) -> int:
@@ -46,12 +50,23 @@ class _BackupReader(ServerStoreReader):
     ctime. The stored one can recur with other content, if a clock is behind after a restore or a failover.
     """
 
+    def __init__(self, connection: StoreConnection) -> None:
+        super().__init__(connection)
+        self._compute_ctime_ns = functools.lru_cache(CACHED_CTIMES_MAX)(self._hash_content)
+
+    def _hash_content(self, inode: int, version: int) -> int:
+        """Hash the hashes of a file's blocks. Its `content_sum` would cost nothing, but can be forged."""
+        hasher = blake3()
+        for row in self.iterate_blocks(inode, version=version):
+            hasher.update(b"%d %b" % (row.block, row.hash))
+        return int.from_bytes(hasher.digest()) % (1 << CTIME_BITS)
+
     def find_inode(self, inode: int, version: int = NEWEST) -> InodeRow | None:
         if (row := super().find_inode(inode, version)) is None:
             return None
         mode = row.record.mode
         mode = stat.S_IFMT(mode) | make_accessible(mode, is_directory=stat.S_ISDIR(mode))
-        ctime_ns = row.content_sum % (1 << CTIME_BITS)
+        ctime_ns = self._compute_ctime_ns(inode, version) if row.stored_blocks else 0
         return row._replace(record=row.record._replace(mode=mode, ctime_ns=ctime_ns))
 
 

@@ -26,6 +26,7 @@ from colla.node.volumes import manager
 from colla.node.volumes.snapshots import held, restore
 from colla.node.volumes.snapshots.rpc import OFFER_SNAPSHOT, RESTORE_DIFFERENCE, SnapshotRef, SnapshotRequest
 from colla.node.volumes.snapshots.tunnel import TunnelStream
+from colla.node.volumes.storage import comparison
 from colla.node.volumes.storage.path_reader import PathReader
 from colla.volume_format.changes import InodeChange, NameChange
 from colla.volume_format.rows import MARKER_INODE, ROOT, LocalState, MountState, NameState
@@ -122,7 +123,9 @@ async def count_costs(wiki: Wiki) -> AsyncIterator[Costs]:
 
 
 @pytest.mark.parametrize("source", ["primary", "own standby", "other standby", "former standby"])
-async def test_restoring_one_note_costs_nothing_for_the_other_files(wiki: Wiki, source: str) -> None:
+async def test_restoring_one_note_sends_and_writes_nothing_for_the_other_files(
+    wiki: Wiki, source: str
+) -> None:
     photos = [change for number in range(1500) for change in file(b"%d" % number, randbytes(500))]
     await wiki.sidecar.commit(*photos, *file(b"film", randbytes(4 * MIB)))
     await wiki.write(b"right")
@@ -144,8 +147,7 @@ async def test_restoring_one_note_costs_nothing_for_the_other_files(wiki: Wiki, 
     assert costs.sent_bytes < 40_000
     assert costs.changed_rows < 200
     assert costs.grown_bytes < 200_000
-    if source != "former standby":  # Without a state in common, both nodes read their metadata.
-        assert costs.hundreds_of_steps < 200
+    assert costs.hundreds_of_steps < 6 * 1500  # Both sides of each transfer read all hashes, but no content.
 
 
 @pytest.mark.parametrize(
@@ -195,6 +197,7 @@ async def test_failed_restore_from_another_node_changes_nothing(
         elif fault == "other data under the right digest":
             forged = replace(other.version, totals=wiki.eve.history.entries[-1].version.totals)
             patch.setattr(restore, "send_version", lambda own, to, _: send_version(own, to, forged))
+            patch.setattr(comparison._RoundScanner, "check_digest", lambda *_: None)
         elif fault.startswith("holder"):
             patch.setattr(TunnelStream, "write", fail_midway)
         elif fault == "full primary":

@@ -12,7 +12,7 @@ from colla.core.objects.names import ObjectNameBody
 from colla.model.encrypted_variables import as_secret
 from colla.model.ids import MemberId, ServiceId, digest
 from colla.model.service import EncryptedSecret, SettingOrigins, SignedSpecification
-from colla.model.volume import VolumeBranch
+from colla.model.volume import VolumeBranch, VolumePosition
 from colla.node.volumes.storage.store import VolumeVersion
 
 
@@ -71,7 +71,7 @@ class SnapshotEntry(msgspec.Struct, frozen=True, array_like=True):
     """A state of a service that this node retains by its own decision, and one reason for that.
 
     Attributes:
-        id: The result of `compute_snapshot_id`. Entries of the same state share it, on all nodes.
+        id: The result of `compute_snapshot_id`. Entries of the same state and ballot share it, on all nodes.
         is_protected: Whether it stays even if a write needs its space, or another node asks to delete it.
         at_s: When it was taken (Unix time). This never decides when a protected one expires.
         clock_s: The same moment by the history's own clock; see `retention.py`.
@@ -95,6 +95,13 @@ class SnapshotEntry(msgspec.Struct, frozen=True, array_like=True):
     def original_reason(self) -> SnapshotReason:
         """Why it was taken, which is what people are shown."""
         return self.earlier_reason or self.reason
+
+    def has_same_state(self, other: SnapshotEntry) -> bool:
+        """Return whether two entries of one history hold the same, even if a failover has changed the ID."""
+        if self.id == other.id:
+            return True
+        is_same_version = self.version.number == other.version.number
+        return is_same_version and self.definition.fingerprint == other.definition.fingerprint
 
     @property
     def is_automatic(self) -> bool:
@@ -120,8 +127,11 @@ class HistoryRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 def compute_snapshot_id(
-    service: ServiceId, position_number: int, content_digest: bytes, fingerprint: bytes
+    service: ServiceId, position: VolumePosition, content_digest: bytes, fingerprint: bytes
 ) -> str:
-    """Return the hash of a service's data and `ServiceDefinition.fingerprint`, as 64 hexadecimal digits."""
-    state = (service, position_number, content_digest, fingerprint)
+    """Return the hash of a service's data and `ServiceDefinition.fingerprint`, as 64 hexadecimal digits.
+
+    A later primary can repeat the digest and the position's number with other data, but not its ballot.
+    """
+    state = (service, position, content_digest, fingerprint)
     return digest(msgspec.msgpack.encode(state)).hex()

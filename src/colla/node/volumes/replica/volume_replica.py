@@ -405,7 +405,8 @@ class VolumeReplica(RetainedVersions):
             self.before_advance(head)
             ballot = self.head.position.ballot
             written_here = ballot == head.position.ballot and ballot.node == self.context.node
-            if head.totals != self.head.totals and not written_here:
+            has_changed = (head.totals, head.restore_id) != (self.head.totals, self.head.restore_id)
+            if has_changed and not written_here:
                 self.generation += 1
             self._recent.append((time.monotonic(), self.head))
             self.head = head

@@ -17,6 +17,7 @@ import msgspec
 from msgspec import Meta
 
 from colla.model.errors import DECODE_ERRORS, CollaError
+from colla.model.volume import VolumePosition
 from colla.node.volumes.replication import wire
 from colla.node.volumes.storage.diff import (
     ROW_BYTES,
@@ -97,26 +98,24 @@ class PreparedSegment:
     """The primary's latest small segment, which is encoded once and needs no further visit to the store."""
 
     def __init__(self) -> None:
-        self._latest: dict[tuple[bytes, bytes], list[EncodedPart]] = {}
-        """The parts by the digests before and after them. The store's thread replaces this as a whole."""
+        self._latest: dict[tuple[VolumePosition, VolumePosition], list[EncodedPart]] = {}
+        """The parts by the positions before and after them. The store's thread replaces this as a whole."""
 
     def prepare(self, store: VolumeStore, base: VolumeVersion, head: VolumeVersion) -> None:
         """Encode the segment between two versions, unless it is large. This raises no store's error."""
-        if base.totals.digest == head.totals.digest:
-            return
         batches = PlanBatches(diff_versions(store, base.number, head.number, DeltaPolicy(store, base.number)))
         try:
             with translate_store_errors(store.path), store.reader.transaction():
                 if plans := _take_small_plan(batches):
                     parts = [encode_part(store, base.number, head.number, plan) for plan in plans]
-                    self._latest = {(base.totals.digest, head.totals.digest): parts}
+                    self._latest = {(base.position, head.position): parts}
         except CollaError as error:
             # The commit has succeeded. Each sender meets this fault again, and repairs or reports it.
             log.info("cannot encode a segment in advance: %s", error)
 
     def find(self, base: VolumeVersion, head: VolumeVersion) -> list[EncodedPart] | None:
         """Return the whole segment between two versions, if it is the prepared one. This does not block."""
-        return self._latest.get((base.totals.digest, head.totals.digest))
+        return self._latest.get((base.position, head.position))
 
 
 def _take_small_plan(batches: PlanBatches) -> list[tuple[PlannedChange, ...]]:

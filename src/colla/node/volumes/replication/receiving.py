@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import secrets
 from collections.abc import Awaitable, Callable
 from functools import partial
 
@@ -30,7 +31,7 @@ from colla.node.volumes.storage.diff import PlanBatches, diff_versions, find_old
 from colla.node.volumes.storage.store import EMPTY_VERSION, CorruptPageError, VolumeStore, VolumeVersion
 from colla.volume_format.changes import InodeChange, PageChange, RowChange
 from colla.volume_format.limits import MalformedMessageError
-from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES
+from colla.volume_format.pages import BLOCK_BYTES, HASH_BYTES, PAGE_BYTES
 
 log = logging.getLogger(__name__)
 
@@ -107,9 +108,11 @@ async def receive_difference(
         CollaError: The disk failed.
     """
     store = volume_replica.store
-    # Only a comparison has corrupt pages sent again, and decodes without them.
-    digests = () if await volume_replica.run(store.list_current_corruption) else (base.totals.digest,)
-    await channel.send(wire.ReceiverState(digests, base.totals.size_bytes, inline_first=True))
+    # No digest is offered, because the result of a diff could not be compared before it is written.
+    restore_id = secrets.token_bytes(HASH_BYTES)  # The peer's version has another, so it uses a salt.
+    await channel.send(
+        wire.ReceiverState((), base.totals.size_bytes, inline_first=True, restore_id=restore_id)
+    )
     await channel.receive(wire.TransferStart)
     while True:
         message = await channel.receive(wire.ReplicationMessage)
@@ -130,7 +133,7 @@ async def _answer_query(
     query: wire.RangeQuery,
     on_progress: Callable[[], None] = lambda: None,
 ) -> None:
-    steps = sum_ranges(volume_replica.store, version, query.ranges)
+    steps = sum_ranges(volume_replica.store, version, query.ranges, query.salt)
     while (answers := await volume_replica.run(lambda: next(steps))) is None:
         await channel.send(wire.RangeReply([]))
         on_progress()
@@ -207,7 +210,7 @@ class SegmentReceiver:
                 await self._rewind(base)
             while True:
                 message = await self._channel.receive(wire.ReplicationMessage, timeout_s)
-                if isinstance(message, wire.RangeQuery) and base is None:
+                if isinstance(message, wire.RangeQuery):
                     version = volume_replica.store.open_version
                     await _answer_query(volume_replica, self._channel, version, message, self.on_progress)
                     continue
@@ -224,9 +227,11 @@ class SegmentReceiver:
         volume_replica = self._volume_replica
         if oldest is None or volume_replica.needs_comparison:
             return {}
-        bases = {volume_replica.head.totals.digest: volume_replica.head}
+        head = volume_replica.head
+        bases = {head.totals.digest: head}
         for version in sorted(volume_replica.list_retained_versions(), key=lambda v: -v.number):
-            if version.number >= oldest and version.totals.entries and len(bases) < wire.BASES_MAX:
+            is_usable = version.number >= oldest and version.restore_id == head.restore_id
+            if is_usable and version.totals.entries and len(bases) < wire.BASES_MAX:
                 bases.setdefault(version.totals.digest, version)
         return bases
 
@@ -239,6 +244,7 @@ class SegmentReceiver:
             size_bytes=min(volume_replica.store.open_version.totals.size_bytes, volume_replica.disk_bytes),
             inline_first=self._transfer.fetch_failed,
             is_full=volume_replica.room.has_refused and not volume_replica.room.has_gained_room,
+            restore_id=volume_replica.head.restore_id,
         )
         with contextlib.ExitStack() as pins:
             for version in bases.values():

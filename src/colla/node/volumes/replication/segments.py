@@ -252,6 +252,8 @@ class ReplicationSender:
                     await channel.send(wire.CommitNotice(announced := get_committed_segment(volume_replica)))
                 await channel.send(query)
             elif can_send():
+                if volume_replica.head.restore_id != sent[-1].restore_id:
+                    return  # Only the first segment of a stream can have a comparison.
                 announced = get_committed_segment(volume_replica)
                 await self._send_segment(channel)
             elif announced != get_committed_segment(volume_replica):
@@ -446,7 +448,7 @@ async def fetch(transfer: ChunkTransfer, source: NodeId, position: VolumePositio
 def _commit_segment(store: VolumeStore, ballot: VolumeBallot, end: wire.SegmentEnd) -> None:
     if end.number > SEGMENT_HONEST_MAX + max(0, time.time_ns() // 1000):
         raise MalformedMessageError("the segment's number is excessive")
-    store.commit(VolumePosition(ballot, end.number), end.last_inode)
+    store.commit(VolumePosition(ballot, end.number), end.last_inode, end.restore_id)
 
 
 @contextlib.asynccontextmanager

@@ -2,10 +2,14 @@
 
 The receiver names the states from which it can continue. If this store retains one of them, the segment is a
 diff of two versions. Otherwise the two stores are compared. `receiving.py` is the other side.
+
+Digests can be forged, so they are not believed across a restore. The diff is then followed by a salted
+comparison, which corrects whatever the receiver has wrong before the segment ends.
 """
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 
@@ -24,6 +28,7 @@ from colla.node.volumes.storage.diff import (
     name_no_chunk,
 )
 from colla.node.volumes.storage.store import EMPTY_VERSION, VolumeVersion
+from colla.volume_format.pages import HASH_BYTES
 
 MEASURED_BYTES_MAX = 8 << 20
 """How much of a plan is measured in one step on the store's thread, so that writes need not wait long."""
@@ -54,7 +59,9 @@ def find_base(
 ) -> VolumeVersion | None:
     """Return the receiver's newest state that is retained here or among `pinned`. Pin it at once."""
     retained = (*volume_replica.list_retained_versions(), *pinned, EMPTY_VERSION)
-    by_digest = {version.totals.digest: version for version in sorted(retained, key=lambda v: v.number)}
+    # A restore that changes nothing keeps the number, and the version after it needs no comparison.
+    ordered = sorted(retained, key=lambda version: (version.number, version.position.number))
+    by_digest = {version.totals.digest: version for version in ordered}
     return next((by_digest[digest] for digest in receiver.digests if digest in by_digest), None)
 
 
@@ -114,10 +121,16 @@ class SegmentSender:
             policy = DeltaPolicy(store, base.number)
         else:
             policy = name_every_chunk  # The receiver has content that this node knows nothing of.
-        if base is None:
-            await self._compare(RangeComparison(store, self.version, policy))
-        else:
-            await self._send_plan(base.number, diff_versions(store, base.number, self.version.number, policy))
+        spans_restore = (
+            not self.version.restore_id == receiver.restore_id == (base or self.version).restore_id
+        )
+        needs_comparison = base is None or spans_restore
+        if base is not None:
+            plan = diff_versions(store, base.number, self.version.number, policy)
+            await self._send_plan(base.number, plan, ends_segment=not needs_comparison)
+        if needs_comparison:
+            salt = secrets.token_bytes(HASH_BYTES) if spans_restore else b""
+            await self._compare(RangeComparison(store, self.version, policy, salt))
 
     async def send_next(self, base: VolumeVersion, prepared: list[EncodedPart] | None) -> None:
         """Send the segment that follows `base`. `prepared` is all of it, if it has been encoded already."""
@@ -137,7 +150,7 @@ class SegmentSender:
 
     async def _compare(self, comparison: RangeComparison) -> None:
         while ranges := comparison.take_ranges():
-            await self.channel.send(wire.RangeQuery(ranges))
+            await self.channel.send(wire.RangeQuery(ranges, comparison.salt))
             # The answer waits for the chunks of the last round, so it has no time limit either.
             while not (answers := (await self.channel.receive(wire.RangeReply, None)).answers):
                 self.on_progress()
@@ -166,6 +179,8 @@ class SegmentSender:
         end = None
         if is_last:
             number = version.position.number
-            end = wire.SegmentEnd(number, version.totals.digest, version.last_inode, self.is_alone)
+            end = wire.SegmentEnd(
+                number, version.totals.digest, version.last_inode, self.is_alone, version.restore_id
+            )
         await self.channel.send(wire.SegmentPart(*part, end, get_committed_segment(self.volume_replica)))
         self.on_progress()

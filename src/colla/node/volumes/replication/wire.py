@@ -4,7 +4,8 @@
    Alternatively it sends `PageRequest`, which is answered by one `PageResponse`, or it opens one of the
    streams that `chunk_transfer.py` describes.
 2. The receiver sends `ReceiverState`, and the sender answers with `TransferStart`. If they have no state in
-   common, the parts of the first segment alternate with `RangeQuery` and `RangeReply`.
+   common, or one of them has missed a restore, the parts of the first segment alternate with `RangeQuery`
+   and `RangeReply`.
 3. The sender streams `SegmentPart`s and `CommitNotice`s. The last part of a segment has a `SegmentEnd`.
 4. The receiver sends `SegmentAck` once a segment is synced, and answers each `RoomQuery`. If it has no room
    for a segment, it closes the stream and says so in its next `ReceiverState`. After each answer, it may
@@ -99,12 +100,14 @@ class ReceiverState(ReplicationMessage, frozen=True, tag=4):
         size_bytes: About how much content it has. This only serves to report progress.
         inline_first: Whether the first segment must carry all of its content instead of naming chunks.
         is_full: Whether the last segment did not fit, and the receiver has gained no room since.
+        restore_id: The `VolumeVersion.restore_id` of all of those states.
     """
 
     digests: Annotated[tuple[HashBytes, ...], Meta(max_length=BASES_MAX)]
     size_bytes: Count = 0
     inline_first: bool = False
     is_full: bool = False
+    restore_id: HashBytes = b""
 
 
 class TransferStart(ReplicationMessage, frozen=True, tag=5):
@@ -117,6 +120,7 @@ class RangeQuery(ReplicationMessage, frozen=True, tag=6):
     """Asks for sums over the receiver's rows. See `storage/comparison.py`."""
 
     ranges: Annotated[list[RowRange], Meta(max_length=RANGES_MAX)]
+    salt: HashBytes = b""
 
 
 class RangeReply(ReplicationMessage, frozen=True, tag=18):
@@ -132,16 +136,17 @@ class SegmentEnd(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         number: The segment's sequence number.
-        digest: The content hash that the whole volume must have afterward. The receiver rejects the segment
-            otherwise.
+        digest: The checksum that the whole volume must have afterward, or the receiver rejects the segment.
         last_inode: The highest inode number that has been used.
         is_alone: Whether no other segment is in flight, so that a sync would probably cover only this one.
+        restore_id: The resulting `VolumeVersion.restore_id`.
     """
 
     number: Count
     digest: HashBytes
     last_inode: InodeNumber = 0
     is_alone: bool = False
+    restore_id: HashBytes = b""
 
 
 class SegmentPart(ReplicationMessage, frozen=True, tag=7):

@@ -356,7 +356,9 @@ class SnapshotHistory(ABC):
         if reason == "transfer":
             is_protected = retention.may_protect_more(entries)
         entry = replace(self._build_entry(reason, head, definition), is_protected=is_protected)
-        is_repeated = any(last.id == entry.id and reason in (last.reason, "primary") for last in entries[-1:])
+        is_repeated = any(
+            last.has_same_state(entry) and reason in (last.reason, "primary") for last in entries[-1:]
+        )
         if is_protected or not is_repeated:
             self._add(entry)
 
@@ -364,7 +366,7 @@ class SnapshotHistory(ABC):
         self, reason: SnapshotReason, version: VolumeVersion, definition: ServiceDefinition
     ) -> SnapshotEntry:
         snapshot_id = compute_snapshot_id(
-            self.service, version.position.number, version.totals.digest, definition.fingerprint
+            self.service, version.position, version.totals.digest, definition.fingerprint
         )
         clock_s = self.clock_s if self.entries else 0.0
         return SnapshotEntry(snapshot_id, reason, False, time.time(), clock_s, version, definition)
@@ -546,8 +548,7 @@ class VolumeHistory(SnapshotHistory):
         volume_replica = self.volume_replica
         await volume_replica.wait_until(lambda: self.head.position >= position, CATCH_UP_WAIT_S)
         for version in volume_replica.list_recent_versions():
-            is_same = (version.position.number, version.totals.digest) == (position.number, digest)
-            if is_same and version.position != NO_POSITION:
+            if version.position == position != NO_POSITION and version.totals.digest == digest:
                 return await self.retain(reason, name=name, version=version, service_version=service_version)
         raise CollaError("not_found", "This node does not have that state of the volume.", "Try again.")
 

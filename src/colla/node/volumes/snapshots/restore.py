@@ -1,12 +1,14 @@
 """Replaces the contents of a volume on its primary, after checking that the nodes have room for that.
 
 The source is a snapshot in the volume's own store, a snapshot on another node, or a tree of paths. Only the
-difference is written, and for a snapshot only the difference is read and sent.
+difference is written, and for a snapshot only the content that differs is read and sent.
 
 Invariants:
 - A restore that is refused or fails before its commit leaves the volume as it was.
 - The program runs until the source has been read completely.
 - Another node's snapshot is committed only if it has the digest that its ID covers.
+- Equal sums are never taken for equal content. The result gets a new `restore_id`, so that every other node
+  compares the hashes of all blocks before it has that result or a later version.
 - A restore removes the release marker, so that the data get their release command again. If it changes
   anything, it also removes the excluded files, which may describe another state.
 """
@@ -15,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import secrets
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final, cast
@@ -60,6 +63,7 @@ from colla.node.volumes.transfer.access import IDLE_TIMEOUT_S
 from colla.node.volumes.transfer.tree_stream import TreeStream, bad_data_error, validated_batches
 from colla.volume_format.changes import PageChange, RowChange, decode_changes, encode_changes
 from colla.volume_format.limits import DENSE_BYTES, MalformedMessageError
+from colla.volume_format.pages import HASH_BYTES
 from colla.volume_format.rows import MARKER_INODE
 
 ROW_BYTES: Final = 192
@@ -157,7 +161,7 @@ class VolumeRestore:
         volume_replica = self._volume_replica
         decoder = msgspec.msgpack.Decoder(SnapshotProof)
         proof = await FrameReader(stream, IDLE_TIMEOUT_S).read_frame(decoder, PROOF_BYTES_MAX)
-        if compute_snapshot_id(self._service, proof.number, proof.digest, proof.fingerprint) != snapshot_id:
+        if compute_snapshot_id(self._service, proof.position, proof.digest, proof.fingerprint) != snapshot_id:
             raise bad_data_error("the node has offered another state than that snapshot")
         self._check_size_limit(size_bytes)
         await self.check_room_for_difference(size_bytes)
@@ -260,7 +264,8 @@ class VolumeRestore:
             await volume_replica.run(partial(store.set_annotation, MARKER_INODE, b""))
             self._check_size_limit(await volume_replica.run(lambda: store.open_version.totals.size_bytes))
             undo_id = await self._retain_previous()
-            volume_replica.advance(await volume_replica.run(partial(store.commit, position)))
+            commit = partial(store.commit, position, restore_id=secrets.token_bytes(HASH_BYTES))
+            volume_replica.advance(await volume_replica.run(commit))
         except BaseException:
             await volume_replica.run(store.discard)
             await volume_replica.refresh_and_sync()  # A cancellation does not stop a commit.
@@ -284,7 +289,7 @@ class VolumeRestore:
 async def offer_snapshot(volume_replica: VolumeReplica, entry: SnapshotEntry, stream: LinkStream) -> None:
     """Send a pinned snapshot to a primary that runs `VolumeRestore.restore_difference` on `stream`."""
     version = entry.version
-    proof = SnapshotProof(version.position.number, version.totals.digest, entry.definition.fingerprint)
+    proof = SnapshotProof(version.position, version.totals.digest, entry.definition.fingerprint)
     await stream.write(encode_frame(proof))
     if await stream.read(len(READY)) == READY:
         await send_version(volume_replica, ReplicationChannel(stream, volume_replica.context.upload), version)

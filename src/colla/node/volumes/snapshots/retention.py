@@ -184,7 +184,8 @@ def _is_hourly_due(history: HistoryState, head: SnapshotEntry) -> bool:
     last = history.last_periodic or next(periodic, None)
     if last is None:
         return True
-    return last.id != head.id and max(head.clock_s - last.clock_s, head.at_s - last.at_s) >= HOUR_S
+    age_s = max(head.clock_s - last.clock_s, head.at_s - last.at_s)
+    return age_s >= HOUR_S and not last.has_same_state(head)
 
 
 def _plan_return(
@@ -212,7 +213,8 @@ def _plan_extra_protection(
     is_early = has_volume and any(last.clock_s < age_s <= head.clock_s for age_s in EARLY_PROTECTION_AGES_S)
     # The margin leaves it to the scheduled snapshot on a computer that is nearly always on.
     is_outdated = head.at_s - last.at_s >= PROTECTION_S + HOUR_S
-    if not (is_early or is_outdated) or candidate.id == last.id or len(generation) > PROTECTED_SNAPSHOTS_MAX:
+    is_full = len(generation) > PROTECTED_SNAPSHOTS_MAX
+    if not (is_early or is_outdated) or candidate.has_same_state(last) or is_full:
         return RetentionPlan(entries)
     if history.old_content is None:
         return RetentionPlan(entries, undecided=candidate)

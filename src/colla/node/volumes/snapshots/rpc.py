@@ -221,9 +221,9 @@ class SnapshotRequest(VolumeRequest, frozen=True):
 
 
 class SnapshotProof(msgspec.Struct, frozen=True):
-    """What a snapshot's ID is the hash of (`compute_snapshot_id`), so that its data can be verified."""
+    """What a snapshot's ID is the hash of (`compute_snapshot_id`), so that its data can be checked."""
 
-    number: Count
+    position: VolumePosition
     digest: bytes
     fingerprint: bytes
 

@@ -61,6 +61,7 @@ class OpenInode:
         self.local = stored.local if stored else None
         self.content_sum = stored.content_sum if stored else 0
         self.stored_blocks = stored.stored_blocks if stored else 0
+        self.has_changed_blocks = False
         self.local_since = 0
         if stored and (stored.born == version or not stored.record.links):
             self.local_since = stored.local_since
@@ -88,7 +89,6 @@ class BlockWriter:
         self._chunks = chunks
         self._version = version
         self._on_growth = on_growth
-        self.has_changed = False
 
     def write_pages(self, file: OpenInode, first_page: int, data: bytes) -> None:
         """Apply a `PageChange`."""
@@ -194,7 +194,7 @@ class BlockWriter:
                 (file.number, first, end, self._version, file.local_since or None),
             ).rowcount
             first = end
-        self.has_changed = True
+        file.has_changed_blocks = True
 
     def truncate(self, file: OpenInode) -> None:
         """Cut off the content beyond a file's size."""
@@ -253,7 +253,7 @@ class BlockWriter:
         )
         file.content_sum += weigh_block(block, name)
         file.stored_blocks += 1
-        self.has_changed = True
+        file.has_changed_blocks = True
         self._on_growth(ROW_BYTES)
 
     def _end_block(self, file: OpenInode, row: BlockRow, kept: Overlays) -> None:
@@ -268,7 +268,7 @@ class BlockWriter:
                     self._execute("DELETE FROM pages WHERE content = ?", (content,))
         file.content_sum -= weigh_block(row.block, row.hash)
         file.stored_blocks -= 1
-        self.has_changed = True
+        file.has_changed_blocks = True
 
 
 def build_ending(table: str, born: int, version: int) -> str:

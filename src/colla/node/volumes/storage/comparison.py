@@ -6,6 +6,10 @@ the parts whose sums it has too, and asks about the others, until a part is a si
 inodes and all names, and asks about the blocks of each file that differs. Both sides read all inodes and
 names, but hold a bounded number of them, and the traffic depends only on the difference.
 
+A hostile writer can choose rows with the sums of other rows. So after a restore, the sender chooses a random
+*salt*. A row then weighs a hash of that salt, itself and all of its blocks' hashes, which nobody could know
+when the rows were written. Both sides then read the rows of all blocks too.
+
 The receiver applies all changes in order. It may do so before it answers the next round, or after the last.
 
 Everything blocks, and runs on the store's thread. The generators yield None after each `STEP_ROWS` rows, so
@@ -18,9 +22,10 @@ from __future__ import annotations
 
 import enum
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from typing import Annotated, NamedTuple
 
+from blake3 import blake3
 from msgspec import Meta
 
 from colla.node.volumes.storage.diff import ChunkPolicy, PlannedChange, plan_block
@@ -126,8 +131,9 @@ def _span_file(inode: int) -> RowRange:
 class _RoundScanner:
     """Reads the rows of one round, and checks them against the sums that the store has recorded."""
 
-    def __init__(self, store: VolumeStore, version: VolumeVersion) -> None:
+    def __init__(self, store: VolumeStore, version: VolumeVersion, salt: bytes) -> None:
         self._reader = store.reader
+        self._salt = salt
         self._version = version
         self._count = 0
         self._total = 0
@@ -146,10 +152,11 @@ class _RoundScanner:
                     raise CorruptStoreError("its rows are out of order")
                 previous = row.key
                 total += row.weight
-                self._count += 1
-                if self._count % STEP_ROWS == 0:
+                if self._count_row():
                     yield None
-                if row.weight:
+                if row.weight and self._salt:
+                    yield row._replace(weight=(yield from self._weigh_with_salt(row)))
+                elif row.weight:
                     yield row
             if len(rows) < BATCH_ROWS:
                 break
@@ -158,6 +165,21 @@ class _RoundScanner:
         self._total += total
         if file and within == _span_file(within.inode) and encode_sum(total) != encode_sum(file.content_sum):
             raise CorruptStoreError("the blocks of a file do not match their digest")
+
+    def _count_row(self) -> bool:
+        """Count a row, and return whether it ends a step."""
+        self._count += 1
+        return self._count % STEP_ROWS == 0
+
+    def _weigh_with_salt(self, weighed: _WeighedRow) -> Generator[None, None, int]:
+        (number, _), weight, row = weighed
+        hasher = blake3(self._salt + encode_sum(weight))
+        if isinstance(row, InodeRow) and row.record.size:
+            for block in self._reader.iterate_content(number, row, self._version.number):
+                hasher.update(b"%d %b" % (block.block, block.hash))
+                if self._count_row():
+                    yield None
+        return int.from_bytes(hasher.digest(HASH_BYTES))
 
     def check_digest(self, scanned: Sequence[RowRange]) -> None:
         if tuple(scanned) == WHOLE_VOLUME and encode_sum(self._total) != self._version.totals.digest:
@@ -192,7 +214,7 @@ class _RangeSplitter:
 
 
 def sum_ranges(
-    store: VolumeStore, version: VolumeVersion, ranges: Sequence[RowRange]
+    store: VolumeStore, version: VolumeVersion, ranges: Sequence[RowRange], salt: bytes = b""
 ) -> Iterator[list[list[RangeSum]] | None]:
     """As the receiver, yield None after each step, and at last the parts of each of `ranges`.
 
@@ -203,7 +225,7 @@ def sum_ranges(
     """
     corrupt = {(RowTable.INODES, 0, inode) for inode, _, _ in store.corrupt_pages}
     corrupt |= {(RowTable.BLOCKS, inode, page // BLOCK_PAGES) for inode, page, _ in store.corrupt_pages}
-    scanner = _RoundScanner(store, version)
+    scanner = _RoundScanner(store, version, salt)
     answers = []
     for within in ranges:
         splitter = _RangeSplitter()
@@ -226,7 +248,10 @@ class _PendingRange(NamedTuple):
 class RangeComparison:
     """The sender's side: call `take_ranges` and `plan_round` in turn, until there are no more ranges."""
 
-    def __init__(self, store: VolumeStore, version: VolumeVersion, names_chunk: ChunkPolicy) -> None:
+    def __init__(
+        self, store: VolumeStore, version: VolumeVersion, names_chunk: ChunkPolicy, salt: bytes = b""
+    ) -> None:
+        self.salt = salt
         self._store = store
         self._version = version
         self._names_chunk = names_chunk
@@ -249,7 +274,7 @@ class RangeComparison:
         """
         if len(answers) != len(self._asked):
             raise MalformedMessageError("the peer's sums do not match the ranges that were asked for")
-        scanner = _RoundScanner(self._store, self._version)
+        scanner = _RoundScanner(self._store, self._version, self.salt)
         for asked, parts in zip(self._asked, answers, strict=True):
             _check_parts(asked, parts)
             yield from self._compare(asked, deque(parts), scanner.scan(asked.within))

@@ -210,7 +210,7 @@ _BLOCK_KEYS = _ChangedKeys("blocks", "inode", "block")
 
 
 class _VersionDiff:
-    """The three passes of one diff. A *patched* file is shared in both versions, with different content."""
+    """The three passes of one diff. A *patched* file is shared in both versions, and has another row."""
 
     def __init__(self, store: VolumeStore, base: int, version: int, names_chunk: ChunkPolicy) -> None:
         self._reader = store.reader
@@ -247,7 +247,8 @@ class _VersionDiff:
                 yield InodeChange(inode, new.record)
             if old is None:
                 yield from self._plan_content(inode, new)
-            elif old.content_sum != new.content_sum and len(self._patched_sizes) < PATCHED_FILES_MAX:
+            elif new.record.size and len(self._patched_sizes) < PATCHED_FILES_MAX:
+                # An equal `content_sum` may be forged, so the rows of the blocks decide.
                 self._patched_sizes[inode] = new.record.size
 
     def _plan_content(self, inode: int, row: InodeRow) -> Iterator[PlannedChange]:

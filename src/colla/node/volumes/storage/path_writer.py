@@ -326,7 +326,11 @@ class _TreeEditor:
         if source is None or not stat.S_ISREG(source.record.mode) or source.record.size != record.size:
             raise MalformedMessageError("a copy does not match its source")
         self._rows.flush_inode(inode)
-        if self._reader.read_inode(inode).content_sum == source.row.content_sum:
+        pairs = itertools.zip_longest(
+            ((row.block, row.hash) for row in self._reader.iterate_blocks(inode)),
+            PathReader(self._store, head).list_block_hashes(source),
+        )
+        if all(own == copied for own, copied in pairs):
             return
         self._unwritten = (0, 0)
         self._change_content(HoleChange(inode, 0, END_BLOCK), -record.blocks)

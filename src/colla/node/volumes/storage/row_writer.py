@@ -1,4 +1,8 @@
-"""Applies untrusted row changes to a store's open version, and derives the totals from what it stores."""
+"""Applies untrusted row changes to a store's open version, and derives the totals from what it stores.
+
+Invariant: an inode gets a new row whenever one of its blocks does. Sums decide nothing here, because the
+sender can choose other rows with the same sum.
+"""
 
 from __future__ import annotations
 
@@ -31,6 +35,7 @@ from colla.volume_format.rows import (
     ROOT,
     ROOT_RECORD,
     SUM_MODULUS,
+    InodeRecord,
     InodeRow,
     NameRow,
     NameState,
@@ -79,6 +84,7 @@ class RowWriter:
         self._local_inodes = metadata.local.inodes
         self._last_inode = metadata.last_inode
         self._has_new_shape = metadata.changes.has_new_shape
+        self._has_shared_rows = metadata.changes.has_shared_rows
         self._miscounted_files = metadata.changes.miscounted_files
         self._initial_bytes = self._size_bytes + self._local_bytes
         self._copyable_blocks = COPIED_BLOCKS_MIN + 2 * self._initial_bytes // BLOCK_BYTES
@@ -126,12 +132,17 @@ class RowWriter:
         if not is_deletion or self._database.is_log_pinned:
             deleted_bytes = self._initial_bytes - self._size_bytes - self._local_bytes
             self._database.check_capacity(self._capacity_bytes, deleted_bytes)
-        if not (self._has_changed or self._blocks.has_changed):
+        if not self._has_changed:
             return self._before
         return replace(
             self._before,
             uncommitted=VolumeTotals(encode_sum(self._sum), self._size_bytes, self._entries),
-            changes=OpenChanges(self._before.changes.author, self._has_new_shape, self._miscounted_files),
+            changes=OpenChanges(
+                self._before.changes.author,
+                self._has_new_shape,
+                self._miscounted_files,
+                self._has_shared_rows,
+            ),
             local=LocalTotals(
                 self._local_bytes, self._local_entries, self._pending_bytes, self._local_inodes
             ),
@@ -204,9 +215,12 @@ class RowWriter:
             local_since = inode.local_since or (0 if inode.record.links else self._version)
             content = (inode.content_sum % SUM_MODULUS, inode.stored_blocks)
             new = InodeRow(inode.record, inode.local, *content, local_since, self._version)
-        if _get_state(old) == _get_state(new):
+        if _get_state(old) == _get_state(new) and not inode.has_changed_blocks:
             return
         self._has_changed = True
+        shared = _get_shared_record(new)
+        if shared != _get_shared_record(old) or (shared and inode.has_changed_blocks):
+            self._has_shared_rows = True
         self._has_new_shape |= _get_shape(old) != _get_shape(new)
         if old:
             self._count_inode(inode.number, old, -1)
@@ -272,6 +286,7 @@ class RowWriter:
             self._local_entries += sign
         else:
             self._has_new_shape = True
+            self._has_shared_rows = True
             self._entries += sign
             self._sum += sign * weigh_name(row)
 
@@ -281,7 +296,11 @@ def _has_local(row: InodeRow) -> bool:
 
 
 def _get_state(row: InodeRow | None) -> tuple[object, ...]:
-    return (row.record, row.local, row.content_sum) if row else ()
+    return (row.record, row.local) if row else ()
+
+
+def _get_shared_record(row: InodeRow | None) -> InodeRecord | None:
+    return row.record if row and row.record.links else None
 
 
 def _get_shape(row: InodeRow | None) -> tuple[int, ...]:

@@ -169,8 +169,8 @@ class VolumeStore:
 
     @property
     def has_shared_changes(self) -> bool:
-        """Whether the open version differs from the head in what other nodes have."""
-        return self.metadata.uncommitted not in (None, self.metadata.head.totals)
+        """Whether the open version has changed rows that other nodes have."""
+        return self.metadata.changes.has_shared_rows
 
     @property
     def mount_state(self) -> MountState:
@@ -320,12 +320,15 @@ class VolumeStore:
                 self._repair_from(chunk.data)
             self._database.check_capacity(capacity_bytes)
 
-    def commit(self, position: VolumePosition, last_inode: int = 0) -> VolumeVersion:
+    def commit(
+        self, position: VolumePosition, last_inode: int = 0, restore_id: bytes | None = None
+    ) -> VolumeVersion:
         """Turn the open version into the head, and return it. It is durable only after `sync`.
 
         Args:
             position: Its label. If there are no changes, the head only gets this label.
             last_inode: The counter of the node that the version came from.
+            restore_id: Its `VolumeVersion.restore_id`, unless that stays the head's.
 
         Raises:
             MalformedMessageError: The open version is not a valid tree. It stays open.
@@ -336,6 +339,8 @@ class VolumeStore:
         metadata = self.metadata
         last_inode = max(metadata.last_inode, min(last_inode, INODE_MAX))
         head = replace(metadata.head, position=position)
+        if restore_id is not None:
+            head = replace(head, restore_id=restore_id)
         if self.has_shared_changes:
             head = replace(head, written_ms=int(time.time() * 1000))
         with self.transaction():

@@ -15,7 +15,8 @@ class VolumeTotals(msgspec.Struct, frozen=True, array_like=True):
     """The size, entry count and digest of the shared rows of one version, which are equal on all nodes.
 
     Attributes:
-        digest: An order-independent hash of the inodes, their content and their names.
+        digest: An order-independent checksum of the inodes, their content and their names. It detects
+            accidents, but a writer can give different trees the same one.
         size_bytes: The sum of `measure_inode`, so a file with several names counts once.
         entries: The number of names.
     """
@@ -44,6 +45,8 @@ class VolumeVersion(msgspec.Struct, frozen=True, array_like=True):
         totals: Its size, entry count and content hash.
         written_ms: When it was stored here (Unix time in milliseconds).
         last_inode: The highest inode number up to this version.
+        restore_id: The random ID of the last restore before it, or empty. No earlier primary could know it,
+            so only among versions with the same ID do equal digests stand for equal content.
     """
 
     number: int = 0
@@ -51,6 +54,7 @@ class VolumeVersion(msgspec.Struct, frozen=True, array_like=True):
     totals: VolumeTotals = VolumeTotals()
     written_ms: int = 0
     last_inode: int = ROOT
+    restore_id: bytes = b""
 
 
 EMPTY_VERSION = VolumeVersion()
@@ -64,11 +68,13 @@ class OpenChanges(msgspec.Struct, frozen=True, array_like=True):
             Changes that are half discarded are "abandoned", and only the rest of that may follow.
         has_new_shape: Whether names, link counts or parents have changed, so the tree must be validated.
         miscounted_files: How many shared files have another number of blocks than their record says.
+        has_shared_rows: Whether a row that other nodes have has changed, even if the totals have not.
     """
 
     author: Literal["mount", "node", "abandoned"] | None = None
     has_new_shape: bool = False
     miscounted_files: int = 0
+    has_shared_rows: bool = False
 
 
 class StoreMetadata(msgspec.Struct, frozen=True, array_like=True):
