@@ -7,9 +7,11 @@ through the encoder.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import NamedTuple
 
 import msgspec
+from _store import make_store_feed, seeds_of_writers
 from _victim import Victim, generate_activity, recorded_frames
 
 from colla.core.contract.codec import UnknownMessageError
@@ -330,5 +332,15 @@ TARGETS = {
         "a node's agents, receiving correctly signed records with arbitrary content",
         make_member,
         seeds_of_members,
+    ),
+    "segments": FuzzTarget(
+        "a volume's store, receiving the segments of a hostile primary",
+        partial(make_store_feed, is_server=False),
+        seeds_of_writers,
+    ),
+    "epochs": FuzzTarget(
+        "a volume's store, receiving the epochs of a hostile server",
+        partial(make_store_feed, is_server=True),
+        seeds_of_writers,
     ),
 }

@@ -12,6 +12,9 @@ import pytest
 
 FUZZ = Path(__file__).parents[2] / "fuzz"
 MUTATIONS = 200
+STORE_TARGETS = ("epochs", "segments")
+"""Each of their inputs makes a store on disk."""
+STORE_MUTATIONS = 4
 
 
 @pytest.fixture(scope="module")
@@ -43,14 +46,20 @@ def mutated(data: bytes, other: bytes, rng: Random) -> bytes:
     return bytes(changed)
 
 
-@pytest.mark.parametrize("name", sorted(path.name for path in (FUZZ / "corpus").iterdir()))
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(path.name, marks=[pytest.mark.extended] if path.name in STORE_TARGETS else [])
+        for path in sorted((FUZZ / "corpus").iterdir())
+    ],
+)
 def test_parsers_survive_corpus_and_mutations(name: str, targets: Any) -> None:
     feed = targets[name].make()
     inputs = corpus(name)
     for data in inputs:
         feed(data)
     rng = Random(1)
-    for _ in range(MUTATIONS):
+    for _ in range(STORE_MUTATIONS if name in STORE_TARGETS else MUTATIONS):
         feed(mutated(rng.choice(inputs), rng.choice(inputs), rng))
 
 

@@ -1,0 +1,320 @@
+"""A volume's store with a snapshot, which receives arbitrary changes from a hostile peer or server.
+
+Random bytes would hardly get past the parser. So an input is a list of operations, most of which are valid
+for the tree that the store has then. The others have arbitrary fields, arbitrary bytes, or forged sums.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import stat
+import sys
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from random import Random
+from typing import TypeVar
+
+from colla.model.volume import NO_POSITION
+from colla.node.volumes.replication import wire
+from colla.node.volumes.replication.encoding import decode_part
+from colla.node.volumes.storage.comparison import RowRange, RowTable, sum_ranges
+from colla.node.volumes.storage.diff import diff_versions, load_changes, name_no_chunk
+from colla.node.volumes.storage.path_reader import PathReader
+from colla.node.volumes.storage.scrub import scrub_content, verify_indexes, verify_version
+from colla.node.volumes.storage.store import NoRoomError, VolumeStore, VolumeVersion
+from colla.volume_format.changes import (
+    ChunkChange,
+    ContentCopy,
+    HoleChange,
+    InodeChange,
+    NameChange,
+    PageChange,
+    RowChange,
+    annotate,
+    encode_changes,
+    iterate_changes,
+)
+from colla.volume_format.limits import FILE_BYTES_MAX, MalformedMessageError
+from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES, ZERO_BLOCK_HASH, hash_block
+from colla.volume_format.rows import (
+    ANNOTATION_INODES,
+    END_BLOCK,
+    ROOT,
+    RULES_INODE,
+    STORE_FILE,
+    TABLE_KEYS,
+    InodeRecord,
+    LocalState,
+    NameState,
+)
+
+sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "support"))
+from equal_sums import FORGED_BLOCKS, HONEST_FILE, ZERO_SUM_PARTS, build_part, read_rows
+
+T = TypeVar("T")
+
+OPERATIONS_MAX = 64
+ALL_ROWS = 1 << 30
+FILE = InodeRecord(stat.S_IFREG, size=3 * BLOCK_BYTES, links=1)
+DIRECTORY = InodeRecord(stat.S_IFDIR, links=1, parent=ROOT)
+SYMLINK = InodeRecord(stat.S_IFLNK, links=1, target=b"a")
+PHOTO = Random(0).randbytes(BLOCK_BYTES)
+FIRST_TREE = (
+    InodeChange(5, FILE._replace(blocks=3)),
+    PageChange(5, 0, PHOTO * 2 + b"end"),
+    PageChange(5, 17, b"changed in place"),
+    NameChange(ROOT, b"a", 5),
+    InodeChange(6, DIRECTORY),
+    NameChange(ROOT, b"b", 6),
+    InodeChange(7, FILE._replace(size=5, blocks=1)),
+    PageChange(7, 0, b"notes"),
+    NameChange(6, b"c", 7),
+)
+INODES = (5, 6, 7, 8, 9, ROOT, 2, 4, RULES_INODE - 1, *ANNOTATION_INODES)
+NAMES = (b"a", b"b", b"c", b"d", b"\xff" * 255)
+SIZES = (0, 5, PAGE_BYTES, PAGE_BYTES + 9, BLOCK_BYTES, BLOCK_BYTES + 2, 3 * BLOCK_BYTES, FILE_BYTES_MAX)
+PAGES = (0, 1, 2, 3, 4, 15, 16, 17, 32, FILE_BYTES_MAX // PAGE_BYTES - 1)
+BLOCKS = (0, 1, 2, END_BLOCK - 1, END_BLOCK)
+CONTENTS = (
+    b"\0",
+    b"text",
+    PHOTO[:PAGE_BYTES],
+    PHOTO[: 6 * PAGE_BYTES],
+    PHOTO,
+    PHOTO[::-1],
+    bytes(BLOCK_BYTES),
+)
+FORGED_WRITES = (HONEST_FILE, FORGED_BLOCKS, *ZERO_SUM_PARTS)
+
+
+class HostileWriter:
+    """Runs one input against the store in `directory`. A peer sends segments, and a server epochs."""
+
+    def __init__(self, directory: Path, data: bytes, *, is_server: bool) -> None:
+        self._directory = directory
+        self._bytes = iter(data)
+        self._operations = min(OPERATIONS_MAX, len(data) // 4)
+        self._is_server = is_server
+        self._store = VolumeStore(directory / STORE_FILE)
+        self._snapshots: dict[VolumeVersion, object] = {}
+        self._unsent: list[RowChange] = []
+
+    def run(self) -> None:
+        """Perform the operations, and raise if they have harmed the store."""
+        edits = (self._create, self._write, self._resize, self._rename, self._unlink, self._change_sharing)
+        steps = (self._take_snapshot, self._take_snapshot, self._collect, self._reopen, self._fail_over)
+        attacks = (self._invent_change, self._send_bytes, self._send_forged_rows, self._query_sums)
+        try:
+            self._take_snapshot()
+            for _ in range(self._operations):
+                with contextlib.suppress(MalformedMessageError, NoRoomError):
+                    self._choose((*edits * 2, *[self._commit] * 4, *steps, self._invent_change, *attacks))()
+                    if self._unsent and self._choose((True, True, False)):
+                        self._send()
+            self._check_store()
+        finally:
+            self._store.close()
+
+    def _choose(self, options: Sequence[T]) -> T:
+        return options[next(self._bytes, 0) % len(options)]
+
+    # -- changes that usually fit the tree --
+
+    def _choose_inode(self, is_kind: Callable[[int], bool]) -> tuple[int, InodeRecord]:
+        rows = [(inode, row.record) for inode, row in self._store.reader.list_inodes(ROOT, ALL_ROWS)]
+        return self._choose(
+            [row for row in [(ROOT, DIRECTORY), *rows] if is_kind(row[1].mode)] or [(5, FILE)]
+        )
+
+    def _create(self) -> None:
+        inode = self._store.reader.find_next_inode() + len(self._unsent)
+        parent, _ = self._choose_inode(stat.S_ISDIR)
+        record = self._choose((FILE, FILE, DIRECTORY._replace(parent=parent), SYMLINK))
+        self._unsent += [InodeChange(inode, record), NameChange(parent, b"%d" % inode, inode)]
+
+    def _write(self) -> None:
+        inode, _ = self._choose_inode(stat.S_ISREG)
+        self._unsent.append(self._choose_content_change(inode))
+
+    def _choose_content_change(self, inode: int) -> RowChange:
+        content = self._choose(CONTENTS)
+        page = PageChange(inode, self._choose(PAGES), content)
+        block = self._choose(BLOCKS)
+        chunk = ChunkChange(inode, block, self._choose((hash_block(content), ZERO_BLOCK_HASH)))
+        hole = HoleChange(inode, block, self._choose(BLOCKS))
+        return self._choose((page, page, page, chunk, hole, ContentCopy(inode, self._choose(INODES))))
+
+    def _resize(self) -> None:
+        inode, record = self._choose_inode(stat.S_ISREG)
+        self._unsent.append(InodeChange(inode, record._replace(size=self._choose(SIZES), blocks=0)))
+
+    def _remove_names(self, inode: int) -> None:
+        self._unsent += [NameChange(*row[:2], 0) for row in self._store.reader.list_links(inode, ALL_ROWS)]
+
+    def _rename(self) -> None:
+        inode, record = self._choose_inode(bool)
+        parent, _ = self._choose_inode(stat.S_ISDIR)
+        self._remove_names(inode)
+        if stat.S_ISDIR(record.mode):
+            record = record._replace(parent=parent)
+        names = [b"%d" % inode, self._choose(NAMES)][: self._choose((1, 1, 1, 2))]
+        self._unsent += [NameChange(parent, name, inode) for name in names]
+        self._unsent.append(InodeChange(inode, record._replace(links=len(names))))
+
+    def _unlink(self) -> None:
+        inode, _ = self._choose_inode(bool)
+        self._remove_names(inode)
+        self._unsent.append(InodeChange(inode, None))
+
+    def _change_sharing(self) -> None:
+        inode, record = self._choose_inode(stat.S_ISREG)
+        state = self._choose(list(NameState))
+        local = {NameState.PENDING: LocalState(0, 1), NameState.EXCLUDED: LocalState(1)}.get(state)
+        self._remove_names(inode)
+        self._unsent.append(InodeChange(inode, record._replace(links=0 if local else 1), local))
+        self._unsent.append(NameChange(ROOT, b"%d" % inode, inode, state))
+
+    # -- attacks --
+
+    def _invent_change(self) -> None:
+        inode = self._choose(INODES)
+        field, values = self._choose(
+            (("size", SIZES), ("links", (0, 1, 2)), ("parent", INODES), ("blocks", BLOCKS), ("uid", (0, 1)))
+        )
+        record = self._choose((FILE, DIRECTORY, SYMLINK, annotate(inode, b"x").record or FILE))
+        local = self._choose((None, None, LocalState(1), LocalState(0, 1, self._choose(INODES))))
+        changes = (
+            InodeChange(inode, record._replace(**{field: self._choose(values)}), local),
+            InodeChange(inode, None, local),
+            NameChange(inode, self._choose(NAMES), self._choose((0, *INODES)), self._choose((0, 0, 1, 2))),
+            self._choose_content_change(inode),
+        )
+        self._unsent.append(self._choose(changes))
+
+    def _send_bytes(self) -> None:
+        self._invent_change()
+        self._send(is_garbled=True)
+
+    def _garble(self, data: bytes) -> bytes:
+        garbled = bytearray(data)
+        for _ in range(self._choose((1, 1, 2, 4))):
+            garbled[self._choose(range(len(data)))] = self._choose(range(256))
+        return bytes(garbled)
+
+    def _send_forged_rows(self) -> None:
+        # Most choices send nothing, because each of these writes takes as long as a whole other input.
+        first = self._choose(range(4 * len(FORGED_WRITES)))
+        for changes in FORGED_WRITES[first:][: self._choose((1, 2, 3))]:
+            self._unsent += changes
+            self._send()
+
+    def _query_sums(self) -> None:
+        first, last = ((self._choose((0, *INODES)), self._choose((b"", *NAMES))) for _ in range(2))
+        within = RowRange(self._choose(list(RowTable)), first, last, self._choose(INODES))
+        list(sum_ranges(self._store, self._store.open_version, [within], self._choose((b"", b"salt"))))
+
+    # -- what the node does --
+
+    def _send(self, *, is_garbled: bool = False, is_point: bool = False) -> None:
+        """Store the unsent changes as `EpochWriter` or `SegmentReceiver` does."""
+        store = self._store
+        changes = self._unsent
+        self._unsent = []
+        capacity_bytes = self._choose([sys.maxsize] * 15 + [store.used_bytes])
+        if self._is_server and store.metadata.changes.author not in (None, "mount"):
+            store.begin_mount()
+        with store.transaction():
+            if self._is_server:
+                epoch = encode_changes(changes)
+                state = store.mount_state._replace(epoch=store.mount_state.epoch + 1)
+                epoch = self._garble(epoch) if is_garbled else epoch
+                store.write_epoch(state, iterate_changes(epoch), capacity_bytes)
+            else:
+                part = build_part(changes)
+                if is_garbled:
+                    part = wire.SegmentPart(
+                        wire.compress(self._garble(wire.decompress(part.plan))), part.pages
+                    )
+                store.write(decode_part(store, store.metadata.head.number, part), capacity_bytes)
+            if is_point:
+                store.commit(NO_POSITION, self._choose((0, *INODES)))
+
+    def _commit(self) -> None:
+        self._send()
+        for inode, row in self._store.reader.list_inodes(ROOT, ALL_ROWS):
+            if row.record.links and row.record.blocks != row.stored_blocks:
+                record = row.record._replace(blocks=row.stored_blocks)
+                self._unsent.append(InodeChange(inode, record, row.local))
+        try:
+            self._send(is_point=True)
+        except MalformedMessageError:
+            if self._choose((True, True, False)):  # Otherwise, every later commit would probably fail too.
+                self._store.discard()
+            raise
+
+    def _take_snapshot(self) -> None:
+        head = self._store.metadata.head
+        self._snapshots.setdefault(head, read_rows(self._store, head.number))
+
+    def _collect(self) -> None:
+        wanted = [version.number for version in (*self._snapshots, self._store.metadata.head)]
+        while self._store.collect_garbage(wanted):
+            pass
+
+    def _reopen(self) -> None:
+        self._store.close()
+        self._store = VolumeStore(self._directory / STORE_FILE)
+
+    def _fail_over(self) -> None:
+        self._choose((self._store.discard, self._store.drop_local, self._store.begin_mount))()
+
+    # -- the checker --
+
+    def _check_store(self) -> None:
+        self._take_snapshot()
+        self._collect()
+        self._reopen()
+        store = self._store
+        for version, rows in self._snapshots.items():
+            assert read_rows(store, version.number) == rows, "a snapshot has changed"
+            list(verify_version(store, version))
+            list(PathReader(store, version).walk())
+        list(verify_indexes(store))
+        cursor = scrub_content(store)
+        while cursor is not None:
+            cursor = scrub_content(store, cursor)
+        assert not store.corrupt_pages, "content does not match the hash of its block"
+        for version, rows in self._snapshots.items():
+            store.discard()
+            plan = filter(
+                None, diff_versions(store, store.metadata.head.number, version.number, name_no_chunk)
+            )
+            store.write(load_changes(store, version.number, plan), sys.maxsize)
+            assert read_rows(store, store.commit(NO_POSITION).number) == rows, "a restore gives other rows"
+        store.clear()
+        self._snapshots.clear()
+        self._collect()
+        for table in (*TABLE_KEYS, "chunks"):
+            assert not store.reader.query(f"SELECT 1 FROM {table}"), f"garbage is left in {table}"
+
+
+def make_store_feed(*, is_server: bool) -> Callable[[bytes], None]:
+    """Return a function that runs each input against its own copy of a store with `FIRST_TREE`."""
+    template = tempfile.TemporaryDirectory()
+    with contextlib.closing(VolumeStore(Path(template.name) / STORE_FILE)) as store:
+        store.write(FIRST_TREE, sys.maxsize)
+        store.commit(NO_POSITION)
+
+    def feed(data: bytes) -> None:
+        with tempfile.TemporaryDirectory() as directory:
+            shutil.copytree(template.name, directory, dirs_exist_ok=True)
+            HostileWriter(Path(directory), data, is_server=is_server).run()
+
+    return feed
+
+
+def seeds_of_writers() -> Iterator[bytes]:
+    for seed in range(4):
+        yield Random(seed).randbytes(4 * OPERATIONS_MAX)
