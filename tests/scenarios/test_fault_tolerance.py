@@ -8,6 +8,7 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 from msgspec.structs import replace
+from volume_scenarios import SimulatedWiki
 
 from colla.api.services import FaultToleranceInfo
 from colla.core.contract.events import RuntimesChanged, StandbysChanged
@@ -384,6 +385,15 @@ async def list_causes(group: SimGroup) -> list[str]:
         reports = await describe_fault_tolerance(node, observed)
     causes = group_by_cause(core.context, observed, list_risks(core, observed, reports).values())
     return [str(cause).replace(ELSEWHERE, " ") for cause in causes]
+
+
+async def test_damaged_volume_is_explained_by_its_disk_although_a_node_is_offline() -> None:
+    wiki = SimulatedWiki("available", nodes=2, laptops=("n1",))
+    wiki.group[1].suspend()
+    wiki.group.run(15.0)
+    wiki.group[0].volumes.get_replica(wiki.service).corrupt(None, loses_position=False)
+    (cause,) = await list_causes(wiki.group)
+    assert "the disk of n0" in cause and "switch on n1" in cause
 
 
 async def test_offline_nodes_are_one_cause() -> None:

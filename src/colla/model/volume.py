@@ -174,6 +174,22 @@ SpaceState = Literal["ample", "standby_only", "full"]
 """A node's room for a volume: enough to run it, only enough to store its writes, or at most the reserve."""
 
 
+class DiskFaultCounts(msgspec.Struct, frozen=True, array_like=True):
+    """What a node's disk has done to its copy of a volume.
+
+    Attributes:
+        repairs: How many separate faults were repaired in the last weeks.
+        repaired_ms: When the latest of them began, as Unix time in milliseconds.
+        unreadable_files: How many files have content that no node could supply.
+        kept_bytes: The size of the damaged databases that are kept.
+    """
+
+    repairs: Count = 0
+    repaired_ms: Count = 0
+    unreadable_files: Count = 0
+    kept_bytes: Count = 0
+
+
 class VolumeContents(msgspec.Struct, frozen=True):
     """A summary of what one node stores of a volume.
 
@@ -199,6 +215,7 @@ class VolumeContents(msgspec.Struct, frozen=True):
     plain_bytes: Count = 0
     space: SpaceState = "ample"
     damaged_position: VolumePosition | None = None
+    faults: DiskFaultCounts = DiskFaultCounts()
 
     @property
     def is_damaged(self) -> bool:

@@ -25,6 +25,7 @@ from colla.node.api.members import list_findings
 from colla.node.api.missing_tools import is_explained_by, list_tool_warnings
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
 from colla.node.api.services import list_services
+from colla.node.api.volumes import list_disk_warnings
 from colla.node.monitoring.causes import ServiceAtRisk, group_by_cause, list_risks
 from colla.node.monitoring.connectivity import describe_relayed_links, format_names
 from colla.node.monitoring.dismissible import DismissalFilter
@@ -135,8 +136,12 @@ async def _assess_health(call: ApiCall[None], dismissals: DismissalFilter) -> He
         list_services(call), observe_group(call.node), call.node.space.list_warnings()
     )
     tools, declined = dismissals.split_findings(await list_tool_warnings(call.node))
-    own, reports = await run_all(list_findings(call, services), describe_fault_tolerance(call.node, observed))
-    findings = [*own, *(finding for report in reports for finding in report.findings)]
+    own, disks, reports = await run_all(
+        list_findings(call, services),
+        list_disk_warnings(call, observed.volumes.values()),
+        describe_fault_tolerance(call.node, observed),
+    )
+    findings = [*own, *disks, *(finding for report in reports for finding in report.findings)]
     explained = [finding.service for finding in findings if finding.code in CAUSE_CODES]
     risks = {risk.name: risk for risk in list_risks(core, observed, reports).values()}
     unexplained = [risk for name, risk in risks.items() if name not in explained]

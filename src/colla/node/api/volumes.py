@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import itertools
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
@@ -64,6 +64,7 @@ from colla.node.api.objects import parse_absolute_path
 from colla.node.api.own_login import return_to_setup, warn_about_setup, withdraw_ready
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
 from colla.node.volumes.capture_report import UNSAVED_CODES, check_capture, fetch_capture_report
+from colla.node.volumes.fault_report import check_disks
 from colla.node.volumes.snapshots.maintenance import purge_at_s
 from colla.node.volumes.snapshots.rpc import (
     RequestedReason,
@@ -194,6 +195,19 @@ async def list_capture_warnings(call: ApiCall[Any]) -> list[Finding]:
     ]
 
 
+async def list_disk_warnings(call: ApiContext, statuses: Iterable[VolumeStatus]) -> list[Finding]:
+    """Return the warnings about the disks that store these volumes."""
+    node = call.node
+    checks = (
+        check_disks(
+            call.core, node.snapshot_service, service, status, node.volumes.list_kept_databases(service.id)
+        )
+        for status in statuses
+        if (service := call.core.catalog.service(status.service))
+    )
+    return [finding for findings in await run_all(*checks) for finding in findings]
+
+
 def list_unsent_write_warnings(core: Core) -> list[Finding]:
     """Return a warning for each node that has reported unsent writes of a service, even if it is offline."""
     names = {service.id.hex(): core.display_name(service) for service in core.catalog.services()}
@@ -233,6 +247,7 @@ async def _get_volume(call: ApiCall[None]) -> VolumeStatusResponse:
         error=volume_status.trouble,
         findings=(
             *volume_status.findings,
+            *await list_disk_warnings(call, [volume_status]),
             *check_capture(core.display_name(service), service.specification, capture),
         ),
         rollback_version=before.version if before else 0,

@@ -130,7 +130,10 @@ def find_risk(
     if state is not None and state.phase == "down":
         remedy = volume.remedy if volume else None
         # While the group is getting the service back by itself, nobody needs to look after the offline nodes.
-        if not state.is_progressing and (offline := list_missed_nodes(context, observed, service, "")):
+        # The message about a damaged volume names them itself, after the disk.
+        is_damaged = bool(volume and volume.blocker and volume.blocker.code == "volume_damaged")
+        is_explained = state.is_progressing or is_damaged
+        if not is_explained and (offline := list_missed_nodes(context, observed, service, "")):
             return ServiceAtRisk(name, "down", RiskCause("nodes_offline", offline=offline), remedy=remedy)
         hint = "" if state.advice == str(remedy) else state.advice
         cause = RiskCause("service_down", hint=hint, fixes=explain, reason=state.message)

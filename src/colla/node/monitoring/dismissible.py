@@ -43,6 +43,7 @@ RISK_KINDS: Final[dict[str, RiskKind]] = {
     "service_taken": "lost-service",
     "database_corrupt": "repaired-files",
     "founding_file_repaired": "repaired-files",
+    "disk_failing": "repaired-files",
     "gateway_moved": "new-port",
     "port_moved": "new-port",
     "base_url_proposed": "unused-name",

@@ -8,6 +8,7 @@ Each entry imports only those below it.
 | --- | --- |
 | `manager.py` | `VolumeManager`: the interface for the rest of the node |
 | `local_volume.py` | the parts of one volume, and the core's effects on it |
+| `fault_report.py` | the errors of its disks as findings |
 | `account.py`, `capture_report.py` | what a volume takes of the budget; its problems as findings |
 | `snapshots/` | history and restores |
 | `transfer/`, `uploads/` | imports and exports; large request bodies |

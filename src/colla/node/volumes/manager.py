@@ -116,12 +116,18 @@ class VolumeManager:
             self.budget.consumers[service] = volume.account
             self._background.spawn_restarting(volume.account.run)
             self._background.spawn_restarting(volume_replica.watch_disk)
+            self._background.spawn_restarting(volume_replica.faults.run)
             self._background.spawn_restarting(partial(self.histories.maintain, volume.history))
         return self._volumes[service]
 
     def get_chunk_transfer(self, service: ServiceId) -> ChunkTransfer:
         """Return the object that pre-copies content to the standbys of the service's volume."""
         return self._ensure_volume(service).transfer
+
+    def list_kept_databases(self, service: ServiceId) -> list[Path]:
+        """Return the damaged databases that this node keeps of the service's volume."""
+        volume = self._volumes.get(service)
+        return list(volume.volume_replica.faults.kept) if volume else []
 
     def services(self) -> tuple[ServiceId, ...]:
         """Return the services whose volume is stored and open on this node."""

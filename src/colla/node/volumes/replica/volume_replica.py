@@ -46,6 +46,7 @@ from colla.node.volumes.replica import invariants
 from colla.node.volumes.replica.budget import NO_SPACE, NodeBudget, NodeSpace
 from colla.node.volumes.replica.context import StorageRole as StorageRole
 from colla.node.volumes.replica.context import VolumeContext as VolumeContext
+from colla.node.volumes.replica.disk_faults import LAST_COPY_FILES as LAST_COPY_FILES
 from colla.node.volumes.replica.disk_faults import DiskFaults
 from colla.node.volumes.replica.maintenance import ReplicaMaintenance
 from colla.node.volumes.replica.retained_versions import RetainedVersions
@@ -73,8 +74,6 @@ from colla.volume_format.rows import STORE_FILE as STORE_FILE
 log = logging.getLogger(__name__)
 
 CORRUPT_STORE_FILE = "corrupt.db"
-LAST_COPY_FILES = "damaged-*.db"
-"""Corrupt stores that no other node could replace. Unlike `CORRUPT_STORE_FILE`, they never give way."""
 LIVE_DIRECTORY = "live"
 """Holds the plain files of the fallback. With a mount, it is empty, and the running replica locks it."""
 RECENT_S = 20.0
@@ -136,7 +135,7 @@ class VolumeReplica(RetainedVersions):
         self.budget = budget
         self.room = ReplicaRoom(self)
         self.scrubber = StoreScrubber(self)
-        self.faults = DiskFaults(service, context, self._report_contents)
+        self.faults = DiskFaults(service, directory, context, self._report_contents)
         self.spools: list[Spool] = []
         self.staged_s = -math.inf
         """When chunks were last staged, in seconds of `time.monotonic()`."""
@@ -203,6 +202,7 @@ class VolumeReplica(RetainedVersions):
             reclaimable_bytes=space.reclaimable_bytes + space.staged_bytes,
             plain_bytes=space.plain_bytes,
             space=self.room.classify_space(usage),
+            faults=self.faults.counts,
         )
 
     async def run(self, work: Callable[[], T]) -> T:

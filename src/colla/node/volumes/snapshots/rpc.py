@@ -36,6 +36,9 @@ LISTED_MAX: Final = 2048
 """How many entries one node lists in one response."""
 PAGE_ENTRIES_MAX: Final = 500
 """How many entries of a directory one response lists."""
+DAMAGED_PATHS_MAX: Final = 10
+DAMAGED_PATH_BYTES_MAX: Final = 200
+"""A warning shows only the end of a longer path."""
 DEFINITION_BYTES_MAX: Final = 2 * SECRETS_MAX * (80 << 10)
 """Twice the most that all secrets together can occupy."""
 
@@ -43,6 +46,8 @@ RequestedReason = Literal["hourly", "manual", "update", "restore"]
 """The reasons for which another node can ask for a snapshot. None of them protects it."""
 _ServiceId = Annotated[ServiceId, Meta(max_length=32)]
 _Path = Annotated[bytes, Meta(max_length=protocol.PATH_BYTES_MAX)]
+_DamagedPath = Annotated[bytes, Meta(max_length=DAMAGED_PATH_BYTES_MAX)]
+_DamagedPaths = Annotated[tuple[_DamagedPath, ...], Meta(max_length=DAMAGED_PATHS_MAX)]
 _UnixTime = Annotated[float, Meta(ge=0, le=2**36)]
 
 
@@ -206,14 +211,14 @@ class SnapshotRequest(VolumeRequest, frozen=True):
     Attributes:
         operation: `capture` reports how file changes are being captured, and `replace` restores contents.
             `check` only raises `disk_full` if there is no room for that. It answers with the name `snapshot`
-            if the volume's own store has that one.
+            if the volume's own store has that one. `faults` names the files that the disk has damaged.
         snapshot: A snapshot on the receiving node. Without one, `replace` reads the call's inputs.
         version: The receiver waits until it knows at least this version of the service.
         size_bytes: The size of the contents to restore.
         is_difference: For `check`, whether another node would send them by `RESTORE_DIFFERENCE`.
     """
 
-    operation: Literal["capture", "check", "replace"]
+    operation: Literal["capture", "check", "replace", "faults"]
     snapshot: SnapshotId | None = None
     version: Count = 0
     size_bytes: Count = 0
@@ -244,6 +249,10 @@ class SnapshotResponse(msgspec.Struct, frozen=True):
     """For `capture`, the limit with its reserve that the running replica enforces, or 0 if it is unknown."""
     problem_code: str = ""
     """The cause of `problem`, as the code of a `CaptureStatus`."""
+    damaged_paths: _DamagedPaths = ()
+    """For `faults`, the first files that are damaged in the current state."""
+    damaged_snapshot_paths: _DamagedPaths = ()
+    """For `faults`, the first files that are damaged only in snapshots."""
 
 
 MANAGE_VOLUME: Final = RpcMethod(

@@ -27,6 +27,8 @@ from colla.node.volumes.snapshots.managed_volumes import ManagedVolumes
 from colla.node.volumes.snapshots.restore import VolumeRestore
 from colla.node.volumes.snapshots.retention import DAY_S
 from colla.node.volumes.snapshots.rpc import (
+    DAMAGED_PATH_BYTES_MAX,
+    DAMAGED_PATHS_MAX,
     MANAGE_VOLUME,
     READ_VOLUME,
     RESPONSE_TIMEOUT_S,
@@ -200,7 +202,7 @@ class SnapshotService:
         Raises:
             CollaError: The node is unreachable, refuses the request, or fails to perform it.
         """
-        timeout_s = RESPONSE_TIMEOUT_S if request.operation == "capture" else DAY_S
+        timeout_s = RESPONSE_TIMEOUT_S if request.operation in ("capture", "faults") else DAY_S
         return await self._rpc.call(
             node, MANAGE_VOLUME, request, timeout_s, encode_tree(tree) if tree else None
         )
@@ -288,9 +290,19 @@ class SnapshotService:
             return SnapshotResponse(await self._check_room(request))
         if request.operation == "replace":
             return SnapshotResponse(await self._replace(request, chunks))
+        if request.operation == "faults":
+            files = self._volumes.get_volume_replica(service.id).faults.unreadable
+            return SnapshotResponse(
+                damaged_paths=_shorten_paths(files.paths),
+                damaged_snapshot_paths=_shorten_paths(files.snapshot_paths),
+            )
         report = self._volumes.capture_status(service.id)
         ingest = self._volumes.get_running_ingest(service.id)
         if not (report and ingest):
             return SnapshotResponse()
         code = report.code if report.error else ""
         return SnapshotResponse(report.mode, report.reason, report.error, ingest.sidecar_bytes_max, code)
+
+
+def _shorten_paths(paths: tuple[bytes, ...]) -> tuple[bytes, ...]:
+    return tuple(path[-DAMAGED_PATH_BYTES_MAX:] for path in paths[:DAMAGED_PATHS_MAX])
