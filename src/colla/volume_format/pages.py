@@ -36,6 +36,8 @@ def hash_page(page: bytes | memoryview) -> bytes:
 
 ZERO_PAGE_HASH: Final = hash_page(b"")
 ZERO_BLOCK_HASH: Final = hash_bytes(b"")
+UNKNOWN_PAGE_HASH: Final = hash_bytes(b"unknown")
+"""Stands for a page of which even the hash is lost. No page has it, because pages are padded."""
 
 
 def trim_page_hashes(page_hashes: list[bytes]) -> list[bytes]:

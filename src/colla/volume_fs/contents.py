@@ -117,16 +117,20 @@ class FileContents:
             self._tree.buffer.written_bytes += self._admit(inode, size, content.blocks)
             content = self._begin_change(inode)
         else:
-            block, rest = divmod(size, BLOCK_BYTES)
-            has_rest = rest and self._count_present(content, block, block + 1)
-            kept = self.read(inode, size - rest, rest) if has_rest else b""
-            cut_count = self._count_present(content, block)
+            # Only the page in which the file will end is read, so that no other corrupt page is in the way.
+            page = (size - 1) // PAGE_BYTES
+            end_block = count_blocks(size)
+            pages = b""
+            if size % BLOCK_BYTES and self._count_present(content, end_block - 1, end_block):
+                end_page = min(end_block * BLOCK_PAGES, -(-content.size // PAGE_BYTES))
+                kept = self.read(inode, page * PAGE_BYTES, size - page * PAGE_BYTES)
+                pages = kept.ljust((end_page - page) * PAGE_BYTES, b"\0")
+            cut_count = self._count_present(content, end_block)
             content = self._begin_change(inode)
-            self._pages.clear(content.number, block)
+            self._pages.clear(content.number, end_block)
             content.blocks -= cut_count
-            if kept:
-                self._pages.write(content.number, block * BLOCK_PAGES, kept + bytes(-rest % PAGE_BYTES))
-                content.blocks += 1
+            if pages:
+                self._pages.write(content.number, page, pages)
         content.size = size
         self._inodes.touch(content, is_modified=True)
 

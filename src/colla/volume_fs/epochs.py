@@ -153,11 +153,13 @@ class ContentChanges:
             for index, data in pages.items():
                 self.put_page(block * BLOCK_PAGES + index, data)
 
-    def list_page_changes(self, number: int) -> Iterator[PageChange]:
-        """Yield the runs of pages in ascending order. None crosses the end of a block."""
+    def list_page_changes(self, number: int, size: int) -> Iterator[PageChange]:
+        """Yield the runs of pages of a file of `size` bytes, ascending. None crosses the end of a block."""
         for block, pages in sorted(self.blocks.items()):
+            # A truncation leaves pages of zeros beyond the end, which the store clears by itself.
+            within = [index for index in sorted(pages) if (block * BLOCK_PAGES + index) * PAGE_BYTES < size]
             # Consecutive pages have the same difference between their index and their rank.
-            for _, run in itertools.groupby(enumerate(sorted(pages)), lambda pair: pair[1] - pair[0]):
+            for _, run in itertools.groupby(enumerate(within), lambda pair: pair[1] - pair[0]):
                 indexes = [index for _, index in run]
                 data = b"".join([pages[index] for index in indexes])
                 yield PageChange(number, block * BLOCK_PAGES + indexes[0], data)
@@ -228,7 +230,8 @@ class BufferedEpoch:
             if changes.base == NO_CONTENT and number not in self.created:
                 yield HoleChange(number, 0, END_BLOCK)
             yield from (HoleChange(number, hole.start, hole.stop) for hole in changes.holes)
-            yield from changes.list_page_changes(number)
+            if record := self.inodes[number].record:
+                yield from changes.list_page_changes(number, record.size)
 
 
 def weigh_record(record: InodeRecord | Inode | None) -> int:

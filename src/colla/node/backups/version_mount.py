@@ -16,6 +16,7 @@ import shutil
 import socket
 import subprocess
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 from typing import Final, NoReturn
 
@@ -24,7 +25,6 @@ from colla.environments.volume_mounts import build_mount_command, build_server_c
 from colla.model.errors import CollaError
 from colla.model.text import escape_controls
 from colla.node.volumes.replica.read_view import ReadView
-from colla.node.volumes.storage.store import CorruptPageError
 from colla.volume_format.rows import STORE_FILE
 from colla.volume_fs.fixed_version import PAGE_KEY, READY
 from colla.volume_fs.mount import FUSERMOUNT, FUSERMOUNT_PROGRAM, NAMESPACE
@@ -54,6 +54,7 @@ class VersionMount:
     def __init__(self, view: ReadView, control: socket.socket, descriptors: list[int]) -> None:
         self._volume_replica = view.volume_replica
         self._store = view.volume_replica.store
+        self._version = view.version.number
         self._control = control
         self.directory = Path(f"/proc/self/fd/{descriptors[0]}")
         self.descriptors = (control.fileno(), *descriptors)
@@ -67,9 +68,10 @@ class VersionMount:
                 page = PAGE_KEY.unpack(request)
                 if not page[0]:
                     raise _mount_error("its store is damaged")
-                if not await self._volume_replica.repair_page(page):
-                    self._volume_replica.report_unrepaired(corruption := CorruptPageError(page))
-                    raise corruption
+                # Reading the page here repairs it, or raises an error that names its file.
+                read = partial(self._store.reader.read_pages, page[0], page[1], page[1] + 1, self._version)
+                await self._volume_replica.run(self._store.drop_cache)
+                await self._volume_replica.run(read)
                 await loop.sock_sendall(self._control, request)
         raise _mount_error("its file system has ended")
 

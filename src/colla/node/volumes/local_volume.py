@@ -88,6 +88,14 @@ class LocalVolume:
         """How many servers in a row have not sent a single epoch."""
         self._replication_targets: ReplicateToStandbys | None = None
         self._senders: dict[NodeId, asyncio.Task[None]] = {}
+        self.volume_replica.on_write_lost = self._fail_unconfirmed_writes
+
+    def _fail_unconfirmed_writes(self) -> None:
+        """Fail all held responses and end the program, which believes in a write that the disk has lost."""
+        self.volume_replica.generation += 1
+        if self.connector is not None:
+            self.connector.ingest.reject("this node's disk has lost a write before it was replicated")
+        self.volume_replica.notify_waiters()
 
     def _is_idle(self) -> bool:
         return self.connector is None or self.connector.ingest.finished
@@ -275,6 +283,7 @@ class LocalVolume:
         deletes_store = not history.entries
         if deletes_store:
             await volume_replica.close()
+            volume_replica.faults.note_unreadable(())
         else:
             volume_replica.advance(await volume_replica.run(volume_replica.store.clear))
             volume_replica.mark_committed(NO_POSITION)

@@ -13,7 +13,7 @@ from unittest.mock import Mock, patch
 
 import pytest
 from fake_server import FakeServer, file_rows
-from hardware_faults import flip_bit
+from stored_files import damage_content
 from volume_replicas import DEFINITION, SERVICE, VolumeHost, three_hosts
 from waiting import eventually
 
@@ -57,12 +57,8 @@ async def restart(primary: VolumeHost, *standbys: VolumeHost) -> None:
 
 
 async def damage_photo(host: VolumeHost) -> None:
-    """Flip a bit in the third page of the photo, while the store is open."""
-    store = host.volume_replica.store
-    await host.volume_replica.run(store.shrink)
-    content = store.path.read_bytes()
-    # One of the two may cross the end of a page of the database.
-    flip_bit(store.path, max(content.find(PHOTO[at : at + 16]) for at in (9000, 9100)))
+    """Damage the third page of the photo, while the store is open."""
+    await asyncio.to_thread(damage_content, host.volume_replica.store.path, PHOTO[9000:9016])
 
 
 async def test_write_visits_the_thread_once_and_read_never(
@@ -252,7 +248,7 @@ async def test_page_that_the_program_reads_is_repaired(pair: Pair, has_copy: boo
         await a.feed()
     server.line.send(RepairRequest(10, 2, hash_page(PHOTO[2 * PAGE_BYTES : 3 * PAGE_BYTES])))
     assert await server.expect(RepairResult) == RepairResult(10, 2, has_copy)
-    assert a.notices == ([] if has_copy else ["volume_corrupt"])
+    assert await eventually(lambda: a.notices) == ["volume_repaired" if has_copy else "volume_corrupt"]
     if has_copy:
         await restart(a)
         assert (await a.tree())[b"photo"][1] == PHOTO

@@ -71,7 +71,7 @@ class ServerRequests:
             try:
                 await volume_replica.run(partial(read_pages, request.inode, request.page, request.page + 1))
             except CorruptPageError:
-                is_repaired = False  # `run` has told the node's owner.
+                is_repaired = False
             self._server.send(RepairResult(request.inode, request.page, is_repaired))
 
 

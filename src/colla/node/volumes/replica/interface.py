@@ -1,4 +1,4 @@
-"""What the parts of a `VolumeReplica` may use of it: its room, its maintenance and its scrubber."""
+"""What the parts of a `VolumeReplica` may use of it: its room, maintenance, scrubber and repairer."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from colla.model.volume import GateState, VolumeContents
 from colla.node.volumes.replica.budget import NodeBudget, NodeSpace
 from colla.node.volumes.replica.context import StorageRole, VolumeContext
 from colla.node.volumes.replica.disk_faults import DiskFaults
-from colla.node.volumes.storage.store import CorruptPageError, PageKey, VolumeStore, VolumeVersion
+from colla.node.volumes.replica.snapshot_entries import HistoryRecord
+from colla.node.volumes.storage.store import PageKey, VolumeStore, VolumeVersion
 
 T = TypeVar("T")
 
@@ -30,6 +31,7 @@ class StoredVolume(Protocol):
     authorized_peers: tuple[NodeId, ...]
     head: VolumeVersion
     synced: VolumeVersion
+    history: HistoryRecord
     repair_page: Callable[[PageKey], Awaitable[bool]]
 
     @property
@@ -79,5 +81,5 @@ class StoredVolume(Protocol):
     async def collect_garbage(self) -> None:
         """Free the space of the versions that are no longer in use."""
 
-    def report_unrepaired(self, corruption: CorruptPageError) -> None:
+    def count_unrepaired(self) -> None:
         """Count a page that no other node could supply."""

@@ -12,6 +12,7 @@ from colla.model.ids import short_id
 from colla.model.volume import NEARLY_FULL, describe_fullness
 from colla.node.volumes.replica.context import StorageRole
 from colla.node.volumes.replica.interface import StoredVolume
+from colla.node.volumes.replica.repairer import PageRepairer
 from colla.node.volumes.replica.scrubber import StoreScrubber
 from colla.tasks import BackgroundTasks
 from colla.ticks import sleep_until_tick
@@ -35,12 +36,13 @@ class ReplicaMaintenance:
         self.tasks = BackgroundTasks()
         self.is_running = False
 
-    def start(self, scrubber: StoreScrubber) -> None:
+    def start(self, scrubber: StoreScrubber, repairer: PageRepairer) -> None:
         """Start the tasks."""
         self.is_running = True
         for work in (self._sync_loop, self._maintenance_loop, self._probe_disk_loop):
             self.tasks.spawn_restarting(work)
         self.tasks.spawn_restarting(scrubber.run)
+        self.tasks.spawn_restarting(repairer.run)
 
     def stop(self) -> None:
         """Cancel the tasks without waiting, because a sync has failed."""

@@ -12,6 +12,7 @@ import struct
 import time
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import TypeVar
 
 from colla.model.errors import CollaError
@@ -20,6 +21,7 @@ from colla.node.volumes.replica.interface import StoredVolume
 from colla.node.volumes.storage.scrub import ScrubCursor, scrub_content, verify_indexes, verify_version
 from colla.node.volumes.storage.scrub_schedule import SCRUB_INTERVAL_S, compute_scrub_delay_s
 from colla.node.volumes.storage.store import CorruptPageError, PageKey
+from colla.tasks import race
 
 log = logging.getLogger(__name__)
 
@@ -29,7 +31,7 @@ CURSOR_FORMAT = struct.Struct("<3q")
 SAVE_INTERVAL_S = 10.0
 VERIFY_AFTER_S = 30.0
 RETRY_FIRST_S = 300.0
-"""The pause after a failed scrub. It doubles each time, because some pages can never be repaired."""
+"""The pause after a failed scrub. It doubles each time."""
 VERIFY_SHARE = 0.1
 """The fraction of time that a scrub may spend reading."""
 
@@ -51,15 +53,21 @@ class StoreScrubber:
     async def run(self) -> None:
         """Scrub whenever that is due. Never returns."""
         volume_replica = self._volume_replica
+        store = volume_replica.store
         marker = volume_replica.directory / SCRUB_MARKER
         pause_s = max(VERIFY_AFTER_S, compute_scrub_delay_s(marker))
         retry_s = RETRY_FIRST_S
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):
-                    await self._is_suspected.wait()
+                    await race(
+                        self._is_suspected.wait(),
+                        volume_replica.wait_until(lambda: store.can_list_more_corruption),
+                    )
             try:
-                await self.verify()
+                await volume_replica.run(partial(self._begin_pass, marker))
+                with contextlib.suppress(CorruptPageError):  # The repairer retries and reports such pages.
+                    await self.verify()
                 await volume_replica.run(marker.touch)
                 pause_s = SCRUB_INTERVAL_S
                 retry_s = RETRY_FIRST_S
@@ -67,6 +75,13 @@ class StoreScrubber:
                 log.warning("volume of %s: scrubbing failed: %s", short_id(volume_replica.service), error)
                 pause_s = retry_s
                 retry_s = min(2 * retry_s, SCRUB_INTERVAL_S)
+
+    def _begin_pass(self, marker: Path) -> None:
+        store = self._volume_replica.store
+        if store.can_list_more_corruption:
+            store.has_unlisted_corruption = False
+            self._cursor_file.unlink(missing_ok=True)  # The unlisted pages may lie anywhere.
+            marker.unlink(missing_ok=True)  # A restart must not put the rest of this pass off.
 
     async def verify(self) -> None:
         """Check the newest rows, the indexes and all versions' content, and repair pages from other nodes.
@@ -79,9 +94,7 @@ class StoreScrubber:
         await self._verify_rows()
         if unrepaired := await self._scrub_content():
             page = min(unrepaired)
-            error = CorruptPageError(page, await volume_replica.run(partial(store.reader.find_path, page[0])))
-            volume_replica.report_unrepaired(error)
-            raise error
+            raise CorruptPageError(page, await volume_replica.run(partial(store.reader.find_path, page[0])))
 
     async def _verify_rows(self) -> None:
         self._is_suspected.clear()
@@ -106,21 +119,22 @@ class StoreScrubber:
         while cursor is not None:
             if self._is_suspected.is_set():
                 await self._verify_rows()
-            # The cursor stays before an unrepaired page, so that a restart does not forget it.
-            if not unrepaired and time.monotonic() - saved_s >= SAVE_INTERVAL_S:
+            if time.monotonic() - saved_s >= SAVE_INTERVAL_S:
                 await volume_replica.run(partial(self._cursor_file.write_bytes, CURSOR_FORMAT.pack(*cursor)))
                 saved_s = time.monotonic()
             cursor = await self._run_paced(partial(scrub_content, store, cursor))
             for page in list(store.corrupt_pages):
                 if page not in unrepaired and not await volume_replica.repair_page(page):
                     unrepaired.add(page)
+                    volume_replica.count_unrepaired()
+            unrepaired.intersection_update(list(store.corrupt_pages))
         await volume_replica.run(partial(self._cursor_file.unlink, missing_ok=True))
         return unrepaired
 
     def _load_cursor(self) -> ScrubCursor:
         try:
             return ScrubCursor(*CURSOR_FORMAT.unpack(self._cursor_file.read_bytes()))
-        except (FileNotFoundError, struct.error):
+        except (OSError, struct.error):
             return ScrubCursor()
 
     async def _run_paced(self, step: Callable[[], T]) -> T:

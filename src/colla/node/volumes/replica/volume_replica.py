@@ -22,7 +22,6 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from colla.core.contract.effects import LocalEvent
 from colla.core.contract.events import (
     SegmentStored,
     VolumeContentsChanged,
@@ -49,6 +48,7 @@ from colla.node.volumes.replica.context import VolumeContext as VolumeContext
 from colla.node.volumes.replica.disk_faults import LAST_COPY_FILES as LAST_COPY_FILES
 from colla.node.volumes.replica.disk_faults import DiskFaults
 from colla.node.volumes.replica.maintenance import ReplicaMaintenance
+from colla.node.volumes.replica.repairer import PageRepairer
 from colla.node.volumes.replica.retained_versions import RetainedVersions
 from colla.node.volumes.replica.room import ReplicaRoom
 from colla.node.volumes.replica.scrubber import StoreScrubber
@@ -130,11 +130,14 @@ class VolumeReplica(RetainedVersions):
         """Is called with each committed version, while `head` is still the one before."""
         self.on_commit: Callable[[VolumeVersion, VolumeVersion], None] = lambda before, head: None
         """Is called on the store's thread when the program's writes have become a version."""
+        self.on_write_lost: Callable[[], None] = lambda: None
+        """Is called before a page is sent without its content, unless a quorum has stored its write."""
         self.repair_page: Callable[[PageKey], Awaitable[bool]] = lambda page: asyncio.sleep(0, False)
         """Replaces a corrupt page with another node's copy, and returns whether it could."""
         self.budget = budget
         self.room = ReplicaRoom(self)
         self.scrubber = StoreScrubber(self)
+        self.repairer = PageRepairer(self)
         self.faults = DiskFaults(service, directory, context, self._report_contents)
         self.spools: list[Spool] = []
         self.staged_s = -math.inf
@@ -215,15 +218,15 @@ class VolumeReplica(RetainedVersions):
         Raises:
             CollaError: The corruption could not be repaired, or the disk failed.
         """
-        repaired = None
+        repaired: set[PageKey] = set()
         while True:
             try:
                 return await self._run_on(self._thread, work)
             except CorruptPageError as corruption:
-                if corruption.page == repaired or not await self.repair_page(corruption.page):
-                    self.report_unrepaired(corruption)
+                if corruption.page in repaired or not await self.repair_page(corruption.page):
+                    self.count_unrepaired()
                     raise
-                repaired = corruption.page
+                repaired.add(corruption.page)
             except CorruptStoreError as error:
                 if not self._corrupt:
                     self._corrupt = True
@@ -233,10 +236,8 @@ class VolumeReplica(RetainedVersions):
                     self.context.post(VolumeReplicaFailed(self.service, error.message, "read"))
                 raise
 
-    def report_unrepaired(self, corruption: CorruptPageError) -> None:
-        """Count a page that no other node could supply, and tell the node's owner of the first one."""
-        if not self.unrepaired:
-            self.context.notify(LocalEvent("volume_corrupt", str(corruption), self.service))
+    def count_unrepaired(self) -> None:
+        """Count a page that no other node could supply. The `repairer` tries again, and reports its file."""
         self.unrepaired += 1
         self.notify_waiters()
 
@@ -291,7 +292,7 @@ class VolumeReplica(RetainedVersions):
                 await self.run(open_store)
             if self.exists:
                 self._reset_versions(self.store.metadata.head)
-                self._maintenance.start(self.scrubber)
+                self._maintenance.start(self.scrubber, self.repairer)
 
     def _open_store(self) -> VolumeStore:
         """Open the store and read its history, which must be known before anything can collect garbage."""

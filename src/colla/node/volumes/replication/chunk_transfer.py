@@ -29,7 +29,7 @@ from colla.node.volumes.replica.upload_limiter import IDLE_TIMEOUT_S
 from colla.node.volumes.replica.volume_replica import StorageRole, VolumeReplica
 from colla.node.volumes.replication import wire
 from colla.node.volumes.replication.encoding import PreparedSegment
-from colla.node.volumes.replication.repair import repair_page
+from colla.node.volumes.replication.repair import PageTransfer
 from colla.node.volumes.storage.chunks import VolumeChunk
 from colla.node.volumes.storage.store import NoRoomError, VolumeStore, VolumeVersion
 from colla.tasks import race, run_all
@@ -131,7 +131,8 @@ class ChunkTransfer:
 
     def __init__(self, volume_replica: VolumeReplica) -> None:
         self.volume_replica = volume_replica
-        volume_replica.repair_page = partial(repair_page, volume_replica)
+        self.pages = PageTransfer(volume_replica)
+        volume_replica.repair_page = self.pages.repair
         volume_replica.on_commit = self._prepare_segment
         self.prepared = PreparedSegment()
         self.fetch_failed = False
@@ -297,6 +298,8 @@ class ChunkTransfer:
             while True:
                 message = await channel.receive(wire.ReplicationMessage, None)
                 if isinstance(message, wire.CascadeNotice):
+                    if message.standbys != self._cascade.standbys:
+                        self.pages.on_peer_reachable()  # The primary passes requests for pages on to them.
                     self._cascade = message
                     self._cascade_until_s = time.monotonic() + CASCADE_VALID_S
                 elif isinstance(message, wire.PrecopyNotice) and len(announced) < UNACKNOWLEDGED_MAX:

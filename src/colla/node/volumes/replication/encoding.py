@@ -36,7 +36,6 @@ from colla.node.volumes.storage.store import (
 )
 from colla.volume_format.changes import (
     ContentCopy,
-    LostPageChange,
     PageChange,
     RowChange,
     encode_changes,
@@ -226,6 +225,6 @@ def _decode_item(item: bytes | PageSpan) -> PlannedChange:
             raise MalformedMessageError("a page range exceeds the limits")
         return item
     changes = list(islice(iterate_changes(item), 2))
-    if len(changes) != 1 or isinstance(change := changes[0], PageChange | LostPageChange | ContentCopy):
+    if len(changes) != 1 or isinstance(change := changes[0], PageChange | ContentCopy):
         raise MalformedMessageError("the part's plan has an unexpected change")
     return change

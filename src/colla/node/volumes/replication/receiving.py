@@ -27,11 +27,12 @@ from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
 from colla.node.volumes.replication.encoding import decode_part
 from colla.node.volumes.storage.chunks import VolumeChunk
 from colla.node.volumes.storage.comparison import sum_ranges
+from colla.node.volumes.storage.corrupt_pages import note_lost_pages
 from colla.node.volumes.storage.diff import PlanBatches, diff_versions, find_oldest_within, load_changes
 from colla.node.volumes.storage.store import EMPTY_VERSION, CorruptPageError, VolumeStore, VolumeVersion
-from colla.volume_format.changes import InodeChange, PageChange, RowChange
+from colla.volume_format.changes import LostPageChange, RowChange
 from colla.volume_format.limits import MalformedMessageError
-from colla.volume_format.pages import BLOCK_BYTES, HASH_BYTES, PAGE_BYTES
+from colla.volume_format.pages import BLOCK_BYTES, HASH_BYTES
 
 log = logging.getLogger(__name__)
 
@@ -56,7 +57,7 @@ async def write_difference(
     def write(capacity_bytes: int) -> bool:
         if batches.current() and store.drop_some_local():
             return False
-        write_replacement(store, load_changes(store, version.number, batches.current()), capacity_bytes)
+        store.write(load_changes(store, version.number, batches.current()), capacity_bytes)
         if batches.exhausted and store.open_version.totals.digest != version.totals.digest:
             raise CollaError(
                 "volume_corrupt",
@@ -70,22 +71,6 @@ async def write_difference(
             on_progress()
         batches.advance()
         on_progress()
-
-
-def write_replacement(store: VolumeStore, changes: list[RowChange], capacity_bytes: int) -> None:
-    """Like `VolumeStore.write`, for a part of a difference whose resulting digest the caller verifies.
-
-    Truncating a file reads the page in which it then ends. If that one is corrupt, it is cleared first, and a
-    later change supplies its content.
-    """
-    cleared: list[RowChange] = []
-    for change in changes:
-        if isinstance(change, InodeChange) and change.record:
-            size = change.record.size
-            for inode, page, _ in store.list_current_corruption(change.inode):
-                if page == size // PAGE_BYTES and size < store.reader.read_inode(inode).record.size:
-                    cleared.append(PageChange(inode, page, b"\0"))
-    store.write([*cleared, *changes], capacity_bytes)
 
 
 async def receive_difference(
@@ -119,7 +104,10 @@ async def receive_difference(
         if isinstance(message, wire.RangeQuery):
             await _answer_query(volume_replica, channel, base, message)
         elif isinstance(message, wire.SegmentPart):
-            await on_changes(await volume_replica.run(partial(decode_part, store, base.number, message)))
+            changes = await volume_replica.run(partial(decode_part, store, base.number, message))
+            if any(isinstance(change, LostPageChange) for change in changes):
+                raise MalformedMessageError("a page has come without its content")
+            await on_changes(changes)
             if message.end is not None:
                 return message.end.digest
         else:
@@ -160,7 +148,7 @@ def _prepare_store(store: VolumeStore) -> int | None:
     is_resumable = store.metadata.changes.author in (None, "node")
     if not is_resumable or find_oldest_within(store, rows_max) <= head.number:
         store.discard()
-    if store.has_shared_changes or store.list_current_corruption():
+    if store.has_shared_changes:
         return None
     return find_oldest_within(store, max(rows_max, REWIND_ROWS_MIN))
 
@@ -219,6 +207,7 @@ class SegmentReceiver:
                 await self.apply(message, reference, finish)
                 if message.end is not None:
                     volume_replica.needs_comparison = False
+                    self._transfer.pages.on_peer_reachable()
                     return
                 self.on_progress()
 
@@ -292,6 +281,7 @@ class SegmentReceiver:
                 if changes and store.drop_some_local():
                     return None
                 store.write(changes, capacity_bytes, list(fetched.values()))
+                note_lost_pages(store, changes)
                 if part.end is not None:
                     if part.end.digest != store.open_version.totals.digest:
                         raise MalformedMessageError(

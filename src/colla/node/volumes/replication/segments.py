@@ -211,10 +211,11 @@ class ReplicationSender:
             self._pin(base)
         head = self._pin_head()
         sender = SegmentSender(self._volume_replica, channel, head, self._meter.advance, self._catch_up)
-        await sender.send_first(receiver, base)
+        await sender.send_first(receiver, base, may_lose_pages=True)
 
         async def precopy() -> None:
             await caught_up.wait()
+            self._transfer.pages.on_peer_reachable()
             await self._transfer.announce_to(self._node)
 
         await race(self._receive_acks(channel, caught_up), self._send(channel), precopy())
@@ -311,7 +312,7 @@ class ReplicationSender:
 
 async def serve_fetch(volume_replica: VolumeReplica, channel: ReplicationChannel) -> None:
     """Send this node's newest state to a peer that is catching up, for example to become primary."""
-    await send_version(volume_replica, channel, volume_replica.head)
+    await send_version(volume_replica, channel, volume_replica.head, may_lose_pages=True)
 
 
 # -- receiving -----------------------------------------------------------------------------------------------

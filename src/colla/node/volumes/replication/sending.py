@@ -12,11 +12,13 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from functools import partial
 
 from colla.node.volumes.replica.progress_meter import ByteCounter
 from colla.node.volumes.replica.volume_replica import VolumeReplica
 from colla.node.volumes.replication import wire
 from colla.node.volumes.replication.encoding import DeltaPolicy, EncodedPart, encode_part
+from colla.node.volumes.replication.lost_pages import LostPages
 from colla.node.volumes.storage.comparison import RangeComparison
 from colla.node.volumes.storage.diff import (
     ChunkPolicy,
@@ -27,7 +29,7 @@ from colla.node.volumes.storage.diff import (
     name_every_chunk,
     name_no_chunk,
 )
-from colla.node.volumes.storage.store import EMPTY_VERSION, VolumeVersion
+from colla.node.volumes.storage.store import EMPTY_VERSION, CorruptPageError, VolumeVersion
 from colla.volume_format.pages import HASH_BYTES
 
 MEASURED_BYTES_MAX = 8 << 20
@@ -35,14 +37,19 @@ MEASURED_BYTES_MAX = 8 << 20
 
 
 async def send_version(
-    volume_replica: VolumeReplica, channel: wire.ReplicationChannel, version: VolumeVersion
+    volume_replica: VolumeReplica,
+    channel: wire.ReplicationChannel,
+    version: VolumeVersion,
+    *,
+    may_lose_pages: bool = False,
 ) -> None:
-    """Send a retained version to a peer as one segment, and wait until it closes the stream."""
+    """Send a retained version like `SegmentSender.send_first`, and wait until the peer closes the stream."""
     with volume_replica.pinned(version):
         receiver = await receive_state(channel)
         base = find_base(volume_replica, receiver, version)
         with volume_replica.pinned(base or version):
-            await SegmentSender(volume_replica, channel, version).send_first(receiver, base)
+            sender = SegmentSender(volume_replica, channel, version)
+            await sender.send_first(receiver, base, may_lose_pages=may_lose_pages)
         await channel.wait_closed()  # Until then, the peer may fetch the version's chunks.
 
 
@@ -108,8 +115,16 @@ class SegmentSender:
     counter: ByteCounter | None = None
     is_alone: bool = False
 
-    async def send_first(self, receiver: wire.ReceiverState, base: VolumeVersion | None) -> None:
-        """Send the first segment of a stream, given the result of `find_base`."""
+    async def send_first(
+        self, receiver: wire.ReceiverState, base: VolumeVersion | None, *, may_lose_pages: bool
+    ) -> None:
+        """Send the first segment of a stream, given the result of `find_base`.
+
+        Args:
+            may_lose_pages: Whether a page that stays unreadable is sent without its content. Otherwise, and
+                in all later segments, it raises `CorruptPageError`.
+        """
+        lost = LostPages(self.volume_replica, self.version) if may_lose_pages else None
         store = self.volume_replica.store
         await self.channel.send(wire.TransferStart(base.totals.digest if base else None))
         if self.counter is not None:
@@ -127,10 +142,10 @@ class SegmentSender:
         needs_comparison = base is None or spans_restore
         if base is not None:
             plan = diff_versions(store, base.number, self.version.number, policy)
-            await self._send_plan(base.number, plan, ends_segment=not needs_comparison)
+            await self._send_plan(base.number, plan, lost, ends_segment=not needs_comparison)
         if needs_comparison:
             salt = secrets.token_bytes(HASH_BYTES) if spans_restore else b""
-            await self._compare(RangeComparison(store, self.version, policy, salt))
+            await self._compare(RangeComparison(store, self.version, policy, salt), lost)
 
     async def send_next(self, base: VolumeVersion, prepared: list[EncodedPart] | None) -> None:
         """Send the segment that follows `base`. `prepared` is all of it, if it has been encoded already."""
@@ -148,27 +163,43 @@ class SegmentSender:
         plan = diff_versions(self.volume_replica.store, base.number, self.version.number, name_no_chunk)
         return await measure_plan(self.volume_replica, plan, _count_data_bytes, self.on_progress)
 
-    async def _compare(self, comparison: RangeComparison) -> None:
+    async def _compare(self, comparison: RangeComparison, lost: LostPages | None) -> None:
         while ranges := comparison.take_ranges():
             await self.channel.send(wire.RangeQuery(ranges, comparison.salt))
             # The answer waits for the chunks of the last round, so it has no time limit either.
             while not (answers := (await self.channel.receive(wire.RangeReply, None)).answers):
                 self.on_progress()
-            await self._send_plan(0, comparison.plan_round(answers), ends_segment=False)
+            await self._send_plan(0, comparison.plan_round(answers), lost, ends_segment=False)
         await self._send_plan(0, iter(()))
 
     async def _send_plan(
-        self, base: int, plan: Iterator[PlannedChange | None], *, ends_segment: bool = True
+        self,
+        base: int,
+        plan: Iterator[PlannedChange | None],
+        lost: LostPages | None = None,
+        *,
+        ends_segment: bool = True,
     ) -> None:
         store = self.volume_replica.store
         batches = PlanBatches(plan)
 
-        def encode() -> EncodedPart:
+        def encode(revised: tuple[PlannedChange, ...]) -> EncodedPart:
             with store.reader.transaction():
-                return encode_part(store, base, self.version.number, tuple(batches.current()))
+                return encode_part(store, base, self.version.number, revised or tuple(batches.current()))
+
+        async def encode_batch() -> EncodedPart:
+            revised: tuple[PlannedChange, ...] = ()
+            while True:
+                try:
+                    return await self.volume_replica.run(partial(encode, revised))
+                except CorruptPageError as error:
+                    if lost is None:
+                        raise
+                    revised = await lost.revise(revised or tuple(batches.current()), error.page)
+                    self.on_progress()
 
         while not batches.exhausted:
-            part = await self.volume_replica.run(encode)
+            part = await encode_batch()
             await self._send_part(part, is_last=ends_segment and batches.exhausted)
             if self.counter is not None:
                 self.counter.add(_count_data_bytes(batches.current()))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections import Counter
-from functools import partial
 from typing import assert_never
 
 from colla.model.ids import NodeId, ServiceId, short_id
@@ -92,10 +91,7 @@ async def _serve(
         case wire.FetchStateRequest(position=position):
             if volume_replica.role is StorageRole.FENCED and volume_replica.head.position == position:
                 await run_fenceable(volume_replica, serve_fetch(volume_replica, channel))
-        case wire.PageRequest(page=page):
-            await channel.send(
-                wire.PageResponse(await volume_replica.run(partial(volume_replica.store.find_page, page)))
-            )
-            await channel.wait_closed()
+        case wire.PageRequest():
+            await transfer.pages.serve(peer, request, channel)
         case _:
             assert_never(request)

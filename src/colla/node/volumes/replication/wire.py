@@ -80,10 +80,14 @@ class FetchStateRequest(ReplicationMessage, frozen=True, tag=1):
 
 
 class PageRequest(ReplicationMessage, frozen=True, tag=2):
-    """Requests one page, identified by inode, page number and hash, to repair a corrupt copy."""
+    """Requests one page, identified by inode, page number and hash, to repair a corrupt copy.
+
+    `block_hash` names a chunk that has the page, which the peer may store for another file.
+    """
 
     service: ServiceId
     page: tuple[InodeNumber, Count, HashBytes]
+    block_hash: HashBytes = b""
 
 
 class PageResponse(ReplicationMessage, frozen=True, tag=3):

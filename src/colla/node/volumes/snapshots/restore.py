@@ -43,7 +43,7 @@ from colla.node.volumes.replica.context import StorageRole
 from colla.node.volumes.replica.fencing import make_fenced_error, run_fenceable
 from colla.node.volumes.replica.snapshot_entries import SnapshotEntry, compute_snapshot_id
 from colla.node.volumes.replica.volume_replica import VolumeReplica
-from colla.node.volumes.replication.receiving import receive_difference, write_difference, write_replacement
+from colla.node.volumes.replication.receiving import receive_difference, write_difference
 from colla.node.volumes.replication.sending import measure_plan, send_version
 from colla.node.volumes.replication.wire import ReplicationChannel
 from colla.node.volumes.snapshots.managed_volumes import ManagedVolumes
@@ -146,7 +146,7 @@ class VolumeRestore:
     async def _verify_content(self, version: VolumeVersion) -> None:
         """Read what a snapshot would bring back, which repairs its corrupt pages or raises.
 
-        The restore itself only names chunks. One that cannot be sent would block every later commit.
+        The restore itself only names chunks, and must not replace an intact file with a damaged one.
         """
         volume_replica = self._volume_replica
         store = volume_replica.store
@@ -203,7 +203,7 @@ class VolumeRestore:
         while spool.size_bytes and await volume_replica.run(store.drop_some_local):
             pass
         async for batch in spool.drain():
-            await volume_replica.write(partial(write_replacement, store, decode_changes(batch)))
+            await volume_replica.write(partial(store.write, decode_changes(batch)))
         _check_digest(await volume_replica.run(lambda: store.open_version.totals.digest), proof)
 
     async def restore_tree(self, tree: TreeStream, size_bytes: int = 0) -> str:

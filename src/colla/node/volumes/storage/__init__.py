@@ -6,7 +6,7 @@
 - `bulk_changes`: discards or empties the open version in many short transactions.
 - `chunks`: the blocks that files and versions share.
 - `collection`: measures and frees what only old versions have.
-- `scrub`, `scrub_schedule`, `page_repair`: find and repair corruption.
+- `scrub`, `scrub_schedule`, `page_repair`, `corrupt_pages`: find and repair corruption.
 - `diff`, `comparison`: the changes between two versions of one store, and of two stores.
 - `path_reader`, `path_writer`: read and write versions by path. `scratch` keeps long lists on disk.
 """

@@ -11,16 +11,18 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
 from typing import Final
 
 from colla.node.volumes.storage.chunks import ChunkTable, VolumeChunk
 from colla.node.volumes.storage.database import StoreDatabase
-from colla.node.volumes.storage.errors import check_ascending
+from colla.node.volumes.storage.errors import CorruptPageError, check_ascending
 from colla.volume_format.limits import MalformedMessageError
 from colla.volume_format.pages import (
     BLOCK_BYTES,
     PAGE_BYTES,
+    UNKNOWN_PAGE_HASH,
     ZERO_BLOCK_HASH,
     ZERO_PAGE_HASH,
     combine_page_hashes,
@@ -197,19 +199,36 @@ class BlockWriter:
         file.has_changed_blocks = True
 
     def truncate(self, file: OpenInode) -> None:
-        """Cut off the content beyond a file's size."""
+        """Cut off the content beyond a file's size. If it then ends in a corrupt page, that page is lost.
+
+        This must not fail, or the file could not be replaced. A later change usually supplies that page.
+        """
         self.punch_hole(file, count_blocks(file.size), END_BLOCK)
         block, kept_bytes = divmod(file.size, BLOCK_BYTES)
         if kept_bytes and (old := self._find_block(file, block)):
             index, rest_bytes = divmod(kept_bytes, PAGE_BYTES)
-            rest = b""
-            if rest_bytes:
-                rest = self._reader.read_block(file.number, old, index, index + 1)[0][:rest_bytes]
-            hashes = [hash_page(rest)] + [ZERO_PAGE_HASH] * (BLOCK_PAGES - index - 1)
-            self._lay_over(file, old, block, index, VolumeChunk(rest, hashes))
+            page = block * BLOCK_PAGES + index
+            rest = self._read_if_intact(file, page, rest_bytes)
+            rest_hash = UNKNOWN_PAGE_HASH if rest is None else hash_page(rest)
+            hashes = [rest_hash] + [ZERO_PAGE_HASH] * (BLOCK_PAGES - index - 1)
+            self._lay_over(file, old, block, index, VolumeChunk(ZERO_PAGE if rest is None else rest, hashes))
+            if rest is None:
+                self._list_as_corrupt(file, page)
+
+    def _list_as_corrupt(self, file: OpenInode, page: int) -> None:
+        self._read_if_intact(file, page, PAGE_BYTES)  # The store lists each page that fails a read.
+
+    def _read_if_intact(self, file: OpenInode, page: int, size_bytes: int) -> bytes | None:
+        with contextlib.suppress(CorruptPageError):
+            return self._reader.read(file.number, page, size_bytes)
+        return None
 
     def copy(self, file: OpenInode, source: OpenInode) -> None:
-        """Apply a `ContentCopy`. Chunks are not read, and equal blocks keep their rows."""
+        """Apply a `ContentCopy`. Chunks are not read, and equal blocks keep their rows.
+
+        Raises:
+            CorruptPageError: A single page has failed for the first time. Later, its copy is corrupt too.
+        """
         end = 0
         for row in self._reader.iterate_blocks(source.number, 0, count_blocks(file.size)):
             self.punch_hole(file, end, row.block)
@@ -218,12 +237,21 @@ class BlockWriter:
             if old and old.hash == row.hash:
                 continue
             overlays = {}
+            lost = []
             for index, (page_hash, _) in decode_overlays(row.overlays).items():
-                (page,) = self._reader.read_block(source.number, row, index, index + 1)
+                try:
+                    (page,) = self._reader.read_block(source.number, row, index, index + 1)
+                except CorruptPageError as error:
+                    if not error.has_failed_before:
+                        raise
+                    page = ZERO_PAGE
+                    lost.append(error.page[1])
                 overlays[index] = self._insert_page(page_hash, page)
             if row.chunk:
                 self._chunks.add_reference(row.chunk)
             self._replace(file, old, row.block, row.hash, row.chunk, overlays)
+            for number in lost:
+                self._list_as_corrupt(file, number)
         self.punch_hole(file, end, END_BLOCK)
         if source.size > file.size:
             self.truncate(file)

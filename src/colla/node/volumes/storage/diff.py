@@ -15,16 +15,17 @@ from itertools import groupby, product
 from typing import Any, NamedTuple
 
 from colla.node.volumes.storage.errors import check_ascending
-from colla.node.volumes.storage.store import CorruptStoreError, VolumeStore
+from colla.node.volumes.storage.store import CorruptPageError, CorruptStoreError, VolumeStore
 from colla.volume_format.changes import (
     ChunkChange,
     HoleChange,
     InodeChange,
+    LostPageChange,
     NameChange,
     PageChange,
     RowChange,
 )
-from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES, ZERO_BLOCK_HASH
+from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES, ZERO_BLOCK_HASH, hash_page
 from colla.volume_format.reader import BATCH_ROWS, StoreReader
 from colla.volume_format.rows import BLOCK_PAGES, END_BLOCK, BlockRow, InodeRow
 
@@ -50,7 +51,7 @@ class PageSpan(NamedTuple):
     lead_pages: int = 0
 
 
-PlannedChange = InodeChange | NameChange | HoleChange | ChunkChange | PageSpan
+PlannedChange = InodeChange | NameChange | HoleChange | ChunkChange | PageSpan | LostPageChange
 ChunkPolicy = Callable[[PageSpan, bytes], bool]
 """Is given a whole block and the hash of its stored chunk, and returns whether a plan only names it."""
 
@@ -121,7 +122,13 @@ def load_changes(store: VolumeStore, version: int, plan: Iterable[PlannedChange]
 
 def read_span(store: VolumeStore, version: int, span: PageSpan) -> bytes:
     """Return the data of a span in `version`. Raises `CorruptPageError`."""
-    return store.reader.read(span.inode, span.first_page, span.size_bytes, version)
+    end = span.first_page - (-span.size_bytes // PAGE_BYTES)
+    pages = store.reader.read_pages(span.inode, span.first_page, end, version)
+    data = b"".join(pages)
+    if data[span.size_bytes :].strip(b"\0"):
+        # A hostile peer has named a lost page with data beyond the file's end, and has then supplied it.
+        raise CorruptPageError((span.inode, end - 1, hash_page(pages[-1])))
+    return data[: span.size_bytes]
 
 
 def plan_block(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import enum
 import sqlite3
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,18 +21,26 @@ class StaleEpochError(MalformedMessageError):
     """An epoch has another generation than the store, or does not follow the last stored one."""
 
 
-class CorruptPageError(CollaError):
-    """A stored page of a volume does not match its hash."""
+class PageFault(enum.IntEnum):
+    """Why a page is corrupt: this node's disk has failed it, or a peer has sent it without its content."""
 
-    def __init__(self, page: PageKey, path: bytes | None = None) -> None:
+    DISK = 0
+    RECEIVED = 1
+
+
+class CorruptPageError(CollaError):
+    """A stored page of a volume does not match its hash, or cannot be read."""
+
+    def __init__(self, page: PageKey, path: bytes | None = None, *, has_failed_before: bool = False) -> None:
         subject = repr(path.decode(errors="replace")[-200:]) if path else "a file"
         super().__init__(
             "volume_corrupt",
             f"A page of {subject} is corrupt on this disk, and no online volume replica has an intact copy.",
-            "Start the other nodes that store the volume, or restore a snapshot with `colla "
-            "restore SERVICE@WHEN`.",
+            "Start the other nodes that store the volume, delete or replace the file, or restore a snapshot "
+            "with `colla restore SERVICE@WHEN`.",
         )
         self.page = page
+        self.has_failed_before = has_failed_before
 
 
 class CorruptStoreError(CollaError):

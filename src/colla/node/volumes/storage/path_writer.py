@@ -388,8 +388,6 @@ class TreeReplacement:
             self._kept_directories[inode] = (entry.path, inode)
         elif record.links > 1 and self._first_paths.setdefault(inode, entry.path) != entry.path:
             editor.apply(PathDeletion(entry.path))  # The stream does not have this hard link.
-        elif entry.size < record.size and self._store.list_current_corruption(inode):
-            editor.apply(PathDeletion(entry.path))  # Truncating it might have to read the corrupt page.
 
     def _list_stored_paths(self) -> Iterator[bytes]:
         """Yield the names in the kept directories. One that goes comes after everything below it."""

@@ -41,6 +41,7 @@ from colla.node.volumes.storage.errors import (
     CorruptPageError,
     CorruptStoreError,
     NoRoomError,
+    PageFault,
     StaleEpochError,
     translate_store_errors,
 )
@@ -67,7 +68,6 @@ from colla.volume_format.limits import MalformedMessageError
 from colla.volume_format.pages import PAGE_BYTES, ZERO_BLOCK_HASH, hash_page
 from colla.volume_format.reader import JOINED_TRANSACTION, CorruptRowError, StoreReader
 from colla.volume_format.rows import (
-    BLOCK_PAGES,
     CLOCK_RECORD,
     HEAD_RECORD,
     HISTORY_RECORD,
@@ -115,14 +115,16 @@ class VolumeStore:
 
     Attributes:
         reader: Reads any version. It raises `CorruptStoreError` and `CorruptPageError`.
-        corrupt_pages: The pages that have failed a read, and have not been repaired since.
+        corrupt_pages: The latest pages that have failed a read, and have not been repaired since.
+        has_unlisted_corruption: Whether earlier ones have had to make room, so that a scrub must find them.
         clock_s: The volume's clock when its history was last stored.
     """
 
     def __init__(self, path: Path) -> None:
         """Open or create the file at `path` and sync its contents to disk. The open version is kept."""
         self.path = path
-        self.corrupt_pages: dict[PageKey, None] = {}
+        self.corrupt_pages: dict[PageKey, PageFault] = {}
+        self.has_unlisted_corruption = False
         with contextlib.ExitStack() as stack:
             self._database = StoreDatabase(path)
             stack.callback(self._database.abandon)
@@ -448,27 +450,36 @@ class VolumeStore:
     def _report_corruption(self, error: CorruptRowError) -> CollaError:
         if error.page is None:
             return CorruptStoreError(error.strerror)
-        if len(self.corrupt_pages) < CORRUPT_PAGES_MAX:
-            self.corrupt_pages[error.page] = None
-        return CorruptPageError(error.page, self.reader.find_path(error.page[0]))
+        is_listed = error.page in self.corrupt_pages
+        self.note_corrupt_page(error.page, PageFault.DISK)
+        return CorruptPageError(error.page, self._find_last_path(error.page[0]), has_failed_before=is_listed)
 
-    def list_current_corruption(self, inode: int | None = None) -> list[PageKey]:
-        """Return the `corrupt_pages` that the newest rows have, in all files or in `inode`."""
+    def _find_last_path(self, inode: int) -> bytes | None:
+        """Return the path of a file, or the one that it had if it is only in snapshots."""
+        ((named,),) = self.reader.query("SELECT max(born) FROM names WHERE inode = ?", inode)
+        return self.reader.find_path(inode) or self.reader.find_path(inode, named or 0)
 
-        def is_current(key: PageKey) -> bool:
-            block, index = divmod(key[1], BLOCK_PAGES)
-            return self.reader.read_page_hashes(self.reader.find_block(key[0], block))[index] == key[2]
+    def note_corrupt_page(self, page: PageKey, fault: PageFault) -> None:
+        """Add a page to `corrupt_pages`, unless it is there."""
+        self.corrupt_pages.setdefault(page, fault)
+        while len(self.corrupt_pages) > CORRUPT_PAGES_MAX:
+            del self.corrupt_pages[next(iter(self.corrupt_pages))]
+            self.has_unlisted_corruption = True
 
-        return [key for key in self.corrupt_pages if inode in (None, key[0]) and is_current(key)]
+    @property
+    def can_list_more_corruption(self) -> bool:
+        """Whether there are corrupt pages beyond `corrupt_pages`, and that has room for many of them."""
+        return self.has_unlisted_corruption and len(self.corrupt_pages) <= CORRUPT_PAGES_MAX // 2
 
     def find_missing_chunks(self, changes: Iterable[object]) -> list[bytes]:
         """Return the hashes of the chunks that must be supplied with `changes`: missing or corrupt ones."""
-        corrupt = {(inode, page // BLOCK_PAGES) for inode, page, _ in self.corrupt_pages}
+        corrupt = {page_hash for _, _, page_hash in self.corrupt_pages}
         missing: dict[bytes, None] = {}
         for change in changes:
             if not isinstance(change, ChunkChange) or change.hash == ZERO_BLOCK_HASH:
                 continue
-            if (change.inode, change.block) in corrupt or self.chunks.get_page_hashes(change.hash) is None:
+            page_hashes = self.chunks.get_page_hashes(change.hash)
+            if page_hashes is None or not corrupt.isdisjoint(page_hashes):
                 missing[change.hash] = None
         return list(missing)
 
