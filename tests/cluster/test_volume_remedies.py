@@ -1,8 +1,9 @@
-"""The offers for a volume that waits for sleeping nodes, on real nodes, in the terminal and the dashboard."""
+"""The offers for a volume that is damaged or waits for sleeping nodes, in the terminal and the dashboard."""
 
 from __future__ import annotations
 
 import asyncio
+import os
 import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -10,12 +11,14 @@ from pathlib import Path
 import aiohttp
 import pytest
 from dashboard_browser import needs_browser, open_dashboard
+from file_cluster import find_store
 from msgspec.structs import replace
 from real_nodes import FAILURE, RealNode, everything, make_group
 from sandboxes import needs_bubblewrap
 from waiting import eventually
 
 from colla.model.errors import CollaError
+from colla.node.volumes.replica.disk_faults import LAST_COPY_FILES
 from demo import wiki
 
 pytestmark = [pytest.mark.cluster, pytest.mark.nightly, pytest.mark.timeout(300), needs_bubblewrap]
@@ -127,3 +130,36 @@ async def test_desktop_and_then_laptop_continue_alone(
 async def is_safe(node: RealNode) -> bool:
     reports = await node.ask(lambda client: client.get_fault_tolerance())
     return [report.outcome for report in reports] == ["survives"]
+
+
+@pytest.mark.parametrize("interface", ["terminal", pytest.param("dashboard", marks=needs_browser)])
+async def test_lone_node_continues_with_what_its_disk_has_left(tmp_path: Path, interface: str) -> None:
+    (node,) = await make_group(tmp_path, "hashing", 1, ("process",))
+    try:
+        project = tmp_path / "wiki"
+        project.mkdir()
+        shutil.copy(wiki.__file__, project / "wiki.py")
+        await node.run_colla("deploy", project, "--volume", "/data", "--command", "python3 wiki.py")
+        await wait_for_response(node, 200, note="first")
+        await node.stop()
+        store = find_store(node)
+        store.write_bytes(os.urandom(store.stat().st_size))
+        await node.up()
+        await wait_for_response(node, 503, f"disk of {node.name}")
+        await accept(
+            node, interface, "failover wiki --force", "Continue wiki with what is left", "empty data"
+        )
+        await wait_for_response(node, 200, note="second")
+
+        async def list_causes() -> dict[str, str]:
+            health = await node.ask(lambda client: client.get_health())
+            return {cause.code: cause.hint for cause in health.causes}
+
+        async def has_kept_database() -> bool:
+            return "damaged_database_kept" in await list_causes()
+
+        await eventually(has_kept_database, "the kept database is reported")
+        (kept,) = store.parent.glob(LAST_COPY_FILES)
+        assert f"`rm {kept}`" in (await list_causes())["damaged_database_kept"]
+    finally:
+        node.cut_power()
