@@ -345,7 +345,7 @@ async def test_more_corrupt_pages_than_are_listed_are_repaired_after_a_restart(
 
 @pytest.mark.extended
 @pytest.mark.skipif(not CAN_MOUNT, reason="only root can mount here")
-@pytest.mark.parametrize("background", [(), ("data",)])
+@pytest.mark.parametrize("background", [(), ("new-*",)])
 async def test_program_can_do_all_but_read_a_lost_page(group: Group, background: tuple[str, ...]) -> None:
     a, b, _, program = group
     program.die()
