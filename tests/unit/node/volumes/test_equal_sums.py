@@ -18,7 +18,7 @@ from colla.core.contract.effects import FenceVolume, FetchVolumeState, Replicate
 from colla.core.contract.events import VolumeReplicaFailed
 from colla.model.volume import NO_POSITION, VolumePosition
 from colla.node.volumes.replica.snapshot_entries import SnapshotEntry
-from colla.node.volumes.replication import wire
+from colla.node.volumes.replication import receiving, wire
 from colla.node.volumes.snapshots.restore import VolumeRestore, offer_snapshot
 from colla.node.volumes.storage.diff import diff_versions, load_changes
 from colla.node.volumes.storage.store import VolumeStore, VolumeVersion
@@ -165,7 +165,10 @@ async def test_restore_from_another_node_undoes_a_forgery(pair: HonestPair, forg
     assert await read(pair.standby) == pair.rows
 
 
-async def test_forged_snapshot_is_no_base_after_a_restore(pair: HonestPair) -> None:
+async def test_forged_snapshot_is_no_base_after_a_restore(
+    pair: HonestPair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(receiving, "REWIND_ROWS_MIN", 4096)  # As in a large volume.
     await pair.forge(pair.standby)
     await pair.primary.become_primary(pair.standby)
     await pair.restore()
