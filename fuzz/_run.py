@@ -20,7 +20,7 @@ with atheris.instrument_imports(
 
     memoize.RESULTS_MAX = 256
 
-    sys.path.insert(0, str(Path(__file__).parent))
+    sys.path.insert(0, str(Path(__file__).parent.parent))  # For `sim`, which is not installed.
     from _targets import TARGETS
 
     import colla.core.node  # noqa: F401 (imported here so that it is instrumented)
