@@ -80,9 +80,10 @@ def read_rows(store: VolumeStore, version: int) -> tuple[object, ...]:
     """Return the shared names, inodes and block hashes of a version, without relying on any sum."""
     reader = store.reader
     names = [row[:3] for row in reader.list_all_names((0, b""), 1 << 30, version) if not row.state]
+    root = (ROOT, reader.read_inode(ROOT, version))  # It exists even without a row.
     inodes = [
         (inode, row.record, [block[:2] for block in reader.iterate_blocks(inode, version=version)])
-        for inode, row in reader.list_inodes(0, 1 << 30, version)
+        for inode, row in [root, *reader.list_inodes(ROOT, 1 << 30, version)]
         if row.record.links
     ]
     return names, inodes
