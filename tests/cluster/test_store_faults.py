@@ -30,8 +30,8 @@ from wiki_cluster import WikiCluster, signal_all, wiki_cluster
 
 from colla.model.service import VolumeSpec
 from colla.node.volumes.replica.scrubber import SCRUB_MARKER
-from colla.node.volumes.replica.volume_replica import CORRUPT_STORE_FILE
 from colla.volume_format.reader import CorruptRowError
+from colla.volume_format.rows import DAMAGED_FILES
 
 pytestmark = [
     pytest.mark.cluster,
@@ -105,7 +105,7 @@ async def test_wholly_damaged_store_of_the_primary_is_rebuilt(tmp_path: Path) ->
             return PHOTO_HASH in response.text
 
         await eventually(read_photo, "the program reads the photo")
-        await eventually(store.with_name(CORRUPT_STORE_FILE).exists, "the store is set aside")
+        await eventually(lambda: any(store.parent.glob(DAMAGED_FILES)), "the store is set aside")
         await wait_for_standbys(cluster)
         await eventually(lambda: has_photo(primary), "the store is rebuilt")
 

@@ -18,7 +18,7 @@ from sandboxes import needs_bubblewrap
 from waiting import eventually
 
 from colla.model.errors import CollaError
-from colla.node.volumes.replica.disk_faults import LAST_COPY_FILES
+from colla.volume_format.rows import DAMAGED_FILES
 from demo import wiki
 
 pytestmark = [pytest.mark.cluster, pytest.mark.nightly, pytest.mark.timeout(300), needs_bubblewrap]
@@ -159,7 +159,7 @@ async def test_lone_node_continues_with_what_its_disk_has_left(tmp_path: Path, i
             return "damaged_database_kept" in await list_causes()
 
         await eventually(has_kept_database, "the kept database is reported")
-        (kept,) = store.parent.glob(LAST_COPY_FILES)
+        (kept,) = store.parent.glob(DAMAGED_FILES)
         assert f"`rm {kept}`" in (await list_causes())["damaged_database_kept"]
     finally:
         node.cut_power()

@@ -24,8 +24,9 @@ def _format_row(volume: StoreSummary) -> tuple[str, ...]:
     return volume.service, size, format_time(volume.written_at_s) if volume.written_at_s else "–", volume.path
 
 
-async def export_stored_volume(context: CommandContext, source: Path, service: str, target: Path) -> None:
+async def export_stored_volume(context: CommandContext, source: Path, reference: str, target: Path) -> None:
     """Write the archive and print each loss. Raises `volume_corrupt` afterward if there was any."""
+    service, _, snapshot = reference.partition("@")
     volume = await asyncio.to_thread(choose_volume, source, service)
     losses = 0
     details: list[ErrorDetail] = []
@@ -38,12 +39,12 @@ async def export_stored_volume(context: CommandContext, source: Path, service: s
         if context.out.json:
             details.append(detail)
 
-    if volume.written_at_s:
+    if volume.written_at_s and not snapshot:
         context.out.note(
             f"This is the state of {format_time(volume.written_at_s)}. Another node may have a newer one."
         )
     with context.out.show_progress(f"{service}: writing {target}"):
-        files, size_bytes = await export_store(volume, target, report)
+        files, size_bytes = await export_store(volume, snapshot, target, report)
     summary = f"{format_count(files, 'file')}, {format_size(size_bytes)}"
     if losses:
         raise CollaError(

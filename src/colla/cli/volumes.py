@@ -273,7 +273,7 @@ async def export_volume(
     member's service. If the service had no volume, the archive has its deployed files.
 
     With --from, colla saves what it can read, names what is damaged, and then exits with an error if anything
-    was. Without SERVICE, it lists the volumes there.
+    was. WHEN must then be a snapshot's name or ID. Without SERVICE, it lists the volumes there.
 
     Examples:
         colla volume export wiki
@@ -283,10 +283,8 @@ async def export_volume(
     """
     target = target or Path()
     if source is not None:
-        if "@" in reference or path or node:
-            raise typer.BadParameter(
-                "it cannot be combined with @WHEN, --path or --node", param_hint="--from"
-            )
+        if path or node:
+            raise typer.BadParameter("it cannot be combined with --path or --node", param_hint="--from")
         await _export_offline(context, source, reference, target)
         return
     if not reference:
@@ -311,7 +309,7 @@ async def _export_offline(context: CommandContext, source: Path, name: str, targ
         await list_stored_volumes(context, source)
         return
     if await asyncio.to_thread(target.is_dir):
-        target /= _make_archive_name(name)
+        target /= _make_archive_name(name.partition("@")[0])
     await export_stored_volume(context, source, name, target)
 
 

@@ -192,6 +192,11 @@ class InodeRow(NamedTuple):
     local_since: int = 0
     born: int = 0
 
+    @property
+    def has_local(self) -> bool:
+        """Whether it is local, or has local state."""
+        return self.local is not None or not self.record.links
+
 
 class NameRow(NamedTuple):
     """A stored directory entry. `state` is the value of a `NameState`."""

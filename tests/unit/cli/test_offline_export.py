@@ -12,16 +12,16 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from stored_files import plan_rename
+from stored_files import damage_content, plan_rename
 from volume_replicas import DEFINITION
 
 from colla.capture.protocol import DIRECTORY, FILE, FileEntry, PageWrite, PathDeletion
 from colla.model.errors import CollaError
 from colla.model.volume import NO_POSITION
-from colla.node.volumes.replica.snapshot_entries import HistoryRecord
+from colla.node.volumes.replica.snapshot_entries import HistoryRecord, SnapshotEntry
 from colla.node.volumes.storage.path_writer import write_paths
+from colla.node.volumes.storage.salvage import StoreFile
 from colla.node.volumes.storage.store import VolumeStore
-from colla.node.volumes.transfer.salvage import StoreFile
 from colla.volume_format.pages import PAGE_BYTES
 
 CAPACITY_BYTES = 1 << 40
@@ -48,7 +48,7 @@ class DeadDisk:
         self.copy()
 
     def copy(self) -> None:
-        for suffix in ("", "-wal"):
+        for suffix in ("", "-wal", "-content"):
             shutil.copy(f"{self.store.path}{suffix}", f"{self.path}{suffix}")
 
     def overwrite(self, offset: int, data: bytes, suffix: str = "") -> None:
@@ -56,15 +56,18 @@ class DeadDisk:
             file.seek(offset)
             file.write(data)
 
-    def destroy(self, table: str, *, is_root: bool) -> None:
-        with contextlib.closing(StoreFile(self.path)) as file:
-            root = file.roots[table]
-            pages = list(dict.fromkeys(cell.page for cell in file.list_cells(root) if cell.page != root))
-        self.overwrite(((root if is_root else pages[0]) - 1) * PAGE_BYTES, bytes(PAGE_BYTES))
+    def destroy(self, *trees: str, is_root: bool) -> None:
+        for tree in trees:
+            with contextlib.closing(StoreFile(self.path)) as file:
+                root = file.roots[tree]
+                leaves = [cell.page for cell in file.list_cells(root) if cell.page != root]
+            self.overwrite(((root if is_root else leaves[0]) - 1) * PAGE_BYTES, bytes(PAGE_BYTES))
 
-    def export(self, *options: str, source: Path | None = None):
+    def export(self, *options: str, source: Path | None = None, service: str = "wiki"):
         self.target.unlink(missing_ok=True)
-        result = self._colla("volume", "export", "wiki", self.target, "--from", source or self.path, *options)
+        result = self._colla(
+            "volume", "export", service, self.target, "--from", source or self.path, *options
+        )
         assert self.target.exists(), result.output
         with tarfile.open(self.target) as archive:
             members = [member for member in archive if not member.isdir()]
@@ -116,16 +119,15 @@ def test_a_damaged_log_gives_the_state_before_it_and_an_error(disk, offset):
 
 
 def test_a_corrupt_page_is_named_and_costs_only_itself(disk):
-    disk.overwrite(disk.path.read_bytes().index(FILM[9000:9016]), b"damage")
+    damage_content(disk.path, FILM[9000:9016])
     result, files = disk.export()
     assert (result.exit_code, files) == (1, FILES | {"data/film": FILM[:8192] + bytes(4096) + FILM[12288:]})
     assert "data/film: Zeros replace 4,096 damaged bytes, the first at 8,192." in result.output
     assert '"name": "data/film"' in json.dumps(json.loads(disk.export("--json")[0].output))
 
 
-def test_the_header_the_schema_and_the_roots_of_the_content_are_not_needed(disk):
-    for table in ("contents", "chunks"):
-        disk.destroy(table, is_root=True)
+def test_the_header_the_schema_and_one_copy_of_the_rows_are_not_needed(disk):
+    disk.destroy("metadata", "inodes", "names", "blocks", "chunks", is_root=True)
     disk.overwrite(0, bytes(PAGE_BYTES))
     result, files = disk.export()
     assert (result.exit_code, files) == (0, FILES)
@@ -133,8 +135,8 @@ def test_the_header_the_schema_and_the_roots_of_the_content_are_not_needed(disk)
 
 @pytest.mark.parametrize("is_root", [False, True])
 @pytest.mark.parametrize("table", ["names", "inodes"])
-def test_all_content_survives_a_lost_page_of_names_or_inodes(disk, table, is_root):
-    disk.destroy(table, is_root=is_root)
+def test_all_content_survives_losing_both_copies_of_names_or_inodes(disk, table, is_root):
+    disk.destroy(table, f"{table}_born", is_root=is_root)
     result, files = disk.export()
     assert (result.exit_code, sorted(files.values())) == (1, sorted(FILES.values()))
     moved = files.keys() - FILES.keys()
@@ -143,18 +145,29 @@ def test_all_content_survives_a_lost_page_of_names_or_inodes(disk, table, is_roo
 
 
 def test_a_store_without_metadata_goes_by_its_id(disk, colla):
-    disk.destroy("metadata", is_root=True)
+    disk.destroy("metadata", "metadata_copy", is_root=True)
     assert colla("volume", "export", "--from", disk.home).stdout.startswith("abababababab\t")
     result, files = disk.export()
     assert (result.exit_code, files) == (1, FILES)
 
 
 def test_the_user_chooses_between_a_store_and_the_corrupt_one_beside_it(disk, colla):
-    corrupt = shutil.copy(disk.path, disk.path.with_name("corrupt.db"))
+    corrupt = shutil.copy(disk.path, disk.path.with_name("damaged-1.db"))
     result = colla("volume", "export", "wiki", disk.target, "--from", disk.home)
     assert result.exit_code == 1
-    assert "corrupt.db" in result.output
+    assert "damaged-1.db" in result.output
     assert disk.export(source=corrupt)[1] == FILES
+
+
+def test_a_snapshot_is_exported_by_its_name(disk, colla):
+    entry = SnapshotEntry("ab" * 32, "manual", False, 0, 0, disk.store.metadata.head, DEFINITION, "monday")
+    disk.store.set_history(HistoryRecord((entry,), DEFINITION), 0.0)
+    commit(disk.store, PathDeletion(b"data/album"))
+    disk.copy()
+    assert disk.export()[1] == {"data/film": FILM}
+    result, files = disk.export(service="wiki@monday")
+    assert (result.exit_code, files) == (0, FILES)
+    assert "monday" in colla("volume", "export", "wiki@friday", "--from", disk.path).output
 
 
 def test_a_path_that_is_too_long_moves_to_lost_and_found(disk):

@@ -37,7 +37,7 @@ from colla.node.objects.service import PLACE_TIMEOUT_S
 from colla.node.operations import ApiOperation
 from colla.node.runner import now
 from colla.node.shutdown import ShutdownTimer
-from colla.node.volumes.replica.volume_replica import STORE_FILE
+from colla.node.volumes.replica.store_recovery import list_store_directories
 from colla.node.volumes.snapshots import retention
 from colla.node.volumes.snapshots.client import may_keep
 from colla.node.volumes.snapshots.rpc import SnapshotRef
@@ -281,9 +281,9 @@ class GroupDeparture:
         """Return the services whose store is on disk, but is still being opened or cannot be opened."""
         node = self._node
         found = []
-        for path in sorted((node.directory / VOLUMES_NAME).glob(f"[0-9a-f]*/{STORE_FILE}")):
+        for path in list_store_directories(node.directory / VOLUMES_NAME):
             try:
-                service = ServiceId(bytes.fromhex(path.parent.name))
+                service = ServiceId(bytes.fromhex(path.name))
             except ValueError:
                 continue  # colla did not create this directory.
             controller = node.core.volumes.controllers.get(service)

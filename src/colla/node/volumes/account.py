@@ -8,7 +8,6 @@ and once after its program has left this node.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
 import os
 import sys
@@ -20,18 +19,18 @@ from colla.environments.runtime import ABANDONED_PREFIX, measure_disk_usage
 from colla.model.ids import MemberId
 from colla.node.volumes.replica.budget import NO_SPACE, PlainCopy, VolumeSpace, estimate_plain_bytes
 from colla.node.volumes.replica.volume_replica import (
-    CORRUPT_STORE_FILE,
-    LAST_COPY_FILES,
     LIVE_DIRECTORY,
     StorageRole,
 )
 from colla.node.volumes.snapshots.history import VolumeHistory
 from colla.node.volumes.snapshots.retention import is_removed
+from colla.node.volumes.storage.database import get_file_size
 from colla.node.volumes.storage.store import VolumeTotals
 from colla.ticks import sleep_until_tick
+from colla.volume_format.rows import DAMAGED_FILES
 
 SALVAGED_DIRECTORY = "damaged"
-"""Where the live directories are preserved after a corrupt volume replica has been reset to empty."""
+"""Where the live directories are preserved when a volume continues with what damage has left."""
 SURVEY_INTERVAL_S = 2.0
 SURVEY_SHARE = 0.01
 """The fraction of time that listing a volume's plain files may take."""
@@ -61,7 +60,6 @@ class VolumeAccount:
         self._live_bytes = 0
         """The space of the live directories when they were last listed or in use, or 0 if there are none."""
         self._excluded_bytes = 0
-        self._corrupt_bytes = 0
         self._salvaged_bytes = 0
         self._measured_state: object = None
         self._surveyed_state: object = None
@@ -116,10 +114,10 @@ class VolumeAccount:
         return max(0, self.running_bytes - self._live_bytes)
 
     def get_space(self, overdraft_bytes: int) -> VolumeSpace:
-        """Return the last measurement with what has changed since, or `NO_SPACE` without a store."""
+        """Return the last measurement with what has changed since."""
         volume_replica = self._volume_replica
         if not volume_replica.exists:
-            return NO_SPACE
+            return NO_SPACE._replace(plain_bytes=volume_replica.recovery.unusable_bytes)
         store = volume_replica.store
         stored = self._history.space
         staged_bytes = min(store.chunks.unreferenced_bytes, stored.current_bytes)
@@ -127,11 +125,11 @@ class VolumeAccount:
         cache_bytes = 0
         plain_bytes = self._salvaged_bytes
         if has_plain_files:
-            plain_bytes += self.running_bytes + self._excluded_bytes + self._corrupt_bytes
+            plain_bytes += self.running_bytes + self._excluded_bytes
         elif self._is_standby:
-            cache_bytes = self._live_bytes + self._corrupt_bytes
+            cache_bytes = self._live_bytes
         else:
-            plain_bytes += self._live_bytes + self._corrupt_bytes
+            plain_bytes += self._live_bytes
         transient_bytes = volume_replica.budget.restoring_bytes[volume_replica.service]
         transient_bytes += sum(spool.size_bytes for spool in volume_replica.spools)
         if (copy := self._backup_copy) and copy.is_in_use:
@@ -181,15 +179,16 @@ class VolumeAccount:
         while True:
             await volume_replica.wait_until(lambda: volume_replica.exists)
             began_s = time.monotonic()
-            has_leftovers = self._corrupt_bytes or self._salvaged_bytes
             is_changing = self._has_excluded_paths() and self._is_running_on_plain_files
-            if has_leftovers or is_changing or self._surveyed_state != self._describe_state():
+            if self._salvaged_bytes or is_changing or self._surveyed_state != self._describe_state():
                 await self.survey()
                 await asyncio.sleep((time.monotonic() - began_s) / SURVEY_SHARE - SURVEY_INTERVAL_S)
             await sleep_until_tick(SURVEY_INTERVAL_S)
 
     def _describe_state(self) -> object:
-        return (self._volume_replica.role, self._is_idle(), self._can_mount)
+        volume_replica = self._volume_replica
+        store = volume_replica.store if volume_replica.exists else None
+        return (store, volume_replica.role, self._is_idle(), self._can_mount)
 
     def _has_excluded_paths(self) -> bool:
         definition = self._history.definition
@@ -200,7 +199,11 @@ class VolumeAccount:
         """Measure the files outside the store."""
         directory = self._volume_replica.directory
         self._surveyed_state = self._describe_state()
-        self._corrupt_bytes, self._salvaged_bytes = await asyncio.to_thread(_measure_leftovers, directory)
+        had_bytes = self._salvaged_bytes
+        self._salvaged_bytes = await asyncio.to_thread(_measure_leftovers, directory)
+        if self._salvaged_bytes < had_bytes and self._volume_replica.exists:
+            # The owner may have deleted a damaged database, which frees the content that it held.
+            await self._volume_replica.run(self._volume_replica.store.shrink)
         if self._is_running_on_plain_files and not self._has_excluded_paths():
             self._excluded_bytes = 0
             return
@@ -253,9 +256,6 @@ class VolumeAccount:
         if self._is_standby and self._live_bytes:
             await self._delete(directory / LIVE_DIRECTORY)
             self.forget_live_directory()
-        if self._is_standby and self._corrupt_bytes:
-            await asyncio.to_thread(_delete_corrupt_store, directory)
-            self._corrupt_bytes = 0
         if (copy := self._backup_copy) and copy.size_bytes and not copy.is_in_use:
             await copy.delete()
 
@@ -268,23 +268,9 @@ def _measure_live_directory(live: Path, size_bytes: int) -> int | None:
     return listed_bytes if os.path.lexists(live) else None
 
 
-def _measure_leftovers(directory: Path) -> tuple[int, int]:
-    """Return the sizes of a volume's corrupt store, and of the last copies that were set aside."""
+def _measure_leftovers(directory: Path) -> int:
+    """Return the size of a volume's damaged databases, and of the plain files that were set aside."""
     set_aside = [directory / SALVAGED_DIRECTORY, *directory.glob(f"{ABANDONED_PREFIX}*")]
     listed_bytes = measure_disk_usage(set_aside, sys.maxsize)
-    salvaged_bytes = listed_bytes if listed_bytes <= sys.maxsize else 0
-    salvaged_bytes += _measure_stores(directory, LAST_COPY_FILES)
-    return _measure_stores(directory, CORRUPT_STORE_FILE), salvaged_bytes
-
-
-def _measure_stores(directory: Path, pattern: str) -> int:
-    size_bytes = 0
-    for path in directory.glob(f"{pattern}*"):
-        with contextlib.suppress(FileNotFoundError):
-            size_bytes += path.stat().st_size
-    return size_bytes
-
-
-def _delete_corrupt_store(directory: Path) -> None:
-    for path in directory.glob(f"{CORRUPT_STORE_FILE}*"):
-        path.unlink(missing_ok=True)
+    size_bytes = listed_bytes if listed_bytes <= sys.maxsize else 0
+    return size_bytes + sum(map(get_file_size, directory.glob(f"{DAMAGED_FILES}*")))

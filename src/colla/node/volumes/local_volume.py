@@ -3,7 +3,7 @@
 Invariants:
 - The effects for one volume replica are performed in order, but a fence takes effect as soon as it is
   requested.
-- A store that has snapshots is never deleted.
+- A store that has snapshots, or a damaged database beside it, is never deleted.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import secrets
+import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -29,9 +29,14 @@ from colla.core.contract.effects import (
     SetOutputGate,
     VolumeEffect,
 )
-from colla.core.contract.events import VolumeContentsChanged, VolumeOperationFailed, VolumeOperationSucceeded
+from colla.core.contract.events import (
+    VolumeContentsChanged,
+    VolumeOperationFailed,
+    VolumeOperationSucceeded,
+    VolumeReplicaFailed,
+)
 from colla.model.errors import CollaError
-from colla.model.ids import NodeId
+from colla.model.ids import NodeId, short_id
 from colla.model.volume import NO_POSITION, GateState, VolumePosition
 from colla.node.storage.durable_files import path_exists
 from colla.node.volumes.account import SALVAGED_DIRECTORY, VolumeAccount
@@ -39,25 +44,28 @@ from colla.node.volumes.ingest.connector import SidecarConnector
 from colla.node.volumes.ingest.trial import VolumeTrial
 from colla.node.volumes.mount.preparation import prepare_mount
 from colla.node.volumes.replica.fencing import make_fenced_error, run_fenceable
+from colla.node.volumes.replica.rebuild import LossDecision
 from colla.node.volumes.replica.trash import DirectoryTrash
 from colla.node.volumes.replica.volume_replica import (
-    CORRUPT_STORE_FILE,
     HALTED,
-    LAST_COPY_FILES,
     LIVE_DIRECTORY,
     SESSION_ERRORS,
     StorageRole,
     VolumeReplica,
-    rename_store,
 )
 from colla.node.volumes.replication import segments as replication
 from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
 from colla.node.volumes.snapshots.history import VolumeHistory
 from colla.platforms.files import sync_directory
 from colla.tasks import BackgroundTasks
-from colla.volume_format.rows import MountState
+from colla.volume_format.rows import DAMAGED_FILES, MountState
 
 log = logging.getLogger(__name__)
+
+RECOVERY_FIRST_S = 5.0
+RECOVERY_MAX_S = 60.0
+RECOVERY_SHARE = 0.02
+"""The fraction of time that repeated attempts to rebuild a store may take."""
 
 AwaitedVolumeEffect = (
     FenceVolume | FetchVolumeState | ReplicateFromPrimary | BecomePrimary | SaveBranch | DropVolumeReplica
@@ -136,7 +144,8 @@ class LocalVolume:
                     volume_replica.fence()
                     await volume_replica.fenceable_tasks.cancel_and_wait()
                 await volume_replica.open(
-                    create=isinstance(effect, FetchVolumeState | ReplicateFromPrimary | BecomePrimary)
+                    create=isinstance(effect, FetchVolumeState | ReplicateFromPrimary | BecomePrimary),
+                    decision=_decide_on_loss(effect),
                 )
                 await volume_replica.refresh_and_sync()
                 if volume_replica.exists and not self.account.is_measured:
@@ -209,16 +218,19 @@ class LocalVolume:
         """Durably label the newest version with the new ballot."""
         volume_replica = self.volume_replica
         if effect.ancestors and effect.ancestors[-1] != volume_replica.head.position:
-            # The store was found corrupt and reset after the election. Under the new ballot, its
-            # empty state would override every other volume replica.
+            # The store was found damaged after the election. Under the new ballot, what is left of it
+            # would override every other volume replica.
             raise CollaError(
                 "volume_corrupt",
                 "The volume replica on this node changed unexpectedly during the election and "
                 "may be corrupt.",
                 "Check this node's disk.",
             )
-        _preserve_last_copy(volume_replica)
-        position = VolumePosition(effect.ballot, volume_replica.head.position.number)
+        number = volume_replica.head.position.number
+        if volume_replica.head.damaged_position is not None:
+            _preserve_plain_files(volume_replica)
+            number = 1  # With 0, the files that are left would count as a volume that was never written.
+        position = VolumePosition(effect.ballot, number)
         await volume_replica.run(partial(volume_replica.store.relabel, position))
         await volume_replica.refresh_and_sync()
 
@@ -244,6 +256,36 @@ class LocalVolume:
                 senders[node] = volume_replica.fenceable_tasks.spawn_restarting(
                     replication.ReplicationSender(self.transfer, node).run
                 )
+
+    async def retry_recovery(self) -> None:
+        """Open a store that is out of use again and again, because its disk may recover. Never returns."""
+        volume_replica = self.volume_replica
+        pause_s = RECOVERY_FIRST_S
+        while True:
+            await volume_replica.is_unsound.wait()
+            await asyncio.sleep(pause_s)
+            began_s = time.monotonic()
+            async with self.lock:
+                if not volume_replica.exists:
+                    await self._recover()
+            if volume_replica.exists:
+                pause_s = RECOVERY_FIRST_S
+            else:
+                pause_s = max(min(2 * pause_s, RECOVERY_MAX_S), (time.monotonic() - began_s) / RECOVERY_SHARE)
+
+    async def _recover(self) -> None:
+        volume_replica = self.volume_replica
+        volume_replica.recovery.forget_result()
+        try:
+            await volume_replica.open(create=False)
+        except CollaError as error:
+            log.warning(
+                "volume of %s: it still cannot be opened: %s", short_id(volume_replica.service), error
+            )
+        if volume_replica.exists:
+            # The core then asks for the contents again.
+            text = "The volume replica on this node could not be read for a while."
+            self._context.post(VolumeReplicaFailed(volume_replica.service, text, "read"))
 
     async def prepare_mount(self, trial: VolumeTrial | None) -> None:
         """Hand the store to a new server. Raises `CollaError` like `preparation.prepare_mount`."""
@@ -272,15 +314,21 @@ class LocalVolume:
         volume_replica = self.volume_replica
         async with self.lock:
             is_empty = volume_replica.head.position == NO_POSITION and not self.history.entries
-            if is_empty and volume_replica.role is StorageRole.FENCED:
+            if is_empty and self._is_dispensable() and volume_replica.role is StorageRole.FENCED:
                 await self._drop()
                 self._context.post(VolumeContentsChanged(volume_replica.service, volume_replica.contents))
+
+    def _is_dispensable(self) -> bool:
+        """Return whether no damage has left anything here that only the owner or the core may give up."""
+        volume_replica = self.volume_replica
+        is_damaged = volume_replica.contents.damaged_position is not None
+        return not is_damaged and not any(volume_replica.directory.glob(DAMAGED_FILES))
 
     async def _drop(self) -> None:
         volume_replica = self.volume_replica
         volume_replica.generation += 1
         history = self.history
-        deletes_store = not history.entries
+        deletes_store = not history.entries and not any(volume_replica.directory.glob(DAMAGED_FILES))
         if deletes_store:
             await volume_replica.close()
             volume_replica.faults.note_unreadable(())
@@ -306,22 +354,23 @@ def _may_have_files(directory: Path) -> bool:
         return True  # A pod's user owns it.
 
 
-def _preserve_last_copy(volume_replica: VolumeReplica) -> None:
-    """Keep a corrupt store and any plain files for good, if no node had a better state. Raises `OSError`."""
+def _decide_on_loss(effect: AwaitedVolumeEffect) -> LossDecision:
+    """Return what an effect says about a damaged state. The core saves a branch before it overwrites one."""
+    if isinstance(effect, FetchVolumeState | ReplicateFromPrimary):
+        return LossDecision.SUPERSEDED
+    if isinstance(effect, FenceVolume) or (isinstance(effect, BecomePrimary) and effect.ancestors):
+        return LossDecision.UNDECIDED
+    return LossDecision.ACCEPTED
+
+
+def _preserve_plain_files(volume_replica: VolumeReplica) -> None:
+    """Keep the fallback's plain files, which may have what the store has lost. Raises `OSError`."""
     directory = volume_replica.directory
-    if volume_replica.head.position != NO_POSITION or not path_exists(directory / CORRUPT_STORE_FILE):
-        return
-    kept = directory / LAST_COPY_FILES.replace("*", secrets.token_hex(4))
-    rename_store(directory / CORRUPT_STORE_FILE, kept)
-    text = (
-        "The volume replica on this node was corrupt, and no other node had the data. To save what can be "
-        f"read, run `colla volume export SERVICE --from {kept}`."
-    )
     salvaged = directory / SALVAGED_DIRECTORY
     if _may_have_files(directory / LIVE_DIRECTORY) and not path_exists(salvaged):
         (directory / LIVE_DIRECTORY).rename(salvaged)
-        text += (
-            f" The service's last files are in {salvaged}. To recover them, pack the directories there with "
+        text = (
+            f"The service's last files are in {salvaged}. To recover them, pack the directories there with "
             "tar and run `colla restore --from`."
         )
-    volume_replica.context.notify(LocalEvent("volume_corrupt", text, volume_replica.service))
+        volume_replica.context.notify(LocalEvent("volume_corrupt", text, volume_replica.service))

@@ -33,10 +33,10 @@ from colla.node.volumes.local_volume import LocalVolume
 from colla.node.volumes.mount.session import MountSession
 from colla.node.volumes.replica.budget import NodeBudget
 from colla.node.volumes.replica.read_view import ReadView
+from colla.node.volumes.replica.store_recovery import list_store_directories
 from colla.node.volumes.replica.trash import DirectoryTrash
 from colla.node.volumes.replica.volume_replica import (
     LIVE_DIRECTORY,
-    STORE_FILE,
     StorageRole,
     VolumeContext,
     VolumeReplica,
@@ -117,6 +117,7 @@ class VolumeManager:
             self._background.spawn_restarting(volume.account.run)
             self._background.spawn_restarting(volume_replica.watch_disk)
             self._background.spawn_restarting(volume_replica.faults.run)
+            self._background.spawn_restarting(volume.retry_recovery)
             self._background.spawn_restarting(partial(self.histories.maintain, volume.history))
         return self._volumes[service]
 
@@ -156,9 +157,9 @@ class VolumeManager:
             False if one has failed that a later attempt may open.
         """
         is_complete = True
-        for path in await asyncio.to_thread(lambda: sorted(self._directory.glob(f"[0-9a-f]*/{STORE_FILE}"))):
+        for path in await asyncio.to_thread(list_store_directories, self._directory):
             try:
-                await self.open_existing(ServiceId(bytes.fromhex(path.parent.name)))
+                await self.open_existing(ServiceId(bytes.fromhex(path.name)))
             except (CollaError, ValueError) as error:
                 log.warning("cannot read the snapshots in %s: %s", path, error)
                 if isinstance(error, CollaError) and error.code != "format_too_old":

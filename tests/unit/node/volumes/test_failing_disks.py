@@ -89,6 +89,7 @@ def fail_log_and_evict_it(writer: Writer) -> None:
 
 def fail_content(writer: Writer) -> None:
     power.fail_syncs(writer.path.with_name(CONTENT_FILE), 1)
+    writer.acknowledge()
 
 
 def fail_after_partial_checkpoint(writer: Writer) -> None:

@@ -9,7 +9,7 @@ import stat
 from collections.abc import AsyncIterator
 from pathlib import Path
 from random import randbytes
-from unittest.mock import Mock, patch
+from unittest.mock import patch
 
 import pytest
 from fake_server import FakeServer, file_rows
@@ -27,7 +27,6 @@ from colla.node.volumes.ingest.trial import ReleaseMarker, VolumeTrial, read_mar
 from colla.node.volumes.replica import scrubber
 from colla.node.volumes.replica.budget import count_storable_bytes
 from colla.node.volumes.storage import database, scrub
-from colla.node.volumes.storage.store import CorruptStoreError, VolumeStore
 from colla.volume_format.changes import InodeChange, NameChange, PageChange
 from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES, hash_page
 from colla.volume_format.rows import ROOT, InodeRecord, LocalState
@@ -192,28 +191,6 @@ async def test_branch_can_be_saved_after_a_failed_sync(pair: Pair) -> None:
         assert isinstance(await b.do(SaveBranch, "diverged", 1, 0), VolumeOperationFailed)
     assert isinstance(await b.do(SaveBranch, "diverged", 1, 0), VolumeOperationSucceeded)
     assert len(b.volume_replica.branches) == 1
-
-
-@pytest.mark.parametrize("renames", [1, 2])
-async def test_crash_does_not_part_a_corrupt_store_from_its_log(pair: Pair, renames: int) -> None:
-    _, b, _ = pair
-    head = b.volume_replica.head
-    rename = Path.replace
-    crash = Mock(side_effect=[None] * renames + [OSError(errno.EIO, "the node ends here")])
-    with pytest.raises(CorruptStoreError):
-        await b.volume_replica.run(Mock(side_effect=CorruptStoreError("a test says so")))
-    with (
-        patch.object(database.StoreDatabase, "_truncate_log"),
-        patch.object(Path, "replace", lambda *paths: crash() or rename(*paths)),
-    ):
-        assert isinstance(await b.do(FenceVolume, b""), VolumeOperationFailed)
-    await b.data.close()
-    b.start()
-    await b.do(FenceVolume, b"")
-    name = "store.db" if b.volume_replica.exists else "corrupt.db"
-    await b.volume_replica.close()
-    with contextlib.closing(VolumeStore(b.volume_replica.directory / name)) as store:
-        assert store.metadata.head == head
 
 
 async def test_local_files_are_bounded(pair: Pair) -> None:

@@ -55,7 +55,6 @@ from colla.node.volumes.replica import volume_replica as volume_replicas
 from colla.node.volumes.replication import chunk_transfer, sending, wire
 from colla.node.volumes.replication import segments as replication
 from colla.node.volumes.snapshots.restore import VolumeRestore
-from colla.node.volumes.transfer.offline_export import find_volumes
 from colla.volume_format.changes import InodeChange
 from colla.volume_format.pages import PAGE_BYTES, hash_page
 from colla.volume_format.rows import ROOT, InodeRecord
@@ -398,39 +397,6 @@ async def test_corrupt_page_is_repaired_from_live_files_as_last_resort(group: Gr
     await eventually(lambda: not a.volume_replica.store.corrupt_pages)
     await restart(a)
     assert await a.tree() == program.tree
-
-
-async def test_corrupt_store_is_quarantined_and_resynced(group: Group) -> None:
-    a, b, c, program = group
-    assert (await restart(b, damaged=b"SQLite format")).position == NO_POSITION
-    assert (
-        b.events_of(VolumeReplicaFailed)[0].access == "read"
-        and (b.volume_replica.directory / volume_replicas.CORRUPT_STORE_FILE).exists()
-    )
-    await a.feed(b, c)
-    await eventually(lambda: b.volume_replica.synced.position.number)
-    assert await b.tree() == program.tree
-
-
-async def test_reset_volume_replica_cannot_become_primary_with_empty_state(group: Group) -> None:
-    _, b, _, _ = group
-    had = b.volume_replica.head.position
-    await restart(b, damaged=b"SQLite format")
-    assert isinstance(await b.do(BecomePrimary, VolumeBallot(1, 1, b.node), (had,)), VolumeOperationFailed)
-    assert (await restart(b)).position == NO_POSITION
-
-
-async def test_live_files_are_preserved_when_only_store_is_corrupt(group: Group) -> None:
-    a, _, _, _ = group
-    (live := await a.data.prepare_live_directory(SERVICE)).mkdir()
-    (live / "photo").write_bytes(PHOTO)
-    await restart(a, damaged=b"SQLite format")
-    await a.become_primary()
-    assert (a.volume_replica.directory / "damaged/photo").read_bytes() == PHOTO and a.notices == [
-        "volume_corrupt"
-    ]
-    await a.data.close()
-    assert any("/damaged-" in found.path for found in find_volumes(a.directory))
 
 
 @pytest.mark.extended

@@ -24,11 +24,10 @@ from colla.model.ids import ServiceId, short_id
 from colla.model.volume import Count, DiskFaultCounts
 from colla.node.storage.durable_files import replace_file
 from colla.node.volumes.replica.context import VolumeContext
+from colla.volume_format.rows import DAMAGED_FILES
 
 log = logging.getLogger(__name__)
 
-LAST_COPY_FILES = "damaged-*.db"
-"""The damaged databases that are kept, because no other node could replace them."""
 REPAIRS_FILE = "repairs"
 INCIDENT_MS = 3600 * 1000
 """Repairs within this time after a counted one belong to the same fault."""
@@ -175,7 +174,7 @@ def _read_repairs(path: Path) -> tuple[int, ...]:
 
 def _list_kept(directory: Path) -> dict[Path, int]:
     kept = {}
-    for path in sorted(directory.glob(LAST_COPY_FILES)):
+    for path in sorted(directory.glob(DAMAGED_FILES)):
         with contextlib.suppress(FileNotFoundError):
             kept[path] = path.stat().st_size
     return kept

@@ -22,6 +22,7 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
+from colla.core.contract.effects import LocalEvent
 from colla.core.contract.events import (
     SegmentStored,
     VolumeContentsChanged,
@@ -40,20 +41,20 @@ from colla.model.volume import (
     VolumeBranch,
     VolumeContents,
 )
-from colla.node.storage.durable_files import path_exists
 from colla.node.volumes.replica import invariants
 from colla.node.volumes.replica.budget import NO_SPACE, NodeBudget, NodeSpace
 from colla.node.volumes.replica.context import StorageRole as StorageRole
 from colla.node.volumes.replica.context import VolumeContext as VolumeContext
-from colla.node.volumes.replica.disk_faults import LAST_COPY_FILES as LAST_COPY_FILES
 from colla.node.volumes.replica.disk_faults import DiskFaults
 from colla.node.volumes.replica.maintenance import ReplicaMaintenance
+from colla.node.volumes.replica.rebuild import LossDecision
 from colla.node.volumes.replica.repairer import PageRepairer
 from colla.node.volumes.replica.retained_versions import RetainedVersions
 from colla.node.volumes.replica.room import ReplicaRoom
 from colla.node.volumes.replica.scrubber import StoreScrubber
 from colla.node.volumes.replica.snapshot_entries import HistoryRecord
 from colla.node.volumes.replica.spools import Spool
+from colla.node.volumes.replica.store_recovery import StoreHealth, StoreRecovery
 from colla.node.volumes.storage.store import (
     EMPTY_VERSION,
     CorruptPageError,
@@ -73,7 +74,6 @@ from colla.volume_format.rows import STORE_FILE as STORE_FILE
 
 log = logging.getLogger(__name__)
 
-CORRUPT_STORE_FILE = "corrupt.db"
 LIVE_DIRECTORY = "live"
 """Holds the plain files of the fallback. With a mount, it is empty, and the running replica locks it."""
 RECENT_S = 20.0
@@ -85,14 +85,6 @@ HALTED = VolumeBlocker("halted")
 T = TypeVar("T")
 SESSION_ERRORS = (OSError, MalformedMessageError, CollaError)
 """The errors that end a session: network failures, timeouts, protocol violations and disk failures."""
-
-
-def rename_store(path: Path, target: Path) -> None:
-    """Rename a closed store with its log and the log's index, which a server may still have mapped."""
-    # The file goes first, because without its log it could pass for an intact store of an earlier time.
-    for suffix in ("", "-wal", "-shm"):
-        with contextlib.suppress(FileNotFoundError):
-            path.with_name(path.name + suffix).replace(target.with_name(target.name + suffix))
 
 
 class VolumeReplica(RetainedVersions):
@@ -149,7 +141,9 @@ class VolumeReplica(RetainedVersions):
         self._open_lock = asyncio.Lock()
         self._history_lock = asyncio.Lock()
         self._collection_lock = asyncio.Lock()
-        self._corrupt = False
+        self.recovery = StoreRecovery(directory)
+        self.is_unsound = asyncio.Event()
+        """Is set while the store is out of use because of damage or failed reads."""
 
     async def give_way_to_writes(self, node: NodeId) -> None:
         """If the transfer to `node` has low priority, wait briefly until all writes are replicated."""
@@ -164,7 +158,7 @@ class VolumeReplica(RetainedVersions):
 
         It is False before `open` is called, even if the file is on disk.
         """
-        return self._store is not None and not self._corrupt
+        return self._store is not None and self.recovery.health is StoreHealth.SOUND
 
     @property
     def store(self) -> VolumeStore:
@@ -206,6 +200,7 @@ class VolumeReplica(RetainedVersions):
             plain_bytes=space.plain_bytes,
             space=self.room.classify_space(usage),
             faults=self.faults.counts,
+            damaged_position=synced.damaged_position if self.exists else self.recovery.damaged_position,
         )
 
     async def run(self, work: Callable[[], T]) -> T:
@@ -228,13 +223,19 @@ class VolumeReplica(RetainedVersions):
                     raise
                 repaired.add(corruption.page)
             except CorruptStoreError as error:
-                if not self._corrupt:
-                    self._corrupt = True
-                    self.fence()
-                    self._reset_versions(EMPTY_VERSION)
-                    self.generation += 1
-                    self.context.post(VolumeReplicaFailed(self.service, error.message, "read"))
+                if self.exists:
+                    self._stop_using_store(error)
                 raise
+
+    def _stop_using_store(self, error: CorruptStoreError) -> None:
+        position = self.synced.damaged_position or self.synced.position
+        self.recovery.note_damage(error, position, self.disk_bytes)
+        self.is_unsound.set()
+        self._maintenance.stop()
+        self.fence()
+        self._reset_versions(EMPTY_VERSION)
+        self.generation += 1
+        self.context.post(VolumeReplicaFailed(self.service, error.message, "read"))
 
     def count_unrepaired(self) -> None:
         """Count a page that no other node could supply. The `repairer` tries again, and reports its file."""
@@ -266,45 +267,48 @@ class VolumeReplica(RetainedVersions):
                 self.context.post(VolumeDiskStallChanged(self.service, is_stalled))
             was_stalled = is_stalled
 
-    async def open(self, *, create: bool) -> None:
-        """Open the volume's database file and start its background syncing, cleanup and verification.
+    async def open(self, *, create: bool, decision: LossDecision = LossDecision.UNDECIDED) -> None:
+        """Open the store and start its background syncing, cleanup and verification, unless that is done.
 
-        This does nothing if that has already happened. A corrupt file is renamed and reported to the node's
-        state machine, and then counts as missing. A missing file is created only if `create` is set.
-        Otherwise `exists` stays False.
+        A damaged database is rebuilt first. `exists` stays False if that loses a part of the newest state
+        and there is no `decision`, or if there is no store and `create` is not set.
         """
 
         def open_store() -> None:
-            # A crash may have interrupted the renaming.
-            if self._corrupt or not path_exists(self.directory / STORE_FILE):
-                rename_store(self.directory / STORE_FILE, self.directory / CORRUPT_STORE_FILE)
-                self._corrupt = False
-            if create or path_exists(self.directory / STORE_FILE):
-                self._store = self._open_store()
+            if opened := self.recovery.open(decision, create=create):
+                self._store, self.history = opened
+                self.synced_history = self.history
+                self._written_history = self.history
 
         async with self._open_lock:
             if self.exists and self._maintenance.is_running:
                 return
             await self.close()
             try:
-                await self.run(open_store)
-            except CorruptStoreError:
-                await self.run(open_store)
+                await self._run_on(self._thread, open_store)
+            finally:
+                if self.recovery.health is not StoreHealth.SOUND:
+                    self.is_unsound.set()
             if self.exists:
                 self._reset_versions(self.store.metadata.head)
                 self._maintenance.start(self.scrubber, self.repairer)
+                self._report_recovery()
 
-    def _open_store(self) -> VolumeStore:
-        """Open the store and read its history, which must be known before anything can collect garbage."""
-        store = VolumeStore(self.directory / STORE_FILE)
-        try:
-            self.history = store.load_history(HistoryRecord())
-        except BaseException:
-            store.close()
-            raise
-        self.synced_history = self.history
-        self._written_history = self.history
-        return store
+    def _report_recovery(self) -> None:
+        result = self.recovery.rebuilt
+        self.recovery.rebuilt = None
+        if result and result.kept:
+            text = (
+                "This node's disk has damaged the volume's database, and not all of it could be rebuilt. To "
+                f"see what is affected, run `colla volume export SERVICE --from {result.kept}`."
+            )
+            self.context.notify(LocalEvent("volume_corrupt", text, self.service))
+            self.faults.survey_soon()
+        elif result or self.is_unsound.is_set():
+            self.faults.note_repaired("the database")
+        if result or self.store.is_content_truncated:
+            self.scrubber.suspect_damage()  # Bad sectors are seldom alone.
+        self.is_unsound.clear()
 
     async def close(self) -> None:
         """Stop background maintenance and close the store file."""
@@ -312,8 +316,10 @@ class VolumeReplica(RetainedVersions):
         def close_store() -> None:
             store = self._store
             self._store = None
-            if store is not None:
+            if store is not None and self.recovery.health is StoreHealth.SOUND:
                 store.close()
+            elif store is not None:
+                store.abandon()
 
         self._maintenance.is_running = False
         await self._maintenance.tasks.cancel_and_wait()

@@ -559,14 +559,23 @@ class VolumeHistory(SnapshotHistory):
             CollaError: `too_many` if the limit is reached and no branch has an expiry.
         """
         self._follow_state()
-        head = self.head
+        is_damaged = self.head.damaged_position is not None
+        head = self.head.label(self.head.damaged_position or self.head.position)
         branches = [entry.branch for entry in self.entries if entry.branch]
-        if head.position == NO_POSITION or any(branch.position == head.position for branch in branches):
+        if head.position == NO_POSITION:
+            is_needless = not is_damaged or any(
+                entry.branch and entry.version == head for entry in self.entries
+            )
+        else:
+            is_needless = any(branch.position == head.position for branch in branches)
+        if is_needless:
             await self.save()
             return
         if sum(not branch.until_ms for branch in branches) >= retention.BRANCHES_MAX:
             raise _too_many_error(f"{len(branches)} snapshots with writes that a failover set aside")
-        entry = self._build_entry("diverged", head, self._require_definition())
+        # Damage may have taken the stored definition too.
+        definition = (self.definition or self._describe()) if is_damaged else None
+        entry = self._build_entry("diverged", head, definition or self._require_definition())
         made_ms = int(entry.at_s * 1000)
         branch = VolumeBranch(
             entry.id, head.position, made_ms, why[:600], acknowledged_writes, head.totals.size_bytes, until_ms

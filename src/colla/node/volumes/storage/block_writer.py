@@ -12,6 +12,7 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import sqlite3
 from collections.abc import Callable
 from typing import Final
 
@@ -85,6 +86,7 @@ class BlockWriter:
         version: int,
         on_growth: Callable[[int], None],
     ) -> None:
+        self._connection = database.connection
         self._execute = database.connection.execute
         self._content = database.content
         self._reader = reader
@@ -274,11 +276,7 @@ class BlockWriter:
         if old:
             self._end_block(file, old, overlays)
         row = BlockRow(block, name, chunk, encode_overlays(overlays), self._version)
-        self._execute(
-            "INSERT INTO blocks (inode, block, hash, chunk, overlays, born, checksum) "
-            "VALUES (?, ?, ?, ?, ?, ?, ?)",
-            (file.number, *row, compute_block_checksum(file.number, row)),
-        )
+        insert_block(self._connection, file.number, row)
         file.content_sum += weigh_block(block, name)
         file.stored_blocks += 1
         file.has_changed_blocks = True
@@ -297,6 +295,15 @@ class BlockWriter:
         file.content_sum -= weigh_block(row.block, row.hash)
         file.stored_blocks -= 1
         file.has_changed_blocks = True
+
+
+def insert_block(connection: sqlite3.Connection, inode: int, row: BlockRow) -> None:
+    """Add a live row to the table `blocks`."""
+    connection.execute(
+        "INSERT INTO blocks (inode, block, hash, chunk, overlays, born, checksum) "
+        "VALUES (?, ?, ?, ?, ?, ?, ?)",
+        (inode, *row, compute_block_checksum(inode, row)),
+    )
 
 
 def build_ending(table: str, born: int, version: int) -> str:

@@ -89,9 +89,9 @@ class StoreDatabase:
         self._is_drained = False
         """Whether the last checkpoint was complete, so that the freed content can be released."""
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        has_content = _get_size(path.with_name(CONTENT_FILE)) > 0
+        has_content = get_file_size(path.with_name(CONTENT_FILE)) > 0
         synced = read_mark(path)
-        if (has_content or synced.transactions) and not _get_size(path):
+        if (has_content or synced.transactions) and not get_file_size(path):
             raise CorruptStoreError("its database is missing")
         _distrust_log(path)
         with contextlib.ExitStack() as stack:
@@ -120,7 +120,7 @@ class StoreDatabase:
         # The last connection moves the log into the file and deletes the -wal and -shm files, unless it is
         # read-only. A damaged store must not change, and a confined reader cannot create those files.
         # Python lacks SQLITE_FCNTL_PERSIST_WAL.
-        if _get_size(self._path):
+        if get_file_size(self._path):
             _attach_reader(self._path, closed_last)
         self.connection.executescript(_PRAGMAS)
         if not self._query_number("SELECT count(*) FROM sqlite_master"):
@@ -366,7 +366,8 @@ def _attach_reader(path: Path, stack: contextlib.ExitStack) -> None:
     reader.execute("PRAGMA user_version").fetchall()
 
 
-def _get_size(path: Path) -> int:
+def get_file_size(path: Path) -> int:
+    """Return the length of a file in bytes, or 0 if it is missing. Raises `OSError`."""
     try:
         return path.stat().st_size
     except FileNotFoundError:

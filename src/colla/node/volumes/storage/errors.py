@@ -44,7 +44,7 @@ class CorruptPageError(CollaError):
 
 
 class CorruptStoreError(CollaError):
-    """A store's database is damaged or could not be read, so it must be rebuilt (`rebuild.py`)."""
+    """A store's database is damaged or could not be read, so it must be checked or rebuilt."""
 
     def __init__(self, reason: object) -> None:
         super().__init__(
@@ -52,6 +52,11 @@ class CorruptStoreError(CollaError):
             f"The volume replica on this node is corrupt ({reason}).",
             "Check this node's disk.",
         )
+
+    @property
+    def may_pass(self) -> bool:
+        """Whether SQLite has reported it, which takes a failed read for corruption too."""
+        return isinstance(self.__cause__, sqlite3.Error)
 
 
 class NoRoomError(CollaError):

@@ -6,6 +6,7 @@ sender can choose other rows with the same sum.
 
 from __future__ import annotations
 
+import sqlite3
 import stat
 from typing import Final, assert_never
 
@@ -67,6 +68,7 @@ class RowWriter:
         capacity_bytes: int,
     ) -> None:
         self._database = database
+        self._connection = database.connection
         self._execute = database.connection.execute
         self._reader = reader
         self._before = metadata
@@ -230,15 +232,7 @@ class RowWriter:
         if new:
             self._count_inode(inode.number, new, 1)
             if inode.number != ROOT or new.record != ROOT_RECORD or new.local:
-                self._insert_inode(inode.number, new)
-
-    def _insert_inode(self, number: int, row: InodeRow) -> None:
-        value = encode_inode_row(number, row)
-        self._execute(
-            "INSERT INTO inodes VALUES (?, ?, NULL, NULL, ?, ?, ?, ?)",
-            (number, row.born, row.record.links, row.record.parent, int(_has_local(row)), value),
-        )
-        self.count_growth(len(value), is_data=False)
+                self.count_growth(insert_inode(self._connection, inode.number, new), is_data=False)
 
     def _count_inode(self, number: int, row: InodeRow, sign: int) -> None:
         self._sum += sign * weigh_inode(number, row)
@@ -258,7 +252,7 @@ class RowWriter:
             self._local_bytes += size_bytes
             if row.local and row.local.pending_links:
                 self._pending_bytes += size_bytes
-        if _has_local(row):
+        if row.has_local:
             self._local_inodes += sign
 
     def _set_name(self, change: NameChange) -> None:
@@ -273,10 +267,7 @@ class RowWriter:
         if change.inode:
             new = NameRow(change.parent, change.name, change.inode, int(change.state), self._version)
             self._count_name(new, 1)
-            self._execute(
-                "INSERT INTO names (parent, name, inode, state, born, checksum) VALUES (?, ?, ?, ?, ?, ?)",
-                (*new, compute_name_checksum(new)),
-            )
+            insert_name(self._connection, new)
             self.count_growth(ROW_BYTES, is_data=False)
 
     def _count_name(self, row: NameRow, sign: int) -> None:
@@ -291,8 +282,22 @@ class RowWriter:
             self._sum += sign * weigh_name(row)
 
 
-def _has_local(row: InodeRow) -> bool:
-    return row.local is not None or not row.record.links
+def insert_inode(connection: sqlite3.Connection, number: int, row: InodeRow) -> int:
+    """Add a live row to the table `inodes`, and return about how many bytes that takes."""
+    value = encode_inode_row(number, row)
+    connection.execute(
+        "INSERT INTO inodes VALUES (?, ?, NULL, NULL, ?, ?, ?, ?)",
+        (number, row.born, row.record.links, row.record.parent, int(row.has_local), value),
+    )
+    return 2 * len(value)
+
+
+def insert_name(connection: sqlite3.Connection, row: NameRow) -> None:
+    """Add a live row to the table `names`."""
+    connection.execute(
+        "INSERT INTO names (parent, name, inode, state, born, checksum) VALUES (?, ?, ?, ?, ?, ?)",
+        (*row, compute_name_checksum(row)),
+    )
 
 
 def _get_state(row: InodeRow | None) -> tuple[object, ...]:

@@ -139,6 +139,7 @@ class VolumeStore:
                     raise CorruptStoreError("its metadata is missing")
                 with self.transaction():
                     self.metadata = StoreMetadata(mount=MountState(1 + secrets.randbits(62)))
+                    self._database.save_record(HISTORY_RECORD, b"")  # Its absence then shows damage.
             stack.pop_all()
 
     @property
@@ -148,7 +149,7 @@ class VolumeStore:
 
     def _load_record(self, record: int, default: RecordT) -> RecordT:
         value = self.reader.read_record(record)
-        return default if value is None else msgspec.msgpack.decode(value, type=type(default))
+        return msgspec.msgpack.decode(value, type=type(default)) if value else default
 
     def close(self) -> None:
         """Close the files."""
@@ -207,7 +208,7 @@ class VolumeStore:
             yield
             if self.metadata != before:
                 self._database.save_record(HEAD_RECORD, _encode_record(self.metadata))
-                self._database.save_record(MOUNT_RECORD, _encode_mount_record(self.metadata))
+                self._database.save_record(MOUNT_RECORD, encode_mount_record(self.metadata))
             self._database.commit(self.metadata.head.position)
         except BaseException:
             self.metadata = before
@@ -340,7 +341,7 @@ class VolumeStore:
             self.drop_local()
         metadata = self.metadata
         last_inode = max(metadata.last_inode, min(last_inode, INODE_MAX))
-        head = replace(metadata.head, position=position)
+        head = metadata.head.label(position)
         if restore_id is not None:
             head = replace(head, restore_id=restore_id)
         if self.has_shared_changes:
@@ -357,7 +358,7 @@ class VolumeStore:
     def relabel(self, position: VolumePosition) -> VolumeVersion:
         """Give the head another position, and return it. The open version and a mount stay valid."""
         with self.transaction():
-            self.metadata = replace(self.metadata, head=replace(self.metadata.head, position=position))
+            self.metadata = replace(self.metadata, head=self.metadata.head.label(position))
         return self.metadata.head
 
     def discard(self) -> None:
@@ -431,6 +432,11 @@ class VolumeStore:
         if not has_more:
             self._database.limit_freed_content()
         return has_more or self._database.vacuum_step()
+
+    def verify_structure(self) -> None:
+        """Read the whole database in one step. Raises `CorruptStoreError` unless SQLite finds it intact."""
+        if self.reader.query("PRAGMA integrity_check(1)") != [(b"ok",)]:
+            raise CorruptStoreError("its structure is damaged")
 
     def verify_bookkeeping(self) -> Iterator[bool]:
         """Check both copies of the metadata, and the lists of free space. Yield True after each step."""
@@ -517,7 +523,8 @@ def _encode_record(content: RecordT) -> bytes:
     return value
 
 
-def _encode_mount_record(metadata: StoreMetadata) -> bytes:
+def encode_mount_record(metadata: StoreMetadata) -> bytes:
+    """Return the value of `MOUNT_RECORD`. Raises `CorruptStoreError` if a total is negative."""
     totals = metadata.uncommitted or metadata.head.totals
     local = metadata.local
     usage = StoreUsage(

@@ -47,6 +47,8 @@ class VolumeVersion(msgspec.Struct, frozen=True, array_like=True):
         last_inode: The highest inode number up to this version.
         restore_id: The random ID of the last restore before it, or empty. No earlier primary could know it,
             so only among versions with the same ID do equal digests stand for equal content.
+        damaged_position: Set if this is only what damage has left of the state at that position. It then has
+            no position of its own.
     """
 
     number: int = 0
@@ -55,6 +57,12 @@ class VolumeVersion(msgspec.Struct, frozen=True, array_like=True):
     written_ms: int = 0
     last_inode: int = ROOT
     restore_id: bytes = b""
+    damaged_position: VolumePosition | None = None
+
+    def label(self, position: VolumePosition) -> VolumeVersion:
+        """Return this version with another position. Any but `NO_POSITION` says that it is a whole state."""
+        damaged_position = self.damaged_position if position == NO_POSITION else None
+        return msgspec.structs.replace(self, position=position, damaged_position=damaged_position)
 
 
 EMPTY_VERSION = VolumeVersion()

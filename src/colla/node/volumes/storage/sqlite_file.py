@@ -10,6 +10,8 @@ Source: https://www.sqlite.org/fileformat2.html
 from __future__ import annotations
 
 import contextlib
+import enum
+import io
 import os
 import struct
 from collections.abc import Iterator
@@ -29,11 +31,22 @@ INDEX_LEAF: Final = 10
 TABLE_LEAF: Final = 13
 NON_ROOT_PAGE: Final = 5
 """The type that the pointer map gives to the pages of a B-tree below its root."""
-DAMAGE_ERRORS: Final = (ValueError, IndexError, OSError, struct.error)
+DAMAGE_ERRORS: Final = (ValueError, IndexError, struct.error)
 _INTEGER_BYTES: Final = (0, 1, 2, 3, 4, 6, 8, 8, 0, 0)
 _LOG_HEADER: Final = struct.Struct(">I12x8sII")
 _FRAME_HEADER: Final = struct.Struct(">II8sII")
 _POINTER: Final = struct.Struct(">BI")
+
+
+class LogUse(enum.Enum):
+    """Which frames of a damaged write-ahead log are laid over the database."""
+
+    INTACT_PREFIX = enum.auto()
+    """Those before the damage, as in SQLite."""
+    INTACT_FRAMES = enum.auto()
+    """Also those after it. A lost frame may have been replaced by a later one, or have its rows elsewhere."""
+    NONE = enum.auto()
+    """None, which is right if a checkpoint has already copied all of them."""
 
 
 class RowCell(NamedTuple):
@@ -49,47 +62,61 @@ class SqliteFile:
     """A database as of the last intact commit in its write-ahead log.
 
     Attributes:
-        has_lost_commits: Whether the log has commits that cannot be used, because damage precedes them.
+        has_lost_commits: Whether the log has commits that SQLite cannot use, because damage precedes them.
+        has_read_errors: Whether the disk has failed a read so far.
     """
 
-    def __init__(self, path: Path, page_bytes: int) -> None:
-        """Open the file, whose header is not relied on. Call `close` when done. Raises `OSError`."""
+    def __init__(self, path: Path, page_bytes: int, log_use: LogUse) -> None:
+        """Open the files, whose headers are not relied on. Call `close` when done. Raises `OSError`."""
         self.has_lost_commits = False
+        self.has_read_errors = False
         self._page_bytes = page_bytes
         self._frames: dict[int, int] = {}
         self._children: ScratchTable[list[int]] | None = None
         with contextlib.ExitStack() as stack:
-            self._file = stack.enter_context(path.open("rb", buffering=0))
+            self._file = stack.enter_context(_open_or_empty(path))
             self._page_count = self._file.seek(0, os.SEEK_END) // page_bytes
-            if (log := Path(f"{path}-wal")).exists():
-                self._log = stack.enter_context(log.open("rb", buffering=0))
-                try:
-                    self._index_log(self._log)
-                except OSError:
-                    self.has_lost_commits = True
+            self._log = stack.enter_context(_open_or_empty(Path(f"{path}-wal")))
+            if log_use is not LogUse.NONE:
+                self._index_log(log_use)
             self.close = stack.pop_all().close
 
-    def _index_log(self, log: IO[bytes]) -> None:
-        if len(header := log.read(_LOG_HEADER.size)) < _LOG_HEADER.size:
+    def _read(self, file: IO[bytes], offset: int, size_bytes: int) -> bytes:
+        """Return a part of a file, or b"" if the disk fails."""
+        try:
+            file.seek(offset)
+            return file.read(size_bytes)
+        except OSError:
+            self.has_read_errors = True
+            return b""
+
+    def _index_log(self, log_use: LogUse) -> None:
+        log_bytes = self._log.seek(0, os.SEEK_END)
+        if log_bytes < _LOG_HEADER.size:
             return
-        magic, salt, *stored = _LOG_HEADER.unpack(header)
+        header = self._read(self._log, 0, _LOG_HEADER.size).ljust(_LOG_HEADER.size, b"\0")
+        magic, salt, *previous = _LOG_HEADER.unpack(header)
         words = ">II" if magic & 1 else "<II"
-        checksum = _extend_checksum([0, 0], words, header[:24])
-        if not magic or checksum != stored:
+        if not magic or _extend_checksum([0, 0], words, header[:24]) != previous:
             self.has_lost_commits = True
             return
         uncommitted = {}
-        is_intact = True
+        is_after_damage = False
         frame_bytes = _FRAME_HEADER.size + self._page_bytes
-        while len(frame := log.read(frame_bytes)) == frame_bytes:
+        for offset in range(_LOG_HEADER.size, log_bytes - frame_bytes + 1, frame_bytes):
+            if not (frame := self._read(self._log, offset, frame_bytes)):
+                self.has_lost_commits = True
+            frame = frame.ljust(frame_bytes, b"\0")
             page, committed_pages, frame_salt, *stored = _FRAME_HEADER.unpack_from(frame)
-            if is_intact:
-                checksum = _extend_checksum(checksum, words, frame[:8] + frame[_FRAME_HEADER.size :])
-                is_intact = (frame_salt, stored) == (salt, checksum)
-            if not is_intact:
-                self.has_lost_commits |= frame_salt == salt and committed_pages > 0
+            # Each checksum continues the one that the frame before has stored.
+            covered = frame[:8] + frame[_FRAME_HEADER.size :]
+            is_intact = frame_salt == salt and _extend_checksum(previous, words, covered) == stored
+            previous = stored
+            is_after_damage |= not is_intact
+            self.has_lost_commits |= is_after_damage and frame_salt == salt and committed_pages > 0
+            if not is_intact or (is_after_damage and log_use is LogUse.INTACT_PREFIX):
                 continue
-            uncommitted[page] = log.tell() - self._page_bytes
+            uncommitted[page] = offset + _FRAME_HEADER.size
             if committed_pages:
                 self._frames.update(uncommitted)
                 self._page_count = committed_pages
@@ -99,9 +126,9 @@ class SqliteFile:
         if not 0 < number <= self._page_count:
             raise ValueError("the page does not exist")
         file = self._log if number in self._frames else self._file
-        file.seek(self._frames.get(number, (number - 1) * self._page_bytes))
-        if len(page := file.read(self._page_bytes)) < self._page_bytes:
-            raise ValueError("the file is truncated")
+        offset = self._frames.get(number, (number - 1) * self._page_bytes)
+        if len(page := self._read(file, offset, self._page_bytes)) < self._page_bytes:
+            raise ValueError("the page cannot be read")
         return page
 
     def read_user_version(self) -> int | None:
@@ -174,7 +201,7 @@ class SqliteFile:
     def read_row(self, cell: RowCell) -> list[Any] | None:
         """Return the stored columns of a row, with text as bytes, or None if it cannot be parsed.
 
-        The key of a table without rowids comes first. Unreadable parts of a long row are zeros.
+        The key of a table without rowids comes first.
         """
         try:
             return _decode_record(self._read_payload(cell))
@@ -182,7 +209,7 @@ class SqliteFile:
             return None
 
     def _read_payload(self, cell: RowCell) -> bytes:
-        if not 0 <= cell.payload_bytes <= PAYLOAD_BYTES_MAX:
+        if not 0 <= cell.payload_bytes <= min(PAYLOAD_BYTES_MAX, self._page_count * self._page_bytes):
             raise ValueError("the row is too long")
         page = self._read_page(cell.page)
         is_table = page[HEADER_BYTES if cell.page == 1 else 0] == TABLE_LEAF
@@ -195,15 +222,17 @@ class SqliteFile:
         payload = bytearray(page[cell.offset : end])
         number = int.from_bytes(page[end : end + 4])
         while len(payload) < cell.payload_bytes:
-            try:
-                page = self._read_page(number)
-            except DAMAGE_ERRORS:
-                page = bytes(self._page_bytes)
+            page = self._read_page(number)
             payload += page[4:]
-            following = int.from_bytes(page[:4])
-            # Where the chain is broken, the next page of the file is the best guess.
-            number = following if 0 < following <= self._page_count else number + 1
+            number = int.from_bytes(page[:4])
         return bytes(payload[: cell.payload_bytes])
+
+
+def _open_or_empty(path: Path) -> IO[bytes]:
+    try:
+        return path.open("rb", buffering=0)
+    except FileNotFoundError:
+        return io.BytesIO()
 
 
 def _extend_checksum(checksum: list[int], words: str, data: bytes) -> list[int]:
