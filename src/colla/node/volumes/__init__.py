@@ -16,7 +16,7 @@ Each entry imports only those below it.
 | `ingest/` | what both need: flush barriers, the output gate and trials |
 | `replication/` | segments, comparison, chunks and repair between nodes |
 | `replica/` | one volume replica on the event loop: its role, versions and room |
-| `storage/` | the multi-version SQLite file |
+| `storage/` | the multi-version store |
 """
 
 from colla.node.volumes.manager import VolumeManager

@@ -9,6 +9,7 @@
 | `maintenance.py`, `scrubber.py` | syncing and garbage collection; finding corruption early |
 | `repairer.py` | retrying the corrupt pages that are known |
 | `disk_faults.py` | the repaired faults and the unreadable files that its owners are told of |
+| `store_recovery.py`, `rebuild.py` | opening a store that may be damaged; rebuilding its database |
 | `room.py`, `standby_room.py` | whether a write fits here, and on the standbys |
 | `budget.py`, `spools.py`, `trash.py` | the space of all volumes, of uploads, and of deleted directories |
 | `read_view.py`, `snapshot_entries.py` | reading one version by path; the list of retained versions |

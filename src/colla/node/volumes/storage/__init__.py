@@ -1,12 +1,13 @@
 """Stores the versions of one volume replica, in the format that `colla.volume_format.rows` defines.
 
 - `store`: `VolumeStore`, through which all else writes. `versions` and `errors` have its types.
-- `database`: the file, its log and its disk space.
+- `database`, `content_file`, `sync_mark`: its files, their order of syncs and their disk space.
 - `row_writer`, `block_writer`: apply changes to the open version. `validation` checks it before a commit.
 - `bulk_changes`: discards or empties the open version in many short transactions.
 - `chunks`: the blocks that files and versions share.
 - `collection`: measures and frees what only old versions have.
 - `scrub`, `scrub_schedule`, `page_repair`, `corrupt_pages`: find and repair corruption.
+- `sqlite_file`, `salvage`, `tree_repair`: read what is left of a damaged database, and make a tree of it.
 - `diff`, `comparison`: the changes between two versions of one store, and of two stores.
 - `path_reader`, `path_writer`: read and write versions by path. `scratch` keeps long lists on disk.
 """
