@@ -7,6 +7,7 @@ sizes are rolled back; file names are not.
 
 from __future__ import annotations
 
+import ctypes
 import os
 import shutil
 import struct
@@ -29,6 +30,11 @@ def track_writes_prefix(directory: Path) -> list[str]:
             ["cc", "-shared", "-fPIC", "-o", library, Path(__file__).with_suffix(".c"), "-ldl"], check=True
         )
     return ["env", f"LD_PRELOAD={library}"]
+
+
+def cut_before(operation: int) -> None:
+    """Kill this process, which must be tracked, before it has written, synced or renamed so many times."""
+    ctypes.CDLL(None).cut_before(operation)
 
 
 def fail_syncs(path: Path, count: int) -> None:

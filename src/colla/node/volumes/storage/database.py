@@ -117,6 +117,9 @@ class StoreDatabase:
             self._closing = stack.pop_all()
 
     def _open_database(self, closed_last: contextlib.ExitStack) -> None:
+        if get_file_size(Path(f"{self._path}-journal")):
+            # The creation was interrupted before it switched to the log. Only a writer can roll that back.
+            self._query_number("PRAGMA user_version")
         # The last connection moves the log into the file and deletes the -wal and -shm files, unless it is
         # read-only. A damaged store must not change, and a confined reader cannot create those files.
         # Python lacks SQLITE_FCNTL_PERSIST_WAL.
