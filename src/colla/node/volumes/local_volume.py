@@ -321,11 +321,13 @@ class LocalVolume:
     def _is_dispensable(self) -> bool:
         """Return whether no damage has left anything here that only the owner or the core may give up."""
         volume_replica = self.volume_replica
-        is_damaged = volume_replica.contents.damaged_position is not None
+        # A store that could not be opened only looks empty.
+        is_damaged = not volume_replica.exists or volume_replica.contents.damaged_position is not None
         return not is_damaged and not any(volume_replica.directory.glob(DAMAGED_FILES))
 
     async def _drop(self) -> None:
         volume_replica = self.volume_replica
+        volume_replica.recovery.check_assessed()  # A store that is out of use lists no snapshots.
         volume_replica.generation += 1
         history = self.history
         deletes_store = not history.entries and not any(volume_replica.directory.glob(DAMAGED_FILES))

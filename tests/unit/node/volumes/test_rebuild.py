@@ -9,7 +9,7 @@ import shutil
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from random import Random
-from typing import NamedTuple
+from typing import IO, NamedTuple
 from unittest.mock import Mock, patch
 
 import pytest
@@ -22,15 +22,18 @@ from colla.core.contract.events import VolumeOperationFailed, VolumeReplicaFaile
 from colla.model.volume import NO_POSITION, VolumeBallot, VolumeContents, VolumePosition
 from colla.node.volumes import local_volume
 from colla.node.volumes.replica import rebuild, store_recovery
+from colla.node.volumes.storage import database
 from colla.node.volumes.storage.salvage import StoreFile
 from colla.node.volumes.storage.scrub import verify_indexes, verify_version
 from colla.node.volumes.storage.sqlite_file import SqliteFile
 from colla.node.volumes.storage.store import CorruptPageError, CorruptStoreError, VolumeStore
+from colla.node.volumes.storage.sync_mark import MARK_SUFFIX
 from colla.volume_format.pages import PAGE_BYTES
 from colla.volume_format.rows import CONTENT_FILE, DAMAGED_FILES, STORE_FILE
 
 PHOTOS = {b"photo-%03d" % number: Random(number).randbytes(5000) for number in range(60)}
 DATABASE = Random(-1).randbytes(200_000)
+FAILED_READ = OSError(errno.EIO, os.strerror(errno.EIO))
 
 
 class Volume(NamedTuple):
@@ -233,6 +236,72 @@ async def test_lost_end_of_the_log_is_not_taken_for_a_power_cut(volume, tmp_path
     }
     assert await volume.primary.tree(volume.snapshot_id) == volume.snapshot
     assert volume.primary.notices == ["volume_corrupt"]
+
+
+@contextlib.contextmanager
+def fail_log_reads(offsets: range) -> Iterator[None]:
+    read = SqliteFile._read
+
+    def fail(file: SqliteFile, source: IO[bytes], offset: int, size_bytes: int) -> bytes:
+        is_bad = source is file._log and offset < offsets.stop and offsets.start < offset + size_bytes
+        return read(file, Mock(**{"read.side_effect": FAILED_READ}) if is_bad else source, offset, size_bytes)
+
+    with (
+        patch.object(SqliteFile, "_read", fail),
+        patch.object(database, "rewrite_file", side_effect=[FAILED_READ, 0]),
+    ):
+        yield
+
+
+@pytest.mark.parametrize("part", ["header", "middle", "end"])
+async def test_failed_read_of_the_log_after_a_power_cut_discards_no_commit(volume, tmp_path, part) -> None:
+    await restart(volume)
+    await volume.primary.become_primary(volume.standby)
+    replica = volume.primary.volume_replica
+    await replica.run(replica.store.shrink)
+    mark = volume.path.with_name(STORE_FILE + MARK_SUFFIX)
+    outdated = mark.read_bytes()
+    program = await volume.primary.launch()
+    for name in b"middle", b"last":
+        await program.commit(*file(name, name))
+    volume = volume._replace(newest=await volume.primary.tree(), position=replica.head.position)
+    await crash(volume, tmp_path)
+    mark.write_bytes(outdated)
+    log, middle = find_in_log(volume, b"middle")
+    first = {"header": 0, "middle": middle, "end": log.stat().st_size - 1}[part]
+    volume.primary.start()
+    with fail_log_reads(range(first, first + 1)):
+        outcome = await volume.primary.do(FenceVolume, b"")
+    assert isinstance(outcome, VolumeOperationFailed) == (part != "middle")
+    await volume.primary.do(FenceVolume, b"")
+    await volume.check_whole()
+
+
+async def test_store_that_cannot_be_opened_is_not_deleted_as_unused(volume) -> None:
+    await volume.stop()
+    volume.primary.start()
+    with patch.object(database, "rewrite_file", side_effect=OSError(errno.ENOSPC, "full")):
+        assert isinstance(await volume.primary.do(FenceVolume, b""), VolumeOperationFailed)
+    # Its snapshots seem to have expired if it closes while they are updated.
+    await volume.primary.data._volumes[SERVICE].delete_if_unused()
+    await volume.primary.do(FenceVolume, b"")
+    await volume.check_whole()
+
+
+async def test_damage_during_a_removal_deletes_no_snapshot(volume) -> None:
+    replica = volume.primary.volume_replica
+    history = volume.primary.data.get_history(SERVICE)
+    save = history.save
+
+    async def save_and_find_damage() -> None:
+        await save()
+        with pytest.raises(CorruptStoreError):
+            await replica.run(Mock(side_effect=CorruptStoreError("the scrub says so")))
+
+    with patch.object(history, "save", Mock(side_effect=[save_and_find_damage()])):
+        assert isinstance(await volume.primary.do(DropVolumeReplica, False), VolumeOperationFailed)
+    await volume.primary.do(FenceVolume, b"")
+    await volume.check_whole()
 
 
 async def lose_both_copies(volume: Volume, table: str) -> None:

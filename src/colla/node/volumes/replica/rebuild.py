@@ -105,6 +105,7 @@ class SalvagedStore:
         whole: The numbers of the snapshots' versions, and of the head, that have all of their shared rows.
         is_head_whole: Whether the head has its local rows too.
         has_damaged_log: Whether the log has commits that SQLite would not use, as after a power cut too.
+        has_unread_log: As in `SqliteFile`. The mark cannot rule such commits out, because it may be behind.
     """
 
     connection: StoreConnection
@@ -117,6 +118,7 @@ class SalvagedStore:
     is_head_whole: bool
     has_read_errors: bool
     has_damaged_log: bool
+    has_unread_log: bool
 
     @property
     def transactions(self) -> int:
@@ -142,7 +144,8 @@ class SalvagedStore:
     @property
     def is_lossless(self) -> bool:
         """Whether nothing that the store had committed and synced is lost."""
-        return self.is_head_whole and self.has_all_snapshots and not self.has_lost_commits
+        has_all_commits = not (self.has_lost_commits or self.has_unread_log)
+        return self.is_head_whole and self.has_all_snapshots and has_all_commits
 
     @property
     def damaged_position(self) -> VolumePosition | None:
@@ -223,6 +226,7 @@ def _try_salvage(path: Path, target: Path, attempt: _Attempt) -> Iterator[Salvag
             is_head_whole,
             file.has_read_errors,
             file.has_lost_commits,
+            file.has_unread_log,
         )
 
 

@@ -80,6 +80,11 @@ class StoreRecovery:
         self._failing_since_s = time.monotonic()
         self._set_health(StoreHealth.SUSPECT if error.may_pass else StoreHealth.DAMAGED, error.message)
 
+    def check_assessed(self) -> None:
+        """Raise `CorruptStoreError` if damage awaits the next `open`, which may find that nothing is lost."""
+        if self.health in (StoreHealth.SUSPECT, StoreHealth.DAMAGED):
+            raise CorruptStoreError("the node is about to check and rebuild it")
+
     def forget_result(self) -> None:
         """Let the next `open` try again, because the disk may read more by now. This does not block."""
         if self.health is StoreHealth.INCOMPLETE:

@@ -63,12 +63,14 @@ class SqliteFile:
 
     Attributes:
         has_lost_commits: Whether the log has commits that SQLite cannot use, because damage precedes them.
+        has_unread_log: Whether a failed read of the log may hide commits after the last one that is used.
         has_read_errors: Whether the disk has failed a read so far.
     """
 
     def __init__(self, path: Path, page_bytes: int, log_use: LogUse) -> None:
         """Open the files, whose headers are not relied on. Call `close` when done. Raises `OSError`."""
         self.has_lost_commits = False
+        self.has_unread_log = False
         self.has_read_errors = False
         self._page_bytes = page_bytes
         self._frames: dict[int, int] = {}
@@ -77,8 +79,7 @@ class SqliteFile:
             self._file = stack.enter_context(_open_or_empty(path))
             self._page_count = self._file.seek(0, os.SEEK_END) // page_bytes
             self._log = stack.enter_context(_open_or_empty(Path(f"{path}-wal")))
-            if log_use is not LogUse.NONE:
-                self._index_log(log_use)
+            self._index_log(log_use)
             self.close = stack.pop_all().close
 
     def _read(self, file: IO[bytes], offset: int, size_bytes: int) -> bytes:
@@ -99,27 +100,36 @@ class SqliteFile:
         words = ">II" if magic & 1 else "<II"
         if not magic or _extend_checksum([0, 0], words, header[:24]) != previous:
             self.has_lost_commits = True
+            self.has_unread_log = self.has_read_errors
             return
         uncommitted = {}
         is_after_damage = False
+        is_after_end = False
         frame_bytes = _FRAME_HEADER.size + self._page_bytes
         for offset in range(_LOG_HEADER.size, log_bytes - frame_bytes + 1, frame_bytes):
             if not (frame := self._read(self._log, offset, frame_bytes)):
                 self.has_lost_commits = True
+                self.has_unread_log |= not is_after_end
+            is_read = bool(frame)
             frame = frame.ljust(frame_bytes, b"\0")
             page, committed_pages, frame_salt, *stored = _FRAME_HEADER.unpack_from(frame)
+            is_after_end |= is_read and frame_salt != salt
             # Each checksum continues the one that the frame before has stored.
             covered = frame[:8] + frame[_FRAME_HEADER.size :]
             is_intact = frame_salt == salt and _extend_checksum(previous, words, covered) == stored
             previous = stored
             is_after_damage |= not is_intact
             self.has_lost_commits |= is_after_damage and frame_salt == salt and committed_pages > 0
-            if not is_intact or (is_after_damage and log_use is LogUse.INTACT_PREFIX):
+            is_used = log_use is LogUse.INTACT_FRAMES or (
+                log_use is LogUse.INTACT_PREFIX and not is_after_damage
+            )
+            if not (is_intact and is_used):
                 continue
             uncommitted[page] = offset + _FRAME_HEADER.size
             if committed_pages:
                 self._frames.update(uncommitted)
                 self._page_count = committed_pages
+                self.has_unread_log = False
                 uncommitted.clear()
 
     def _read_page(self, number: int) -> bytes:
