@@ -143,16 +143,13 @@ class LocalVolume:
                 if not isinstance(effect, SaveBranch):
                     volume_replica.fence()
                     await volume_replica.fenceable_tasks.cancel_and_wait()
-                await volume_replica.open(
-                    create=isinstance(effect, FetchVolumeState | ReplicateFromPrimary | BecomePrimary),
-                    decision=_decide_on_loss(effect),
-                )
-                await volume_replica.refresh_and_sync()
-                if volume_replica.exists and not self.account.is_measured:
-                    # Until then, history counts as current, which could make this node look full.
-                    await volume_replica.budget.measure_usage(at_once=False)
+                await self._open_for(effect)
+                if not volume_replica.recovery.is_assessed:  # The first reads have found damage.
+                    await self._open_for(effect)
+                volume_replica.recovery.check_assessed()
                 await self._take_snapshot_before(effect)
                 await self._apply_effect(effect, lambda: fence_count != self._fence_count)
+                volume_replica.recovery.check_assessed()
             except Exception as error:
                 if not isinstance(error, SESSION_ERRORS):
                     log.exception("internal error while performing %s", type(effect).__name__)
@@ -163,6 +160,17 @@ class LocalVolume:
                 )
             else:
                 self._context.post(VolumeOperationSucceeded(effect.id, volume_replica.contents))
+
+    async def _open_for(self, effect: AwaitedVolumeEffect) -> None:
+        volume_replica = self.volume_replica
+        await volume_replica.open(
+            create=isinstance(effect, FetchVolumeState | ReplicateFromPrimary | BecomePrimary),
+            decision=_decide_on_loss(effect),
+        )
+        await volume_replica.refresh_and_sync()
+        if volume_replica.exists and not self.account.is_measured:
+            # Until then, history counts as current, which could make this node look full.
+            await volume_replica.budget.measure_usage(at_once=False)
 
     async def _take_snapshot_before(self, effect: AwaitedVolumeEffect) -> None:
         history = self.history

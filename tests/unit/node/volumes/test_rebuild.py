@@ -178,6 +178,19 @@ async def test_switch_that_a_crash_interrupts_is_finished(volume, step) -> None:
     await volume.check_whole()
 
 
+async def test_damage_that_is_found_during_an_effect_is_not_reported_as_a_loss(volume) -> None:
+    replica = volume.primary.volume_replica
+
+    async def find_damage() -> None:
+        del replica.refresh_and_sync
+        with pytest.raises(CorruptStoreError):
+            await replica.run(Mock(side_effect=CorruptStoreError("the background work has found that")))
+
+    replica.refresh_and_sync = find_damage
+    assert (await volume.primary.do(FenceVolume, b"")).contents.damaged_position is None
+    await volume.check_whole()
+
+
 @contextlib.contextmanager
 def fail_reads() -> Iterator[None]:
     """Fail all reads of a rebuild. The store itself must have a damaged header meanwhile."""

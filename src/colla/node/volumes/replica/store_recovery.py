@@ -80,9 +80,14 @@ class StoreRecovery:
         self._failing_since_s = time.monotonic()
         self._set_health(StoreHealth.SUSPECT if error.may_pass else StoreHealth.DAMAGED, error.message)
 
+    @property
+    def is_assessed(self) -> bool:
+        """Whether no damage awaits the next `open`, which may find that nothing is lost."""
+        return self.health not in (StoreHealth.SUSPECT, StoreHealth.DAMAGED)
+
     def check_assessed(self) -> None:
-        """Raise `CorruptStoreError` if damage awaits the next `open`, which may find that nothing is lost."""
-        if self.health in (StoreHealth.SUSPECT, StoreHealth.DAMAGED):
+        """Raise `CorruptStoreError` unless the store `is_assessed`."""
+        if not self.is_assessed:
             raise CorruptStoreError("the node is about to check and rebuild it")
 
     def forget_result(self) -> None:
