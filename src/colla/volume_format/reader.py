@@ -418,9 +418,10 @@ class StoreReader:
         except OSError as error:
             if error.errno in _SHORTAGES:
                 raise
-            if len(pages) > 1:
-                return [self.read_place(place, index, index + 1)[0] for index in range(first, end)]
             data = b""
+        if len(pages) > 1 and len(data) < len(pages) * PAGE_BYTES:
+            # A read fails at a bad sector or stops before it, and the pages after that may be intact.
+            return [self.read_place(place, index, index + 1)[0] for index in range(first, end)]
         return [data[index * PAGE_BYTES : (index + 1) * PAGE_BYTES] for index in range(end - first)]
 
     def read_block(self, inode: int, row: BlockRow, first: int = 0, end: int = BLOCK_PAGES) -> list[bytes]:
