@@ -384,6 +384,9 @@ class VolumeReplica(RetainedVersions):
             if self.role is not StorageRole.FENCED:
                 self.context.post(VolumeReplicaFailed(self.service, str(error)))
             self.fence()
+            if error.code == "disk_failed":
+                # The next effect then opens the store again, which moves the log off a bad sector.
+                self._maintenance.stop()
             if self.exists:
                 # Submit this now, so that it runs before any later store operation.
                 spawn_awaited(self._thread.run(partial(self._discard_uncommitted, self.store)))

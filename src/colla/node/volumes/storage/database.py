@@ -384,6 +384,8 @@ def _distrust_log(path: Path) -> None:
             # SQLite rebuilds an index that a server keeps open only if its header is invalid.
             with Path(f"{path}-shm").open("r+b") as index:
                 index.write(bytes(INDEX_HEADER_BYTES))
+        # A bad sector there would fail every attempt to open the store, or end the process with SIGBUS.
+        Path(f"{path}-shm").read_bytes()
     except FileNotFoundError:
         return
     except OSError as error:

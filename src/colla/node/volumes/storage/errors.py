@@ -14,7 +14,9 @@ from colla.node.storage.durable_files import translate_disk_errors
 from colla.volume_format.limits import MalformedMessageError
 from colla.volume_format.rows import PageKey
 
-_READ_ERRORS = (sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ)
+_IOERR_CORRUPTFS = sqlite3.SQLITE_IOERR | 33 << 8
+"""SQLite's code for EIO, which becomes `SQLITE_CORRUPT` only in a statement. An older Python lacks it."""
+_READ_ERRORS = (sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ, _IOERR_CORRUPTFS)
 
 
 class StaleEpochError(MalformedMessageError):
