@@ -137,10 +137,9 @@ def _end_replaced_rows(connection: sqlite3.Connection, table: str) -> None:
 
 
 def find_last_version(connection: sqlite3.Connection) -> int:
-    """Return the highest version in which a row was born."""
-    return max(
-        connection.execute(f"SELECT max(born) FROM {table}").fetchone()[0] or 0 for table in ROW_COLUMNS
-    )
+    """Return the highest version in which a row was born or has died."""
+    queries = (f"SELECT max(coalesce(died, born)) FROM {table}" for table in ROW_COLUMNS)
+    return max(connection.execute(query).fetchone()[0] or 0 for query in queries)
 
 
 def find_last_inode(connection: sqlite3.Connection) -> int:
