@@ -107,13 +107,13 @@ def check_kept(kept: Path) -> None:
 class Life:
     """Opens and checks a store, and then uses it at random."""
 
-    def __init__(self, directory: Path, rng: Random) -> None:
+    def __init__(self, directory: Path, rng: Random, *, is_damaged: bool = False) -> None:
         self.directory = directory
         self.rng = rng
         self.record = record = Record.load(directory)
         recovery = StoreRecovery(directory)
         decision = LossDecision.ACCEPTED if record.expects_loss else LossDecision.UNDECIDED
-        is_damaged = (directory / DAMAGE_FLAG).exists()
+        is_damaged |= (directory / DAMAGE_FLAG).exists()
         opened = recovery.open(decision, create=True)
         assert opened and (is_damaged or not recovery.rebuilt), "a power cut was taken for damage"
         self.store, history = opened
@@ -300,6 +300,39 @@ def cut_creation(base: Path) -> None:
             return
 
 
+def end_with_checkpoint(directory: Path, seed: int, *, vacuums: bool) -> None:
+    life = Life(directory, Random(seed))
+    life.run()
+    store = life.store
+    life.commit()
+    names = {inode: b"%200d" % inode for inode in range(1000, 1400)}
+    store.write([row for inode, name in names.items() for row in file_rows(inode, name, b"")], UNLIMITED)
+    for inode in range(1000, 1200):  # This frees pages before others that are in use.
+        store.write([NameChange(ROOT, names[inode], 0), InodeChange(inode, None)], UNLIMITED)
+    life.commit()
+    store._database._checkpoint("TRUNCATE")
+    store.begin_mount()
+    if vacuums:
+        assert store._database.vacuum_step(1)
+    else:
+        for step in life.write, life.commit, life.write:
+            step()
+        store._database._checkpoint("PASSIVE")
+    life.sync()
+
+
+def damage_checkpointed_log(base: Path) -> None:
+    for seed in range(4):
+        (directory := base / str(seed)).mkdir()
+        Record().save(directory)
+        run_until_cut(partial(end_with_checkpoint, directory, seed, vacuums=not seed), 0)
+        power.lose_unsynced(directory)
+        with (directory / f"{STORE_FILE}-wal").open("r+b") as log:
+            log.truncate(log.seek(0, os.SEEK_END) - 3 * PAGE_BYTES)
+        forget_notes(directory)
+        run_until_cut(partial(Life, directory, Random(0), is_damaged=True), 0)
+
+
 def run_tracked(directory: Path, *arguments: object) -> subprocess.CompletedProcess[str]:
     paths = f"PYTHONPATH={os.pathsep.join(sys.path)}"
     command = [*power.track_writes_prefix(directory), paths, sys.executable, __file__, directory, *arguments]
@@ -308,6 +341,11 @@ def run_tracked(directory: Path, *arguments: object) -> subprocess.CompletedProc
 
 def test_power_cut_during_the_creation_is_not_taken_for_damage(tmp_path: Path) -> None:
     result = run_tracked(tmp_path, "creation")
+    assert not result.returncode, result.stderr
+
+
+def test_lost_end_of_a_checkpointed_log_costs_nothing_after_a_power_cut(tmp_path: Path) -> None:
+    result = run_tracked(tmp_path, "log")
     assert not result.returncode, result.stderr
 
 
@@ -336,6 +374,8 @@ if __name__ == "__main__":
     database.SLACK_PAGES = 16
     if sys.argv[2] == "creation":
         cut_creation(Path(sys.argv[1]))
+    elif sys.argv[2] == "log":
+        damage_checkpointed_log(Path(sys.argv[1]))
     else:
         plant(sys.argv[-1])
         cut_at_random(Path(sys.argv[1]), int(sys.argv[3]), int(sys.argv[4]))

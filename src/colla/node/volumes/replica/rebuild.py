@@ -175,8 +175,9 @@ def salvage_store(path: Path, target: Path) -> Iterator[SalvagedStore]:
     ranks: dict[_Attempt, tuple[bool, int, int]] = {}
     has_read_errors = False
     has_damaged_log = False
+    has_lost_commits = False
     for attempt in _ATTEMPTS:
-        if attempt.log_use is not LogUse.INTACT_PREFIX and not has_damaged_log:
+        if attempt.log_use is not LogUse.INTACT_PREFIX and not (has_damaged_log or has_lost_commits):
             continue
         with _try_salvage(path, target, attempt) as found:
             if found.is_lossless:
@@ -184,6 +185,7 @@ def salvage_store(path: Path, target: Path) -> Iterator[SalvagedStore]:
                 return
         has_read_errors |= found.has_read_errors
         has_damaged_log |= found.has_damaged_log
+        has_lost_commits |= found.has_lost_commits  # Only the mark shows that a log has lost its end.
         ranks[attempt] = (found.is_head_whole, found.transactions, len(found.snapshots))
     with _try_salvage(path, target, max(ranks, key=ranks.__getitem__)) as found:
         found.has_read_errors |= has_read_errors

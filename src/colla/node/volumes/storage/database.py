@@ -294,6 +294,7 @@ class StoreDatabase:
             return
         # Afterward, the file must not be taken back to a part of the log, so the mark must cover all of it.
         self.sync()
+        sync_file(self._mark_fd, data_only=True)
         try:
             is_busy, frames, copied = self.connection.execute(f"PRAGMA wal_checkpoint({mode})").fetchone()
         except sqlite3.OperationalError as error:

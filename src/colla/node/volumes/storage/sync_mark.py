@@ -1,7 +1,7 @@
 """A small file beside a store that says how far the store has been synced.
 
 SQLite takes a damaged frame for the end of its log, as after a power cut, and silently goes back to an
-earlier transaction. The mark tells the two apart. It is written after each sync, and is not synced itself.
+earlier transaction. The mark tells the two apart. Each sync writes it, but only a checkpoint syncs it.
 
 Invariant: the mark is never ahead of what the store has made durable. It may be behind after a power cut.
 
