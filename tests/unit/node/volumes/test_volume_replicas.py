@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import os
 import sqlite3
 import stat
 import threading
@@ -405,7 +406,15 @@ async def test_full_volume_replica_reports_keeps_state_and_recovers(group: Group
     a, b, c, program = group
     before = program.tree
     if full == "the disk":
-        await b.volume_replica.run(lambda: b.volume_replica.store.reader.query("PRAGMA max_page_count = 220"))
+        content = b.volume_replica.store._database.content
+        add = content.add
+
+        def add_until_full(data: bytes) -> int:
+            if content.used_bytes > 900_000:
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+            return add(data)
+
+        content.add = add_until_full
     else:
         b.contributed_bytes = 900_000
     await program.commit(*file(b"film", randbytes(1_000_000)))

@@ -140,7 +140,7 @@ class VolumeStore:
                 with self.transaction():
                     self.metadata = StoreMetadata(mount=MountState(1 + secrets.randbits(62)))
                     self._database.save_record(HISTORY_RECORD, b"")  # Its absence then shows damage.
-                self.sync()  # So does content without any transaction.
+                self._database.sync()  # So does content without any transaction.
             stack.pop_all()
 
     @property
