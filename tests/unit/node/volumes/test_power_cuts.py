@@ -129,7 +129,8 @@ class Life:
         self.store.begin_mount()
 
     def check(self) -> None:
-        store, record = self.store, self.record
+        store = self.store
+        record = self.record
         head = store.metadata.head
         numbers = {entry.version.position.number for entry in self.entries}
         if not record.expects_loss:
@@ -153,7 +154,8 @@ class Life:
             step()
 
     def plan(self) -> list[RowChange]:
-        rng, reader = self.rng, self.store.reader
+        rng = self.rng
+        reader = self.store.reader
         name = b"%d" % rng.randrange(6)
         changes: list[RowChange] = []
         if old := reader.find_name(ROOT, name):
