@@ -67,7 +67,6 @@ FILE_WEIGHTS = {
 }
 SNAPSHOT_NAME = "before"
 ATTEMPTS_MAX = 10
-WAIT_S = 3.0
 REPAIR_BYTES_MAX = 4 * SECTOR_BYTES
 """What the nodes may send for each damaged sector outside a log, including their greetings."""
 CAPACITY_BYTES = 1 << 30
@@ -311,6 +310,7 @@ class SectorTrial:
         try:
             contents = await self._do(host, FenceVolume, b"")
         except CollaError:
+            # After a few attempts, the time for which the node hopes that its reads succeed again is over.
             self._failed_fences += 1
             if self._failed_fences == 2:
                 self.faults.enter_context(patch.object(store_recovery, "LASTING_ERRORS_S", 0))
@@ -360,7 +360,7 @@ class SectorTrial:
         def list_stored() -> list[VolumeHost]:
             return [host for host in self.awake if primary.acked.get(host.node) == position]
 
-        await eventually(lambda: self._has_failure() or list_stored() == self.awake, "all have it", WAIT_S)
+        await eventually(lambda: self._has_failure() or list_stored() == self.awake, "all have it")
         self.reached |= dict.fromkeys(list_stored(), position)
 
     async def _restore_backup(self) -> None:
@@ -419,7 +419,7 @@ class SectorTrial:
 
     async def _check_warning(self, host: VolumeHost) -> None:
         faults = host.volume_replica.faults
-        await eventually(lambda: faults.unreadable.count or self._has_failure(), "a file is named", WAIT_S)
+        await eventually(lambda: faults.unreadable.count or self._has_failure(), "a file is named")
         assert self._has_failure() or "volume_corrupt" in host.notices
         self.outcomes[host] = TrialOutcome.PAGE_LOST
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import itertools
 import os
-import time
 import traceback
 from collections import Counter
 from pathlib import Path
@@ -46,7 +45,6 @@ async def run_campaign(directory: Path, seeds: str) -> None:
     counts = Counter[tuple[str, ...]]()
     failed = []
     for seed in range(*map(int, seeds.split(":"))):
-        began_s = time.monotonic()
         chance = Random(seed)
         template = chance.choice(templates)
         layout = chance.choice(list(Layout))
@@ -64,7 +62,7 @@ async def run_campaign(directory: Path, seeds: str) -> None:
         for damage in trial.damages:
             row = (damage.name, damage.fault, layout, trial.outcomes[trial.hosts[damage.host]])
             counts[row] += 1
-            print("seed", seed, moment, *row, round(time.monotonic() - began_s, 1), sep="\t", flush=True)
+            print("seed", seed, moment, *row, sep="\t", flush=True)
     for row, count in sorted(counts.items()):
         print(count, *row, sep="\t")
     assert counts and not failed, f"these seeds have failed: {failed}"
