@@ -35,10 +35,11 @@ from colla.node.volumes.storage.comparison import RangeComparison, sum_ranges
 from colla.node.volumes.storage.diff import PlanBatches, diff_versions, name_every_chunk
 from colla.node.volumes.storage.scrub import STEP_BLOCKS, ScrubCursor, scrub_content
 from colla.node.volumes.storage.store import VolumeStore, VolumeVersion
+from colla.platforms.files import get_allocated_bytes
 from colla.volume_format.changes import InodeChange, NameChange, PageChange, RowChange
 from colla.volume_format.pages import PAGE_BYTES
 from colla.volume_format.reader import StoreReader, connect_read_only
-from colla.volume_format.rows import ROOT, STORE_FILE, InodeRecord
+from colla.volume_format.rows import CONTENT_FILE, ROOT, STORE_FILE, InodeRecord
 
 FILE_BYTES = 50_000
 DIRECTORY_FILES = 500
@@ -88,8 +89,9 @@ class GrowingStore:
 
     def _close_and_evict(self) -> None:
         self.store.close()
-        with self.store.path.open("rb") as file:
-            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        for path in self.store.path, self.store.path.with_name(CONTENT_FILE):
+            with path.open("rb") as file:
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
     def _reopen_cold(self) -> VolumeStore:
         self._close_and_evict()
@@ -209,7 +211,7 @@ def measure_sizes(directory: Path, gigabytes: float, sizes: int) -> None:
         growing.measure_scrub()
         growing.measure_comparison()
         totals = growing.store.metadata.head.totals
-        factor = sum(path.stat().st_size for path in directory.iterdir()) / totals.size_bytes
+        factor = sum(get_allocated_bytes(path.stat()) for path in directory.iterdir()) / totals.size_bytes
         print(f"{totals.size_bytes / 1e9:g} GB, {totals.entries:,} entries, {factor:.3f} times that on disk")
         for name in list(growing.cpu_us):
             cpu_ms = growing.cpu_us.pop(name) / 1000

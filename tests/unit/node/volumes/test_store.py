@@ -460,6 +460,7 @@ def test_library_takes_its_size_and_a_full_store_can_delete_it(store: VolumeStor
     collect(store, store.commit(NO_POSITION))
     store.shrink()
     assert store.path.stat().st_size == empty_bytes and not store.overhead_bytes
+    assert not store.path.with_name(CONTENT_FILE).stat().st_size
 
 
 def test_full_store_takes_a_bounded_amount_of_data_along_with_deletions(store: VolumeStore) -> None:

@@ -56,9 +56,10 @@ from colla.node.volumes.replica import volume_replica as volume_replicas
 from colla.node.volumes.replication import chunk_transfer, sending, wire
 from colla.node.volumes.replication import segments as replication
 from colla.node.volumes.snapshots.restore import VolumeRestore
+from colla.platforms.files import get_allocated_bytes
 from colla.volume_format.changes import InodeChange
 from colla.volume_format.pages import PAGE_BYTES, hash_page
-from colla.volume_format.rows import ROOT, InodeRecord
+from colla.volume_format.rows import CONTENT_FILE, ROOT, InodeRecord
 
 Group = tuple[VolumeHost, VolumeHost, VolumeHost, FakeSidecar]
 PHOTO = randbytes(300_000)
@@ -296,7 +297,8 @@ async def test_large_batch_uses_little_memory_and_space_is_reclaimed(
     finally:
         tracemalloc.stop()
     await program.commit(PathDeletion(b"film"))
-    await eventually(lambda: b.volume_replica.store.path.stat().st_size < 10 << 20)
+    content = b.volume_replica.directory / CONTENT_FILE
+    await eventually(lambda: get_allocated_bytes(content.stat()) < 10 << 20)
 
 
 async def test_writes_of_fenced_primary_are_unacknowledged_and_kept_as_branch(group: Group) -> None:
