@@ -49,7 +49,7 @@ StoreFactory = Callable[[], VolumeStore]
 def make_store(tmp_path: Path) -> Iterator[StoreFactory]:
     numbers = count()
     with ExitStack() as stack:
-        yield lambda: stack.enter_context(closing(VolumeStore(tmp_path / f"{next(numbers)}.db")))
+        yield lambda: stack.enter_context(closing(VolumeStore(tmp_path / f"{next(numbers)}/store.db")))
 
 
 @pytest.fixture

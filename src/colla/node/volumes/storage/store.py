@@ -121,7 +121,7 @@ class VolumeStore:
     """
 
     def __init__(self, path: Path) -> None:
-        """Open or create the file at `path` and sync its contents to disk. The open version is kept."""
+        """Open or create the one store of a directory, and sync it to disk. The open version is kept."""
         self.path = path
         self.corrupt_pages: dict[PageKey, PageFault] = {}
         self.has_unlisted_corruption = False
