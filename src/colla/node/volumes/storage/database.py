@@ -129,7 +129,10 @@ class StoreDatabase:
         if not self._query_number("SELECT count(*) FROM sqlite_master"):
             self.connection.executescript(SCHEMA)
             _attach_reader(self._path, closed_last)
-        check_format_version(self._path, self._query_number("PRAGMA user_version"), STORE_VERSION)
+        version = self._query_number("PRAGMA user_version")
+        if version != STORE_VERSION:
+            closed_last.close()  # A store that is refused must not be left with new -wal and -shm files.
+        check_format_version(self._path, version, STORE_VERSION)
 
     def _read_position(self) -> VolumePosition:
         value = self.reader.read_record(HEAD_RECORD)
