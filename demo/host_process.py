@@ -52,11 +52,13 @@ def adopt_orphans() -> None:
             raise OSError(ctypes.get_errno(), "prctl(PR_SET_CHILD_SUBREAPER)")
 
 
-def run_command(home: str, request: HostRequest) -> None:
-    """Run one `colla` command and send its result."""
+def run_command(home: str, request: HostRequest, is_killing: threading.Event) -> None:
+    """Run one `colla` command and send its result, unless the host is being killed."""
     line = [sys.executable, "-m", "colla", *request.arguments, "--home", home]
     completed = subprocess.run(line, input=request.stdin, capture_output=True, text=True, errors="replace")
-    send_result(HostCommandResult(request.id, completed.returncode, completed.stdout, completed.stderr))
+    # `kill_descendants` may reap the command first, and `subprocess` then reports the exit code 0.
+    if not is_killing.is_set():
+        send_result(HostCommandResult(request.id, completed.returncode, completed.stdout, completed.stderr))
 
 
 def send_result(result: HostCommandResult) -> None:
@@ -94,15 +96,17 @@ def main(home: str) -> None:
     adopt_orphans()
     # Ctrl-C reaches the whole process group, but only the demo may act on it.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+    is_killing = threading.Event()
     for line in sys.stdin.buffer:
         request = msgspec.json.decode(line, type=HostRequest)
         match request.action:
             case "run":
-                threading.Thread(target=run_command, args=(home, request), daemon=True).start()
+                threading.Thread(target=run_command, args=(home, request, is_killing), daemon=True).start()
             case "keep":
                 os._exit(0)
             case _:
                 break
+    is_killing.set()
     kill_descendants()
     os._exit(0)
 
