@@ -240,7 +240,7 @@ def test_killing_a_host_kills_its_orphans(tmp_path: Path, trigger: str) -> None:
     code = f"""
 import subprocess, sys
 from demo import host_process as host
-host.run_command = lambda home, request: host.send_result(host.HostCommandResult(request.id, 0,
+host.run_command = lambda home, request, _: host.send_result(host.HostCommandResult(request.id, 0,
     subprocess.run([sys.executable, "-c", {LEAVES_ORPHAN!r}], capture_output=True, text=True).stdout, ""))
 host.main(sys.argv[1])
 """
