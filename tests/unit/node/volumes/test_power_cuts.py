@@ -6,6 +6,7 @@ import contextlib
 import itertools
 import os
 import pickle
+import shutil
 import signal
 import subprocess
 import sys
@@ -349,6 +350,34 @@ def test_power_cut_during_the_creation_is_not_taken_for_damage(tmp_path: Path) -
 def test_lost_end_of_a_checkpointed_log_costs_nothing_after_a_power_cut(tmp_path: Path) -> None:
     result = run_tracked(tmp_path, "log")
     assert not result.returncode, result.stderr
+
+
+@pytest.mark.parametrize("sector", [0, 1])
+def test_half_of_a_checkpoint_is_not_opened_without_its_log(tmp_path: Path, sector: int) -> None:
+    (original := tmp_path / "original").mkdir()
+    Record().save(original)
+    life = Life(original, Random(0))
+    life.run()
+    life.store._database._checkpoint("TRUNCATE")
+    before = (original / STORE_FILE).read_bytes()
+    for step in life.write, life.write, life.commit, life.write, life.commit, life.sync:
+        step()
+    life.store._database._checkpoint("PASSIVE")
+    after = (original / STORE_FILE).read_bytes()
+    life.store.abandon()
+    recovered = 0
+    for end in range(0, len(after) + 1, PAGE_BYTES):
+        directory = shutil.copytree(original, tmp_path / str(end))
+        (directory / STORE_FILE).write_bytes(after[:end] + before[end:])
+        with (directory / f"{STORE_FILE}-wal").open("r+b") as log:
+            log.seek(sector * PAGE_BYTES)
+            log.write(bytes(PAGE_BYTES))
+        if opened := StoreRecovery(directory).open(LossDecision.UNDECIDED, create=False):
+            life.store = opened.store
+            life.check()
+            life.store.close()
+            recovered += 1
+    assert recovered
 
 
 @pytest.mark.parametrize("seed", range(2))

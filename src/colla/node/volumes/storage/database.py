@@ -23,11 +23,13 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from colla.model.formats import check_format_version
 from colla.model.volume import NO_POSITION, VolumePosition
 from colla.node.volumes.storage.content_file import ContentFile, ContentSpace
 from colla.node.volumes.storage.errors import CorruptStoreError, NoRoomError
+from colla.node.volumes.storage.sqlite_file import LogUse, SqliteFile, read_log_salt
 from colla.node.volumes.storage.sync_mark import MARK_SUFFIX, SyncMark, encode_mark, read_mark
 from colla.node.volumes.storage.versions import StoreMetadata
 from colla.platforms.files import open_descriptor, rewrite_file, sync_directory, sync_file, write_at
@@ -94,6 +96,7 @@ class StoreDatabase:
         if (has_content or synced.transactions) and not get_file_size(path):
             raise CorruptStoreError("its database is missing")
         _distrust_log(path)
+        _check_checkpointed_log(path, synced)
         with contextlib.ExitStack() as stack:
             closed_last = stack.enter_context(contextlib.ExitStack())
             self.connection = connect_store(path, path.parent, timeout=LOCK_WAIT_MS / 1000)
@@ -103,7 +106,7 @@ class StoreDatabase:
             transactions, space = decode_space(self.reader.read_record(SPACE_RECORD))
             if transactions < synced.transactions or (has_content and not transactions):
                 raise CorruptStoreError("it lacks transactions that it had synced")
-            self._mark = SyncMark(transactions, self._read_position())
+            self._mark = SyncMark(transactions, self._read_position(), synced.checkpoint_salt)
             self.content = ContentFile(path.with_name(CONTENT_FILE), self.connection, space)
             stack.callback(self.content.close)
             self._wal_fd = open_descriptor(f"{path}-wal", os.O_RDWR)
@@ -198,7 +201,7 @@ class StoreDatabase:
         sizes = self._measure_pages()
         self.connection.execute("COMMIT")
         self.content.on_commit()
-        self._mark = SyncMark(transactions, position)
+        self._mark = SyncMark(transactions, position, self._mark.checkpoint_salt)
         self._set_sizes(*sizes)
 
     def _save_space(self, transactions: int) -> None:
@@ -296,6 +299,7 @@ class StoreDatabase:
         if self._sync_error is not None:
             return
         # Afterward, the file must not be taken back to a part of the log, so the mark must cover all of it.
+        self._mark = replace(self._mark, checkpoint_salt=read_log_salt(self._path))
         self.sync()
         sync_file(self._mark_fd, data_only=True)
         try:
@@ -379,6 +383,18 @@ def get_file_size(path: Path) -> int:
         return path.stat().st_size
     except FileNotFoundError:
         return 0
+
+
+def _check_checkpointed_log(path: Path, synced: SyncMark) -> None:
+    """Raise `CorruptStoreError` if SQLite would ignore all of a log whose checkpoint may be incomplete.
+
+    The number of transactions cannot show that, because its page may be among those that were copied.
+    """
+    if not synced.checkpoint_salt or get_file_size(Path(f"{path}-wal")) <= PAGE_BYTES:
+        return
+    with contextlib.closing(SqliteFile(path, PAGE_BYTES, LogUse.INTACT_PREFIX)) as file:
+        if not file.uses_log and file.log_salt in (None, synced.checkpoint_salt):
+            raise CorruptStoreError("the start of its log is damaged")
 
 
 def _distrust_log(path: Path) -> None:

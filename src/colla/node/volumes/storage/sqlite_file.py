@@ -65,6 +65,7 @@ class SqliteFile:
         has_lost_commits: Whether the log has commits that SQLite cannot use, because damage precedes them.
         has_unread_log: Whether a failed read of the log may hide commits after the last one that is used.
         has_read_errors: Whether the disk has failed a read so far.
+        log_salt: The random bytes that identify the log, or None unless its header is intact.
     """
 
     def __init__(self, path: Path, page_bytes: int, log_use: LogUse) -> None:
@@ -72,6 +73,7 @@ class SqliteFile:
         self.has_lost_commits = False
         self.has_unread_log = False
         self.has_read_errors = False
+        self.log_salt: bytes | None = None
         self._page_bytes = page_bytes
         self._frames: dict[int, int] = {}
         self._children: ScratchTable[list[int]] | None = None
@@ -81,6 +83,11 @@ class SqliteFile:
             self._log = stack.enter_context(_open_or_empty(Path(f"{path}-wal")))
             self._index_log(log_use)
             self.close = stack.pop_all().close
+
+    @property
+    def uses_log(self) -> bool:
+        """Whether any commit of the log is laid over the database."""
+        return bool(self._frames)
 
     def _read(self, file: IO[bytes], offset: int, size_bytes: int) -> bytes:
         """Return a part of a file, or b"" if the disk fails."""
@@ -102,6 +109,7 @@ class SqliteFile:
             self.has_lost_commits = True
             self.has_unread_log = self.has_read_errors
             return
+        self.log_salt = salt
         uncommitted = {}
         is_after_damage = False
         is_after_end = False
@@ -236,6 +244,13 @@ class SqliteFile:
             payload += page[4:]
             number = int.from_bytes(page[:4])
         return bytes(payload[: cell.payload_bytes])
+
+
+def read_log_salt(path: Path) -> bytes:
+    """Return the salt of the log of the database at `path`, or b"" if that is empty. Raises `OSError`."""
+    with _open_or_empty(Path(f"{path}-wal")) as log:
+        header = log.read(_LOG_HEADER.size)
+    return _LOG_HEADER.unpack(header)[1] if len(header) == _LOG_HEADER.size else b""
 
 
 def _open_or_empty(path: Path) -> IO[bytes]:

@@ -25,10 +25,15 @@ MARK_SUFFIX = "-synced"
 
 
 class SyncMark(msgspec.Struct, frozen=True):
-    """The number of a store's transactions, and the position of its head after the last of them."""
+    """The number of a store's transactions, and the position of its head after the last of them.
+
+    Attributes:
+        checkpoint_salt: Identifies the log from which a checkpoint last began to copy pages.
+    """
 
     transactions: int = 0
     position: VolumePosition = NO_POSITION
+    checkpoint_salt: bytes = b""
 
 
 def encode_mark(mark: SyncMark) -> bytes:
