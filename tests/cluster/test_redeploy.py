@@ -25,6 +25,7 @@ async def get_service(node: RealNode, name: str) -> ServiceInfo:
     return await node.ask(lambda client: client.get_service(name))
 
 
+@pytest.mark.nightly
 async def test_options_survive_a_redeploy_and_return_with_a_rollback(node: RealNode, tmp_path: Path) -> None:
     (site := tmp_path / "books").mkdir()
     (site / "index.html").write_text("one")

@@ -60,6 +60,7 @@ http.server.test(http.server.SimpleHTTPRequestHandler, port=int(os.environ["PORT
 """
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("hung", "expected_message"),
     [

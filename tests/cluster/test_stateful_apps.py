@@ -271,7 +271,7 @@ async def test_node_red(directory: Path) -> None:
         )
 
 
-@pytest.mark.extended
+@pytest.mark.nightly
 @pytest.mark.skipif(not POSTGRESQL, reason="PostgreSQL is not installed")
 async def test_postgresql_and_a_program_that_uses_it(directory: Path) -> None:
     (directory / "requirements.txt").write_text("pg8000\n")

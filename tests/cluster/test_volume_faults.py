@@ -113,8 +113,7 @@ async def test_primary_crash_loses_no_writes(tmp_path: Path, consistency: Consis
         assert not death.lost_s
 
 
-@pytest.mark.extended
-@both_modes
+@pytest.mark.parametrize("consistency", [pytest.param("consistent", marks=pytest.mark.extended), "available"])
 async def test_writes_continue_through_update_drain_and_shutdowns(
     tmp_path: Path, consistency: Consistency
 ) -> None:

@@ -126,7 +126,7 @@ def list_patterns(source: Any, sources: list[Any]) -> Iterator[tuple[int, str, i
                 )
 
 
-@pytest.mark.extended
+@pytest.mark.nightly
 def test_regular_expressions_take_linear_time(product_sources: list[Any]) -> None:
     found = []
     count = 0

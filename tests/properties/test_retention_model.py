@@ -410,7 +410,7 @@ MUTATIONS = {
 }
 
 
-@pytest.mark.extended
+@pytest.mark.nightly
 @pytest.mark.parametrize("mutation", MUTATIONS)
 async def test_a_planted_fault_breaks_its_rule(monkeypatch: pytest.MonkeyPatch, mutation: str) -> None:
     target, name, replacement, use, hours_per_day, rule = MUTATIONS[mutation]

@@ -13,6 +13,7 @@ from mutations import MUTATIONS, Mutation
 SCENARIOS = {(mutation.run_scenario, seed): None for mutation in MUTATIONS for seed in mutation.seeds}
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.name)
 def test_checkers_catch_mutation(mutation: Mutation, monkeypatch: pytest.MonkeyPatch) -> None:
     mutation.apply_patch(monkeypatch)
@@ -21,6 +22,7 @@ def test_checkers_catch_mutation(mutation: Mutation, monkeypatch: pytest.MonkeyP
             mutation.run_scenario(seed)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("scenario", "seed"), SCENARIOS, ids=lambda value: getattr(value, "__name__", str(value))
 )

@@ -115,6 +115,7 @@ def test_drain_right_after_an_update_waits_for_both_versions(writes: Consistency
     assert sum(note < 0 for note in wiki.wait_for_program(wiki.others)) == 2
 
 
+@pytest.mark.nightly
 def test_no_deadline_ends_a_transfer_that_makes_progress() -> None:
     wiki = SavingWiki("consistent", 20_000)
     wiki.change(wiki.first, draining=True)

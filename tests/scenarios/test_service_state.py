@@ -128,6 +128,7 @@ def test_restore_says_so() -> None:
     assert phases == ["restoring", "running"]
 
 
+@pytest.mark.nightly
 def test_restore_that_takes_too_long_is_down() -> None:
     watched = WatchedService(is_stateful=True)
     watched.runner.submit(SuspendProgram(watched.service, 2000.0))

@@ -213,6 +213,7 @@ def test_another_site_takes_the_voter_of_a_silent_site_at_once() -> None:
     wiki.expect_voters("abd", 20.0)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("layout", "replicas", "copies_max"), [("aabcc", 3, 0), ("aaac", 3, 0), ("aac", 2, 1)]
 )

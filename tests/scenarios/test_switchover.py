@@ -245,6 +245,7 @@ def test_service_does_not_return_to_a_standby_that_is_not_ready() -> None:
     assert wiki.expect_to_stay() is wiki.target
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("fault", ["start", "crash", "power"])
 def test_returns_that_do_not_last_become_rare(election: ElectionKind, fault: str) -> None:
     wiki = MovingWiki("consistent", election)

@@ -131,6 +131,7 @@ PARTS: dict[str, tuple[str, ...]] = {
         "tests/cluster/test_survival.py",
     ),
     "cluster": ("tests/cluster/",),
+    "scenarios": ("tests/scenarios/", "tests/unit/lab/"),
     "rest": ("",),
     "repeat": (),
     "readme": (),

@@ -40,7 +40,7 @@ SAMPLES = {
 # Each container costs about 1.5 s of CPU, or two minutes in total. Landlock differs from no isolation only in
 # test_escapes.py.
 TIERS = {
-    "process-none": pytest.mark.extended,
+    "process-none": pytest.mark.nightly,
     "container": pytest.mark.nightly,
     "process-landlock": pytest.mark.nightly,
 }

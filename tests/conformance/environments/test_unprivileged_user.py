@@ -91,6 +91,7 @@ def run_tracking_tests(nobody: UnprivilegedUser, method: str, *selection: str) -
         home.clear()
 
 
+@pytest.mark.nightly
 @pytest.mark.skipif(not shutil.which("fusermount3"), reason="fuse3 is not installed")
 def test_tracking_without_user_namespaces(nobody: UnprivilegedUser) -> None:
     run_tracking_tests(nobody, "fusermount", "-m", "not extended")

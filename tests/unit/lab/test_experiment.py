@@ -13,7 +13,7 @@ from colla.model.errors import CollaError
 from lab import experiment
 from lab.experiment import ExperimentResults, ResultFileHeader, run_cases
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.nightly
 
 
 class Square(msgspec.Struct, frozen=True):

@@ -30,7 +30,7 @@ from lab.paper import (
 from sim.consistency import find_failing_conditions
 from sim.network import MessageLossRule
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.nightly
 
 SHORT = PaperActivity(active_s=60.0, quiet_s=60.0, create=0.6, activate=0.6, disconnect=0.1)
 

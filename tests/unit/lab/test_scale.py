@@ -26,7 +26,7 @@ from lab.scale import (
 )
 from sim.group import SimGroup, populate_group
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.nightly
 
 
 @pytest.fixture(scope="module")

@@ -259,7 +259,7 @@ def test_only_group_agents_watch_and_sole_agent_is_watched() -> None:
     group.run_until(lambda: views_agree(group), 8.0)
 
 
-@pytest.mark.extended
+@pytest.mark.nightly
 def test_idle_group_of_thirty_stays_within_traffic_budget() -> None:
     """The heartbeats are averaged over seeds, because their number depends on which packets are lost."""
     rates = [check_idle_traffic(seed) for seed in (1, 2, 3)]

@@ -55,7 +55,7 @@ async def test_owner_reaches_servers_on_the_local_network(servers: AlertServers)
     assert [request.method for request in servers.requests] == ["POST", "POST", "GET"]
 
 
-@pytest.mark.extended
+@pytest.mark.nightly
 async def test_another_member_reaches_neither_the_local_network_nor_a_proxy(servers, monkeypatch) -> None:
     monkeypatch.setenv("http_proxy", servers.make_http_url(""))
     by_name = servers.make_http_url(scheme="json").replace("127.0.0.1", "localhost")

@@ -149,7 +149,7 @@ def test_a_new_directory_that_changes_just_before_it_is_watched_keeps_its_mtime(
 SLOW = {"deadline": None, "suppress_health_check": list(HealthCheck)}
 
 
-@pytest.mark.extended
+@pytest.mark.nightly
 @settings(max_examples=60, **SLOW)
 @given(ROUNDS, st.lists(st.sampled_from(["commit", "reconnect", "restart", "fail_over"]), min_size=1))
 @example(EVERYTHING, ["restart"])
@@ -157,7 +157,7 @@ def test_generated_trees_survive_restarts_and_failovers(tmp_path, rounds, events
     check_rounds(tmp_path, rounds, events)
 
 
-@pytest.mark.extended
+@pytest.mark.nightly
 @only_tracking
 @settings(max_examples=4, **SLOW)  # Each restart starts a process.
 @given(ROUNDS)
