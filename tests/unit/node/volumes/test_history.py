@@ -180,7 +180,8 @@ async def test_only_what_helps_gives_way_and_a_manual_snapshot_goes_last(group: 
     await group.commit(*file(b"photo", PHOTOS[3]))
     await primary.do(SaveBranch, "it lost", 1, 0)
     await group.commit(PathDeletion(b"photo"))
-    assert [round(part / PHOTO_BYTES) for part in await history.measure_space()] == [1, 1, 1, 2]
+    space = await history.measure_space(at_once=True)
+    assert [round(part / PHOTO_BYTES) for part in space] == [1, 1, 1, 2]
     entries = history.entries
     assert not await release_history([history], 3 * PHOTO_BYTES)
     assert history.entries == entries
@@ -191,7 +192,8 @@ async def test_only_what_helps_gives_way_and_a_manual_snapshot_goes_last(group: 
     assert "snapshot_pruned" not in primary.notices
     assert await release_history([history], PHOTO_BYTES // 2)
     assert "snapshot_pruned" in primary.notices
-    assert [round(part / PHOTO_BYTES) for part in await history.measure_space()] == [1, 1, 1, 0]
+    space = await history.measure_space(at_once=True)
+    assert [round(part / PHOTO_BYTES) for part in space] == [1, 1, 1, 0]
 
 
 async def test_a_branch_is_reported_only_once_it_is_synced(
