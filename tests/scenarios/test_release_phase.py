@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
@@ -356,9 +355,8 @@ async def test_command_without_a_replica_says_what_to_do(route):
     no_replica = Mock(side_effect=CollaError("not_running", "There is none."))
     call.node = Mock(replica_rpc=Mock(choose_node=no_replica, exec_command=no_replica))
     for code, advice in (("service_down", "`colla rollback shop`"), ("inactive", "`colla start shop`")):
-        started = route(call)
         with pytest.raises(CollaError) as refusal:
-            await (started if inspect.iscoroutine(started) else anext(started))
+            await route(call)
         # The code `not_running` would make the CLI exit as if its own node were down.
         assert refusal.value.code == code and advice in refusal.value.hint
         group.call(group[0], SetActive(service, False))

@@ -29,14 +29,15 @@ async def test_a_failed_write_closes_the_handler_without_the_garbage_collector()
     assert writer.write.await_count == 1 and not lock.locked()
 
 
-async def test_exec_reports_a_missing_replica_although_the_search_is_slow(monkeypatch) -> None:
+@pytest.mark.parametrize("verb", ["exec", "run"])
+async def test_command_reports_a_missing_replica_although_the_search_is_slow(monkeypatch, verb: str) -> None:
     async def search_slowly(*arguments: object) -> None:
         await asyncio.sleep(2 * EARLY_ERROR_WAIT_S)
         raise CollaError("service_down", "No replica runs there.", "Choose another node.")
 
-    monkeypatch.setattr("colla.node.api.services.choose_command_node", search_slowly)
     monkeypatch.setattr(ApiCall, "resolve_service", Mock())
-    (route,) = [route for route in ROUTES if route.path == "services/{name}/exec"]
+    (route,) = [route for route in ROUTES if route.path == f"services/{{name}}/{verb}"]
+    monkeypatch.setattr(f"{route.handler.__module__}.choose_command_node", search_slowly)
     request = make_mocked_request("POST", "/")
     monkeypatch.setattr(type(request), "read", AsyncMock(return_value=b'{"command": ["ls"]}'))
     with pytest.raises(CollaError, match="No replica"):

@@ -15,6 +15,7 @@ from colla.core.services.discovery import LocateService
 from colla.core.services.requests import ServiceWritten, SetJob
 from colla.environments.protocol import TerminalInput
 from colla.model.errors import CollaError
+from colla.model.ids import NodeId
 from colla.model.processes import split_command
 from colla.model.service import JobSpec, Service
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
@@ -89,14 +90,20 @@ async def _run_once(call: ApiCall[OneOffRequest]) -> AsyncIterator[ServiceExecOu
     """
     service = call.resolve_service()
     body = call.body
-    waiting = call.node.replica_rpc.run_inputs
     command = _read_command(body.command)
     check_command(command)
     target = await choose_command_node(call, service, body.node)
     opening = TerminalOpening(
         service.id, body.rows, body.columns, body.container, command, body.timeout_s, body.stdin
     )
-    queue = waiting[body.input_id] = asyncio.Queue(RUN_INPUTS_MAX)
+    return _stream_run(call, target, opening)
+
+
+async def _stream_run(
+    call: ApiCall[OneOffRequest], target: NodeId, opening: TerminalOpening
+) -> AsyncIterator[ServiceExecOutput]:
+    waiting = call.node.replica_rpc.run_inputs
+    queue = waiting[call.body.input_id] = asyncio.Queue(RUN_INPUTS_MAX)
 
     async def read_inputs() -> AsyncIterator[TerminalInput]:
         while True:
@@ -107,7 +114,7 @@ async def _run_once(call: ApiCall[OneOffRequest]) -> AsyncIterator[ServiceExecOu
             async for frame in frames:
                 yield ServiceExecOutput(call.core.node_name(target), frame.text, frame.exit_code, frame.error)
     finally:
-        waiting.pop(body.input_id, None)
+        waiting.pop(call.body.input_id, None)
         while not queue.empty():  # This releases a request that waits for space.
             queue.get_nowait()
 
