@@ -170,7 +170,9 @@ def _is_valid_record(inode: int, record: InodeRecord) -> bool:
     )
 
 
-def _is_valid_local_state(local: LocalState) -> bool:
+def _is_valid_local_state(inode: int, local: LocalState) -> bool:
+    if inode >= RULES_INODE:  # No total counts an annotation, so a rebuild would take its state for damage.
+        return not any(local)
     return (
         min(local) >= 0 and local.excluded_links + local.pending_links < 1 << 32 and local.draft <= INODE_MAX
     )
@@ -179,12 +181,13 @@ def _is_valid_local_state(local: LocalState) -> bool:
 def _is_well_formed(change: RowChange) -> bool:
     match change:
         case InodeChange(inode, record, local):
-            if local is not None and not _is_valid_local_state(local):
+            if local is not None and not _is_valid_local_state(inode, local):
                 return False
             return record is None or _is_valid_record(inode, record)
-        case NameChange(_, name, inode, state):
-            is_valid_inode = inode == 0 or ROOT < inode < RULES_INODE
-            return is_valid_inode and is_valid_name(name) and 0 <= state <= NameState.EXCLUDED
+        case NameChange(parent, name, inode, state):
+            # A rebuild takes every parent for a directory, which an annotation cannot be.
+            are_valid_inodes = parent < RULES_INODE and (inode == 0 or ROOT < inode < RULES_INODE)
+            return are_valid_inodes and is_valid_name(name) and 0 <= state <= NameState.EXCLUDED
         case PageChange(_, first_page, data):
             return bool(data) and 0 <= first_page * PAGE_BYTES <= FILE_BYTES_MAX - len(data)
         case LostPageChange(_, page, page_hash):

@@ -348,6 +348,15 @@ def decode_overlays(data: bytes) -> Overlays:
     return {index: (page_hash, content) for index, page_hash, content in _OVERLAY.iter_unpack(data)}
 
 
+def find_placeholders(row: BlockRow) -> Overlays:
+    """Return the pages of a block that were stored without their content, which a repair may have added.
+
+    The place of such a page has a length of one byte, while that of any other single page is a whole one.
+    """
+    overlays = decode_overlays(row.overlays).items()
+    return {index: page for index, page in overlays if 0 < get_place_bytes(page[1]) < PAGE_BYTES}
+
+
 def encode_place(first_page: int, size_bytes: int) -> int:
     """Return the number that names 1 to 65,536 bytes from a page of the content file on."""
     return first_page << PLACE_LENGTH_BITS | size_bytes

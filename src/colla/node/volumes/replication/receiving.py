@@ -227,13 +227,17 @@ class SegmentReceiver:
     async def _agree_on_base(self, oldest: int | None) -> VolumeVersion | None:
         volume_replica = self._volume_replica
         bases = self._list_bases(oldest)
+        restore_id = volume_replica.head.restore_id
+        if volume_replica.needs_comparison:
+            # Rows with forged sums would fail every further attempt, so the sender has to use a salt.
+            restore_id = secrets.token_bytes(HASH_BYTES)
         state = wire.ReceiverState(
             tuple(bases),
             # A half-received file already has its full size.
             size_bytes=min(volume_replica.store.open_version.totals.size_bytes, volume_replica.disk_bytes),
             inline_first=self._transfer.fetch_failed,
             is_full=volume_replica.room.has_refused and not volume_replica.room.has_gained_room,
-            restore_id=volume_replica.head.restore_id,
+            restore_id=restore_id,
         )
         with contextlib.ExitStack() as pins:
             for version in bases.values():

@@ -104,7 +104,7 @@ class ReceiverState(ReplicationMessage, frozen=True, tag=4):
         size_bytes: About how much content it has. This only serves to report progress.
         inline_first: Whether the first segment must carry all of its content instead of naming chunks.
         is_full: Whether the last segment did not fit, and the receiver has gained no room since.
-        restore_id: The `VolumeVersion.restore_id` of all of those states.
+        restore_id: The `VolumeVersion.restore_id` of all of those states. A random one asks for a salt.
     """
 
     digests: Annotated[tuple[HashBytes, ...], Meta(max_length=BASES_MAX)]

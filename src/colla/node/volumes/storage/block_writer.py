@@ -7,6 +7,7 @@ Invariants:
 - A file has no block beyond its size, and only zeros beyond it in its last block.
 - A row of `pages` lives from the birth of the first block row that names it to the death of the last one.
 - Only verified pages are copied, so a read that fails for a moment damages nothing.
+- Content that equals a page's hash is not skipped if that page was stored without any (`find_placeholders`).
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from colla.volume_format.pages import (
     count_blocks,
     hash_page,
 )
-from colla.volume_format.reader import ZERO_PAGE, StoreReader
+from colla.volume_format.reader import StoreReader
 from colla.volume_format.rows import (
     BLOCK_PAGES,
     END_BLOCK,
@@ -40,6 +41,7 @@ from colla.volume_format.rows import (
     compute_block_checksum,
     decode_overlays,
     encode_overlays,
+    find_placeholders,
     get_place_bytes,
     weigh_block,
 )
@@ -111,6 +113,8 @@ class BlockWriter:
 
     def _write_within_block(self, file: OpenInode, block: int, first: int, new: VolumeChunk) -> None:
         old = self._find_block(file, block)
+        if old:
+            self._fill_placeholders(old, first, new)
         page_count = min(BLOCK_PAGES, -(-file.size // PAGE_BYTES) - block * BLOCK_PAGES)
         if 1 < len(new.page_hashes) == page_count and (name := new.hash) != ZERO_BLOCK_HASH:
             if old and old.hash == name:
@@ -120,6 +124,12 @@ class BlockWriter:
                 self._on_growth(len(new.data))
                 return
         self._lay_over(file, old, block, first, new)
+
+    def _fill_placeholders(self, row: BlockRow, first: int, new: VolumeChunk) -> None:
+        for index, (page_hash, place) in find_placeholders(row).items():
+            at = index - first
+            if 0 <= at < len(new.page_hashes) and new.page_hashes[at] == page_hash:
+                self._content.repair(place, 0, new.get_page(at))
 
     def _has_common_page(self, old: BlockRow, new: VolumeChunk) -> bool:
         pairs = zip(self._reader.read_page_hashes(old), new.page_hashes, strict=False)
@@ -153,16 +163,16 @@ class BlockWriter:
         self._replace(file, old, block, name, chunk, overlays)
 
     def write_lost_page(self, file: OpenInode, page: int, page_hash: bytes) -> None:
-        """Apply a `LostPageChange`. The page gets a place of its own, into which a repair can write."""
+        """Apply a `LostPageChange`. The page gets a placeholder, into which a repair can write."""
         if page * PAGE_BYTES >= file.size:
             raise MalformedMessageError("the page does not lie within a file")
         block, index = divmod(page, BLOCK_PAGES)
-        self._lay_over(file, self._find_block(file, block), block, index, VolumeChunk(ZERO_PAGE, [page_hash]))
+        self._lay_over(file, self._find_block(file, block), block, index, VolumeChunk(b"", [page_hash]))
 
     def write_chunk(self, file: OpenInode, block: int, name: bytes) -> None:
         """Apply a `ChunkChange`."""
         old = self._find_block(file, block)
-        if old and old.hash == name:
+        if old and old.hash == name and not (find_placeholders(old) and name in self._chunks):
             return
         chunk = 0 if name == ZERO_BLOCK_HASH else self._chunks.locate(name)
         if chunk is None:
@@ -213,7 +223,7 @@ class BlockWriter:
             rest = self._read_if_intact(file, page, rest_bytes)
             rest_hash = UNKNOWN_PAGE_HASH if rest is None else hash_page(rest)
             hashes = [rest_hash] + [ZERO_PAGE_HASH] * (BLOCK_PAGES - index - 1)
-            self._lay_over(file, old, block, index, VolumeChunk(ZERO_PAGE if rest is None else rest, hashes))
+            self._lay_over(file, old, block, index, VolumeChunk(rest or b"", hashes))
             if rest is None:
                 self._list_as_corrupt(file, page)
 
@@ -246,7 +256,7 @@ class BlockWriter:
                 except CorruptPageError as error:
                     if not error.has_failed_before:
                         raise
-                    page = ZERO_PAGE
+                    page = b""
                     lost.append(error.page[1])
                 overlays[index] = self._insert_page(page_hash, page)
             if row.chunk:
@@ -262,9 +272,10 @@ class BlockWriter:
         return self._reader.find_block(file.number, block) if file.stored_blocks else None
 
     def _insert_page(self, page_hash: bytes, data: bytes) -> tuple[bytes, int]:
+        """Store a page, or a placeholder if there is no `data`, and return its overlay."""
         if page_hash == ZERO_PAGE_HASH:
             return page_hash, 0
-        content = self._content.add(data.ljust(PAGE_BYTES, b"\0"))
+        content = self._content.add(data.ljust(PAGE_BYTES, b"\0") if data else b"")
         self._execute("INSERT INTO pages VALUES (?, ?, NULL, NULL)", (content, self._version))
         self._on_growth(PAGE_BYTES)
         return page_hash, content

@@ -43,6 +43,7 @@ from colla.volume_format.rows import (
     InodeRow,
     NameRow,
     encode_sum,
+    find_placeholders,
     weigh_block,
     weigh_inode,
     weigh_name,
@@ -97,6 +98,8 @@ class _WeighedRow(NamedTuple):
     key: RowKey
     weight: int
     row: InodeRow | NameRow | BlockRow
+    has_placeholder: bool = False
+    """Whether it has a page that was stored without its content. Only a scan with a salt sets this."""
 
 
 _INODES_QUERY = (
@@ -155,7 +158,7 @@ class _RoundScanner:
                 if self._count_row():
                     yield None
                 if row.weight and self._salt:
-                    yield row._replace(weight=(yield from self._weigh_with_salt(row)))
+                    yield (yield from self._weigh_with_salt(row))
                 elif row.weight:
                     yield row
             if len(rows) < BATCH_ROWS:
@@ -171,15 +174,17 @@ class _RoundScanner:
         self._count += 1
         return self._count % STEP_ROWS == 0
 
-    def _weigh_with_salt(self, weighed: _WeighedRow) -> Generator[None, None, int]:
-        (number, _), weight, row = weighed
+    def _weigh_with_salt(self, weighed: _WeighedRow) -> Generator[None, None, _WeighedRow]:
+        key, weight, row, _ = weighed
         hasher = blake3(self._salt + encode_sum(weight))
+        has_placeholder = isinstance(row, BlockRow) and bool(find_placeholders(row))
         if isinstance(row, InodeRow) and row.record.size:
-            for block in self._reader.iterate_content(number, row, self._version.number):
+            for block in self._reader.iterate_content(key[0], row, self._version.number):
                 hasher.update(b"%d %b" % (block.block, block.hash))
+                has_placeholder |= bool(find_placeholders(block))
                 if self._count_row():
                     yield None
-        return int.from_bytes(hasher.digest(HASH_BYTES))
+        return _WeighedRow(key, int.from_bytes(hasher.digest(HASH_BYTES)), row, has_placeholder)
 
     def check_digest(self, scanned: Sequence[RowRange]) -> None:
         if tuple(scanned) == WHOLE_VOLUME and encode_sum(self._total) != self._version.totals.digest:
@@ -218,7 +223,8 @@ def sum_ranges(
 ) -> Iterator[list[list[RangeSum]] | None]:
     """As the receiver, yield None after each step, and at last the parts of each of `ranges`.
 
-    A block with a known corrupt page gets a sum that matches nothing, so that it is sent again.
+    A block with a known corrupt page gets a sum that matches nothing, so that it is sent again. With a salt,
+    so does one with a placeholder, because a hostile writer can crowd any page out of `corrupt_pages`.
 
     Raises:
         CorruptStoreError: The rows do not match the version's digest.
@@ -234,7 +240,7 @@ def sum_ranges(
                 yield None
             else:
                 is_corrupt = (within.table, within.inode, row.key[0]) in corrupt
-                splitter.add(row.key, 1 if is_corrupt else row.weight)
+                splitter.add(row.key, 1 if is_corrupt or row.has_placeholder else row.weight)
         answers.append(splitter.list_sums())
     scanner.check_digest(ranges)
     yield answers
@@ -325,7 +331,7 @@ class RangeComparison:
 
     def _plan_row(self, within: RowRange, own: _WeighedRow, *, is_new: bool) -> Iterator[PlannedChange]:
         reader = self._store.reader
-        (number, _), _, row = own
+        (number, _), _, row, _ = own
         if isinstance(row, NameRow):
             yield NameChange(row.parent, row.name, row.inode)
         elif isinstance(row, BlockRow):

@@ -27,6 +27,7 @@ from colla.node.volumes.storage.path_reader import ENTRY_KINDS, PathReader, iter
 from colla.node.volumes.storage.scratch import ScratchTable
 from colla.node.volumes.storage.store import VolumeStore
 from colla.volume_format.changes import (
+    LINKS_MAX,
     TIME_NS_MAX,
     ChunkChange,
     HoleChange,
@@ -38,7 +39,16 @@ from colla.volume_format.changes import (
 )
 from colla.volume_format.limits import MalformedMessageError
 from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES, count_blocks, hash_page
-from colla.volume_format.rows import BLOCK_PAGES, END_BLOCK, NEWEST, ROOT, RULES_INODE, InodeRecord
+from colla.volume_format.rows import (
+    BLOCK_PAGES,
+    END_BLOCK,
+    NEWEST,
+    ROOT,
+    RULES_INODE,
+    BlockRow,
+    InodeRecord,
+    find_placeholders,
+)
 
 BUFFERED_CHANGES_MAX: Final = 256
 SWEPT_NAMES: Final = 1024
@@ -283,7 +293,7 @@ class _TreeEditor:
         return inode == self._unwritten[0] and block >= self._unwritten[1]
 
     def _write_within_block(self, inode: int, file_bytes: int, first_page: int, data: bytes) -> None:
-        block, index = divmod(first_page, BLOCK_PAGES)
+        block = first_page // BLOCK_PAGES
         row = None
         if self._is_unwritten(inode, block):
             self._unwritten = (inode, block + 1)
@@ -293,24 +303,25 @@ class _TreeEditor:
         if row is None:
             if not is_zeros:
                 self._change_content(PageChange(inode, first_page, data), added_blocks=1)
-        elif not self._compare_and_repair(
-            inode, first_page, data, self._reader.read_page_hashes(row)[index:]
-        ):
+        elif not self._compare_and_repair(inode, first_page, data, row):
             if is_zeros and len(data) == min(BLOCK_BYTES, file_bytes - block * BLOCK_BYTES):
                 self._change_content(HoleChange(inode, block, block + 1), added_blocks=-1)
             else:
                 self._change_content(PageChange(inode, first_page, data), added_blocks=0)
 
-    def _compare_and_repair(self, inode: int, first_page: int, data: bytes, hashes: list[bytes]) -> bool:
-        """Return whether `data` has the stored `hashes`, and use it to repair known corrupt pages."""
+    def _compare_and_repair(self, inode: int, first_page: int, data: bytes, row: BlockRow) -> bool:
+        """Return whether `data` has the hashes in `row`, and use it to repair corrupt and lost pages."""
+        hashes = self._reader.read_page_hashes(row)
+        placeholders = find_placeholders(row)
         is_equal = True
-        for index, offset in enumerate(range(0, len(data), PAGE_BYTES)):
+        for index, offset in enumerate(range(0, len(data), PAGE_BYTES), first_page % BLOCK_PAGES):
             page = data[offset : offset + PAGE_BYTES]
+            key = (inode, row.block * BLOCK_PAGES + index, hashes[index])
             if hash_page(page) != hashes[index]:
                 is_equal = False
                 if not self._store.corrupt_pages:
                     break
-            elif (key := (inode, first_page + index, hashes[index])) in self._store.corrupt_pages:
+            elif index in placeholders or key in self._store.corrupt_pages:
                 self._store.repair_page(key, page)
         return is_equal
 
@@ -386,6 +397,8 @@ class TreeReplacement:
             return
         if entry.kind == DIRECTORY:
             self._kept_directories[inode] = (entry.path, inode)
+        elif record.links > LINKS_MAX // 2:
+            editor.apply(PathDeletion(entry.path))  # Its stale names would leave no room for the stream's.
         elif record.links > 1 and self._first_paths.setdefault(inode, entry.path) != entry.path:
             editor.apply(PathDeletion(entry.path))  # The stream does not have this hard link.
 

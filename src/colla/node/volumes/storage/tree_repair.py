@@ -255,7 +255,10 @@ class TreeRepair:
 
 
 def choose_unused_name(reader: StoreReader, name: bytes) -> bytes:
-    """Return `name`, or a longer one if the root has an entry of that name."""
-    while reader.find_name(ROOT, name):
-        name += b"+"
-    return name
+    """Return `name`, with a number after it if the root has an entry of that name."""
+    unused = name
+    number = 0
+    while reader.find_name(ROOT, unused):
+        number += 1
+        unused = b"%b.%d" % (name, number)
+    return unused
