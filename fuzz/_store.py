@@ -2,33 +2,41 @@
 
 Random bytes would hardly get past the parser. So an input is a list of operations, most of which are valid
 for the tree that the store has then. The others have arbitrary fields, arbitrary bytes, or forged sums.
+In between, the node takes snapshots, reuses freed places, repairs pages and rebuilds the database.
 """
 
 from __future__ import annotations
 
 import contextlib
+import os
 import shutil
 import stat
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
 from pathlib import Path
 from random import Random
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from colla.model.volume import NO_POSITION
+from colla.node.volumes.replica.rebuild import LossDecision, rebuild_store
+from colla.node.volumes.replica.snapshot_entries import HistoryRecord, SnapshotEntry
 from colla.node.volumes.replication import wire
 from colla.node.volumes.replication.encoding import decode_part
+from colla.node.volumes.storage.chunks import VolumeChunk
 from colla.node.volumes.storage.comparison import RowRange, RowTable, sum_ranges
+from colla.node.volumes.storage.corrupt_pages import note_lost_pages
 from colla.node.volumes.storage.diff import diff_versions, load_changes, name_no_chunk
 from colla.node.volumes.storage.path_reader import PathReader
 from colla.node.volumes.storage.scrub import scrub_content, verify_indexes, verify_version
-from colla.node.volumes.storage.store import NoRoomError, VolumeStore, VolumeVersion
+from colla.node.volumes.storage.store import CorruptPageError, NoRoomError, VolumeStore, VolumeVersion
 from colla.volume_format.changes import (
     ChunkChange,
     ContentCopy,
     HoleChange,
     InodeChange,
+    LostPageChange,
     NameChange,
     PageChange,
     RowChange,
@@ -37,25 +45,41 @@ from colla.volume_format.changes import (
     iterate_changes,
 )
 from colla.volume_format.limits import FILE_BYTES_MAX, MalformedMessageError
-from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES, ZERO_BLOCK_HASH, hash_block
+from colla.volume_format.pages import (
+    BLOCK_BYTES,
+    PAGE_BYTES,
+    UNKNOWN_PAGE_HASH,
+    ZERO_BLOCK_HASH,
+    hash_block,
+    hash_page,
+)
 from colla.volume_format.rows import (
     ANNOTATION_INODES,
+    BLOCK_PAGES,
+    CONTENT_FILE,
     END_BLOCK,
     ROOT,
     RULES_INODE,
     STORE_FILE,
     TABLE_KEYS,
+    BlockRow,
     InodeRecord,
     LocalState,
     NameState,
+    PageKey,
+    find_placeholders,
 )
 
 sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "support"))
 from equal_sums import FORGED_BLOCKS, HONEST_FILE, ZERO_SUM_PARTS, build_part, read_rows
+from volume_replicas import DEFINITION
 
 T = TypeVar("T")
 
 OPERATIONS_MAX = 64
+SEED_BYTES = 256
+MEMORY_DIRECTORY = Path("/dev/shm")
+"""Syncs cost nothing there, and no input cuts the power."""
 ALL_ROWS = 1 << 30
 FILE = InodeRecord(stat.S_IFREG, size=3 * BLOCK_BYTES, links=1)
 DIRECTORY = InodeRecord(stat.S_IFDIR, links=1, parent=ROOT)
@@ -86,7 +110,15 @@ CONTENTS = (
     PHOTO[::-1],
     bytes(BLOCK_BYTES),
 )
+CHUNKS = {hash_block(content): VolumeChunk.from_data(content) for content in CONTENTS}
 FORGED_WRITES = (HONEST_FILE, FORGED_BLOCKS, *ZERO_SUM_PARTS)
+
+
+class KeptVersion(NamedTuple):
+    """A snapshot's rows, and the inodes and numbers of its pages that came without content."""
+
+    rows: object
+    placeholders: set[tuple[int, int]]
 
 
 class HostileWriter:
@@ -95,27 +127,37 @@ class HostileWriter:
     def __init__(self, directory: Path, data: bytes, *, is_server: bool) -> None:
         self._directory = directory
         self._bytes = iter(data)
-        self._operations = min(OPERATIONS_MAX, len(data) // 4)
         self._is_server = is_server
         self._store = VolumeStore(directory / STORE_FILE)
-        self._snapshots: dict[VolumeVersion, object] = {}
+        self._snapshots: dict[VolumeVersion, KeptVersion] = {}
+        self._lost_pages: set[PageKey] = set()
         self._unsent: list[RowChange] = []
 
     def run(self) -> None:
         """Perform the operations, and raise if they have harmed the store."""
         edits = (self._create, self._write, self._resize, self._rename, self._unlink, self._change_sharing)
         steps = (self._take_snapshot, self._take_snapshot, self._collect, self._reopen, self._fail_over)
+        upkeep = (self._reuse_space, self._stage, self._rebuild)
         attacks = (self._invent_change, self._send_bytes, self._send_forged_rows, self._query_sums)
+        losses = (self._lose_page, self._lose_page, self._repair)
+        commits = [self._commit] * 5
+        operations = (*edits * 2, *commits, *steps, *upkeep, self._invent_change, *attacks, *losses)
         try:
             self._take_snapshot()
-            for _ in range(self._operations):
-                with contextlib.suppress(MalformedMessageError, NoRoomError):
-                    self._choose((*edits * 2, *[self._commit] * 4, *steps, self._invent_change, *attacks))()
-                    if self._unsent and self._choose((True, True, False)):
-                        self._send()
+            for choice in islice(self._bytes, OPERATIONS_MAX):
+                self._perform(operations[choice % len(operations)])
             self._check_store()
         finally:
             self._store.close()
+
+    def _perform(self, operation: Callable[[], None]) -> None:
+        try:
+            with contextlib.suppress(MalformedMessageError, NoRoomError):
+                operation()
+                if self._unsent and self._choose((True, True, False)):
+                    self._send()
+        except CorruptPageError as error:  # A part may be compressed against a lost page.
+            self._check_lost(error.page)
 
     def _choose(self, options: Sequence[T]) -> T:
         return options[next(self._bytes, 0) % len(options)]
@@ -210,6 +252,25 @@ class HostileWriter:
             self._unsent += changes
             self._send()
 
+    def _choose_page(self, page: int) -> bytes:
+        """Return the content of a page, which often is what `FIRST_TREE` has at that number."""
+        honest = PHOTO[page % BLOCK_PAGES * PAGE_BYTES :]
+        return self._choose((honest, honest, *CONTENTS[:3]))[:PAGE_BYTES]
+
+    def _lose_page(self) -> None:
+        inode, _ = self._choose_inode(stat.S_ISREG)
+        page = self._choose(PAGES)
+        block = page // BLOCK_PAGES
+        # The store ignores a lost page whose hash it has there already.
+        self._unsent += self._choose(([], [HoleChange(inode, block, block + 1)]))
+        page_hash = self._choose([hash_page(self._choose_page(page))] * 3 + [UNKNOWN_PAGE_HASH])
+        self._unsent.append(LostPageChange(inode, page, page_hash))
+
+    def _repair(self) -> None:
+        if self._lost_pages:
+            key = self._choose(sorted(self._lost_pages))
+            self._store.repair_page(key, self._choose_page(key[1]))
+
     def _query_sums(self) -> None:
         first, last = ((self._choose((0, *INODES)), self._choose((b"", *NAMES))) for _ in range(2))
         within = RowRange(self._choose(list(RowTable)), first, last, self._choose(INODES))
@@ -237,9 +298,21 @@ class HostileWriter:
                     part = wire.SegmentPart(
                         wire.compress(self._garble(wire.decompress(part.plan))), part.pages
                     )
-                store.write(decode_part(store, store.metadata.head.number, part), capacity_bytes)
+                self._receive(part, capacity_bytes)
             if is_point:
                 store.commit(NO_POSITION, self._choose((0, *INODES)))
+
+    def _receive(self, part: wire.SegmentPart, capacity_bytes: int) -> None:
+        store = self._store
+        changes = decode_part(store, store.metadata.head.number, part)
+        supplied = [CHUNKS[name] for name in store.find_missing_chunks(changes) if name in CHUNKS]
+        store.write(changes, capacity_bytes, supplied)
+        self._lost_pages.update(change for change in changes if isinstance(change, LostPageChange))
+        note_lost_pages(store, changes)
+
+    def _stage(self) -> None:
+        chunk = self._choose(list(CHUNKS.values()))
+        self._store.stage([chunk], sys.maxsize, self._choose((0, sys.maxsize)))
 
     def _commit(self) -> None:
         self._send()
@@ -256,12 +329,37 @@ class HostileWriter:
 
     def _take_snapshot(self) -> None:
         head = self._store.metadata.head
-        self._snapshots.setdefault(head, read_rows(self._store, head.number))
+        if head not in self._snapshots:
+            placeholders = {
+                (inode, row.block * BLOCK_PAGES + index)
+                for inode, row in self._list_blocks(head)
+                for index in find_placeholders(row)
+            }
+            self._snapshots[head] = KeptVersion(read_rows(self._store, head.number), placeholders)
 
-    def _collect(self) -> None:
+    def _list_blocks(self, version: VolumeVersion) -> Iterator[tuple[int, BlockRow]]:
+        reader = self._store.reader
+        for inode, row in reader.list_inodes(ROOT, ALL_ROWS, version.number):
+            if row.record.links:
+                yield from ((inode, block) for block in reader.iterate_blocks(inode, version=version.number))
+
+    def _collect(self, *, including_staged: bool = False) -> None:
         wanted = [version.number for version in (*self._snapshots, self._store.metadata.head)]
-        while self._store.collect_garbage(wanted):
+        while self._store.collect_garbage(wanted, including_staged=including_staged):
             pass
+
+    def _reuse_space(self) -> None:
+        """Release the freed places, which a store this small would not do by itself."""
+        self._collect()
+        self._store.shrink()
+
+    def _rebuild(self) -> None:
+        entries = [SnapshotEntry("", "manual", True, 0, 0, kept, DEFINITION) for kept in self._snapshots]
+        self._store.set_history(HistoryRecord(tuple(entries)), 0.0)
+        self._store.close()
+        result = rebuild_store(self._store.path, LossDecision.UNDECIDED, are_errors_lasting=False)
+        self._store = VolumeStore(self._store.path)
+        assert result.is_lossless, "a rebuild takes intact rows for damaged ones"
 
     def _reopen(self) -> None:
         self._store.close()
@@ -272,32 +370,56 @@ class HostileWriter:
 
     # -- the checker --
 
+    def _check_lost(self, page: PageKey) -> None:
+        is_truncated = page[2] == UNKNOWN_PAGE_HASH and self._lost_pages
+        assert page in self._lost_pages or is_truncated, "content does not match the hash of its block"
+
+    def _check_content(self, version: VolumeVersion, placeholders: set[tuple[int, int]]) -> None:
+        """Read all pages of a version but `placeholders`. The reader checks them against their hashes."""
+        for inode, row in self._list_blocks(version):
+            pages = [(inode, row.block * BLOCK_PAGES + index) for index in range(BLOCK_PAGES)]
+            if placeholders.isdisjoint(pages):
+                self._store.reader.read_block(inode, row)
+                continue
+            for _, page in set(pages) - placeholders:
+                self._store.reader.read_pages(inode, page, page + 1, version.number)
+
+    def _check_restore(self, version: VolumeVersion, kept: KeptVersion) -> None:
+        store = self._store
+        store.discard()
+        store.corrupt_pages.clear()  # A hostile writer can crowd any page out of that list.
+        plan = filter(None, diff_versions(store, store.metadata.head.number, version.number, name_no_chunk))
+        store.write(load_changes(store, version.number, plan), sys.maxsize)
+        restored = store.commit(NO_POSITION)
+        assert read_rows(store, restored.number) == kept.rows, "a restore gives other rows"
+        self._check_content(restored, set())
+
     def _check_store(self) -> None:
         self._take_snapshot()
-        self._collect()
+        self._reuse_space()
         self._reopen()
         store = self._store
-        for version, rows in self._snapshots.items():
-            assert read_rows(store, version.number) == rows, "a snapshot has changed"
+        for version, kept in self._snapshots.items():
+            assert read_rows(store, version.number) == kept.rows, "a snapshot has changed"
+            self._check_content(version, kept.placeholders)
             list(verify_version(store, version))
             list(PathReader(store, version).walk())
         list(verify_indexes(store))
         cursor = scrub_content(store)
         while cursor is not None:
             cursor = scrub_content(store, cursor)
-        assert not store.corrupt_pages, "content does not match the hash of its block"
-        for version, rows in self._snapshots.items():
-            store.discard()
-            plan = filter(
-                None, diff_versions(store, store.metadata.head.number, version.number, name_no_chunk)
-            )
-            store.write(load_changes(store, version.number, plan), sys.maxsize)
-            assert read_rows(store, store.commit(NO_POSITION).number) == rows, "a restore gives other rows"
+        for page in store.corrupt_pages:
+            self._check_lost(page)
+        for version, kept in self._snapshots.items():
+            if not kept.placeholders:
+                self._check_restore(version, kept)
         store.clear()
         self._snapshots.clear()
-        self._collect()
+        self._collect(including_staged=True)
         for table in (*TABLE_KEYS, "chunks"):
             assert not store.reader.query(f"SELECT 1 FROM {table}"), f"garbage is left in {table}"
+        store.shrink()
+        assert not (self._directory / CONTENT_FILE).stat().st_size, "places have leaked"
 
 
 def make_store_feed(*, is_server: bool) -> Callable[[bytes], None]:
@@ -307,8 +429,10 @@ def make_store_feed(*, is_server: bool) -> Callable[[bytes], None]:
         store.write(FIRST_TREE, sys.maxsize)
         store.commit(NO_POSITION)
 
+    parent = MEMORY_DIRECTORY if os.access(MEMORY_DIRECTORY, os.W_OK) else None
+
     def feed(data: bytes) -> None:
-        with tempfile.TemporaryDirectory() as directory:
+        with tempfile.TemporaryDirectory(dir=parent) as directory:
             shutil.copytree(template.name, directory, dirs_exist_ok=True)
             HostileWriter(Path(directory), data, is_server=is_server).run()
 
@@ -317,4 +441,4 @@ def make_store_feed(*, is_server: bool) -> Callable[[bytes], None]:
 
 def seeds_of_writers() -> Iterator[bytes]:
     for seed in range(4):
-        yield Random(seed).randbytes(4 * OPERATIONS_MAX)
+        yield Random(seed).randbytes(SEED_BYTES)
