@@ -131,6 +131,7 @@ class BackupInfo(msgspec.Struct, frozen=True):
         is_damaged: Whether a check found that the repository has lost a part of it.
         verified_s: When a check last found all of its parts, or 0 if this node does not know of one.
         epoch: The epoch of the volume, which each forced failover raises.
+        lost_files: The first of the files that it lacks, because a disk had damaged them in the volume.
     """
 
     id: str
@@ -141,6 +142,7 @@ class BackupInfo(msgspec.Struct, frozen=True):
     is_damaged: bool = False
     verified_s: float = 0.0
     epoch: int = 0
+    lost_files: tuple[str, ...] = ()
 
 
 BackupHistoryState = Literal["lost", "failed_over", "exists", "trashed", "restored"]

@@ -224,6 +224,8 @@ async def run_backup(context: CommandContext, name: ServiceArgument) -> None:
 def _format_verification(backup: BackupInfo) -> str:
     if backup.is_damaged:
         return "damaged"
+    if backup.lost_files:
+        return "incomplete"
     return format_time(backup.verified_s) if backup.verified_s else "unknown"
 
 

@@ -40,7 +40,7 @@ CAPTURE_METHODS = {
     "tracking": "each changed page",
     "freeze": "by briefly freezing the program",
 }
-UNREADABLE_CODES = ("volume_corrupt", "disk_failed", "path_too_long", "no_data", "unreachable")
+UNREADABLE_CODES = ("volume_corrupt", "disk_failed", "path_too_long", "files_lost", "no_data", "unreachable")
 """The errors of an export after which one from a node's directory may still work."""
 VOTING_ROLES = {"voter": "voter", "non_voter": "non-voter", "witness": "witness", "former": "former"}
 

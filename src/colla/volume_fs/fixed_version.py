@@ -1,7 +1,7 @@
 """Serves one retained version read-only, for a backup program that runs as the node's user.
 
 The control socket keeps message boundaries. The server sends `READY`, and then a `PAGE_KEY` for each corrupt
-page, which the node sends back once it has repaired the page. The server ends when that socket does.
+page, which the node sends back once it has tried to repair it. The server ends when that socket does.
 """
 
 from __future__ import annotations

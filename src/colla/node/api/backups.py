@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import AsyncIterator, Iterator
-from typing import Any, get_args
+from typing import Any, NoReturn, get_args
 
 from msgspec.structs import replace
 
@@ -65,6 +65,7 @@ from colla.node.backups.schedule import BackupTarget
 from colla.node.objects.service import PutOptions
 from colla.node.runner import now
 from colla.node.volumes.snapshots.rpc import SnapshotRequest
+from colla.node.volumes.storage.lost_files import quote_names
 from colla.node.volumes.transfer.tree_stream import TreeStream
 from colla.tasks import run_all
 
@@ -337,7 +338,13 @@ async def _list_histories(call: ApiContext, target: BackupTarget) -> list[Backup
         grouped.setdefault((snapshot.backup.service_id, snapshot.backup.epoch), []).append(snapshot.backup)
     address = backups.format_address(target.repository)
     return [
-        BackupHistory(found[0].service, address, _find_state(call, found[0]), tuple(found), _choose(found).id)
+        BackupHistory(
+            found[0].service,
+            address,
+            _find_state(call, found[0]),
+            tuple(found),
+            _choose(_list_complete(found) or found).id,
+        )
         for found in grouped.values()
     ]
 
@@ -365,6 +372,23 @@ def _choose(backups: list[BackupInfo], recovery_s: float = 0.0) -> BackupInfo:
     return next((backup for backup in intact if (backup.service_id, backup.epoch) in earlier), intact[0])
 
 
+def _list_complete(backups: list[BackupInfo]) -> list[BackupInfo]:
+    return [backup for backup in backups if not (backup.lost_files or backup.is_damaged)]
+
+
+def _describe_lost_files(backup: BackupInfo) -> str:
+    names = quote_names(backup.lost_files)
+    return f"Backup {backup.id[:8]} lacks the files that a disk had damaged, including {names}."
+
+
+def _refuse_incomplete(backup: BackupInfo, complete: list[BackupInfo]) -> NoReturn:
+    """Leave the choice between gaps and age to the owner. A database begins anew if a file is missing."""
+    hint = f"To start the app without them, add `--id {backup.id[:8]}`."
+    if complete:
+        hint += f" For the newest complete backup, add `--id {complete[0].id[:8]}`."
+    raise CollaError("bad_backup", _describe_lost_files(backup), hint)
+
+
 def _select_backup(
     backups: list[BackupInfo], prefix: str, recovery_s: float = 0.0
 ) -> tuple[BackupInfo, list[Finding]]:
@@ -380,6 +404,10 @@ def _select_backup(
         raise CollaError("bad_option", text, "Name the service, or select a backup with `--id`.")
     backup = _choose(found, recovery_s)
     warnings = []
+    if backup.lost_files:
+        if not prefix:
+            _refuse_incomplete(backup, _list_complete(found))
+        warnings.append(Finding("warning", "backup_incomplete", _describe_lost_files(backup)))
     if backup != found[0] and not found[0].is_damaged:
         text = f"The newest backup, {found[0].id[:8]}, is from after the loss, so an older one was restored."
         warnings.append(Finding("warning", "backup_after_loss", text))
@@ -536,7 +564,7 @@ async def _restore_backup(call: ApiCall[BackupRestoreRequest]) -> BackupRestoreR
         program = (await call.node.files.put(PutOptions(find_restored_program(files)))).stored
         specification = replace(specification, object=program.object)
         # A volume that was never written must stay so, because it then starts with the program's own files.
-        tree = read_restored_volume(files) if entries else None
+        tree = read_restored_volume(files, may_lack_files=bool(backup.lost_files)) if entries else None
         # Whatever exceeded the volume's limit must be holes in sparse files, which take no space.
         volume = manifest.specification.volume
         stored_bytes = min(size_bytes, volume.max_size_bytes) if volume else 0

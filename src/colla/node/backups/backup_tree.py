@@ -220,21 +220,34 @@ def find_restored_program(files: Path) -> Path:
         raise _bad_backup_error(f"its {PROGRAM} is missing or is not a directory") from None
 
 
-def read_restored_volume(files: Path) -> AsyncIterator[FileChange]:
+def read_restored_volume(files: Path, *, may_lack_files: bool = False) -> AsyncIterator[FileChange]:
     """Yield the full contents of the volume in a restored backup, with their exact metadata.
+
+    Args:
+        may_lack_files: Whether to leave out the listed files that are missing, as in an incomplete backup.
 
     Raises:
         CollaError: `bad_backup` if a listed file is missing or has another size.
     """
-    return read_in_thread(_read_volume(files))
+    return read_in_thread(_read_volume(files, may_lack_files))
 
 
-def _read_volume(files: Path) -> Iterator[FileEntry | PageWrite]:
+def _has_content(tree: FileTree, entry: FileEntry) -> bool:
+    try:
+        with tree.open(VOLUME.encode() + b"/" + (entry.link or entry.path)):
+            return True
+    except FileNotFoundError:
+        return False
+
+
+def _read_volume(files: Path, may_lack_files: bool) -> Iterator[FileEntry | PageWrite]:
     try:
         with contextlib.closing(FileTree(str(files))) as tree:
             for entry in _read_entries(files):
-                if not is_valid_path(entry.path):
+                if not is_valid_path(entry.path) or (entry.link and not is_valid_path(entry.link)):
                     raise _bad_backup_error("a path is invalid")
+                if may_lack_files and entry.size and not _has_content(tree, entry):
+                    continue
                 yield entry
                 if not entry.content_bytes:
                     continue

@@ -175,7 +175,9 @@ async def _encode_changes(view: ReadView, existing: VolumeInventory) -> AsyncGen
     async for frames in listing.encode_changes(existing):
         for at in range(0, len(frames), BATCH_BYTES):
             yield frames[at : at + BATCH_BYTES]
-    await view.check_omitted(omitted)
+    for path in listing.lost.paths:
+        yield protocol.encode(protocol.PathDeletion(path))
+    await view.check_omitted(omitted, listing.lost)
 
 
 async def _receive_inventory(chunks: AsyncIterator[bytes]) -> VolumeInventory:

@@ -20,12 +20,13 @@ import secrets
 import shutil
 import signal
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from datetime import datetime
 from functools import partial
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
 from typing import TYPE_CHECKING, Final
+from urllib.parse import quote, unquote
 
 import msgspec
 import psutil
@@ -38,6 +39,7 @@ from colla.node.backups.host_client import HOSTED_ADDRESS, HostedRepository
 from colla.node.backups.hosted_store import HEX_NAME, HostedFile
 from colla.node.backups.schedule import BackupTarget
 from colla.node.storage.durable_files import path_exists, translate_disk_errors
+from colla.node.volumes.storage.lost_files import FILES_LOST, NAME_CHARS_MAX, NAMED_MAX
 from colla.platforms import require_linux
 from colla.platforms.processes import tie_to_parent
 from colla.tasks import race, spawn_awaited
@@ -54,6 +56,7 @@ EPOCH_TAG = "epoch="
 ATTEMPT_TAG = "attempt="
 DAMAGED_TAG = "damaged"
 CORRUPT_PACK_TAG = "corrupt-pack="
+LOST_FILE_TAG = "lost-file="
 RECOVERY_USER = "recovery-file-"
 """The user name of a recovery file's key in a repository starts with this, and ends with the file's ID."""
 REPAIR_VERSION: Final = (0, 17)
@@ -74,6 +77,9 @@ STOP_GRACE_S: Final = 2.0
 LOCK_PAUSES_S = (0.0, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0)
 """The mean pauses between attempts on a locked repository. restic has `--retry-lock` only since 0.16."""
 LOCKED_TEXT: Final = "already locked"
+UNREAD_FILES_STATUS: Final = 3
+"""restic ends with this status if it has saved a backup without the files that it could not read."""
+UNREAD_FILE_TEXT: Final = '{"message_type":"error"'
 ADDRESS_PATTERN: Final = re.compile(
     rf"(/|s3:\w|sftp:{SSH_LOGIN}:|sftp://{SSH_LOGIN}{SSH_PORT}/)[^\0\n]{{0,1024}}"
 )
@@ -119,6 +125,7 @@ class ResticSnapshot(msgspec.Struct, frozen=True):
             self._read_number(SEQUENCE_TAG),
             DAMAGED_TAG in (self.tags or ()),
             epoch=self._read_number(EPOCH_TAG),
+            lost_files=tuple(sorted(map(unquote, self.list_values(LOST_FILE_TAG)))),
         )
 
 
@@ -244,14 +251,19 @@ class ResticRepository:
         lock: int,
         epoch: int = 0,
         mount: VersionMount | None = None,
+        omissions: list[CollaError] | None = None,
     ) -> ResticSummary:
-        """Store the `members` of `directory` as a backup of the service. A file that is unreadable fails it.
+        """Store the `members` of `directory` as a backup of the service.
+
+        A file that is unreadable fails it, unless the mount knows it as lost. Tags then name such files.
 
         Args:
             lock: The descriptor of the lock on `directory`, which restic holds for as long as it runs.
             epoch: As in `BackupInfo`.
             mount: The mount on one of the members, if there is one.
+            omissions: As in `BackupSource`. The files that the mount has lost are added.
         """
+        omissions = [] if omissions is None else omissions
         snapshots = await self.list_snapshots()
         host = f"{HOST_PREFIX}{service.hex()}"
         # All services share the numbers, because a restored service has a new id and continues the old name.
@@ -267,17 +279,32 @@ class ResticRepository:
         options = ("--json", "--quiet", f"--host={host}", f"--parent={parents[0]}" if parents else "--force")
         tags = (f"--tag={NAME_TAG}{name}", f"--tag={SEQUENCE_TAG}{sequence}", f"--tag={EPOCH_TAG}{epoch}")
         attempt = f"{ATTEMPT_TAG}{secrets.token_hex(4)}"  # A node that is cut off may use the same sequence.
-        run = partial(self._run, "backup", *options, *tags, f"--tag={attempt}", *members)
+        lost_tags = (f"--tag={tag}" for tag in _list_lost_file_tags(omissions))
+        run = partial(self._run, "backup", *options, *tags, *lost_tags, f"--tag={attempt}", *members)
         try:
             if mount is None:
                 return self._decode_summary(await run(directory=directory, inherited=(lock,)))
-            running = run(directory=mount.directory, inherited=(lock, *mount.descriptors))
+            running = run(
+                directory=mount.directory, inherited=(lock, *mount.descriptors), lost=mount.lost.paths
+            )
             summary = self._decode_summary(await race(running, mount.repair_pages()))
             mount.check_complete(summary.files_new + summary.files_changed + summary.files_unmodified)
+            if mount.lost.paths:
+                omissions.append(mount.lost.build_error())
+                await self._mark_incomplete(attempt, _list_lost_file_tags(omissions))
         except CollaError:
             await self._forget_incomplete(attempt)
             raise
         return summary
+
+    async def _list_attempt(self, attempt: str) -> list[ResticSnapshot]:
+        return [snapshot for snapshot in await self.list_snapshots() if attempt in (snapshot.tags or ())]
+
+    async def _mark_incomplete(self, attempt: str, tags: Sequence[str]) -> None:
+        await self.mark(await self._list_attempt(attempt), tags)
+        # `restic tag` ends with status 0 even if it could not write.
+        if not all(snapshot.backup.lost_files for snapshot in await self._list_attempt(attempt)):
+            raise self._make_error("it does not accept the tag of an incomplete backup")
 
     def _decode_summary(self, output: bytes) -> ResticSummary:
         try:
@@ -289,9 +316,7 @@ class ResticRepository:
         """Remove the snapshot with this tag, which restic saves even if it could not read some files."""
         try:
             async with asyncio.timeout(OPEN_TIMEOUT_S):
-                await self.forget(
-                    [backup for backup in await self.list_snapshots() if attempt in (backup.tags or ())]
-                )
+                await self.forget(await self._list_attempt(attempt))
         except (CollaError, TimeoutError) as error:
             log.warning("cannot remove what a failed backup may have left: %r", error)
 
@@ -397,8 +422,13 @@ class ResticRepository:
         await self._run("restore", "--no-lock", backup, f"--target={directory}")
 
     async def _run(
-        self, *arguments: str, directory: Path | None = None, inherited: Sequence[int] = ()
+        self,
+        *arguments: str,
+        directory: Path | None = None,
+        inherited: Sequence[int] = (),
+        lost: Collection[bytes] = (),
     ) -> bytes:
+        """Return restic's output. `lost` has the files that it may fail to read, and grows while it runs."""
         code, output, errors = await self._execute(arguments, directory, inherited)
         for pause_s in LOCK_PAUSES_S:
             if not code or LOCKED_TEXT not in errors:
@@ -408,7 +438,7 @@ class ResticRepository:
             # This removes only the locks of processes that have ended, as after a power failure.
             await self._execute(("unlock",), None, ())
             code, output, errors = await self._execute(arguments, directory, inherited)
-        if not code:
+        if not code or (code == UNREAD_FILES_STATUS and 0 < errors.count(UNREAD_FILE_TEXT) <= len(lost)):
             return output
         address = self._address
         if "wrong password" in errors:
@@ -512,6 +542,12 @@ class ResticRepository:
             running.cancel()
         output, errors = running.result()
         return await process.wait(), output, errors.decode(errors="replace")
+
+
+def _list_lost_file_tags(omissions: Sequence[CollaError]) -> list[str]:
+    """Return a tag for each of the first lost files. restic would split a tag at its commas."""
+    names = [detail.name for error in omissions if error.code == FILES_LOST for detail in error.details]
+    return [LOST_FILE_TAG + quote(name[-NAME_CHARS_MAX:]) for name in names[:NAMED_MAX]]
 
 
 def _delete_orphaned_keys(root: Path) -> None:

@@ -236,13 +236,18 @@ def select_expired_backups(backups: Sequence[BackupInfo], interval_s: float) -> 
 
     After a clock jump, none expires until five more have been made. A damaged backup is kept for as long as
     an intact one would be, because most of its files can be restored, but it never displaces an intact one.
-    The last backup before a forced failover never expires, because the later ones may be of an empty volume.
+    Nor does a backup with lost files displace a complete one. The last backup before a forced failover never
+    expires, because the later ones may be of an empty volume.
     """
     if has_recent_clock_jump([backup.at_s for backup in backups], interval_s):
         return []
-    last_of_epoch = {backup.epoch: backup.id for backup in reversed(backups) if not backup.is_damaged}
-    retained = set(last_of_epoch.values())
-    for history in (backups, [backup for backup in backups if not backup.is_damaged]):
+    intact = [backup for backup in backups if not backup.is_damaged]
+    complete = [backup for backup in intact if not backup.lost_files]
+    retained: set[str] = set()
+    for usable in (intact, complete):
+        last_of_epoch = {backup.epoch: backup.id for backup in reversed(usable)}
+        retained.update(last_of_epoch.values())
+    for history in (backups, intact, complete):
         times_s = [backup.at_s for backup in history]
         # A step counts as one interval at most, so that a jump or a pause does not end the day.
         steps_s = (min(abs(newer_s - older_s), interval_s) for newer_s, older_s in pairwise(times_s))

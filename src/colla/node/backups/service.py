@@ -3,8 +3,9 @@
 Invariants:
 - A node backs up only services that its member owns, and only to a repository that this member chose.
 - Only `enable` and `enable_all` create a repository. A run on a disk that is not mounted fails.
-- A run counts as a backup only after restic has stored all of its files, and has no problem only if a
-  check afterward found the whole repository intact, with every backup that the run before had left there.
+- A run counts as a backup only after restic has stored all files that the volume can supply. It has no
+  problem only if it lacks none, and a check afterward found the whole repository intact, with every backup
+  that the run before had left there.
 """
 
 from __future__ import annotations
@@ -727,9 +728,9 @@ class BackupService:
                 await self._files.ensure_local(program, status.primary)
                 await self._objects.export(program, tree.files / PROGRAM, replace=True)
             summary = await repository.back_up(
-                service.id, service.name, tree.files, MEMBERS, lock, service.origin.epoch, mount
+                service.id, service.name, tree.files, MEMBERS, lock, service.origin.epoch, mount, omissions
             )
-        problems = [f"It lacks the files whose paths are too long. {error}" for error in omissions]
+        problems = [f"It is incomplete. {error}" for error in omissions]
         if missing:
             problems.append(
                 f"It lacks the secrets {', '.join(missing)}, which were set before this node joined. Set "

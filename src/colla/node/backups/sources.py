@@ -27,7 +27,7 @@ from colla.node.volumes.fallback.listing import LISTED_PER_STEP, take_in_steps
 from colla.node.volumes.replica.budget import PlainCopy, estimate_plain_bytes
 from colla.node.volumes.replica.read_view import ReadView
 from colla.node.volumes.storage.path_reader import LongPaths, PathReader
-from colla.node.volumes.transfer.tree_stream import tolerate_long_paths
+from colla.node.volumes.transfer.tree_stream import tolerate_omissions
 from colla.platforms import IS_LINUX, require_linux
 from colla.platforms.files import lock_exclusively
 
@@ -46,7 +46,7 @@ class BackupSource(NamedTuple):
     lock: int
     mount: VersionMount | None
     omissions: list[CollaError]
-    """Names the paths that the tree lacks because they are too long."""
+    """Names the paths that the tree lacks because they are too long or lost."""
 
 
 @contextlib.contextmanager
@@ -97,7 +97,7 @@ class BackupSources:
                     async with mount_version(view, mounted.files / VOLUME) as mount:
                         if mount is not None:
                             await self._remove_copy(service)
-                            entries = tolerate_long_paths(_list_entries(view, mount), omissions)
+                            entries = tolerate_omissions(_list_entries(view, mount), omissions)
                             await mounted.update_entries(entries)
                             yield BackupSource(mounted, lock, mount, omissions)
                             return
@@ -139,7 +139,7 @@ class BackupSources:
         ]
         size_bytes = max((contents.size_bytes for contents in stored), default=0)
         await PlainCopyWriter(self._get_tree(status.service, COPIED)).update(
-            lambda files: tolerate_long_paths(self._reader.read_changes(status, view, files), omissions),
+            lambda files: tolerate_omissions(self._reader.read_changes(status, view, files), omissions),
             min((size_bytes, *(contents.disk_bytes for contents in stored))),
             2 * max(size_bytes, size_bytes_max) + HEADROOM_BYTES,
         )
@@ -191,4 +191,4 @@ async def _list_entries(view: ReadView, mount: VersionMount) -> AsyncIterator[li
         ]
         mount.file_count += sum(entry.kind == FILE for entry in entries)
         yield entries
-    await view.check_omitted(omitted)
+    await view.check_omitted(omitted, mount.lost)

@@ -25,6 +25,9 @@ from colla.environments.volume_mounts import build_mount_command, build_server_c
 from colla.model.errors import CollaError
 from colla.model.text import escape_controls
 from colla.node.volumes.replica.read_view import ReadView
+from colla.node.volumes.storage.errors import CorruptPageError
+from colla.node.volumes.storage.lost_files import LOST_FILES_MAX, LostFiles
+from colla.node.volumes.storage.path_reader import join_path
 from colla.volume_format.rows import STORE_FILE
 from colla.volume_fs.fixed_version import PAGE_KEY, READY
 from colla.volume_fs.mount import FUSERMOUNT, FUSERMOUNT_PROGRAM, NAMESPACE
@@ -49,6 +52,7 @@ class VersionMount:
         directory: Leads this process and its children to the directory that contains the mount.
         descriptors: Keep the mount alive in a process that inherits them.
         file_count: How many regular files it has, once they have been listed.
+        lost: The files of which a read has failed, because no node could supply a page.
     """
 
     def __init__(self, view: ReadView, control: socket.socket, descriptors: list[int]) -> None:
@@ -59,27 +63,37 @@ class VersionMount:
         self.directory = Path(f"/proc/self/fd/{descriptors[0]}")
         self.descriptors = (control.fileno(), *descriptors)
         self.file_count = 0
+        self.lost = LostFiles()
 
     async def repair_pages(self) -> NoReturn:
-        """Answer the server until canceled. Raises `CollaError` as soon as a file cannot be read."""
+        """Answer the server until canceled. Raises `CollaError` if the store or the server fails."""
         loop = asyncio.get_running_loop()
         with contextlib.suppress(ConnectionError):
             while len(request := await loop.sock_recv(self._control, PAGE_KEY.size)) == PAGE_KEY.size:
                 page = PAGE_KEY.unpack(request)
                 if not page[0]:
                     raise _mount_error("its store is damaged")
-                # Reading the page here repairs it, or raises an error that names its file.
+                # Reading the page here repairs it. If that fails, restic gets EIO and leaves the file out.
                 read = partial(self._store.reader.read_pages, page[0], page[1], page[1] + 1, self._version)
                 await self._volume_replica.run(self._store.drop_cache)
-                await self._volume_replica.run(read)
+                try:
+                    await self._volume_replica.run(read)
+                except CorruptPageError as error:
+                    for path in await self._volume_replica.run(partial(self._list_paths, page[0])):
+                        self.lost.add(path, error)
                 await loop.sock_sendall(self._control, request)
         raise _mount_error("its file system has ended")
 
+    def _list_paths(self, inode: int) -> list[bytes]:
+        reader = self._store.reader
+        links = reader.list_links(inode, LOST_FILES_MAX, self._version)
+        return [join_path(reader.find_path(link.parent, self._version) or b"", link.name) for link in links]
+
     def check_complete(self, file_count: int) -> None:
-        """Raise `CollaError` unless a reader of this many files can have seen the whole version."""
+        """Raise `CollaError` unless a reader of this many files can have seen all that are not `lost`."""
         if not self._volume_replica.exists or self._volume_replica.store is not self._store:
             raise _mount_error("this node's volume replica was closed meanwhile")
-        if file_count < self.file_count:
+        if file_count + len(self.lost.paths) < self.file_count:
             raise _mount_error(f"restic found only {file_count:,} of {self.file_count:,} files")
 
 

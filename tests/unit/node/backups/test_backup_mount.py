@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
 from random import Random
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import psutil
 import pytest
@@ -80,7 +80,10 @@ class BackupGroup:
 
     async def store(self, source: BackupSource) -> ResticSummary:
         tree, lock, mount, _ = source
-        return await self.repository.back_up(SERVICE, "wiki", tree.files, (VOLUME, ENTRIES), lock, 0, mount)
+        members = (VOLUME, ENTRIES)
+        return await self.repository.back_up(
+            SERVICE, "wiki", tree.files, members, lock, 0, mount, source.omissions
+        )
 
     async def back_up(self, host: VolumeHost) -> ResticSummary:
         async with self.open(host) as source:
@@ -208,10 +211,47 @@ async def test_a_corrupt_page_is_repaired(group: BackupGroup) -> None:
     await group.restore(await group.back_up(group.hosts[1]))
 
 
-async def test_a_page_that_nobody_has_fails_the_backup(group: BackupGroup) -> None:
+@pytest.mark.parametrize("methods", [(), (NAMESPACE,)])
+async def test_a_page_that_nobody_has_costs_a_backup_only_its_file(
+    group: BackupGroup, methods: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(version_mount, "METHODS", methods)
+    other = Random(2).randbytes(5000)
+    link = FileEntry(b"photo-link", FILE, 0o644, size=len(PHOTO), link=b"photo")
+    await group.commit(link, *file(b"a,b", other), *file(b"z", b"last"))
+    await group.primary.wait_replicated_to(*group.hosts)
     await corrupt_photo(*group.hosts)
-    with pytest.raises(CollaError, match="is corrupt"):
+    for host in group.hosts:
+        damage_content(host.volume_replica.store.path, other[:16])
+    async with group.open(group.primary) as source:
+        await group.store(source)
+    assert [error.code for error in source.omissions] == ["files_lost"]
+    (snapshot,) = await group.repository.list_snapshots()
+    assert snapshot.backup.lost_files == ("a,b", "photo", "photo-link")
+    await group.repository.restore(snapshot.id, files := group.base / "restored")
+    assert sorted(path.name for path in (files / VOLUME).iterdir()) == ["db", "z"]
+    tree = apply_changes({}, [change async for change in read_restored_volume(files, may_lack_files=True)])
+    assert {path: data for path, (_, data) in tree.items()} == {b"db": b"first", b"z": b"last"}
+
+
+async def test_an_incomplete_backup_that_cannot_be_marked_is_removed(group: BackupGroup) -> None:
+    await corrupt_photo(*group.hosts)
+    group.repository.mark = AsyncMock()  # `restic tag` ends with status 0 even if it could not write.
+    with pytest.raises(CollaError, match="tag"):
         await group.back_up(group.primary)
+    assert not await group.repository.list_snapshots()
+
+
+async def test_a_lost_file_does_not_excuse_another_that_restic_cannot_read(group: BackupGroup) -> None:
+    await group.commit(*file(b"copy", PHOTO))
+    await group.primary.wait_replicated_to(*group.hosts)
+    await corrupt_photo(*group.hosts)
+    async with group.open(group.primary) as source:
+        add = source.mount.lost.add
+        source.mount.lost.add = lambda path, error: path == b"photo" and add(path, error)
+        source.mount.file_count = 0  # The other members of a backup count as files too.
+        with pytest.raises(CollaError, match="cannot be used"):
+            await group.store(source)
     assert not await group.repository.list_snapshots()
 
 

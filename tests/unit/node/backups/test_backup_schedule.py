@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 from msgspec.structs import replace
 
@@ -92,12 +94,12 @@ def test_the_problem_of_the_latest_run_counts_whatever_its_date(error_s: float) 
 
 
 def add_backups(
-    history: list[BackupInfo], first_s: float, count: int, interval_s: float, *, is_damaged: bool = False
+    history: list[BackupInfo], first_s: float, count: int, interval_s: float, **flaws: Any
 ) -> list[BackupInfo]:
     """Return the backups that are left after `count` more runs, newest first."""
     for index in range(count):
         number = history[0].sequence + 1 if history else 1
-        new = BackupInfo(str(number), "wiki", "", first_s + index * interval_s, number, is_damaged)
+        new = BackupInfo(str(number), "wiki", "", first_s + index * interval_s, number, **flaws)
         expired = schedule.select_expired_backups([new, *history], interval_s)
         history = [backup for backup in (new, *history) if backup not in expired]
     return history
@@ -125,9 +127,10 @@ def test_backups_from_the_future_do_not_take_the_places_of_later_ones() -> None:
     assert [backup.sequence for backup in history[:7]] == list(range(50, 43, -1))
 
 
-def test_damaged_backups_do_not_displace_intact_ones() -> None:
+@pytest.mark.parametrize("flaws", [{"is_damaged": True}, {"lost_files": ("photo",)}])
+def test_damaged_and_incomplete_backups_do_not_displace_intact_ones(flaws: dict[str, Any]) -> None:
     intact = add_backups([], START_S, 10, DAY_S)
-    history = add_backups(intact, START_S + 10 * DAY_S, 60, DAY_S, is_damaged=True)
+    history = add_backups(intact, START_S + 10 * DAY_S, 60, DAY_S, **flaws)
     assert history[-len(intact) :] == intact and len(history) < 30
 
 

@@ -318,6 +318,14 @@ async def test_expired_backups_are_removed(node: BackupNode, monkeypatch: pytest
     assert [backup.sequence for backup in await node.list_backups()] == [6, 5, 4, 3, 2]
 
 
+def test_an_incomplete_backup_is_restored_only_by_its_id() -> None:
+    backups = [BackupInfo("b", "wiki", "", 2, 2, lost_files=("db",)), BackupInfo("a", "wiki", "", 1, 1)]
+    with pytest.raises(CollaError, match=r"'db'.*--id b.*--id a"):
+        api._select_backup(backups, "")
+    chosen, (warning,) = api._select_backup(backups, "b")
+    assert chosen == backups[0] and "'db'" in warning.text
+
+
 def test_a_recovery_passes_over_the_backups_of_an_empty_app() -> None:
     before = BackupInfo("a", "wiki", "old", 1, 1)
     for empty in (BackupInfo("b", "wiki", "new", 3, 2), BackupInfo("b", "wiki", "old", 3, 2, epoch=1)):

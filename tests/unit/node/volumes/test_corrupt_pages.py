@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import errno
 import os
+import tarfile
 from collections.abc import AsyncIterator, Callable
 from functools import partial
 from pathlib import Path
@@ -26,7 +27,7 @@ from volume_replicas import (
 )
 from waiting import eventually
 
-from colla.capture.protocol import PageWrite, PathDeletion
+from colla.capture.protocol import FILE, FileEntry, PageWrite, PathDeletion
 from colla.core.contract.effects import FenceVolume, FetchVolumeState
 from colla.core.contract.events import VolumeOperationSucceeded
 from colla.model.errors import CollaError
@@ -35,12 +36,15 @@ from colla.node.volumes.replica import repairer, scrubber
 from colla.node.volumes.replica.disk_faults import UnreadableFiles
 from colla.node.volumes.replication import lost_pages, segments, sending
 from colla.node.volumes.replication.encoding import EncodedPart, encode_part
+from colla.node.volumes.snapshots.rpc import decode_tree, encode_tree
 from colla.node.volumes.storage import store as stores
 from colla.node.volumes.storage.comparison import RangeComparison
 from colla.node.volumes.storage.diff import PageSpan, PlannedChange, name_no_chunk
 from colla.node.volumes.storage.path_reader import PathReader
 from colla.node.volumes.storage.path_writer import write_paths
 from colla.node.volumes.storage.store import CorruptPageError, VolumeStore, VolumeVersion
+from colla.node.volumes.transfer.tar import write_archive
+from colla.node.volumes.transfer.tree_stream import fill_holes
 from colla.volume_format.changes import LostPageChange
 from colla.volume_format.pages import PAGE_BYTES, hash_page
 
@@ -224,6 +228,30 @@ async def test_candidate_fetches_all_but_a_lost_page_and_gets_it_later(group: Gr
     await wait_repaired(c)
     assert await list_failing(c, OLD, *NEW) == []
     assert "volume_repaired" not in c.notices
+
+
+async def test_export_lacks_only_the_files_with_lost_pages_and_names_them(
+    group: Group, tmp_path: Path
+) -> None:
+    a, _, _, program = group
+    await a.feed()
+    await upload_photos(program)
+    await program.commit(FileEntry(b"second-name", FILE, 0o644, size=len(PHOTOS[OLD]), link=OLD))
+    await damage(a, NEW[2], 0, 20)
+    await damage(a, OLD, PHOTO_PAGES - 1)
+    roots = [f"/{name.decode()}" for name in (OLD, *NEW)]
+    async with a.data.read_view(SERVICE) as view:
+        tree = decode_tree(encode_tree(view.changes(withdraws_lost=True)))
+        with pytest.raises(CollaError, match=r"incomplete.*'new-2', 'old', 'second-name'.*everything else"):
+            await write_archive(tmp_path / "a.tar", tree, {}, roots)
+        # A download cannot take back what it has sent, so it must end before any zeros.
+        with pytest.raises(CollaError, match="'new-2'"):
+            async for batch in fill_holes(view.changes(withdraws_lost=True)):
+                assert all(any(item) for item in batch if isinstance(item, bytes))
+    with tarfile.open(tmp_path / "a.tar") as archive:
+        exported = {member.name.rpartition("/")[2]: archive.extractfile(member).read() for member in archive}
+    assert exported == {name.decode(): PHOTOS[name] for name in NEW if name != NEW[2]}
+    assert get_page(OLD, 9) not in (tmp_path / "a.tar").read_bytes()
 
 
 async def test_read_error_that_passes_does_not_spread(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -29,8 +29,9 @@ const labels = {
   restore: 'Restore',
   restoreNamed: (name, state) => `Restore ${name}: ${labels.states[state]}`,
   backup: 'Backup',
-  option: ({ id, at_s, is_damaged }) =>
-    `${capitalize(formatTime(at_s, true))} · ${id.slice(0, 8)}${is_damaged ? ' · damaged' : ''}`,
+  option: ({ id, at_s, is_damaged, lost_files }) =>
+    `${capitalize(formatTime(at_s, true))} · ${id.slice(0, 8)}${is_damaged ? ' · damaged' : ''}${
+      lost_files?.length ? ` · lacks files, including ${lost_files[0]}` : ''}`,
   name: 'Name of the restored app',
   replaces: name => `This replaces the current ${name}, which stays under Snapshots for 30 days. `
     + 'To keep both, choose another name.',

@@ -15,6 +15,7 @@ const labels = {
   backup: (place, { is_damaged }) => `${is_damaged ? 'Damaged backup' : 'Backup'} · ${place}`,
   verification: ({ id, is_damaged, verified_s }) => `Backup ${id.slice(0, 8)} ${
     is_damaged ? 'is damaged' : verified_s ? `was verified ${formatTime(verified_s)}` : 'is not verified'}.`,
+  lostFiles: names => `It lacks the files that a disk had damaged, including ${names.join(', ')}.`,
   listingBackups: 'Looking for backups…',
   otherBackups: 'Restore from a backup',
   copyName: 'Name of the restored service',
@@ -70,8 +71,10 @@ function Backup({ service, backup, place }) {
     ${labels.copied} <a href=${serviceHref(name)}>${name}</a>. ${texts.broughtBack(size_bytes, backup)} ${
       findings.map(describeFinding).join(' ').replaceAll('`', '')}</span>`
   return html`<${TimelineRow} at_s=${backup.at_s} title=${labels.backup(place, backup)}
-    kind=${backup.is_damaged ? 'attention' : 'backup'} isOpen=${isOpen} toggle=${() => setOpen(!isOpen)}>
+    kind=${backup.is_damaged || backup.lost_files?.length ? 'attention' : 'backup'}
+    isOpen=${isOpen} toggle=${() => setOpen(!isOpen)}>
     <p>${labels.verification(backup)}</p>
+    ${backup.lost_files?.length > 0 && html`<p>${labels.lostFiles(backup.lost_files)}</p>`}
     <${Form} submit=${labels.copySubmit} action=${restore} done=${describe} keep>
       <${Field} label=${labels.copyName} name="name" required initial=${`${service.name}-restored`}
         hint=${labels.copyHint} /><//>

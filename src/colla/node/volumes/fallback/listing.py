@@ -15,8 +15,9 @@ from colla.capture.fallback.inventory import (
     locate_hash,
     resize_hashes,
 )
-from colla.capture.protocol import DIRECTORY, FileChange, PageWrite, encode
+from colla.capture.protocol import DIRECTORY, FileChange, PageWrite, PathDeletion, encode
 from colla.node.volumes.replica.volume_replica import VolumeReplica
+from colla.node.volumes.storage.lost_files import LostFiles
 from colla.node.volumes.storage.path_reader import LongPaths, PathReader
 from colla.node.volumes.storage.store import VolumeVersion
 from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES
@@ -48,6 +49,7 @@ class VolumeListing:
         self._volume_replica = volume_replica
         self._reader = PathReader(volume_replica.store, version or volume_replica.head, omitted)
         self.inventory = VolumeInventory()
+        self.lost = LostFiles()
 
     async def fill(
         self, covers: Callable[[bytes], bool], on_progress: Callable[[], None], *, hides_corrupt: bool
@@ -95,18 +97,29 @@ class VolumeListing:
             yield b"".join(step)
 
     async def encode_changes(self, existing: VolumeInventory) -> AsyncIterator[bytes]:
-        """Yield the frames of the changes that turn the sidecar's files into this version."""
+        """Yield the frames of the changes that turn the sidecar's files into this version.
+
+        Afterward, `lost` has the files that could not be read. They are half written, and unusable.
+        """
         plan = diff_inventories(existing, self.inventory, _BlockSpan)
         async for step in take_in_steps(self._volume_replica, plan, MESSAGES_PER_STEP):
-            yield await self._volume_replica.run(partial(self._encode, step))
+            changes = await self.lost.load(
+                step, lambda part: self._volume_replica.run(partial(self._load, part))
+            )
+            yield b"".join(encode(change) for change in changes if not self._is_withdrawal(change))
+        if lost := self.lost.paths:
+            # The plan has no step for a hard link that exists already.
+            lost.update([path for path, entry in self.inventory.entries.items() if entry.link in lost])
 
-    def _encode(self, step: Sequence[FileChange | _BlockSpan]) -> bytes:
-        frames = []
-        for change in step:
-            if isinstance(change, _BlockSpan):
-                change = PageWrite(change.path, change.first_page, self._reader.read(*change))
-            frames.append(encode(change))
-        return b"".join(frames)
+    def _is_withdrawal(self, change: FileChange) -> bool:
+        """Return whether a change deletes a plain file that may have the last copy of another lost page."""
+        return isinstance(change, PathDeletion) and change.path in self.lost.paths
+
+    def _load(self, step: Sequence[FileChange | _BlockSpan]) -> list[FileChange]:
+        return [self._load_span(change) if isinstance(change, _BlockSpan) else change for change in step]
+
+    def _load_span(self, span: _BlockSpan) -> PageWrite:
+        return PageWrite(span.path, span.first_page, self._reader.read(*span))
 
 
 class _BlockSpan(NamedTuple):

@@ -189,6 +189,8 @@ class FallbackSession(CaptureSession):
             return
         if head.position.number:
             await self._send(listing.encode_changes(existing))
+        if listing.lost.paths:
+            raise MalformedMessageError("lost")
         await connection.send(encode(protocol.StartWorkload(fresh=not head.position.number)))
 
     async def listen(self) -> None:

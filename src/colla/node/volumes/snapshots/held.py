@@ -383,7 +383,7 @@ class HeldSnapshots:
             if entry.definition.specification.volume is None:
                 return
             async with self._open_view(held, entry) as view:
-                async for change in view.changes():
+                async for change in view.changes(withdraws_lost=True):
                     yield change
 
         return encode_tree(read_tree())

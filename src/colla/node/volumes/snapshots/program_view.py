@@ -19,6 +19,7 @@ from colla.model.service import VOLUMES, Specification
 from colla.model.volume_layout import VolumeLayout
 from colla.node.volumes.snapshots.files import get_name, is_within
 from colla.node.volumes.snapshots.rpc import DirectoryPage, ListedFile, PathRequest, SnapshotRef
+from colla.node.volumes.transfer.tree_stream import tolerate_omissions
 
 _VOLUMES: Final = VOLUMES[1:].encode()
 
@@ -70,6 +71,7 @@ class ProgramView:
         if (stored := self._locate(path)) or not parts:
             parts[name] = stored or path
         missing = {parent for top in parts for parent in _list_parents(top)}
+        omissions: list[CollaError] = []
         for top in sorted(parts):
             for parent in _list_parents(top):
                 if parent in missing:
@@ -79,11 +81,14 @@ class ProgramView:
             request = PathRequest(self._ref.service, self._ref.id, parts[top])
             with self._translate_errors(leads_to_mount=bool(covered)):
                 async with contextlib.aclosing(self._reader.read_path(self._holder, request)) as changes:
-                    async for change in changes:
+                    async for change in tolerate_omissions(changes, omissions):
                         shown = top + change.path.removeprefix(get_name(parts[top]))
                         if not any(is_within(shown, other) for other in covered):
                             missing.discard(shown)
                             yield dataclasses.replace(change, path=shown)
+        if omissions:
+            text = " ".join(error.message for error in omissions)
+            raise CollaError(omissions[0].code, text, omissions[0].hint)
 
     @contextlib.contextmanager
     def _translate_errors(self, *, leads_to_mount: bool) -> Iterator[None]:

@@ -14,7 +14,7 @@ from msgspec import Meta
 
 from colla.api.snapshots import SnapshotReason
 from colla.capture import protocol
-from colla.capture.protocol import FileChange, FileEntry, PageWrite
+from colla.capture.protocol import FileChange
 from colla.core.node import Core
 from colla.core.services.manual_snapshots import SnapshotId, SnapshotName
 from colla.model.errors import CollaError
@@ -24,7 +24,7 @@ from colla.model.volume import Count, VolumePosition
 from colla.node.links.peer_rpc import RpcMethod
 from colla.node.volumes.replica.snapshot_entries import ServiceDefinition
 from colla.node.volumes.transfer.access import IDLE_TIMEOUT_S, RPCS_MAX, VolumeRequest, authorize_request
-from colla.node.volumes.transfer.tree_stream import TreeStream, bad_data_error, validated_batches
+from colla.node.volumes.transfer.tree_stream import TreeStream, bad_data_error, validated_partial_batches
 from colla.volume_format.limits import MalformedMessageError
 from colla.volume_format.pages import HASH_BYTES
 
@@ -326,7 +326,7 @@ def may_manage(core: Core, service_id: ServiceId, requester: NodeId, *, accesses
 
 async def encode_tree(tree: TreeStream) -> AsyncGenerator[bytes, None]:
     """Yield the chunks for a volume's full contents. Raises `bad_volume_data` if those are invalid."""
-    async for batch in validated_batches(tree):
+    async for batch in validated_partial_batches(tree):
         yield b"".join(map(protocol.encode, batch))
     yield b""
 
@@ -342,7 +342,7 @@ async def decode_tree(chunks: AsyncIterator[bytes]) -> AsyncIterator[FileChange]
         except MalformedMessageError as error:
             raise bad_data_error(str(error)) from None
         for change in changes:
-            if not isinstance(change, FileEntry | PageWrite):
+            if not isinstance(change, FileChange):
                 raise bad_data_error("a message is neither a file entry nor file data")
             yield change
     raise bad_data_error("the contents are incomplete")

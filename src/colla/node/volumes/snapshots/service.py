@@ -186,7 +186,7 @@ class SnapshotService:
     async def _read_tree(self, service: ServiceId) -> AsyncIterator[FileChange]:
         await self._volumes.capture_pending_writes(service)
         async with self._volumes.read_view(service) as view:
-            async for change in view.changes():
+            async for change in view.changes(withdraws_lost=True):
                 yield change
 
     async def call(

@@ -10,4 +10,5 @@
 - `sqlite_file`, `salvage`, `tree_repair`: read what is left of a damaged database, and make a tree of it.
 - `diff`, `comparison`: the changes between two versions of one store, and of two stores.
 - `path_reader`, `path_writer`: read and write versions by path. `scratch` keeps long lists on disk.
+- `lost_files`: leaves out the files whose pages no node has.
 """

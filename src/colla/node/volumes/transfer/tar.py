@@ -23,7 +23,16 @@ from typing import IO, Final
 
 import msgspec
 
-from colla.capture.protocol import DIRECTORY, FILE, METADATA_DIR, SYMLINK, FileChange, FileEntry, PageWrite
+from colla.capture.protocol import (
+    DIRECTORY,
+    FILE,
+    METADATA_DIR,
+    SYMLINK,
+    FileChange,
+    FileEntry,
+    PageWrite,
+    PathDeletion,
+)
 from colla.files.bounded_tar import open_tar
 from colla.model.errors import CollaError
 from colla.model.formats import check_format_version
@@ -44,8 +53,9 @@ from colla.node.volumes.transfer.tree_stream import (
     TreeStream,
     fill_holes,
     read_in_thread,
-    tolerate_long_paths,
+    tolerate_omissions,
     validated_batches,
+    validated_partial_batches,
 )
 from colla.platforms.files import create_private_file, sync_directory, sync_file
 from colla.volume_format.pages import PAGE_BYTES
@@ -110,13 +120,20 @@ class _TarWriter:
         self._headers = _TarHeaders(roots)
         self._file = file
         self._start = self._end = 0
+        self._before_entry = (0, 0)
+        """The values of `_end` and `files` before the latest entry."""
 
-    def write(self, batch: TreeBatch) -> None:
+    def write(self, batch: Sequence[FileChange]) -> None:
         for change in batch:
             if isinstance(change, PageWrite):
                 self._file.seek(self._start + change.first_page * PAGE_BYTES)
                 self._file.write(change.data)
                 continue
+            if isinstance(change, PathDeletion):
+                self._end, self.files = self._before_entry
+                self._file.truncate(self._end)
+                continue
+            self._before_entry = (self._end, self.files)
             self._file.seek(self._end)
             self._start = self._end + self._file.write(self._headers.encode(change))
             self._end = self._start + change.content_bytes + -change.content_bytes % tarfile.BLOCKSIZE
@@ -165,7 +182,7 @@ async def write_archive(
 
     Raises:
         CollaError: `target_exists`, `directory_missing`, `bad_volume_data`, or a disk error. After
-            `path_too_long`, the archive exists and has all other paths.
+            `path_too_long` or `files_lost`, the archive exists and has all other paths.
     """
     return await _write_tar(target, _add_secrets(tree, secrets), list_volume_roots(directories))
 
@@ -229,12 +246,12 @@ async def _write_tar(target: Path, tree: TreeStream, roots: Sequence[bytes]) -> 
     errors: list[CollaError] = []
     async with _create_atomically(target) as file:
         writer = _TarWriter(file, roots)
-        async for batch in tolerate_long_paths(validated_batches(tree), errors):
+        async for batch in tolerate_omissions(validated_partial_batches(tree), errors):
             await asyncio.to_thread(writer.write, batch)
         size_bytes = await asyncio.to_thread(writer.finish)
     if errors:
         text = f"The export is incomplete. {errors[0].message} {target} has everything else."
-        raise CollaError("path_too_long", text, errors[0].hint)
+        raise CollaError(errors[0].code, text, errors[0].hint, errors[0].details)
     return writer.files, size_bytes
 
 

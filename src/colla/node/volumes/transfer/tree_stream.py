@@ -3,16 +3,28 @@
 Parents come first, and each file is followed by its pages in order. All-zero pages may be omitted. Any node
 that may run the service can have produced a stream, so nothing is written from one until `validated_batches`
 has checked it.
+
+A `PathDeletion` after a file's entry or data *withdraws* that file, because one of its pages is lost. A
+stream that lacks files ends with one of `OMISSION_CODES`. Only an export can use such a stream.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterable, AsyncIterator, Iterator
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias, TypeVar, cast
 
-from colla.capture.protocol import DIRECTORY, FILE, FileChange, FileEntry, PageWrite, is_valid_path
+from colla.capture.protocol import (
+    DIRECTORY,
+    FILE,
+    FileChange,
+    FileEntry,
+    PageWrite,
+    PathDeletion,
+    is_valid_path,
+)
 from colla.model.errors import CollaError
+from colla.node.volumes.storage.lost_files import FILES_LOST, LostFiles
 from colla.node.volumes.storage.scratch import ScratchTable
 from colla.volume_format.pages import PAGE_BYTES
 
@@ -20,6 +32,7 @@ BATCH_BYTES: Final = 1 << 20
 """The approximate size of a batch that is passed to a thread or sent to a peer."""
 CHANGE_OVERHEAD_BYTES: Final = 256
 """The size that each change counts for in addition to its path and content."""
+OMISSION_CODES: Final = ("path_too_long", FILES_LOST)
 
 TreeStream: TypeAlias = AsyncIterable[FileChange]
 TreeBatch: TypeAlias = list[FileEntry | PageWrite]
@@ -35,13 +48,13 @@ def bad_data_error(reason: str) -> CollaError:
     )
 
 
-async def tolerate_long_paths(stream: AsyncIterable[T], errors: list[CollaError]) -> AsyncIterator[T]:
-    """Yield a stream. If it ends with `path_too_long`, it had everything else, so add that to `errors`."""
+async def tolerate_omissions(stream: AsyncIterable[T], errors: list[CollaError]) -> AsyncIterator[T]:
+    """Yield a stream. If it ends with one of `OMISSION_CODES`, it had all else, so add that to `errors`."""
     try:
         async for item in stream:
             yield item
     except CollaError as error:
-        if error.code != "path_too_long":
+        if error.code not in OMISSION_CODES:
             raise
         errors.append(error)
 
@@ -64,9 +77,14 @@ class _EarlierEntries:
         self._shapes[entry.path] = shape
         self._last_parent = parent
 
+    def withdraw(self, path: bytes) -> None:
+        self._shapes.discard(path)
 
-def _measure_change(change: FileEntry | PageWrite) -> int:
+
+def _measure_change(change: FileChange) -> int:
     size_bytes = CHANGE_OVERHEAD_BYTES + len(change.path)
+    if isinstance(change, PathDeletion):
+        return size_bytes
     if isinstance(change, PageWrite):
         return size_bytes + len(change.data)
     xattrs_bytes = sum(CHANGE_OVERHEAD_BYTES + len(name) + len(value) for name, value in change.xattrs)
@@ -97,15 +115,28 @@ async def validated_batches(tree: TreeStream) -> AsyncIterator[TreeBatch]:
     size.
 
     Raises:
-        CollaError: `bad_volume_data` at the first item that breaks these rules.
+        CollaError: `bad_volume_data` at the first item that breaks these rules, or `volume_corrupt` at the
+            first file that is withdrawn.
     """
+    async for batch in validated_partial_batches(tree):
+        lost = LostFiles()
+        lost.paths.update(change.path for change in batch if isinstance(change, PathDeletion))
+        if lost.paths:
+            error = lost.build_error()
+            # The other code would claim that everything else has been sent.
+            raise CollaError("volume_corrupt", error.message, error.hint)
+        yield cast(TreeBatch, batch)
+
+
+async def validated_partial_batches(tree: TreeStream) -> AsyncIterator[list[FileChange]]:
+    """Like `validated_batches`, for a consumer that can take back a file that is withdrawn."""
     earlier = _EarlierEntries()
     last = FileEntry(b"", DIRECTORY)
     offset = 0
-    batch: TreeBatch = []
+    batch: list[FileChange] = []
     size = 0
     errors: list[CollaError] = []
-    async for change in tolerate_long_paths(tree, errors):
+    async for change in tolerate_omissions(tree, errors):
         if isinstance(change, FileEntry):
             earlier.add(change)
             last = change
@@ -116,6 +147,9 @@ async def validated_batches(tree: TreeStream) -> AsyncIterator[TreeBatch]:
             if not offset <= start < end <= last.content_bytes or (end % PAGE_BYTES and end != last.size):
                 raise bad_data_error("file data is out of order or exceeds the file's size")
             offset = end
+        elif change.path == last.path and last.content_bytes:
+            earlier.withdraw(last.path)
+            last = FileEntry(b"", DIRECTORY)
         else:
             raise bad_data_error("file data does not follow its file entry")
         batch.append(change)
@@ -137,7 +171,7 @@ async def validated_changes(tree: TreeStream) -> AsyncIterator[FileChange]:
         CollaError: `bad_volume_data` if a path is unsafe, repeated or lacks its parent directory, or if file
             data is out of order or exceeds the file's size.
     """
-    async for batch in validated_batches(tree):
+    async for batch in validated_partial_batches(tree):
         for change in batch:
             yield change
 
