@@ -26,6 +26,7 @@ from colla.node.volumes.ingest.change_ingest import NO_ROOM, ChangeIngest
 from colla.node.volumes.ingest.session import CaptureSession
 from colla.node.volumes.ingest.sidecar_socket import SidecarSocket
 from colla.node.volumes.replica.read_view import ReadView
+from colla.node.volumes.storage.lost_files import LostFiles
 from colla.node.volumes.storage.path_reader import PathTooLongError
 from colla.node.volumes.storage.path_writer import write_paths
 from colla.node.volumes.storage.store import NoRoomError, VolumeVersion
@@ -38,11 +39,21 @@ log = logging.getLogger(__name__)
 
 LONG_FILES_MAX = 4096
 REPAIR_RETRY_S = 3600.0
+LOST_NAMED_MAX = 3
+"""The reason for a failed start must be short. The export that it suggests names more files."""
 BEYOND_LIMITS = (
     f"this node cannot mount volumes, and as plain files a volume may have at most {ENTRIES_MAX:,} entries, "
     f"about 1 TB, and paths of {protocol.PATH_BYTES_MAX:,} bytes. Its data is intact. Run the service on a "
     "node that can mount; `colla doctor` shows what a node lacks"
 )
+
+
+def _describe_lost_files(lost: LostFiles) -> str:
+    return (
+        f"a disk has damaged {lost.format_names(LOST_NAMED_MAX)}. Switch on another node that has a copy. To "
+        "continue without what is damaged, run `colla volume export SERVICE FILE` and then "
+        "`colla restore SERVICE --from FILE`"
+    )
 
 
 class FallbackSession(CaptureSession):
@@ -190,7 +201,10 @@ class FallbackSession(CaptureSession):
         if head.position.number:
             await self._send(listing.encode_changes(existing))
         if listing.lost.paths:
-            raise MalformedMessageError("lost")
+            # A plain file cannot fail with EIO, and a program takes a missing one for a reason to begin anew.
+            reason = _describe_lost_files(listing.lost)
+            await connection.send(encode(protocol.StartWorkload(error=reason)))
+            raise MalformedMessageError(reason)
         await connection.send(encode(protocol.StartWorkload(fresh=not head.position.number)))
 
     async def listen(self) -> None:
