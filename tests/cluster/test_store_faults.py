@@ -14,7 +14,7 @@ from pathlib import Path
 import file_program
 import psutil
 import pytest
-from capture_methods import CAN_MOUNT
+from capture_methods import CAN_MOUNT, WITHOUT_FUSE
 from file_cluster import (
     find_server,
     find_shared_inode,
@@ -28,6 +28,7 @@ from stored_files import damage_content
 from waiting import eventually
 from wiki_cluster import WikiCluster, signal_all, wiki_cluster
 
+from colla.model.errors import CollaError
 from colla.model.service import VolumeSpec
 from colla.node.volumes.replica.scrubber import SCRUB_MARKER
 from colla.volume_format.reader import CorruptRowError
@@ -73,6 +74,18 @@ def corrupt_photo(node: RealNode) -> None:
     assert not has_photo(node)
 
 
+async def lose_page_on_lone_node(cluster: WikiCluster) -> RealNode:
+    """Return the only node, after it has stored two files, stopped the wiki, and lost a page of the photo."""
+    (node,) = cluster.nodes
+    await cluster.deploy_wiki(VolumeSpec(), program=file_program.__file__)
+    await cluster.get_until_ok(node, "/")
+    await send_operations(cluster, node, ("write", "photo", 0, len(PHOTO), 1), ("write", "other", 0, 5000, 2))
+    await node.ask(lambda client: client.deactivate("wiki"))
+    await eventually(lambda: "replica_stopped" in node.log_tail(), "the wiki has stopped")
+    corrupt_photo(node)
+    return node
+
+
 async def test_corrupt_pages_are_repaired_by_a_read_and_by_the_scrub(tmp_path: Path) -> None:
     async with store_photo(tmp_path) as (cluster, primary):
         run_id, _ = await send_operations(cluster, primary)
@@ -88,6 +101,43 @@ async def test_corrupt_pages_are_repaired_by_a_read_and_by_the_scrub(tmp_path: P
         await standby.up()
         await eventually(marker.exists, "the scrub has ended")
         assert has_photo(standby)
+
+
+async def test_lost_page_of_a_stopped_service_is_reported_also_after_a_restart(tmp_path: Path) -> None:
+    async with wiki_cluster(tmp_path, 1, track_unsynced=False) as cluster:
+        node = await lose_page_on_lone_node(cluster)
+
+        async def is_reported() -> bool:
+            volume = await node.ask(lambda client: client.get_volume("wiki"))
+            health = await node.ask(lambda client: client.get_health())
+            return all("photo" in str(findings) for findings in (volume.findings, health.causes))
+
+        with pytest.raises(CollaError, match="incomplete"):
+            await node.ask(lambda client: client.export_volume("wiki", tmp_path / "wiki.tar"))
+        await eventually(is_reported, "the file is named")
+        await node.stop()
+        await node.up()
+        await eventually(is_reported, "the file is named again")
+
+
+async def test_fallback_with_a_lost_page_starts_after_the_advice_is_followed(tmp_path: Path) -> None:
+    async with wiki_cluster(tmp_path, 1, track_unsynced=False) as cluster:
+        node = await lose_page_on_lone_node(cluster)
+        await node.stop()
+        node.prefix = [*node.prefix, *WITHOUT_FUSE]
+        await node.up()
+        await node.ask(lambda client: client.activate("wiki"))
+
+        async def is_explained() -> bool:
+            text = (await node.run_colla("why", "wiki", code=None)).output
+            return "photo'" in text and "colla restore SERVICE --from FILE" in text
+
+        await eventually(is_explained, "the file and the way out are named")
+        await node.run_colla("volume", "export", "wiki", tmp_path / "wiki.tar", code=1)
+        await node.run_colla("restore", "wiki", "--from", tmp_path / "wiki.tar", "--yes")
+        await cluster.get_until_ok(node, "/")
+        _, results = await send_operations(cluster, node, ("read", "other"), ("read", "photo"))
+        assert results == [hashlib.sha1(file_program.make_data(2, 5000)).hexdigest(), "ENOENT"]
 
 
 async def test_wholly_damaged_store_of_the_primary_is_rebuilt(tmp_path: Path) -> None:

@@ -182,12 +182,14 @@ class DiskFaultCounts(msgspec.Struct, frozen=True, array_like=True):
         repaired_ms: When the latest of them began, as Unix time in milliseconds.
         unreadable_files: How many files have content that no node could supply.
         kept_bytes: The size of the damaged databases that are kept.
+        is_received: Whether all unreadable files arrived like that from another node.
     """
 
     repairs: Count = 0
     repaired_ms: Count = 0
     unreadable_files: Count = 0
     kept_bytes: Count = 0
+    is_received: bool = False
 
 
 class VolumeContents(msgspec.Struct, frozen=True):

@@ -6,6 +6,7 @@ service or the finding does not change how safe the service is.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterable, Iterator
 from typing import Final, get_args
 
@@ -19,13 +20,15 @@ from colla.core.services.fault_tolerance import OFFLINE_CAUSES
 from colla.model.errors import CollaError
 from colla.model.findings import Finding
 from colla.model.risks import EVENT_KINDS, RiskKind
+from colla.model.service import Service
 from colla.model.service_state import ServicePhase, ServiceState
+from colla.model.volume import VolumeStatus
 from colla.node.api.fault_tolerance import list_dependencies
 from colla.node.api.members import list_findings
 from colla.node.api.missing_tools import is_explained_by, list_tool_warnings
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
 from colla.node.api.services import list_services
-from colla.node.api.volumes import list_disk_warnings
+from colla.node.api.volumes import fetch_volume_status, list_disk_warnings
 from colla.node.monitoring.causes import ServiceAtRisk, group_by_cause, list_risks
 from colla.node.monitoring.connectivity import describe_relayed_links, format_names
 from colla.node.monitoring.dismissible import DismissalFilter
@@ -130,6 +133,23 @@ def _parse_kind(name: str) -> RiskKind:
     return kinds[name]
 
 
+async def _check_all_disks(call: ApiCall[None], active: Iterable[VolumeStatus]) -> list[Finding]:
+    """Return the warnings about the disks of the `active` volumes, and of those of stopped services."""
+
+    async def describe(service: Service) -> VolumeStatus | None:
+        with contextlib.suppress(CollaError):  # The service was removed meanwhile.
+            return await fetch_volume_status(call, service)
+        return None
+
+    stopped = [
+        service
+        for service in call.core.catalog.services()
+        if service.specification.volume and not (service.active or service.trashed_ms)
+    ]
+    statuses = await run_all(*map(describe, stopped))
+    return await list_disk_warnings(call, [*active, *filter(None, statuses)])
+
+
 async def _assess_health(call: ApiCall[None], dismissals: DismissalFilter) -> HealthResponse:
     core = call.core
     services, observed, shortages = await run_all(
@@ -138,7 +158,7 @@ async def _assess_health(call: ApiCall[None], dismissals: DismissalFilter) -> He
     tools, declined = dismissals.split_findings(await list_tool_warnings(call.node))
     own, disks, reports = await run_all(
         list_findings(call, services),
-        list_disk_warnings(call, observed.volumes.values()),
+        _check_all_disks(call, observed.volumes.values()),
         describe_fault_tolerance(call.node, observed),
     )
     findings = [*own, *disks, *(finding for report in reports for finding in report.findings)]

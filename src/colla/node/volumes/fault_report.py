@@ -105,7 +105,10 @@ class DiskWarnings:
         """Return the warning for the files that no node could supply, with those that `report` names."""
         count = self._contents.faults.unreadable_files
         files = "a file" if count == 1 else f"{count} files"
-        text = f"The disk of {self._node} has damaged {files} of {self._name}, and no intact copy is online"
+        text = f"The disk of {self._node} has damaged {files} of {self._name}"
+        if self._contents.faults.is_received:
+            text = f"Another computer's disk had damaged {files} of {self._name} that {self._node} has copied"
+        text += ", and no intact copy is online"
         names = [
             *map(self._format_path, report.damaged_paths),
             *(f"{self._format_path(path)} (only in snapshots)" for path in report.damaged_snapshot_paths),

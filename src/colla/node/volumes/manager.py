@@ -17,7 +17,7 @@ from typing import Any
 
 from colla.capture.protocol import CaptureStatus, SidecarHello
 from colla.core.contract.effects import VolumeEffect
-from colla.core.contract.events import CoreRequest
+from colla.core.contract.events import CoreRequest, VolumeContentsChanged
 from colla.core.volumes.requests import SuspendProgram
 from colla.environments.runtime import ABANDONED_PREFIX
 from colla.model.errors import CollaError
@@ -33,7 +33,7 @@ from colla.node.volumes.local_volume import LocalVolume
 from colla.node.volumes.mount.session import MountSession
 from colla.node.volumes.replica.budget import NodeBudget
 from colla.node.volumes.replica.read_view import ReadView
-from colla.node.volumes.replica.store_recovery import list_store_directories
+from colla.node.volumes.replica.store_recovery import StoreHealth, list_store_directories
 from colla.node.volumes.replica.trash import DirectoryTrash
 from colla.node.volumes.replica.volume_replica import (
     LIVE_DIRECTORY,
@@ -400,6 +400,9 @@ class VolumeManager:
         if not volume_replica.exists:
             async with self._volumes[service].lock:
                 await volume_replica.open(create=False)
+                if volume_replica.recovery.health is StoreHealth.INCOMPLETE:
+                    # The core does not ask for the contents while the service is stopped.
+                    self._context.post(VolumeContentsChanged(service, volume_replica.contents))
         return volume_replica
 
     @contextlib.asynccontextmanager

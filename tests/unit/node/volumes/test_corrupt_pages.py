@@ -27,7 +27,15 @@ from volume_replicas import (
 )
 from waiting import eventually
 
-from colla.capture.protocol import FILE, FileEntry, PageWrite, PathDeletion
+from colla.capture.protocol import (
+    FILE,
+    FileEntry,
+    InventoryEnd,
+    PageWrite,
+    PathDeletion,
+    SidecarHello,
+    StartWorkload,
+)
 from colla.core.contract.effects import FenceVolume, FetchVolumeState
 from colla.core.contract.events import VolumeOperationSucceeded
 from colla.model.errors import CollaError
@@ -222,7 +230,7 @@ async def test_candidate_fetches_all_but_a_lost_page_and_gets_it_later(group: Gr
     position = (await b.do(FenceVolume, c.node)).contents.position
     assert isinstance(await c.do(FetchVolumeState, b.node, position), VolumeOperationSucceeded)
     await c.become_primary(b)
-    await wait_unreadable(c, UnreadableFiles(1, (NEW[0],)))
+    await wait_unreadable(c, UnreadableFiles(1, (NEW[0],), is_received=True))
     await restart(c)
     await c.become_primary(b, a)
     await wait_repaired(c)
@@ -252,6 +260,21 @@ async def test_export_lacks_only_the_files_with_lost_pages_and_names_them(
         exported = {member.name.rpartition("/")[2]: archive.extractfile(member).read() for member in archive}
     assert exported == {name.decode(): PHOTOS[name] for name in NEW if name != NEW[2]}
     assert get_page(OLD, 9) not in (tmp_path / "a.tar").read_bytes()
+
+
+async def test_fallback_starts_no_program_on_a_lost_page_and_names_the_files(group: Group) -> None:
+    a, _, _, program = group
+    await a.feed()
+    await upload_photos(program)
+    program.die()
+    await a.data.on_replica_ended(program.replica)
+    await damage(a, NEW[1], 3)
+    await damage(a, OLD, 20)
+    sidecar = FakeSidecar(a)
+    await sidecar.accept(SidecarHello(materialized=False), InventoryEnd())
+    while not isinstance(message := await sidecar.line.receive(), StartWorkload):
+        assert not isinstance(message, PathDeletion)
+    assert "'new-1', 'old'" in message.error and "`colla volume export" in message.error
 
 
 async def test_read_error_that_passes_does_not_spread(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -62,6 +62,12 @@ async def test_damaged_files_are_named_only_to_those_who_may_read_the_volume(wik
     assert not await list_warnings(wiki.anna, describe(wiki.ben))
 
 
+async def test_node_that_only_received_lost_pages_does_not_blame_its_disk(wiki: Wiki) -> None:
+    get_faults(wiki.ben).note_unreadable([b"photo"], is_received=True)
+    (warning,) = await list_warnings(wiki.anna, describe(wiki.ben))
+    assert "photo" in warning.text and f"disk of {wiki.ben.host.name}" not in warning.text
+
+
 async def test_separate_repairs_become_a_warning_that_survives_a_restart_and_expires(
     wiki: Wiki, monkeypatch: pytest.MonkeyPatch
 ) -> None:

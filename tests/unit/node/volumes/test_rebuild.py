@@ -18,7 +18,7 @@ from waiting import eventually
 
 from colla.capture.protocol import PageWrite, PathDeletion
 from colla.core.contract.effects import BecomePrimary, DropVolumeReplica, FenceVolume, SaveBranch
-from colla.core.contract.events import VolumeOperationFailed, VolumeReplicaFailed
+from colla.core.contract.events import VolumeContentsChanged, VolumeOperationFailed, VolumeReplicaFailed
 from colla.model.volume import NO_POSITION, VolumeBallot, VolumeContents, VolumePosition
 from colla.node.volumes import local_volume
 from colla.node.volumes.replica import rebuild, store_recovery
@@ -251,6 +251,18 @@ async def test_lost_end_of_the_log_is_not_taken_for_a_power_cut(volume, tmp_path
     assert volume.primary.notices == ["volume_corrupt"]
 
 
+async def test_standby_that_has_lost_a_snapshot_with_its_log_says_so(volume, tmp_path) -> None:
+    entry = await volume.primary.data.get_history(SERVICE).retain("manual", name="only-in-the-log")
+    await crash(volume, tmp_path)
+    os.truncate(*find_in_log(volume, b"newest"))
+    await volume.start()
+    await volume.standby.become_primary(volume.primary)
+    await volume.standby.wait_replicated_to(volume.primary)
+    assert not volume.primary.data.get_history(SERVICE).find(entry.id)
+    assert volume.primary.notices == ["volume_corrupt"]
+    assert volume.primary.volume_replica.faults.counts.repairs == 1
+
+
 @contextlib.contextmanager
 def fail_log_reads(offsets: range) -> Iterator[None]:
     read = SqliteFile._read
@@ -355,6 +367,16 @@ async def test_forced_failover_continues_with_what_is_left_and_never_with_zeros(
     assert bool(unreadable) == (table == "blocks")
     assert sorted(filter(None, intact)) == sorted(data for data in written if data in intact)
     assert len(list(filter(None, intact))) + unreadable == len(written)
+
+
+async def test_core_learns_of_damage_without_asking_as_for_a_stopped_service(volume) -> None:
+    await lose_both_copies(volume, "names")
+    await volume.stop()
+    earlier = len(volume.primary.events_of(VolumeContentsChanged))
+    volume.primary.start()
+    await volume.primary.data.open_all()
+    reports = volume.primary.events_of(VolumeContentsChanged)[earlier:]
+    assert reports and reports[-1].contents.damaged_position == volume.position
 
 
 async def test_kept_database_holds_its_content_until_the_owner_deletes_it(volume) -> None:

@@ -51,11 +51,13 @@ class UnreadableFiles(msgspec.Struct, frozen=True):
         count: How many there are, including those that are not named.
         paths: The first of those that are damaged in the newest version.
         snapshot_paths: The first of those that are damaged only in snapshots.
+        is_received: Whether all of them arrived damaged from another node, so that this disk has no fault.
     """
 
     count: int = 0
     paths: tuple[bytes, ...] = ()
     snapshot_paths: tuple[bytes, ...] = ()
+    is_received: bool = False
 
 
 class DiskFaults:
@@ -87,7 +89,16 @@ class DiskFaults:
         """What every member may know."""
         latest_ms = max(self._repairs_ms, default=0)
         kept_bytes = sum(self.kept.values())
-        return DiskFaultCounts(len(self._repairs_ms), latest_ms, self.unreadable.count, kept_bytes)
+        files = self.unreadable
+        return DiskFaultCounts(len(self._repairs_ms), latest_ms, files.count, kept_bytes, files.is_received)
+
+    def count_repair(self) -> None:
+        """Remember a fault that is over, without an event."""
+        repairs_ms = _merge_repairs(*self._repairs_ms, int(time.time() * 1000))
+        if repairs_ms != self._repairs_ms:
+            self._repairs_ms = repairs_ms
+            self._on_changed()
+            self.survey_soon()
 
     def note_repaired(self, what: str) -> None:
         """Report a fault that cost nothing.
@@ -95,11 +106,7 @@ class DiskFaults:
         Args:
             what: A noun phrase for what was damaged, without a path, such as "a page".
         """
-        repairs_ms = _merge_repairs(*self._repairs_ms, int(time.time() * 1000))
-        if repairs_ms != self._repairs_ms:
-            self._repairs_ms = repairs_ms
-            self._on_changed()
-            self.survey_soon()
+        self.count_repair()
         now_s = self._context.boot_s()
         if now_s - self._reported_s < REPORT_INTERVAL_S:
             return
@@ -107,23 +114,29 @@ class DiskFaults:
         text = f"This node's disk had an error in {what} of the volume. It was repaired, and nothing is lost."
         self._context.notify(LocalEvent("volume_repaired", text, self._service))
 
-    def note_unreadable(self, paths: Sequence[bytes], snapshot_paths: Sequence[bytes] = ()) -> None:
+    def note_unreadable(
+        self, paths: Sequence[bytes], snapshot_paths: Sequence[bytes] = (), *, is_received: bool = False
+    ) -> None:
         """Replace the list of files that no node can supply. Without any file, this ends the warning.
 
         Args:
             paths: The files that are damaged in the newest version.
             snapshot_paths: The files that are damaged only in snapshots.
+            is_received: As in `UnreadableFiles`.
         """
         before = self.unreadable
         count = len(paths) + len(snapshot_paths)
-        self.unreadable = UnreadableFiles(count, tuple(paths[:PATHS_MAX]), tuple(snapshot_paths[:PATHS_MAX]))
+        self.unreadable = UnreadableFiles(
+            count, tuple(paths[:PATHS_MAX]), tuple(snapshot_paths[:PATHS_MAX]), is_received
+        )
         if count > before.count:
+            disk = "Another node's disk" if is_received else "This node's disk"
             text = (
-                "This node's disk has damaged files of the volume, and no other node could supply them. "
+                f"{disk} has damaged files of the volume, and no node could supply them. "
                 "`colla status` names them to the service's owner."
             )
             self._context.notify(LocalEvent("volume_corrupt", text, self._service))
-        if count != before.count:
+        if (count, is_received) != (before.count, before.is_received):
             self._on_changed()
 
     def survey_soon(self) -> None:

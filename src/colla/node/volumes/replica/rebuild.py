@@ -73,11 +73,13 @@ class RebuildResult(NamedTuple):
     Attributes:
         damaged_position: As in `VolumeContents`.
         is_lossless: Whether the new database has all that the old one had committed.
+        has_lost_commits: Whether the log has lost commits, of which any may have added a snapshot.
         kept: Where the old database has been set aside, if it has.
     """
 
     damaged_position: VolumePosition | None
     is_lossless: bool
+    has_lost_commits: bool
     kept: Path | None = None
 
 
@@ -253,7 +255,9 @@ def rebuild_store(path: Path, decision: LossDecision, *, are_errors_lasting: boo
                 text = "This node's disk fails to read the volume. Nothing has been discarded."
                 hint = "Check the disk and its cable. The node keeps trying."
                 raise CollaError("disk_failed", text, hint)
-            result = RebuildResult(found.damaged_position, found.is_lossless)
+            result = RebuildResult(
+                found.damaged_position, found.is_lossless, found.has_lost_commits or found.has_unread_log
+            )
             if result.damaged_position is not None and decision is LossDecision.UNDECIDED:
                 return result
             is_dispensable = found.is_lossless or (

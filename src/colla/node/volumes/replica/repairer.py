@@ -105,6 +105,7 @@ class PageRepairer:
         if volume_replica.role is not StorageRole.PRIMARY:
             # A page that came without its content is no fault of this disk, and the primary reports its file.
             pages = [page for page in pages if store.corrupt_pages.get(page) is PageFault.DISK]
+        is_received = {store.corrupt_pages.get(page) for page in pages} == {PageFault.RECEIVED}
         snapshots = [entry.version.number for entry in volume_replica.history.entries]
         owners: set[PageOwner] = set()
         for at in range(0, len(pages), NAMED_PER_STEP):
@@ -112,7 +113,7 @@ class PageRepairer:
             owners |= await volume_replica.run(partial(find_owners, store, step, snapshots))
         current = {owner.path for owner in owners if owner.is_current}
         earlier = {owner.path for owner in owners} - current
-        volume_replica.faults.note_unreadable(sorted(current), sorted(earlier))
+        volume_replica.faults.note_unreadable(sorted(current), sorted(earlier), is_received=is_received)
 
     def _load(self) -> None:
         store = self._volume_replica.store

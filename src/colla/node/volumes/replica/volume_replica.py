@@ -304,6 +304,13 @@ class VolumeReplica(RetainedVersions):
             )
             self.context.notify(LocalEvent("volume_corrupt", text, self.service))
             self.faults.survey_soon()
+        elif result and result.has_lost_commits:
+            text = (
+                "This node's disk has damaged the volume's log. The files are copied from another node, "
+                "but this node may have lost its latest snapshots. Check them with `colla snapshot ls`."
+            )
+            self.context.notify(LocalEvent("volume_corrupt", text, self.service))
+            self.faults.count_repair()
         elif result or self.is_unsound.is_set():
             self.faults.note_repaired("the database")
         if result or self.store.is_content_truncated:
