@@ -147,7 +147,9 @@ async def validated_partial_batches(tree: TreeStream) -> AsyncIterator[list[File
             if not offset <= start < end <= last.content_bytes or (end % PAGE_BYTES and end != last.size):
                 raise bad_data_error("file data is out of order or exceeds the file's size")
             offset = end
-        elif change.path == last.path and last.content_bytes:
+        elif isinstance(change, PathDeletion):
+            if change.path != last.path or not last.content_bytes:
+                raise bad_data_error("an unexpected PathDeletion does not follow the file that it withdraws")
             earlier.withdraw(last.path)
             last = FileEntry(b"", DIRECTORY)
         else:
