@@ -295,6 +295,10 @@ def flip_in_index(path: Path) -> None:
     path.write_bytes(data)
 
 
+def zero_header(path: Path) -> None:
+    path.write_bytes(bytes(4096) + path.read_bytes()[4096:])
+
+
 def empty(path: Path) -> None:
     path.write_bytes(b"")
 
@@ -322,6 +326,7 @@ def count_missing(loaded: DurableState, written: DurableState) -> int:
         (flip_in_record, 1),
         (flip_in_text, 1),
         (flip_in_index, 0),
+        (zero_header, 0),
         (drop_table, 500),
     ],
 )
@@ -463,6 +468,34 @@ async def test_wal_bit_flip_loses_at_most_one_page_and_is_reported(
         assert len(opener().load().records) >= (39 if place in beside else 30), place
         await opener.stores.pop().close()
         assert [notice.kind for notice in opener.notices] == ["database_corrupt"], place
+        opener.notices.clear()
+
+
+async def test_lost_wal_sector_is_reported_and_brings_back_no_earlier_promise(
+    opener: StoreOpener, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store_module, "IDLE_S", 3600.0)
+    await opener.populate()
+    store = opener()
+    store.load()
+    await store.persist(cell(1, "voter/ab"))
+    await store.close()
+    store = opener()
+    store.load()
+    await store.persist(cell(2, "voter/ab"))
+    log = opener.path.with_name("records.db-wal")
+    promise_bytes = log.stat().st_size
+    for number in range(5):
+        await store.persist(Persist(number, (StoreRecord("catalog", b"%d" % number, RECORD),)))
+    database = opener.path.read_bytes()
+    written = log.read_bytes()
+    await store.close()
+    for offset in range(0, promise_bytes, 4096):
+        opener.path.write_bytes(database)
+        log.write_bytes(written[:offset] + bytes(4096) + written[offset + 4096 :])
+        assert opener().load().local_entries.get("voter/ab") != b"1", offset
+        await opener.stores.pop().close()
+        assert [notice.kind for notice in opener.notices] == ["database_corrupt"], offset
         opener.notices.clear()
 
 

@@ -13,7 +13,8 @@ Invariants:
 - Every row carries its own hash. If the database or its WAL is corrupt, the intact rows are copied to a new
   database, which the group refills, and the old file is renamed to `*.corrupt-N`.
 - Log frontiers are not salvaged, because a frontier that claims lost records would prevent them from ever
-  being fetched again.
+  being fetched again. Nor are a voter's promises if the WAL is corrupt, because they may be older than those
+  that it has sent. A voter without any does not count in an election.
 - A file lock limits the store to one process at a time.
 """
 
@@ -23,6 +24,7 @@ import asyncio
 import contextlib
 import os
 import queue
+import shlex
 import sqlite3
 import threading
 from collections.abc import Callable, Iterator, Sequence
@@ -41,12 +43,14 @@ from colla.core.contract.effects import (
 )
 from colla.core.contract.events import Persisted, PersistFailed
 from colla.core.records.record_set import is_log_position_entry
+from colla.core.volumes.voter import ENTRY_PREFIX as VOTER_ENTRY_PREFIX
+from colla.files.bad_sectors import read_sectors
 from colla.model.errors import CollaError, disk_full_error
 from colla.model.formats import check_format_version
 from colla.model.ids import digest
 from colla.model.record import SignedRecord
 from colla.node.storage.durable_files import ignore_disk_full, path_exists, translate_disk_errors
-from colla.node.storage.sqlite_salvage import WriteAheadLog, copy_with_wal_applied, readable_rows
+from colla.node.storage.sqlite_salvage import WriteAheadLog, copy_for_salvage, readable_rows
 from colla.platforms.files import lock_exclusively, sync_directory
 from colla.tasks import describe_failure, start_thread
 
@@ -146,7 +150,7 @@ class RecordStore:
             try:
                 durable = self._read()
             except (_CorruptDatabaseError, sqlite3.DatabaseError) as error:
-                if not _is_corruption(error):
+                if not (_is_corruption(error) or self._has_bad_sectors(error)):
                     raise
                 self._repair(str(error))
                 durable = self._read()
@@ -311,6 +315,12 @@ class RecordStore:
             durable.local_entries[name.decode()] = value
         return durable
 
+    def _has_bad_sectors(self, error: BaseException) -> bool:
+        """Return whether `error` came from sectors of the database that still cannot be read."""
+        self._disconnect()  # Closing another descriptor of the file would release SQLite's lock.
+        with translate_disk_errors(self._path):
+            return _code(error) == sqlite3.SQLITE_IOERR and read_sectors(self._path)[1]
+
     def _repair(self, reason: str) -> None:
         """Copy the intact rows to a new database that replaces the corrupt one, which is moved aside."""
         self._disconnect()
@@ -320,9 +330,12 @@ class RecordStore:
         with translate_disk_errors(self._path):
             for left in (unfinished, copy):
                 left.unlink(missing_ok=True)
-            copy_with_wal_applied(self._path, copy)
+            with contextlib.closing(_connect(unfinished)) as connection:
+                _make_tables(connection)
+            log = WriteAheadLog(self._path)
+            copy_for_salvage(self._path, log, copy, unfinished)
             try:
-                salvaged = _salvage_rows(copy, unfinished)
+                salvaged = _salvage_rows(copy, unfinished, with_promises=not log.has_lost_writes())
             finally:
                 copy.unlink()
             unfinished.replace(repaired)
@@ -334,11 +347,13 @@ class RecordStore:
             if salvaged
             else " None of its entries could be recovered"
         )
-        self._notify(
-            LocalEvent(
-                "database_corrupt", f"{text}; the missing data will be fetched from the group's other nodes."
-            )
+        directory = shlex.quote(str(self._path.parent))
+        text += (
+            "; the missing data will be fetched from the group's other nodes. If a service stays missing, "
+            f"save its files with `colla volume export SERVICE FILE --from {directory}`, "
+            "deploy it again, and run `colla restore SERVICE --from FILE`."
         )
+        self._notify(LocalEvent("database_corrupt", text))
 
     def _install_repaired(self) -> str:
         """Move a repaired database into place, if one exists. Return the corrupt file's new name, or ""."""
@@ -448,10 +463,13 @@ def _make_tables(connection: sqlite3.Connection) -> None:
     connection.executescript(f"BEGIN; {_TABLES} PRAGMA user_version={SCHEMA_VERSION}; COMMIT;")
 
 
-def _salvage_rows(source: Path, into: Path) -> int:
+def _salvage_rows(source: Path, into: Path, *, with_promises: bool) -> int:
     """Copy the intact rows of a corrupt database to a new one, except log frontiers. Return their number."""
+
+    def is_trusted(name: str) -> bool:
+        return not is_log_position_entry(name) and (with_promises or not name.startswith(VOTER_ENTRY_PREFIX))
+
     with contextlib.closing(_connect(into)) as connection:
-        _make_tables(connection)
         connection.execute("BEGIN")
         salvaged = 0
         for table, fields in (("records", _RECORD_COLUMNS), ("local_entries", _LOCAL_ENTRY_COLUMNS)):
@@ -459,7 +477,7 @@ def _salvage_rows(source: Path, into: Path) -> int:
             for row in readable_rows(source, table, fields):
                 with contextlib.suppress(_CorruptDatabaseError):
                     first, *others = _verify_row(row)
-                    if table == "records" or not is_log_position_entry(first.decode()):
+                    if table == "records" or is_trusted(first.decode()):
                         connection.execute(
                             f"INSERT OR REPLACE INTO {table} VALUES ({placeholders})",
                             (first.decode(), *others, row[-1]),
@@ -523,7 +541,9 @@ def _store_error(path: Path, error: sqlite3.Error) -> CollaError:
         case sqlite3.SQLITE_CANTOPEN | sqlite3.SQLITE_PERM | sqlite3.SQLITE_READONLY:
             return CollaError("unreadable", f"{path} cannot be opened: {error}.", "Check its permissions.")
         case _:
-            return CollaError("disk_failed", f"{path} cannot be used: {error}.", "Check the disk.")
+            return CollaError(
+                "disk_failed", f"{path} cannot be used: {error}.", "Check the disk, and try again."
+            )
 
 
 def _already_running_error(path: Path, holder: str) -> CollaError:

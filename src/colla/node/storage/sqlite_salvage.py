@@ -12,7 +12,6 @@ Source: https://www.sqlite.org/fileformat2.html.
 from __future__ import annotations
 
 import contextlib
-import shutil
 import sqlite3
 import struct
 import sys
@@ -20,6 +19,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+from colla.files.bad_sectors import read_sectors
 from colla.node.storage.durable_files import path_exists
 
 WAL_SUFFIX = "-wal"
@@ -32,6 +32,9 @@ _CHECKSUMMED_HEADER_BYTES = 8
 _BIG_ENDIAN = 1
 """The bit of the magic number that selects the byte order of the checksums."""
 _ROW_STEPS_MAX = 62
+_DATABASE_MAGIC = b"SQLite format 3\0"
+_PAGE_COUNT = slice(28, 32)
+"""The place of the database's size in its header. If that is 0, SQLite takes the size of the file."""
 
 
 class WalFrame(NamedTuple):
@@ -56,7 +59,7 @@ class WriteAheadLog:
     def __init__(self, database: Path) -> None:
         """Read the log that belongs to `database`. Raises `OSError` if it cannot be read."""
         path = database.with_name(database.name + WAL_SUFFIX)
-        self.data = path.read_bytes() if path_exists(path) else b""
+        self.data, self._has_bad_sectors = read_sectors(path) if path_exists(path) else (b"", False)
         self.page_bytes = 0
         self.frames: list[WalFrame] = []
         if len(self.data) >= _WAL_HEADER.size + _FRAME_HEADER.size:
@@ -66,8 +69,10 @@ class WriteAheadLog:
         """Return whether the write-ahead log is so corrupt that SQLite would drop committed writes.
 
         That is the case if a valid frame follows a transaction that contains an invalid one. Damage in only
-        the last transaction is normal after a crash, and does not count.
+        the last transaction is normal after a crash, and does not count unless it cannot be read at all.
         """
+        if self._has_bad_sectors:
+            return True
         first_invalid = next((index for index, frame in enumerate(self.frames) if not frame.valid), None)
         if first_invalid is None:
             return False
@@ -105,7 +110,7 @@ class WriteAheadLog:
             self.frames.append(WalFrame(0, 0, 0, valid=False))
             order = ">" if sys.byteorder == "big" else "<"
             page_bytes = _page_bytes(database)
-            salts = list(_FRAME_HEADER.unpack_from(data, _WAL_HEADER.size)[2:4])
+            salts = _find_salts(data, salts, page_bytes)
         self.page_bytes = page_bytes
         step = _FRAME_HEADER.size + page_bytes
         last = 0
@@ -124,14 +129,32 @@ class WriteAheadLog:
         del self.frames[last:]
 
 
-def copy_with_wal_applied(database: Path, copy: Path) -> None:
-    """Copy `database` to `copy` and apply its write-ahead log there, including corrupt frames.
+def _find_salts(log: bytes, damaged: list[int], page_bytes: int) -> list[int]:
+    """Return the salts of a log in whose corrupt header they read as `damaged`."""
+    first = list(_FRAME_HEADER.unpack_from(log, _WAL_HEADER.size)[2:4])
+    second_at = _WAL_HEADER.size + _FRAME_HEADER.size + page_bytes
+    # A bad sector also destroys the header of the first frame.
+    if any(salt and salt in damaged for salt in first) or len(log) < second_at + _FRAME_HEADER.size:
+        return first
+    return list(_FRAME_HEADER.unpack_from(log, second_at)[2:4])
 
+
+def copy_for_salvage(database: Path, log: WriteAheadLog, copy: Path, empty: Path) -> None:
+    """Copy what can be read of `database` to `copy`, and apply its log there, including corrupt frames.
+
+    Args:
+        empty: A new database with the same tables. Its first page, which lists them, replaces a lost one.
     Raises:
         OSError: A file cannot be read or written.
     """
-    shutil.copyfile(database, copy)
-    WriteAheadLog(database).apply(copy)
+    copy.write_bytes(read_sectors(database)[0])
+    log.apply(copy)
+    with copy.open("r+b") as file:
+        if file.read(len(_DATABASE_MAGIC)) != _DATABASE_MAGIC:
+            page = bytearray(empty.read_bytes()[: _page_bytes(empty)])
+            page[_PAGE_COUNT] = bytes(4)
+            file.seek(0)
+            file.write(page)
 
 
 def readable_rows(database: Path, table: str, fields: str) -> Iterator[tuple[object, ...]]:
