@@ -276,6 +276,15 @@ async def test_scrub_resumes_after_a_restart_and_then_rests(
     assert scrubber.compute_scrub_delay_s(marker) > scrubber.SCRUB_INTERVAL_S / 2
 
 
+async def test_scrub_skips_nothing_for_a_damaged_cursor(pair: Pair) -> None:
+    replica = pair[0].volume_replica
+    cursor_file = replica.directory / scrubber.CURSOR_FILE
+    cursor_file.write_bytes(b"\x7f" * len(scrubber.encode_cursor(scrub.ScrubCursor())))
+    with patch.object(scrubber, "scrub_content", wraps=scrub.scrub_content) as scrub_content:
+        await replica.scrubber.verify()
+    assert scrub_content.call_args_list[0].args[1] == scrub.ScrubCursor()
+
+
 @pytest.mark.parametrize("event", ["passes", "node restarts", "command is cut off"])
 async def test_trial_commits_the_writes_of_both_programs_or_none(pair: Pair, event: str) -> None:
     a, b, server = pair

@@ -22,6 +22,7 @@ from colla.node.volumes.storage.scrub import ScrubCursor, scrub_content, verify_
 from colla.node.volumes.storage.scrub_schedule import SCRUB_INTERVAL_S, compute_scrub_delay_s
 from colla.node.volumes.storage.store import CorruptPageError, PageKey
 from colla.tasks import race
+from colla.volume_format.pages import hash_bytes
 
 log = logging.getLogger(__name__)
 
@@ -36,6 +37,12 @@ VERIFY_SHARE = 0.1
 """The fraction of time that a scrub may spend reading."""
 
 T = TypeVar("T")
+
+
+def encode_cursor(cursor: ScrubCursor) -> bytes:
+    """Return a cursor with its hash, without which a damaged one would make the scrub skip content."""
+    data = CURSOR_FORMAT.pack(*cursor)
+    return data + hash_bytes(data)
 
 
 class StoreScrubber:
@@ -120,7 +127,7 @@ class StoreScrubber:
             if self._is_suspected.is_set():
                 await self._verify_rows()
             if time.monotonic() - saved_s >= SAVE_INTERVAL_S:
-                await volume_replica.run(partial(self._cursor_file.write_bytes, CURSOR_FORMAT.pack(*cursor)))
+                await volume_replica.run(partial(self._cursor_file.write_bytes, encode_cursor(cursor)))
                 saved_s = time.monotonic()
             cursor = await self._run_paced(partial(scrub_content, store, cursor))
             for page in list(store.corrupt_pages):
@@ -133,9 +140,11 @@ class StoreScrubber:
 
     def _load_cursor(self) -> ScrubCursor:
         try:
-            return ScrubCursor(*CURSOR_FORMAT.unpack(self._cursor_file.read_bytes()))
+            data = self._cursor_file.read_bytes()
+            cursor = ScrubCursor(*CURSOR_FORMAT.unpack_from(data))
         except (OSError, struct.error):
             return ScrubCursor()
+        return cursor if encode_cursor(cursor) == data else ScrubCursor()
 
     async def _run_paced(self, step: Callable[[], T]) -> T:
         began_s = time.monotonic()
