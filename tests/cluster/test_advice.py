@@ -425,7 +425,7 @@ READ_ONLY = (
     "member ls", "message ls", "node logs", "node ls", "object get", "object ls",
     "secret ls", "inspect", "logs", "ls", "open",
     "port-forward", "why", "snapshot ls", "status", "token ls",
-    "volume export", "volume export --path", "volume inspect",
+    "volume export", "volume export --from", "volume export --path", "volume inspect",
     "env ls", "group audit",
 )  # fmt: skip
 """The commands that change nothing in the group, so they cannot claim to fix a problem."""

@@ -34,6 +34,7 @@ from colla.cli.output import StatusLine, format_count, format_replicas, format_s
 from colla.cli.up import kill_hung_node, stop_service
 from colla.cli.upgrade import find_upgrading_node
 from colla.client.client import Client
+from colla.files.bad_sectors import read_sectors
 from colla.model.contribution import AgentKind, Contribution
 from colla.model.errors import CollaError
 from colla.model.findings import Finding
@@ -47,7 +48,6 @@ STOP_TIMEOUT_S = 8.0
 KILL_TIMEOUT_S = 1.0
 SLOW_RESPONSE_S = 1.5
 DRAIN_TIMEOUT_S = 120.0
-LOG_CHUNK_BYTES = 64 * 1024
 LOG_POLL_INTERVAL_S = 0.2
 ABSENCE_TIMEOUT_S = 3.0
 """How long a stop may be delayed in order to find out what it does to the services."""
@@ -104,10 +104,15 @@ async def down(
         except TimeoutError:
             process = _find_unresponsive_node(directory)
         except CollaError as error:
+            if error.code == "api_token_damaged":
+                process = _find_unresponsive_node(directory)
+                if not keep_replicas:
+                    process.send_signal(signal.SIGTERM)
             # The node's service may be starting, or waiting to restart it after a crash.
-            if error.code != "not_running" or not stop_service(directory):
+            elif error.code == "not_running" and stop_service(directory):
+                process = None
+            else:
                 raise
-            process = None
         finally:
             slow_notice.cancel()
         await wait_or_kill(context, process, until_s - time.monotonic(), keep_replicas=keep_replicas)
@@ -308,15 +313,9 @@ def _show_lines(context: CommandContext, lines: list[str]) -> None:
 
 
 def _read_tail(path: Path, lines: int) -> tuple[int, list[str]]:
-    with path.open("rb") as stream:
-        size = position = stream.seek(0, os.SEEK_END)
-        data = b""
-        while position > 0 and data.count(b"\n") <= lines:
-            step = min(LOG_CHUNK_BYTES, position)
-            position -= step
-            stream.seek(position)
-            data = stream.read(step) + data
-    return size, data.decode("utf-8", "replace").splitlines()[-lines:]
+    """Return the size of a log and its last lines, without what the disk has lost."""
+    data, _ = read_sectors(path)
+    return len(data), data.replace(b"\0", b"").decode("utf-8", "replace").splitlines()[-lines:]
 
 
 def _read_from(path: Path, position: int) -> tuple[int, list[str]]:

@@ -190,6 +190,7 @@ from colla.api.volumes import (
     VolumeRestoreResponse,
     VolumeStatusResponse,
 )
+from colla.files.bad_sectors import ignore_bad_sectors
 from colla.http.head import HEAD_END, HttpResponseHead, encode_head, parse_response_head
 from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
@@ -260,7 +261,7 @@ class Client:
         socket = self.directory / SOCKET_NAME
         if not token.exists() or not socket.exists():
             raise _not_running_error()
-        self._token = token.read_text().strip()
+        self._token = _read_token(token)
         self._socket = str(socket)
         return self
 
@@ -335,6 +336,8 @@ class Client:
             reader, writer = await self._connect()
             self._connections[writer] = None
             try:
+                if not self._token:  # Only now is it known that the file is not just left from a crash.
+                    raise _damaged_token_error(self.directory / TOKEN_FILE_NAME)
                 writer.write(head + data)
                 response = parse_response_head(await reader.readuntil(HEAD_END))
                 chunks = _read_body(reader, response)
@@ -1851,6 +1854,22 @@ def _absolute_path(path: Path) -> str:
     # The node has another working directory. Symlinks are not resolved, because the caller may mean the link
     # itself.
     return str(path.absolute())
+
+
+def _read_token(path: Path) -> str:
+    """Return the API token in a file, or "" if the disk has damaged it."""
+    text = ""
+    with ignore_bad_sectors():
+        text = path.read_text("ascii", "replace").strip()
+    return text if text.isascii() and text.isprintable() else ""
+
+
+def _damaged_token_error(path: Path) -> CollaError:
+    return CollaError(
+        "api_token_damaged",
+        f"The node cannot be reached, because the disk has damaged {path}.",
+        "Restart the node with `colla down` and `colla up -d`, which replaces that file.",
+    )
 
 
 def _not_running_error() -> CollaError:

@@ -29,6 +29,7 @@ import msgspec
 
 from colla.capture.file_tree import FileTree, format_path
 from colla.capture.protocol import FileChange, FileEntry, PageWrite, is_valid_path
+from colla.files.bad_sectors import ignore_bad_sectors
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FormatHeader, check_format_version
 from colla.model.service import SettingOrigins, SignedSpecification
@@ -150,10 +151,11 @@ class BackupTree:
 
         def finish() -> None:
             filecmp.clear_cache()
-            if path.exists() and filecmp.cmp(path, draft, shallow=False):
-                draft.unlink()
-            else:
-                draft.replace(path)
+            with ignore_bad_sectors():
+                if path.exists() and filecmp.cmp(path, draft, shallow=False):
+                    draft.unlink()
+                    return
+            draft.replace(path)
 
         await self.run(partial(draft.write_bytes, b""))
         async for batch in batches:
@@ -164,10 +166,9 @@ class BackupTree:
         """Write `service.json`. If it names another program than before, `program/` is removed first."""
 
         def update() -> None:
-            try:
+            before = None
+            with ignore_bad_sectors(), contextlib.suppress(FileNotFoundError, CollaError):
                 before = decode_manifest((self.files / MANIFEST).read_bytes()).specification.object
-            except (FileNotFoundError, CollaError):
-                before = None
             if before != manifest.specification.object:
                 remove_directory(self.files / PROGRAM)
             _write_if_changed(self.files / MANIFEST, msgspec.json.format(msgspec.json.encode(manifest)))
@@ -180,8 +181,10 @@ class BackupTree:
 
 
 def _write_if_changed(path: Path, data: bytes) -> None:
-    if not path.exists() or path.read_bytes() != data:
-        replace_file(path, data)
+    with ignore_bad_sectors():
+        if path.exists() and path.read_bytes() == data:
+            return
+    replace_file(path, data)
 
 
 def _read_entries(files: Path) -> Iterator[FileEntry]:

@@ -26,6 +26,7 @@ from msgspec.structs import replace
 from colla.core.node import Core
 from colla.core.objects.names import NOTE_BYTES_MAX, ObjectNameBody
 from colla.core.objects.requests import NameObject
+from colla.files.bad_sectors import ignore_bad_sectors
 from colla.model.encryption import ContentCipher, DecryptionError
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FormatHeader, check_format_version
@@ -157,7 +158,8 @@ class BackupPlanStore:
         # The owner may move a full file away.
         if path not in self._key_files or len(self._key_files[path]) >= FORMER_KEYS_MAX:
             try:
-                with translate_disk_errors(path):
+                text = b""
+                with translate_disk_errors(path), ignore_bad_sectors():
                     text = path.read_bytes() if path_exists(path) else b"[]"
                 self._key_files[path] = msgspec.json.decode(text, type=list[BackupTarget])
             except DECODE_ERRORS:

@@ -18,7 +18,7 @@ share no chunks. Decrypted contents are validated like any other untrusted direc
 
 from __future__ import annotations
 
-import errno
+import contextlib
 import os
 import stat
 import threading
@@ -30,6 +30,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
+from colla.files.bad_sectors import ignore_bad_sectors
 from colla.model.encryption import TAG_BYTES, ContentCipher, DecryptionError
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import KEY_BYTES, ObjectId, digest
@@ -194,12 +195,7 @@ class ObjectMaterializer:
         """
         target = Path(os.path.abspath(target))  # noqa: PTH100
         with translate_disk_errors(target):
-            try:
-                intact = self._has_files(object_id, target, None)
-            except OSError as error:
-                if error.errno != errno.EIO:
-                    raise
-                intact = False
+            intact = self._has_files(object_id, target, None)
             if not intact:
                 self._marker_path_for(target).unlink(missing_ok=True)
         return intact
@@ -416,7 +412,9 @@ def _are_intact(
             return False
         if unchanged_since_ns is not None and get_change_time_ns(status) > unchanged_since_ns:
             unchanged_since_ns = None
-    return unchanged_since_ns is not None or _same_bytes([path for path, _, _ in files], chunks)
+    with ignore_bad_sectors():
+        return unchanged_since_ns is not None or _same_bytes([path for path, _, _ in files], chunks)
+    return False
 
 
 def _same_bytes(paths: list[Path], chunks: tuple[Chunk, ...]) -> bool:
@@ -442,12 +440,10 @@ def _directories_up_to(root: Path, directory: Path) -> list[Path]:
 
 
 def _read_marker(path: Path) -> _TargetMarker | None:
-    try:
-        if path.stat().st_size > MARKER_BYTES_MAX:
-            return None
-        return msgspec.msgpack.decode(path.read_bytes(), type=_TargetMarker)
-    except (FileNotFoundError, msgspec.MsgspecError):
-        return None
+    with ignore_bad_sectors(), contextlib.suppress(FileNotFoundError, *DECODE_ERRORS):
+        if path.stat().st_size <= MARKER_BYTES_MAX:
+            return msgspec.msgpack.decode(path.read_bytes(), type=_TargetMarker)
+    return None
 
 
 # -- encrypted objects ---------------------------------------------------------------------------------------

@@ -31,6 +31,7 @@ from typing import TypeVar
 
 import msgspec
 
+from colla.files.bad_sectors import ignore_bad_sectors
 from colla.files.source_files import ExcludeFilter, read_file, scan, split_into_chunks
 from colla.model.encryption import CONTENT_KEY_BYTES, ContentCipher
 from colla.model.errors import CollaError
@@ -157,7 +158,8 @@ class PutJournal:
         path = self.path.with_name(self.path.name + KEY_SUFFIX)
         with translate_disk_errors(path):
             if path.exists() and path.stat().st_size == len(fresh):
-                return path.read_bytes()
+                with ignore_bad_sectors():
+                    return path.read_bytes()
             descriptor = open_descriptor(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
             with os.fdopen(descriptor, "wb") as file:
                 file.write(fresh)
@@ -203,7 +205,9 @@ class PutJournals:
                     if not path.with_suffix("").exists():
                         path.unlink()
                     continue
-                chunks = dict.fromkeys(_entries(path.read_bytes()))
+                chunks: dict[ChunkId, None] = {}
+                with ignore_bad_sectors():  # The upload then stores its chunks again.
+                    chunks = dict.fromkeys(_entries(path.read_bytes()))
                 for chunk in chunks:
                     self._chunk_store.retain(chunk)
                 self._journals[path.name] = PutJournal(path, self._chunk_store, chunks)

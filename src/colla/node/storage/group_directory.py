@@ -34,6 +34,7 @@ from colla.core.members.join_tokens import (
 from colla.core.members.public_relays import DEFAULT_RELAYS
 from colla.core.members.requests import JoinGroup
 from colla.core.records.record_set import storage_key
+from colla.files.bad_sectors import ignore_bad_sectors
 from colla.model.contribution import Contribution, check_contribution
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import KEY_BYTES, GroupId, check_name
@@ -291,12 +292,11 @@ def reconcile_founding_records(
     path = directory / FOUNDING_FILE
     if not path_exists(path):
         return []
-    try:
+    records: list[SignedRecord] = []
+    with ignore_bad_sectors(), contextlib.suppress(*DECODE_ERRORS):
         records = _filter_founding_records(
             group, msgspec.msgpack.decode(path.read_bytes(), type=list[SignedRecord])
         )
-    except DECODE_ERRORS:
-        records = []
     if not records:
         stored = [signed for (topic, _), signed in durable.records.items() if topic == TOPIC_MEMBERSHIP]
         records = _filter_founding_records(group, stored)

@@ -6,6 +6,7 @@ file is replaced atomically, so a crash leaves either the old or the new version
 
 from __future__ import annotations
 
+import errno
 import secrets
 from collections.abc import Iterable
 from pathlib import Path
@@ -36,6 +37,11 @@ DIRECTORY_VERSION_NAME = "format-version"
 OLD_DIRECTORY_HINT = (
     "Copy out its files with the version that wrote it. Then move the directory away, and create or join a "
     "group again."
+)
+LOST_FILE_HINT = (
+    "If the error stays, restore the file from a backup. Without one, run `colla group leave --force`, which "
+    "archives the node's volumes, and join or create a group again. To get their files, run `colla volume "
+    "export SERVICE --from ARCHIVE`."
 )
 
 
@@ -133,13 +139,11 @@ def read_settings(directory: Path) -> NodeSettings:
             "Run `colla group create NAME` or `colla join` first.",
         ) from None
     except OSError as error:
-        raise CollaError(
-            "bad_settings", f"{path} cannot be read: {error.strerror}.", "Check its owner and permissions."
-        ) from None
+        hint = LOST_FILE_HINT if error.errno == errno.EIO else "Check its owner and permissions."
+        raise CollaError("bad_settings", f"{path} cannot be read: {error.strerror}.", hint) from None
     except DECODE_ERRORS as error:
-        raise CollaError(
-            "bad_settings", f"{path} is invalid: {error}.", "Correct that line, or restore the file."
-        ) from None
+        hint = f"Correct that line if you can. {LOST_FILE_HINT}"
+        raise CollaError("bad_settings", f"{path} is invalid: {error}.", hint) from None
 
 
 def _check_directory_version(directory: Path) -> None:
@@ -153,7 +157,8 @@ def _check_directory_version(directory: Path) -> None:
         raise CollaError(
             "bad_settings",
             f"The format version in {path} cannot be read: {error}.",
-            "Restore the file from a backup.",
+            "Restore the file from a backup. If this version of colla has last run the node, you can instead "
+            f"replace it with one that contains {DIRECTORY_VERSION}.",
         ) from None
     check_format_version(f"The data directory {directory}", found, DIRECTORY_VERSION, OLD_DIRECTORY_HINT)
 
@@ -241,12 +246,11 @@ def read_key(directory: Path, name: str) -> SecretKey:
     path = directory / name
     try:
         return SecretKey(bytes.fromhex(path.read_text().strip()))
-    except (OSError, ValueError):
-        raise CollaError(
-            "bad_key",
-            f"The key file {path} is missing or corrupt.",
-            "Restore it from a backup, or join again as a new node.",
-        ) from None
+    except OSError as error:
+        problem = f"cannot be read: {error.strerror}"
+    except ValueError:
+        problem = "is corrupt"
+    raise CollaError("bad_key", f"The key file {path} {problem}.", LOST_FILE_HINT)
 
 
 def read_node_key(directory: Path, settings: NodeSettings) -> SecretKey:
@@ -261,7 +265,7 @@ def read_node_key(directory: Path, settings: NodeSettings) -> SecretKey:
         raise CollaError(
             "bad_key",
             f"The key in {directory / NODE_KEY} does not match the `node` id in {SETTINGS_NAME}.",
-            "Restore it from a backup, or move the directory away and join again as a new node.",
+            LOST_FILE_HINT,
         )
     return key
 
