@@ -1,18 +1,29 @@
 /* bad_sectors.py preloads this library, which fails the reads of ranges of files as Linux does. A read stops
    short before a bad range, and fails with EIO inside it. A write of only a part of it fails too, because the
-   kernel must read the rest. Overwriting all of it, or giving up its space, heals it. Mapped pages never fail. */
+   kernel must read the rest. Overwriting all of it, or giving up its space, heals it. Mapped pages never fail.
+   All processes that load one build share its ranges, through the file RANGES_FILE. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <stdint.h>
+#include <sys/mman.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
 #define REAL(name) ({ static __typeof__(&name) real; real ? real : (real = dlsym(RTLD_NEXT, #name)); })
-enum { RANGES_MAX = 16, FOREVER = -1 };
-static struct range { uint64_t device, inode; int64_t first, end; _Atomic int failures; } ranges[RANGES_MAX];
-static _Atomic int range_count;
+enum { RANGES_MAX = 64, FOREVER = -1 };
+struct range { uint64_t device, inode; int64_t first, end; _Atomic int failures; };
+static struct table { _Atomic int count; struct range entries[RANGES_MAX]; } unshared, *table = &unshared;
+#define ranges table->entries
+#define range_count table->count
+
+__attribute__((constructor)) static void share_ranges(void) {
+    int file = open(RANGES_FILE, O_RDWR);
+    if (file < 0) return; /* A sandbox hides the file. */
+    table = mmap(NULL, sizeof *table, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
+    close(file);
+}
 
 int add_bad_range(int file, int64_t first, int64_t end, int failures) {
     struct stat status;

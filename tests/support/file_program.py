@@ -79,7 +79,11 @@ class FileOperations:
 
     def read(self, file: str | int) -> str:
         with self._opened(file, os.O_RDONLY) as descriptor:
-            return hashlib.sha1(os.pread(descriptor, os.fstat(descriptor).st_size + 1, 0)).hexdigest()
+            data = b""
+            # A read stops short before a page that fails, and only the next one reports the error.
+            while more := os.pread(descriptor, os.fstat(descriptor).st_size + 1, len(data)):
+                data += more
+            return hashlib.sha1(data).hexdigest()
 
     def truncate(self, file: str | int, size: int) -> None:
         with self._opened(file) as descriptor:

@@ -39,6 +39,13 @@ def delay(sync):
     return slow_sync
 os.fsync, os.fdatasync = delay(os.fsync), delay(os.fdatasync)
 """
+PREFIXED_SERVERS = """
+import sys
+if "--runtime" in sys.orig_argv:
+    from colla.environments import volume_mounts
+    build = volume_mounts.build_mount_command
+    volume_mounts.build_mount_command = lambda *words, **more: [*{prefix!r}, *build(*words, **more)]
+"""
 WRONG_CLOCK = """
 import time
 time.time = lambda right=time.time: right() + {seconds}
@@ -156,6 +163,11 @@ def flip_bit_silently(path: Path, offset: int) -> None:
     before = path.stat()
     flip_bit(path, offset)
     os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+
+def prefix_volume_servers(node: RealNode, prefix: list[str]) -> None:
+    """From the node's next start, run its volumes' servers with `prefix`. They inherit no variables."""
+    _run_at_startup(node, PREFIXED_SERVERS.format(prefix=prefix))
 
 
 def _run_at_startup(node: RealNode, code: str) -> None:

@@ -27,7 +27,7 @@ from typing import NamedTuple
 from unittest.mock import patch
 
 import msgspec
-from bad_sectors import FOREVER, SECTOR_BYTES, fail_reads
+from bad_sectors import SECTOR_BYTES, SectorFault, damage_sector
 from volume_replicas import DEFINITION, SERVICE, Tree, VolumeHost, apply_changes, file, three_hosts
 from waiting import eventually
 
@@ -49,6 +49,7 @@ from colla.node.volumes.replication import lost_pages, segments
 from colla.node.volumes.storage.errors import CorruptPageError, PageFault
 from colla.node.volumes.storage.path_reader import PathReader
 from colla.node.volumes.storage.path_writer import write_paths
+from colla.node.volumes.storage.scrub import ScrubCursor
 from colla.node.volumes.storage.store import VolumeVersion
 from colla.node.volumes.storage.sync_mark import MARK_SUFFIX
 from colla.volume_format.pages import PAGE_BYTES, hash_page
@@ -75,7 +76,6 @@ _terms = itertools.count(1 << 32)
 Workload = enum.StrEnum("Workload", "PHOTOS DATABASE")
 Layout = enum.StrEnum("Layout", "LONE LAPTOP THREE")
 Moment = enum.StrEnum("Moment", "RUNNING STOPPED CRASHED")
-SectorFault = enum.StrEnum("SectorFault", "ZEROS JUNK ONE_EIO LASTING_EIO")
 
 
 class TrialOutcome(enum.StrEnum):
@@ -195,7 +195,7 @@ def _make_hint_file(name: str) -> bytes:
     return {
         repairer.LIST_FILE: msgspec.msgpack.encode([[[[1 << 20, 0, bytes(16)], PageFault.DISK]], False]),
         REPAIRS_FILE: msgspec.msgpack.encode([int(time.time() - 86400) * 1000]),
-        scrubber.CURSOR_FILE: scrubber.CURSOR_FORMAT.pack(0, 0, 0),
+        scrubber.CURSOR_FILE: scrubber.encode_cursor(ScrubCursor()),
     }.get(name, b"")
 
 
@@ -259,15 +259,7 @@ class SectorTrial:
                 self._must_tell.add(host)
             if self.layout is not Layout.THREE:
                 self.lost.add(hash_page(old))
-        if damage.fault in (SectorFault.ONE_EIO, SectorFault.LASTING_EIO):
-            failures = 1 if damage.fault is SectorFault.ONE_EIO else FOREVER
-            self.faults.enter_context(fail_reads(path, damage.sector, failures))
-            return
-        with path.open("r+b") as opened:
-            opened.seek(damage.sector * SECTOR_BYTES)
-            opened.write(
-                self.chance.randbytes(len(old)) if damage.fault is SectorFault.JUNK else bytes(len(old))
-            )
+        self.faults.enter_context(damage_sector(path, damage.sector, damage.fault, self.chance))
 
     @staticmethod
     def _is_in(page_hash: bytes, tree: Tree) -> bool:

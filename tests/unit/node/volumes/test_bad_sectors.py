@@ -15,12 +15,11 @@ from random import Random
 from unittest.mock import patch
 
 import pytest
-from bad_sectors import UNAVAILABLE_REASON, fail_reads, run_preloaded
+from bad_sectors import UNAVAILABLE_REASON, SectorFault, fail_reads, run_preloaded
 from sector_trials import (
     Layout,
     Moment,
     SectorDamage,
-    SectorFault,
     TrialOutcome,
     Workload,
     build_template,
