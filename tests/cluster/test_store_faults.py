@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import os
+import shutil
 import signal
 import sqlite3
 from collections.abc import AsyncIterator
@@ -44,6 +45,7 @@ pytestmark = [
 
 PHOTO = file_program.make_data(1, 300_000)
 PHOTO_HASH = hashlib.sha1(PHOTO).hexdigest()
+OTHER_HASH = hashlib.sha1(file_program.make_data(2, 5000)).hexdigest()
 
 
 @asynccontextmanager
@@ -120,6 +122,20 @@ async def test_lost_page_of_a_stopped_service_is_reported_also_after_a_restart(t
         await eventually(is_reported, "the file is named again")
 
 
+@pytest.mark.skipif(not shutil.which("restic"), reason="restic is not installed")
+async def test_backup_without_a_lost_file_is_restored_only_by_its_id(tmp_path: Path) -> None:
+    async with wiki_cluster(tmp_path, 1, track_unsynced=False) as cluster:
+        node = await lose_page_on_lone_node(cluster)
+        await node.run_colla("backup", "enable", "wiki", "--to", tmp_path / "repository")
+        run = await node.ask(lambda client: client.run_backup("wiki"))
+        assert "incomplete" in str(run.findings) and "data/photo" in str(run.findings)
+        restore = ("backup", "restore", "wiki", "--name", "copy")
+        assert f"--id {run.id[:8]}" in (await node.run_colla(*restore, code=1)).output
+        assert "data/photo" in (await node.run_colla(*restore, "--id", run.id[:8])).output
+        response = await cluster.get_until_ok(node, "/", "copy", json=[("read", "other"), ("read", "photo")])
+        assert OTHER_HASH in response.text and "ENOENT" in response.text
+
+
 async def test_fallback_with_a_lost_page_starts_after_the_advice_is_followed(tmp_path: Path) -> None:
     async with wiki_cluster(tmp_path, 1, track_unsynced=False) as cluster:
         node = await lose_page_on_lone_node(cluster)
@@ -137,7 +153,7 @@ async def test_fallback_with_a_lost_page_starts_after_the_advice_is_followed(tmp
         await node.run_colla("restore", "wiki", "--from", tmp_path / "wiki.tar", "--yes")
         await cluster.get_until_ok(node, "/")
         _, results = await send_operations(cluster, node, ("read", "other"), ("read", "photo"))
-        assert results == [hashlib.sha1(file_program.make_data(2, 5000)).hexdigest(), "ENOENT"]
+        assert results == [OTHER_HASH, "ENOENT"]
 
 
 async def test_wholly_damaged_store_of_the_primary_is_rebuilt(tmp_path: Path) -> None:
