@@ -37,6 +37,7 @@ from namespaces import INTERNET
 from real_nodes import RealNode, deploy, everything, fetch_front_page, get_replica_locations
 from registry import registry
 from s3_server import CREDENTIALS, serve_s3
+from stored_files import damage_content
 from waiting import eventually
 
 from colla.api.backups import BackupListRequest, BackupRepository
@@ -45,6 +46,7 @@ from colla.api.invites import InviteRequest
 from colla.client.client import Client
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.service import VolumeSpec
+from colla.volume_format.rows import STORE_FILE
 
 pytestmark = [pytest.mark.cluster, pytest.mark.nightly, needs_browser]
 CADDY = Path(sys.prefix) / "caddy" / "bin" / "caddy"
@@ -257,6 +259,23 @@ async def test_a_missing_secret_is_set_and_the_service_starts(tmp_path: Path) ->
         assert await attic.ask(lambda client: client.get_secret_values(GUESTBOOK)) == {"API_TOKEN": "sesame"}
         page = await eventually(lambda: fetch_front_page(attic, GUESTBOOK), "the service has started")
         assert '"API_TOKEN": "sesame"' in page
+
+
+async def test_a_damaged_file_is_named_above_the_apps(tmp_path: Path) -> None:
+    async with one_node(tmp_path, "process") as club:
+        attic = club.nodes["attic"]
+        await deploy_guestbook(club, tmp_path / "first", "first", volume=VolumeSpec())
+        await sign_guestbook(club, "an only copy")
+        await attic.ask(lambda client: client.deactivate(GUESTBOOK))
+        await eventually(lambda: "replica_stopped" in attic.log_tail(), "the guestbook has stopped")
+        (store,) = attic.directory.glob(f"volumes/*/{STORE_FILE}")
+        damage_content(store, b"an only copy")
+        await attic.run_colla("volume", "export", GUESTBOOK, tmp_path / "guestbook.tar", code=1)
+        await club.visit("")
+        await club.wait_for_text("data/entries")
+        warning = await club.tab.get_by_text("data/entries").first.bounding_box()
+        apps = await club.tab.locator("ul.apps").bounding_box()
+        assert warning["y"] < apps["y"]
 
 
 @asynccontextmanager

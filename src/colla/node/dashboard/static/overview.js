@@ -13,6 +13,7 @@ const labels = texts.overview
 const ACTIVITY_SHOWN = 6
 const ROW_TILES = 6
 const LOSS_CODES = ['recovery_file_used', 'recovery_unfinished', 'service_purged']
+const DAMAGE_CODES = ['files_damaged', 'copy_damaged']
 const UPGRADE_CODES = ['upgrade_offered', 'upgrade_failed', 'upgrade_stalled']
 /** The phases of an app with their CSS classes, in the order in which they claim the headline. */
 const PHASES = {
@@ -85,11 +86,15 @@ export function Overview({ status, activity, refresh }) {
   const apps = status.services.filter(service => service.can_use)
     .map(service => describeApp(service, health))
   const [severity, headline, detail] = assessHealth(apps)
-  // No tile could show the loss of an app or a recovery file, so these findings come first.
-  const losses = status.findings.filter(({ code }) => LOSS_CODES.includes(code))
+  const causes = error ? status.findings : health?.causes || []
+  // No tile could show the loss of an app, a recovery file or an app's files, so these findings come first.
+  const losses = [
+    ...status.findings.filter(({ code }) => LOSS_CODES.includes(code)),
+    ...causes.filter(({ code }) => DAMAGE_CODES.includes(code)),
+  ]
   // The upgrade has a notice of its own.
-  const findings = (error ? status.findings : health?.causes || [])
-    .filter(({ code }) => ![...UPGRADE_CODES, ...LOSS_CODES].includes(code))
+  const findings = causes
+    .filter(({ code }) => ![...UPGRADE_CODES, ...LOSS_CODES, ...DAMAGE_CODES].includes(code))
   // Only the most urgent finding may push the apps down, and only if an app's tile shows its effect.
   const isUrgent = apps.some(app => !['safe', 'basic'].includes(app.safety)
     && findings[0]?.services.includes(app.service.name))
