@@ -85,7 +85,7 @@ async def test_settings_of_another_version_are_refused(directory: Path, version:
 def test_volume_replica_of_another_version_is_refused(tmp_path: Path, version: int) -> None:
     VolumeStore(tmp_path / "store.db").close()
     with contextlib.closing(sqlite3.connect(tmp_path / "store.db")) as database:
-        assert database.execute("PRAGMA user_version").fetchone() == (7,)
+        assert database.execute("PRAGMA user_version").fetchone() == (8,)
         database.executescript(f"PRAGMA user_version = {version}; UPDATE metadata SET value = 'other'")
     with refused(tmp_path, version):
         VolumeStore(tmp_path / "store.db")
