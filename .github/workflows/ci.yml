@@ -15,7 +15,7 @@ permissions:
 jobs:
   run:
     runs-on: ubuntu-24.04
-    timeout-minutes: 100
+    timeout-minutes: 82
     # This image is Debian 12 with Python 3.11, make and a current Node.js. The tests create namespaces,
     # cgroups and containers, which needs privileges and a /tmp that is not on overlayfs.
     container:

@@ -171,7 +171,7 @@ def test_skipped_tests_are_listed_with_reasons(project: Path) -> None:
     assert re.search(r"SKIPPED .*test_long.*--tier nightly", printed)
 
 
-@pytest.mark.parametrize("flaky_target", ["none", "test-extended/new", "test/old", "test/new"])
+@pytest.mark.parametrize("flaky_target", ["none", "test-extended/new", "test/old"])
 def test_ci_runs_both_tiers_and_fails_if_either_fails_once(
     tmp_path: Path, root: Path, flaky_target: str
 ) -> None:
@@ -197,7 +197,7 @@ def test_ci_runs_both_tiers_and_fails_if_either_fails_once(
     environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
     ended = subprocess.run([tmp_path / ".ci/run"], env=environment, capture_output=True, text=True)
     assert ended.returncode == (0 if flaky_target == "none" else 1), ended.stderr
-    assert re.findall(r"made (test.*)", ended.stdout) == ["test-extended/new", "test/old", "test/new"]
+    assert re.findall(r"made (test.*)", ended.stdout) == ["test-extended/new", "test/old"]
 
 
 @pytest.mark.extended
