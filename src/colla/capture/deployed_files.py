@@ -31,6 +31,7 @@ from .file_tree import (
     ignore_missing,
     list_ancestors,
     parent_path,
+    read_range,
     strip_sqlite_suffix,
 )
 from .protocol import APP, DATA_BYTES_MAX, DIRECTORY, HOME, METADATA_DIR, SYMLINK, is_valid_path
@@ -200,7 +201,7 @@ class _Installer:
             contextlib.suppress(ValueError, AttributeError),
             self._tree.open(DEPLOY_MANIFEST) as file,
         ):
-            manifest = json.loads(os.read(file, min(os.fstat(file).st_size, DEPLOY_MANIFEST_BYTES_MAX)))
+            manifest = json.loads(read_range(file, min(os.fstat(file).st_size, DEPLOY_MANIFEST_BYTES_MAX), 0))
             version = manifest.get("format_version", 1)
             # This package runs without the rest of colla, so it cannot call `check_format_version`.
             if isinstance(version, int) and version != DEPLOY_MANIFEST_VERSION:

@@ -73,6 +73,18 @@ def ignore_missing() -> Iterator[None]:
             raise
 
 
+def read_range(file: int, count: int, offset: int) -> bytes:
+    """Read `count` bytes at `offset`, or fewer only if the file ends there.
+
+    Raises:
+        OSError: The range has a bad sector. A single `pread` would only stop short, as at the file's end.
+    """
+    data = os.pread(file, count, offset)
+    while len(data) < count and (more := os.pread(file, count - len(data), offset + len(data))):
+        data += more
+    return data
+
+
 def find_data_blocks(file: int, size: int, offset: int = 0) -> list[range]:
     """Return the ascending, disjoint ranges of a file's 64 KiB blocks that are not entirely within holes.
 

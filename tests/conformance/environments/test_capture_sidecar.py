@@ -15,12 +15,14 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from bad_sectors import UNAVAILABLE_REASON, FaultyDisk, SectorFault
 from captured_program import CapturedProgram
 
 from colla.capture.fallback.inotify import probe_mmap_updates_ctime
 from colla.capture.fallback.ledger import is_past
 from colla.capture.file_tree import make_stamp
 from colla.capture.protocol import SYMLINK, ConsistencyPoint
+from colla.environments import process
 from colla.environments.cgroups import CgroupManager
 from colla.environments.process import ProcessDriver
 from colla.environments.protocol import EnvironmentCallError
@@ -523,6 +525,53 @@ def test_excluded_files_that_exceed_the_disk_quota_are_gone_after_the_kill(follo
     followed.stop()
     followed.start(**settings)
     assert followed.do("answer = sorted(os.listdir(data))") == ["cache", "file"]
+
+
+@pytest.fixture
+def disk(tmp_path, monkeypatch):
+    """A disk that can fail for a replica without a sandbox, which would hide the library."""
+    if UNAVAILABLE_REASON:
+        pytest.skip(UNAVAILABLE_REASON)
+    with FaultyDisk(tmp_path) as faulty:
+        script = f"export {faulty.prefix[1]}; {process.ENTER_CGROUPS_SCRIPT}"
+        monkeypatch.setattr(process, "ENTER_CGROUPS_SCRIPT", script)
+        yield faulty
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("fault", SectorFault)
+@pytest.mark.parametrize("followed", ["none"], indirect=True)
+def test_start_repairs_a_bad_sector_in_each_plain_file(followed, disk, fault):
+    followed.start()
+    followed.confirm('(data / "photo").write_bytes(b"sea" * 50_000)')
+    followed.stop()
+    for path in followed.volume_root.rglob("*"):
+        if path.is_file() and path.stat().st_size:
+            disk.damage(path, 0, fault, random.Random(0))
+    followed.start()
+    followed.confirm('with open(data / "photo", "ab") as file: file.write(b"sea")')
+    assert followed.files == {"data/photo": b"sea" * 50_001}
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("fault", [SectorFault.ONE_EIO, SectorFault.LASTING_EIO])
+@pytest.mark.parametrize("followed", ["none"], indirect=True)
+def test_unreadable_sector_in_a_changed_file_does_not_stop_the_capture_for_good(followed, disk, fault):
+    append = 'with open(data / "photo", "ab") as file: file.write(b"sea")'
+    followed.start()
+    followed.confirm('(data / "photo").write_bytes(b"sea" * 50_000)')
+    disk.damage(followed.volume_root / "data/photo", 1, fault, random.Random(0))
+    with pytest.raises(ConnectionError):
+        followed.confirm(append)
+    followed.reconnect()
+    if fault is SectorFault.LASTING_EIO:
+        with pytest.raises(ConnectionError):
+            followed.confirm()
+        assert "disk cannot read" in followed.wait_for_exit().message
+        followed.start()
+        followed.do(append)
+    followed.confirm()
+    assert followed.files == {"data/photo": b"sea" * 50_001}
 
 
 @without_tracking

@@ -24,6 +24,7 @@ from ..file_tree import (
     ignore_missing,
     make_stamp,
     parent_path,
+    read_range,
     strip_sqlite_suffix,
 )
 from ..protocol import (
@@ -358,7 +359,7 @@ def _is_same_type(entry: FileEntry, other: FileEntry) -> bool:
 def read_block_hash(file: int, block: int) -> bytes:
     """Return the hash of a block of an open file, or `UNKNOWN_HASH` if the disk reports it as corrupt."""
     try:
-        return hash_block(os.pread(file, BLOCK_BYTES, block * BLOCK_BYTES))
+        return hash_block(read_range(file, BLOCK_BYTES, block * BLOCK_BYTES))
     except OSError as error:
         if error.errno != errno.EIO:
             raise
@@ -379,7 +380,7 @@ def compare_blocks(
         for block in itertools.chain(punched, blocks):
             on_progress()
             count = min(BLOCK_BYTES, size - block * BLOCK_BYTES)
-            data = os.pread(file, count, block * BLOCK_BYTES).ljust(count, b"\0")
+            data = read_range(file, count, block * BLOCK_BYTES).ljust(count, b"\0")
             if (found := hash_block(data)) != hashes[locate_hash(block)]:
                 hashes[locate_hash(block)] = found
                 yield block, data

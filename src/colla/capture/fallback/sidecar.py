@@ -6,6 +6,7 @@ It neither reads nor locks files while no node is connected.
 from __future__ import annotations
 
 import contextlib
+import errno
 import gc
 import os
 import select
@@ -80,6 +81,7 @@ class FallbackSidecar:
         """It outlasts a connection, so that the next one need not read all files."""
         delay_s = AFTER_CRASH_S if materialized else INTERVAL_S
         self._scrubber = PlainFileScrubber(self._tree, lambda: self._ledger, delay_s)
+        self._points_at_read_error: int | None = None
 
     def run(self) -> None:
         """Write the volume's files to disk, and then report their changes to the node until the service
@@ -87,7 +89,7 @@ class FallbackSidecar:
 
         If the node disconnects, or a disk error interrupts the reporting, this waits for the next connection
         and continues there. It gives up, and tells its parent process why, if the files cannot be written at
-        first or the volume's directory is deleted.
+        first, the disk keeps failing to read them, or the volume's directory is deleted.
         """
         while self._wait_for_node():
             with (
@@ -113,10 +115,22 @@ class FallbackSidecar:
                     if self._tree.is_deleted():
                         self.call_supervisor("failed its volume directory on this node was deleted")
                         return
+                    if self._is_lasting_read_error(error):
+                        # The next start writes the stored copy over the bad sector.
+                        self.call_supervisor("failed this node's disk cannot read a file of its volume")
+                        return
                     self._report_failure(connection, error)
                     if has_workload_exited():
                         break
         self.call_supervisor("done")
+
+    def _is_lasting_read_error(self, error: Exception) -> bool:
+        """Note an error, and return whether it is the second EIO since the last consistency point."""
+        if not isinstance(error, OSError) or error.errno != errno.EIO:
+            return False
+        is_repeated = self._points_at_read_error == self._scrubber.point_count
+        self._points_at_read_error = self._scrubber.point_count
+        return is_repeated
 
     def _wait_for_node(self) -> bool:
         """Wait for the node to connect. Return False if the workload has exited and no node is coming."""

@@ -27,7 +27,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from colla.capture.file_tree import FileTree, format_path
+from colla.capture.file_tree import FileTree, format_path, read_range
 from colla.capture.protocol import FileChange, FileEntry, PageWrite, is_valid_path
 from colla.files.bad_sectors import ignore_bad_sectors
 from colla.model.errors import DECODE_ERRORS, CollaError
@@ -258,6 +258,8 @@ def _read_volume(files: Path, may_lack_files: bool) -> Iterator[FileEntry | Page
                     if os.fstat(file).st_size != entry.size:
                         raise _bad_backup_error(f"{format_path(entry.path)!r} has the wrong size")
                     for offset in range(0, entry.size, BATCH_BYTES):
-                        yield PageWrite(entry.path, offset // PAGE_BYTES, os.pread(file, BATCH_BYTES, offset))
+                        yield PageWrite(
+                            entry.path, offset // PAGE_BYTES, read_range(file, BATCH_BYTES, offset)
+                        )
     except OSError as error:
         raise _bad_backup_error(f"its files are incomplete ({error})") from None

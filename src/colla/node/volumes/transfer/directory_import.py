@@ -20,7 +20,7 @@ from typing import Final
 from colla.api.volumes import DirectoryImportProgress, OmittedFiles
 from colla.capture import file_import
 from colla.capture.file_import import ADDED, COMPARE, REPLACED, SAME, SETTLE, WRITE
-from colla.capture.file_tree import FileTree, make_stamp, parent_path
+from colla.capture.file_tree import FileTree, make_stamp, parent_path, read_range
 from colla.capture.protocol import (
     DIRECTORY,
     FILE,
@@ -241,7 +241,7 @@ class DirectoryImport(ImportSender):
             yield current
             for at in range(0, current.size, PIECE_BYTES):
                 count = min(PIECE_BYTES, current.size - at)
-                data = os.pread(file, count, at)
+                data = read_range(file, count, at)
                 if len(data) < count or make_stamp(os.fstat(file)) != make_stamp(found):
                     yield PathDeletion(entry.path)
                     return
