@@ -1,7 +1,7 @@
 """A bad sector in any file of a node's directory is repaired, or ends in an error whose way out works.
 
 `KINDS` lists every kind of file. Each case begins with a copy of the directory that a lone node with two apps
-has left at a crash.
+has left at a crash. The fallback's plain files are damaged in `test_capture_sidecar.py`.
 """
 
 from __future__ import annotations
@@ -35,12 +35,14 @@ from bad_sectors import (
 from capture_methods import CAN_MOUNT
 from file_cluster import send_operations, wait_for_standbys
 from real_nodes import FAILURE, CommandResult, RealNode, deploy, everything, fetch_front_page
-from waiting import eventually
+from waiting import LIMIT_S, eventually
 from wiki_cluster import wiki_cluster
 
+from colla.api.invites import InviteRequest
 from colla.api.volumes import VolumeStatusResponse
 from colla.environments.runtime import remove_tree
 from colla.model.service import VolumeSpec
+from colla.node.volumes.snapshots.held import OPEN_RETRY_S
 
 pytestmark = [
     pytest.mark.cluster,
@@ -66,6 +68,7 @@ class FileRole(enum.Enum):
     IDENTITY = "The node refuses to start, until the file is restored or the node is replaced."
     VERSION = "The node refuses to start, and says how to correct the file."
     BACKUP_KEYS = "Only the commands that need the file fail."
+    SNAPSHOTS = "The node names the file, and takes new snapshots once that is deleted or replaced."
     RECORDS = "The node keeps what it can read, and says so."
     STORE = "See test_damaged_volumes.py."
 
@@ -108,7 +111,7 @@ KINDS = (
     FileKind("https/revocations.json", FileRole.HINT, b"{}"),
     FileKind("https/00.certificate.json", FileRole.HINT, b"{}"),
     FileKind("release-output/*", FileRole.HINT),
-    FileKind("snapshots/*", FileRole.HINT),
+    FileKind("snapshots/*", FileRole.SNAPSHOTS),
     FileKind("objects/chunks/*", FileRole.CHUNK),
     FileKind("objects/held/*", FileRole.HINT),
     FileKind("objects/materialised/*", FileRole.HINT),
@@ -348,6 +351,44 @@ async def test_node_without_identity_is_replaced(node: DamagedNode, name: str, f
     await node.follow(error, "volume export", archive, SERVICE="wiki", ARCHIVE=left)
     await node.run("group", "create", "choir", "--member", "anna", "--no-lan", "--no-up")
     assert read_photo(archive) == PHOTO
+
+
+@each_fault
+async def test_join_is_repeated_without_the_members_key(node: DamagedNode, fault: SectorFault) -> None:
+    await node.run("up", "-d")
+    invite = await node.ask(lambda client: client.create_invite(InviteRequest()))
+    joiner = RealNode(node.base, f"cellar-{fault}".replace("_", "-"), node.disk.prefix)
+    joiner.prepare_to_join(invite.join_token, everything(("static",)), public_relays=False)
+    node.damage(joiner.directory / "member.key", fault)
+    joiner.marks_commands = True
+    join = ("join", "--member", "ben", "--no-lan", "--no-public-relays", "--gateway-port", "0")
+    try:
+        error = await joiner.run_colla(*join, stdin=invite.join_token, code=FAILURE)
+        assert "member.key" in error.text and "colla group leave --force" in error.text
+        if fault is not SectorFault.ONE_EIO:
+            await joiner.run_colla("group", "leave", "--force", "--yes")
+        await joiner.run_colla(*join, stdin=invite.join_token)
+        assert (await joiner.ask(lambda client: client.get_node())).joined
+    finally:
+        joiner.cut_power()
+
+
+@each_fault
+async def test_damaged_snapshots_of_a_site_are_named(node: DamagedNode, fault: SectorFault) -> None:
+    (path,) = node.damage_all(FileRole.SNAPSHOTS, fault)
+    await node.run("up", "-d")
+    await node.check_apps()
+    status = (await node.run("status", code=None)).text
+    assert str(path) in status
+    if fault is SectorFault.LASTING_EIO:
+        assert "delete the file" in status
+        path.unlink()
+
+    async def takes_snapshot() -> bool:
+        return "scheduled" in (await node.run("snapshot", "ls", "site", code=None)).stdout
+
+    await eventually(takes_snapshot, "the site gets snapshots again", LIMIT_S + OPEN_RETRY_S)
+    await node.check_log()
 
 
 def correct_version(error: str) -> None:

@@ -46,7 +46,11 @@ class StoringNode:
     async def start(self) -> bool:
         booted_s = self.running_s
         self.kept = stateless.StatelessHistorySet(
-            self.directory, lambda: self.core, lambda _: self.definition, lambda: self.running_s - booted_s
+            self.directory,
+            lambda: self.core,
+            lambda _: self.definition,
+            lambda: self.running_s - booted_s,
+            print,
         )
         return await self.kept.open_all()
 

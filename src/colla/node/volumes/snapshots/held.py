@@ -143,7 +143,7 @@ class HeldSnapshots:
         self._objects = objects
         describe = ServiceDefinitions(core, with_volume=False).describe
         self.stateless = StatelessHistorySet(
-            directory / SNAPSHOTS_NAME, core, describe, volumes.context.boot_s
+            directory / SNAPSHOTS_NAME, core, describe, volumes.context.boot_s, volumes.context.notify
         )
         self._archived: list[ArchivedHistory] | None = None
         self._archive_lock = asyncio.Lock()

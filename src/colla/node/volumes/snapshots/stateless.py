@@ -15,6 +15,7 @@ from typing import Final
 
 import msgspec
 
+from colla.core.contract.effects import LocalEvent
 from colla.core.node import Core
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FormatHeader, check_format_version
@@ -78,8 +79,8 @@ class StatelessHistory(SnapshotHistory):
     def _note_change(self) -> None:
         self._has_changed = True
 
-    async def read_file(self) -> None:
-        """Load the stored snapshots. A corrupt file is reported, and counts as empty.
+    async def read_file(self) -> bool:
+        """Load the stored snapshots. Return False if the file is corrupt, and so counts as empty.
 
         Raises:
             CollaError: The file cannot be read, or has another format.
@@ -92,11 +93,12 @@ class StatelessHistory(SnapshotHistory):
             stored = msgspec.msgpack.decode(data, type=HistoryFile)
         except DECODE_ERRORS as error:
             log.error("the snapshots in %s are corrupt: %s", self._path, error)
-            return
+            return False
         self._list = stored.history
         self._head = stored.head
         self._stored_clock_s = stored.clock_s
         self._clock_origin_s = self._boot_s() - stored.clock_s
+        return True
 
     def follow(self, current: ServiceDefinition | None) -> None:
         """Take and expire snapshots, given the service's definition, or None if it is gone from here."""
@@ -149,7 +151,9 @@ class StatelessHistorySet:
         core: Callable[[], Core],
         describe: Callable[[ServiceId], ServiceDefinition | None],
         boot_s: Callable[[], float],
+        notify: Callable[[LocalEvent], None],
     ) -> None:
+        self._notify = notify
         self._directory = directory
         self._core = core
         self._describe = describe
@@ -164,20 +168,34 @@ class StatelessHistorySet:
 
     async def open_all(self) -> bool:
         """Read the files that have not been read yet, and return whether none is left."""
-        for service in await asyncio.to_thread(list_stored_services, self._directory):
+        stored = await asyncio.to_thread(list_stored_services, self._directory)
+        self._unread.intersection_update(stored)
+        for service in stored:
             if service in self._histories:
                 continue
             history = StatelessHistory(service, self._directory, self._boot_s)
             try:
-                await history.read_file()
+                is_intact = await history.read_file()
             except CollaError as error:
                 log.warning("cannot read the snapshots of %s: %s", short_id(service), error)
+                if error.code == "disk_failed" and service not in self._unread:
+                    self._report_damage(
+                        service,
+                        "could not be read. Until it can, this node takes no snapshots of that service, "
+                        "and deletes no objects. If it stays unreadable, delete the file",
+                    )
                 self._unread.add(service)
             else:
+                if not is_intact:
+                    self._report_damage(service, "was corrupt, so this node has lost them")
                 self._unread.discard(service)
                 self._histories[service] = history
                 self.programs.update(retention.choose_programs(history.entries, history.definition))
         return not self._unread
+
+    def _report_damage(self, service: ServiceId, outcome: str) -> None:
+        text = f"The file {self._directory / service.hex()}, which has a service's snapshots, {outcome}."
+        self._notify(LocalEvent("database_corrupt", f"{text} Check this node's disk.", service))
 
     def update(self) -> None:
         """Take and expire the snapshots that are due. Call `open_all` first."""
