@@ -1,7 +1,8 @@
 """A bad sector in any file of a node's directory is repaired, or ends in an error whose way out works.
 
-`KINDS` lists every kind of file. Each case begins with a copy of the directory that a lone node with two apps
-has left at a crash. The fallback's plain files are damaged in `test_capture_sidecar.py`.
+`KINDS` lists every kind of file but those in test_damaged_backups.py, and the fallback's plain files in
+test_capture_sidecar.py. Each case begins with a copy of the directory that a lone node with two apps has left
+at a crash.
 """
 
 from __future__ import annotations

@@ -10,7 +10,11 @@ PARTS: dict[str, tuple[str, ...]] = {
     "volume-faults": ("tests/cluster/test_volume_faults.py", "tests/cluster/test_two_disks.py"),
     "volume-store": ("tests/cluster/test_volume_differential.py", "tests/cluster/test_store_faults.py"),
     "bad-sectors": ("tests/unit/node/volumes/test_bad_sectors.py",),
-    "damaged-nodes": ("tests/cluster/test_damaged_files.py", "tests/cluster/test_damaged_volumes.py"),
+    "damaged-nodes": (
+        "tests/cluster/test_damaged_backups.py",
+        "tests/cluster/test_damaged_files.py",
+        "tests/cluster/test_damaged_volumes.py",
+    ),
     "hangs": ("tests/cluster/test_hangs.py", "tests/cluster/test_slow_flushes.py"),
     "large-volumes": ("tests/cluster/test_large_uploads.py", "tests/cluster/test_tracked_volumes.py"),
     "volume-apps": (

@@ -436,7 +436,7 @@ def _explain_unreadable(backup: BackupInfo) -> Iterator[None]:
             "examines the repository, and `restic restore --include` gets intact files."
         )
         raise CollaError(
-            error.code, f"Backup {backup.id[:8]} was not restored. {error.message}", hint
+            error.code, f"Backup {backup.id[:8]} was not restored. {error.message}", f"{error.hint} {hint}"
         ) from error
 
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
+import hashlib
 import json
 import re
 import secrets
@@ -28,7 +29,7 @@ from colla.core.node import Core
 from colla.http.server import RedactingAppRunner
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId
-from colla.model.text import escape_controls
+from colla.model.text import ELSEWHERE, escape_controls
 from colla.node.backups.host import (
     CHUNK_BYTES,
     DELETE_FILE,
@@ -51,6 +52,8 @@ KEY_BYTES_MAX: Final = 4096
 SCRYPT_MAX: Final = {"n": 1 << 18, "r": 8, "p": 256}
 """restic derives a key with the costs in a key file before it can authenticate it. These take 256 MiB."""
 RETRIED_ERRORS: Final = ("unreachable", "busy")
+HASHED_KINDS: Final = ("keys", "snapshots", "locks")
+"""restic may skip such a file in silence if it is damaged, and no repair removes it."""
 
 
 def make_hosted_address(node: NodeId) -> str:
@@ -80,10 +83,41 @@ class HostedRepository:
         """The address as users write it."""
         return f"node:{self._core().node_name(self.node)}"
 
-    def explain(self, error: CollaError) -> CollaError:
+    @property
+    def disk(self) -> str:
+        """The host's disk, as messages name it."""
+        return f"the disk of {self._core().node_name(self.node)}"
+
+    def explain_damage(self, file: HostedFile) -> CollaError:
+        """Return the error for a file that the host cannot supply.
+
+        Only a person gives the file up, because a fault that passes looks the same as one that lasts.
+        """
+        core = self._core()
+        place = f"{ELSEWHERE}on that node"
+        member = core.member_name(core.context.require_member())
+        remedy = f"destroy all your backups there with `colla backup hosted {member} --remove`{place}"
+        if file.kind != "config":
+            name = file.name.hex()
+            directory = f"data/{name[:2]}" if file.kind == "data" else file.kind
+            move = f"move {directory}/{name[:12]}* out of the directory shown by `colla backup hosted`{place}"
+            remedy = (
+                f"{move}. If no key or recovery file works then, {remedy}" if file.kind == "keys" else move
+            )
+        text = f"A file of your backups on {self.disk} is unreadable."
+        # A node whose key is from a rival attempt to create the repository cannot read `config` either.
+        scope = " on all your nodes" if file.kind == "config" else ""
+        hint = f"If this repeats{scope}, ask its owner to check the disk and {remedy}. Then back up again."
+        return CollaError("backup_failed", text, hint)
+
+    def explain(self, error: CollaError, read_file: HostedFile | None = None) -> CollaError:
         """Return the error for a failed call, whose code and text the host may have chosen."""
+        if read_file and error.code == "disk_failed":
+            return self.explain_damage(read_file)
         text = f"The repository {self.address} cannot be used. {escape_controls(error.message)[:200]}"
         hint = "Ask its owner to check that it is online, and what `colla node contribute` shows."
+        if error.code == "disk_failed":
+            hint = f"If this repeats, ask its owner to check {self.disk}."
         return CollaError("no_capacity" if error.code == "no_capacity" else "backup_failed", text, hint)
 
     async def exists(self) -> bool:
@@ -217,8 +251,14 @@ class ResticRestServer:
         presented = request.headers.get("Authorization", "").encode(errors="replace")
         if not secrets.compare_digest(presented, b"Basic " + base64.b64encode(self._login.encode())):
             raise web.HTTPUnauthorized
+        directory, _, name = request.path.removeprefix("/").partition("/")
+        if not directory:
+            return web.Response()  # This creates the repository, which the host does with its first key.
+        kind = msgspec.convert(directory, HostedFileKind)
+        file = HostedFile(kind, bytes.fromhex(name) if name else bytes(32))
+        is_listing = kind != "config" and not name
         try:
-            return await self._forward(request)
+            return await (self._list(file) if is_listing else self._forward(request, file))
         except ConnectionError:
             raise web.HTTPBadRequest from None  # restic has gone, and nobody reads this.
         except CollaError as error:
@@ -227,22 +267,16 @@ class ResticRestServer:
             elif error.code == "not_found" and request.method in ("GET", "HEAD"):
                 raise web.HTTPNotFound from None
             if self.scope:
-                self.error = self._repository.explain(error)
+                is_read = request.method == "GET" and not is_listing
+                self.error = self._repository.explain(error, file if is_read else None)
                 if error.code not in RETRIED_ERRORS:
                     self.scope.reschedule(0)
                     self.scope = None
             raise web.HTTPServiceUnavailable from None
 
-    async def _forward(self, request: web.BaseRequest) -> web.StreamResponse:
-        directory, _, name = request.path.removeprefix("/").partition("/")
-        if not directory:
-            return web.Response()  # This creates the repository, which the host does with its first key.
-        kind = msgspec.convert(directory, HostedFileKind)
-        file = HostedFile(kind, bytes.fromhex(name) if name else bytes(32))
-        if kind != "config" and not name:
-            return await self._list(file)
+    async def _forward(self, request: web.BaseRequest, file: HostedFile) -> web.StreamResponse:
         if request.method == "POST":
-            whole = HostedFileRange(kind, file.name, 0, request.content_length or 0)
+            whole = HostedFileRange(file.kind, file.name, 0, request.content_length or 0)
             chunks = request.content.iter_chunked(CHUNK_BYTES)
             await self._rpc.call(self._node, WRITE_FILE, whole, IDLE_TIMEOUT_S, chunks)
         elif request.method == "DELETE":
@@ -274,12 +308,17 @@ class ResticRestServer:
             held = b""
             response.content_length = left_bytes = min(stop, size_bytes) - first
             left_bytes = min(left_bytes, wanted.length)
+            hashed = hashlib.sha256() if file.kind in HASHED_KINDS and left_bytes == size_bytes else None
             while left_bytes:
                 chunk = await anext(parts, None)
                 if not isinstance(chunk, bytes) or not 0 < len(chunk) <= left_bytes:
                     raise CollaError("bad_backup", "Its node sends a file that does not have its size.")
                 left_bytes = left_bytes - len(chunk)
                 held = held + chunk
+                if hashed:
+                    hashed.update(chunk)
+                    if not left_bytes and hashed.digest() != file.name:
+                        raise CollaError("disk_failed", "A file does not have its hash.")
                 if is_key and left_bytes:
                     continue  # restic must see no part of a key file that is refused.
                 if is_key and not _has_bounded_cost(held):

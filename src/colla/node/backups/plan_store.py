@@ -163,7 +163,8 @@ class BackupPlanStore:
                     text = path.read_bytes() if path_exists(path) else b"[]"
                 self._key_files[path] = msgspec.json.decode(text, type=list[BackupTarget])
             except DECODE_ERRORS:
-                raise CollaError("bad_backup", f"{path} is damaged.", "Move it to a safe place.") from None
+                hint = "Move it to a safe place if this error repeats."
+                raise CollaError("bad_backup", f"{path} is damaged.", hint) from None
         return self._key_files[path]
 
     def _list_plan_targets(self) -> list[BackupTarget]:

@@ -77,6 +77,7 @@ STOP_GRACE_S: Final = 2.0
 LOCK_PAUSES_S = (0.0, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0)
 """The mean pauses between attempts on a locked repository. restic has `--retry-lock` only since 0.16."""
 LOCKED_TEXT: Final = "already locked"
+DAMAGED_CONFIG: Final = re.compile("Fatal: config (cannot be loaded: nonce is invalid|or key )")
 UNREAD_FILES_STATUS: Final = 3
 """restic ends with this status if it has saved a backup without the files that it could not read."""
 UNREAD_FILE_TEXT: Final = '{"message_type":"error"'
@@ -179,6 +180,7 @@ class ResticRepository:
         self._cache = cache
         self._hosted = hosted
         self._address = hosted.address if hosted else target.repository
+        self.storage_name = hosted.disk if hosted else "its storage"
 
     async def open(self) -> None:
         """Verify that the key opens the repository."""
@@ -444,6 +446,8 @@ class ResticRepository:
         if "wrong password" in errors:
             hint = "Run `colla group recovery restore FILE` first, or pass its backup key with `--key-file`."
             raise CollaError("wrong_key", f"The backup key does not open the repository {address}.", hint)
+        if self._hosted and DAMAGED_CONFIG.search(errors):
+            raise self._hosted.explain_damage(HostedFile("config"))
         if "already contains keys" in errors:
             text = f"{address} has keys but no configuration, as after an interrupted attempt to create it."
             hint = (
@@ -466,7 +470,10 @@ class ResticRepository:
 
     def _make_error(self, reason: str) -> CollaError:
         text = f"The repository {self._address} cannot be used ({reason})."
-        return CollaError("backup_failed", text, "Check its address, credentials and free space.")
+        hint = "Check its address, credentials and free space."
+        if self._hosted:
+            hint = f"Ask its owner to check {self.storage_name}. Any new backup there repairs what it can."
+        return CollaError("backup_failed", text, hint)
 
     @contextlib.contextmanager
     def _make_scratch(self) -> Iterator[Path]:

@@ -32,12 +32,14 @@ class RepositoryHealth(msgspec.Struct, frozen=True):
         had_errors: Whether the repository needed a repair.
         has_errors: Whether `restic check` still fails.
         corrupt_packs: The IDs of the corrupt packs that could not be removed.
+        storage_name: What the owner is asked to check.
     """
 
     snapshots: list[ResticSnapshot]
     had_errors: bool
     has_errors: bool
     corrupt_packs: list[str]
+    storage_name: str
 
     def list_backups(self, service: ServiceId) -> list[BackupInfo]:
         """Return the backups of one service, newest first."""
@@ -45,6 +47,7 @@ class RepositoryHealth(msgspec.Struct, frozen=True):
 
     def describe(self) -> str:
         """Return what the owner must know and do about the repository, or "" if it was intact."""
+        advice = f"Check {self.storage_name}."
         if self.corrupt_packs:
             return (
                 "The repository has corrupt files, which this restic cannot repair. Install restic "
@@ -52,15 +55,13 @@ class RepositoryHealth(msgspec.Struct, frozen=True):
             )
         if count := sum(snapshot.backup.is_damaged for snapshot in self.snapshots):
             return (
-                f"The repository has lost data of {count} of its {len(self.snapshots)} backups. Check its "
-                "storage. No space is freed until they expire, or you remove those that `restic snapshots "
+                f"The repository has lost data of {count} of its {len(self.snapshots)} backups. {advice} "
+                "No space is freed until they expire, or you remove those that `restic snapshots "
                 "--tag damaged` lists with `restic forget`."
             )
         if self.has_errors:
             return "The repository has errors that colla cannot repair. Examine it with `restic check`."
-        return (
-            "The repository failed a check, and was repaired. Check its storage." if self.had_errors else ""
-        )
+        return f"The repository failed a check, and was repaired. {advice}" if self.had_errors else ""
 
 
 def select_subset(number: int, size_bytes: int) -> str:
@@ -108,7 +109,7 @@ async def verify_repository(repository: ResticRepository, subset: str = "") -> R
         if any(snapshot.backup.id in ids and not snapshot.backup.is_damaged for snapshot in snapshots):
             text = "The repository has damaged backups, and does not accept the tag that says so."
             raise CollaError("backup_failed", text, "Check its storage and free space.")
-    return RepositoryHealth(snapshots, had_errors, bool(report or corrupt), corrupt)
+    return RepositoryHealth(snapshots, had_errors, bool(report or corrupt), corrupt, repository.storage_name)
 
 
 async def _find_incomplete(
