@@ -63,7 +63,7 @@ async def wait_until_open(address: str, host: str, **headers: str) -> None:
 
 
 async def get_state(node: RealNode, name: str = "vault") -> str:
-    return (await node.ask(lambda client: client.get_service(name))).specification.own_login
+    return (await node.ask(lambda client: client.get_own_login(name))).own_login
 
 
 async def test_a_domain_opens_after_the_setup_and_closes_with_older_data(
@@ -81,7 +81,8 @@ async def test_a_domain_opens_after_the_setup_and_closes_with_older_data(
 
     await node.ask(lambda client: client.create_snapshot("vault", "used"))
     await node.run_colla("restore", "vault@used", "--yes")
-    assert await get_state(node) == "ready"
+    await node.run_colla("deploy", tmp_path / "vault", "--env", "MODE=new")
+    assert await post(public, DOMAIN) == "anonymous"
     clone = await node.ask(lambda client: client.clone_volume("vault"))
     assert await get_state(node, clone.name) == "setup"
     restored = await node.run_colla("restore", "vault@fresh", "--yes")
@@ -94,7 +95,8 @@ async def expect_closing(node: RealNode, *command: str | Path) -> str:
     own = (await node.ask(lambda client: client.get_node())).gateway
     await node.ask(lambda client: client.set_own_login("vault", "ready"))
     text = (await node.run_colla(*command)).text
-    assert await post(own, "vault.localhost", Origin="moz-extension://1234") == 403
+    assert await post(own, "vault.localhost", Origin="moz-extension://1234") == 503
+    assert await post(own, "vault.localhost") != 503
     assert "may not be set up" in text
     assert "--own-login ready" in (await node.run_colla("status")).text
     return text
@@ -120,7 +122,9 @@ async def test_a_rollback_an_archive_and_a_backup_close_the_app(node: RealNode, 
 @pytest.mark.parametrize(
     "command", ["failover vault --force --yes", "volume set vault --consistency available --yes"]
 )
-async def test_a_forced_failover_closes_the_app(tmp_path: Path, command: str) -> None:
+async def test_a_forced_failover_to_a_copy_with_the_marker_keeps_the_app_open(
+    tmp_path: Path, command: str
+) -> None:
     survivor, *others = await make_group(tmp_path, "hashing", 3, ("process",))
 
     async def inspect() -> VolumeStatusResponse:
@@ -135,10 +139,14 @@ async def test_a_forced_failover_closes_the_app(tmp_path: Path, command: str) ->
     try:
         await deploy_vault(survivor, tmp_path, "--consistency", "consistent")
         await eventually(has_three_voters, "all nodes store the volume")
+        await survivor.ask(lambda client: client.set_own_login("vault", "ready"))
+        await survivor.ask(lambda client: client.create_snapshot("vault", "used"))  # It waits for all copies.
         for other in others:
             other.cut_power()
         await eventually(needs_failover, "the quorum is lost")
-        await expect_closing(survivor, *command.split())
+        await survivor.run_colla(*command.split())
+        own = (await survivor.ask(lambda client: client.get_node())).gateway
+        await wait_until_open(own, "vault.localhost", Origin="moz-extension://1234")
     finally:
         for made in (survivor, *others):
             made.cut_power()
@@ -149,6 +157,7 @@ async def test_the_dashboard_ends_the_setup_and_an_extension_then_passes(node: R
     own = (await node.ask(lambda client: client.get_node())).gateway
     extension = {"Origin": "moz-extension://1234"}
     assert await post(own, "vault.localhost", **extension) == 403
+    await node.ask(lambda client: client.create_snapshot("vault", "fresh"))
     async with open_dashboard(node) as browser:
         await browser.tab.get_by_role("link", name="Finish set-up vault").click()
         await browser.wait_for_text("travel unencrypted")
@@ -159,6 +168,12 @@ async def test_the_dashboard_ends_the_setup_and_an_extension_then_passes(node: R
         await wait_until_open(own, "vault.localhost", **extension)
         assert await post(own, "vault.localhost", Origin="https://evil.example") == 403
         assert await post(own, "vault.localhost", Via="1.1 proxy", **extension) == 403
+
+        await node.run_colla("restore", "vault@fresh", "--yes")
+        assert await post(own, "vault.localhost", **extension) == 503
+        await browser.wait_for_text("may not be set up")
+        await browser.confirm("Set-up is done")
+        await wait_until_open(own, "vault.localhost", **extension)
 
         # This node has no LAN. `test_phones.py` checks what a real gateway reports.
         info = await node.ask(lambda client: client.get_own_login("vault"))

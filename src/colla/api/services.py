@@ -423,6 +423,7 @@ class OwnLoginInfo(msgspec.Struct, frozen=True):
     """How clients without an access token reach an app. No address is open unless `own_login` is `ready`.
 
     Attributes:
+        own_login: The setting, or `setup` if the primary tells the owner that its copy is not set up.
         lan_url: The app's address in the networks of `lan_gateways`.
         lan_gateways: The nodes that have just confirmed that they listen there, and answer for the name.
         https_urls: Its addresses in the group's domains, if it is public and a gateway serves them.

@@ -1,10 +1,14 @@
 """The rules for apps that authenticate their users themselves (decision 0167).
 
 Many apps make their first visitor the administrator, so `ready` is the owner's statement about the app's
-data, and not about one version.
+data, and not about one version. The owner's command therefore stores a random *set-up marker* both in the
+volume and in the signed specification.
 
-Invariant: only the owner's explicit command makes an app `ready`, or ends the setting. A deploy, a rollback
-or a restore keeps it, or returns to `setup`.
+Invariants:
+- Only the owner's explicit command makes an app `ready`, or ends the setting. A change of the program keeps
+  it, or returns to `setup`.
+- A copy of the volume that lacks the specification's marker is served as if the setting were `setup`.
+- Each change to `ready` chooses a new marker, because the accounts of the earlier set-up may be lost.
 """
 
 from __future__ import annotations
@@ -12,8 +16,10 @@ from __future__ import annotations
 from typing import Final
 
 from colla.model.errors import CollaError
+from colla.model.findings import Finding, warn_about_service
+from colla.model.ids import MemberId
 from colla.model.mount_changes import find_hidden_paths
-from colla.model.service import OwnLogin, Specification
+from colla.model.service import OwnLogin, Service, SignedSpecification, Specification
 
 OWN_LOGIN: Final = "own_login"
 
@@ -21,6 +27,35 @@ OWN_LOGIN: Final = "own_login"
 def admits_own_clients(specification: Specification) -> bool:
     """Return whether clients without a token may reach the app through the gateways of its audience."""
     return specification.own_login == "ready" and find_own_login_obstacle(specification) is None
+
+
+def needs_setup_marker(specification: Specification) -> bool:
+    """Return whether it depends on the served copy of the app's volume if strangers are admitted."""
+    return specification.own_login == "ready" and specification.volume is not None
+
+
+def lacks_setup_marker(specification: SignedSpecification, stored: bytes | None) -> bool:
+    """Return whether a copy with the marker `stored`, or an unknown one for None, closes a `ready` app."""
+    return needs_setup_marker(specification) and not (stored and stored == specification.setup_marker)
+
+
+def check_may_say_ready(service: Service, member: MemberId | None) -> None:
+    """Raise `not_owner` unless `member` is the owner or a delegate. An administrator may only close it."""
+    if member not in (service.owner, *service.delegates):
+        message = f"Only the owner of {service.name} and its delegates can say that its set-up is done."
+        raise CollaError("not_owner", message, f"Run `colla inspect {service.name}` to see whom to ask.")
+
+
+def check_may_skip_setup(specification: Specification) -> None:
+    """Raise `bad_option` if ending the setting of an app that is not set up would publish it."""
+    name = specification.name
+    if specification.public or specification.public_ports:
+        raise CollaError(
+            "bad_option",
+            f"That would open {name} to the public before its set-up is done.",
+            f"Finish the set-up and run `colla service set {name} --own-login ready`, or first "
+            "deploy it with --private and without public ports.",
+        )
 
 
 def find_own_login_obstacle(specification: Specification) -> CollaError | None:
@@ -50,3 +85,13 @@ def carry_own_login(current: Specification, following: Specification) -> OwnLogi
         return current.own_login
     may_lose_accounts = any(hidden.is_writable for hidden in find_hidden_paths(current, following))
     return "setup" if may_lose_accounts or current.environment != following.environment else "ready"
+
+
+def warn_about_setup(name: str) -> Finding:
+    """Return the warning that the app `name` is in `setup`, or that its copy lacks the set-up marker."""
+    text = (
+        f"{name} is closed to clients without a token and to the public, because it may not be set up with "
+        "this data, and its first visitor could then become its administrator."
+    )
+    hint = f"Check that it asks for your password, then run `colla service set {name} --own-login ready`."
+    return warn_about_service(name, "setup_unconfirmed", text, hint=hint)

@@ -382,6 +382,8 @@ class JobSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     """The container of a pod in which the command runs, or "" for the main one."""
 
 
+SETUP_MARKER_BYTES = 16
+SetupMarker = Annotated[bytes, Meta(max_length=SETUP_MARKER_BYTES)]
 OwnLogin = Literal["no", "setup", "ready"]
 """Whether an app has its own login. With `setup` it has one, but its first visitor may still become its
 administrator. With `ready`, its owner has said that the set-up is done.
@@ -570,6 +572,7 @@ class SignedSpecification(Specification, frozen=True, kw_only=True):
         object: The id of the stored directory with the service's files.
         object_bytes: The size of those files.
         encrypted_variables: The values for which the variables have only placeholders.
+        setup_marker: The random value that a copy of the volume must have while `own_login` is `ready`.
     """
 
     owner: MemberId
@@ -577,6 +580,7 @@ class SignedSpecification(Specification, frozen=True, kw_only=True):
     object: ObjectId
     object_bytes: _Bytes
     encrypted_variables: Annotated[tuple[EncryptedVariables, ...], Meta(max_length=ENCRYPTED_SETS_MAX)] = ()
+    setup_marker: SetupMarker = b""
 
     @property
     def unsigned(self) -> Specification:

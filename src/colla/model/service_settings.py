@@ -20,7 +20,7 @@ from msgspec.structs import asdict, replace
 
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId
-from colla.model.own_login import OWN_LOGIN, carry_own_login, find_own_login_obstacle
+from colla.model.own_login import OWN_LOGIN, carry_own_login, find_own_login_obstacle, needs_setup_marker
 from colla.model.service import (
     EGRESS_USE,
     AllowedNodes,
@@ -336,9 +336,10 @@ def revert_update(
     )
 
 
-def keep_restrictions(earlier: SpecificationT, current: Specification) -> SpecificationT:
+def keep_restrictions(earlier: SignedSpecification, current: SignedSpecification) -> SignedSpecification:
     """Return an earlier version with the audience of `current`, and otherwise no more open than that."""
-    if current.own_login == "setup":
+    # A version that cannot have its own login is served without a look at the set-up marker.
+    if current.own_login == "setup" or (needs_setup_marker(current) and find_own_login_obstacle(earlier)):
         earlier = close_until_setup(earlier)
     public_ports = tuple(port for port in earlier.public_ports if port in current.public_ports)
     opened = (*earlier.expose, *(port for port in earlier.public_ports if port not in public_ports))
@@ -346,6 +347,7 @@ def keep_restrictions(earlier: SpecificationT, current: Specification) -> Specif
         earlier,
         audience=current.audience,
         own_login="no" if find_own_login_obstacle(earlier) else carry_own_login(current, earlier),
+        setup_marker=current.setup_marker,
         public=earlier.public and current.public,
         public_ports=public_ports,
         expose=tuple(port for port in opened if port in (*current.expose, *current.public_ports)),

@@ -35,10 +35,11 @@ DAMAGED_FILES: Final = "damaged-*.db"
 PLACE_LENGTH_BITS: Final = 17
 ROOT: Final = 1
 INODE_MAX: Final = (1 << 62) - 1
-RULES_INODE: Final = INODE_MAX - 1
+RULES_INODE: Final = INODE_MAX - 2
+SETUP_INODE: Final = INODE_MAX - 1
 MARKER_INODE: Final = INODE_MAX
-ANNOTATION_INODES: Final = (RULES_INODE, MARKER_INODE)
-"""Shared inodes without a name, which replicate the rules for local names and the last trial's marker."""
+ANNOTATION_INODES: Final = (RULES_INODE, SETUP_INODE, MARKER_INODE)
+"""Shared inodes without a name: the rules for local names, the set-up marker and the last trial's marker."""
 BLOCK_PAGES: Final = BLOCK_BYTES // PAGE_BYTES
 END_BLOCK: Final = FILE_BYTES_MAX // BLOCK_BYTES
 """No file has a block with this number or a higher one."""

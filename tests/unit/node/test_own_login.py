@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
@@ -30,7 +29,7 @@ from colla.model.service import (
 )
 from colla.model.service_ports import list_extra_ports
 from colla.model.service_settings import ServiceSettings, keep_restrictions
-from colla.node.api import backups, restore, services, volumes
+from colla.node.api import backups, restore, services
 from colla.node.api.deploy_settings import merge_request
 from colla.node.api.routes import ApiContext
 from colla.node.ingress.service_access import authorize_tunnel
@@ -213,8 +212,11 @@ def test_a_new_directory_that_covers_data_closes_the_app() -> None:
     assert carry_own_login(covered, covered) == "ready"
 
 
-def test_a_rollback_to_a_user_header_does_not_publish_a_closed_app() -> None:
-    closed = replace(Vault().service.specification, public=True, public_ports=("22",), own_login="setup")
+@pytest.mark.parametrize("own_login", ["setup", "ready"])
+def test_a_rollback_to_a_user_header_does_not_publish_a_closed_app(own_login: str) -> None:
+    closed = replace(
+        make_ready_pod().service.specification, public=True, public_ports=("22",), own_login=own_login
+    )
     restored = keep_restrictions(replace(closed, own_login="no", user_header="Remote-User"), closed)
     assert not restored.is_public and not restored.public_ports
 
@@ -229,64 +231,29 @@ def make_call(vault: Vault, **body: Any) -> Any:
     return call
 
 
-async def test_an_import_can_be_canceled_and_outlasts_a_word_about_the_old_data(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+@pytest.mark.parametrize(("marker", "own_login"), [(b"", "setup"), (b"first", "setup"), (b"second", "ready")])
+def test_restoring_a_program_from_before_the_setup_closes_the_app(marker: bytes, own_login: str) -> None:
     vault = make_ready_pod()
-    call = make_call(vault)
-    seen = {}
-
-    async def read_archive() -> Any:
-        seen["open at the start"] = vault.admits(OWN_LOGIN_CALLER)
-        seen["too late to cancel"] = call.operation.commit.called
-        vault.call(SetOwnLogin, "ready")
-        yield Mock()
-
-    async def receive(primary: object, request: object, tree: Any) -> Any:
-        assert [change async for change in tree]
-        seen["open with the new data"] = vault.admits(OWN_LOGIN_CALLER)
-        return SimpleNamespace(name="")
-
-    call.node.snapshot_service.call = receive
-    monkeypatch.setattr(volumes, "wait_for_primary", AsyncMock())
-    outcome = await volumes.restore_from(call, vault.service, read_archive(), 1, {})
-    assert list(seen.values()) == [False] * 3, seen
-    assert [finding.code for finding in outcome.findings] == ["setup_unconfirmed"]
+    vault.call(SetOwnLogin, "ready", b"second")
+    saved = replace(vault.service.specification, object_bytes=7, setup_marker=marker)
+    prepared = Mock(definition=Mock(specification=saved), program_problem="")
+    restored = restore._build_update(vault.owner.core, prepared, vault.service).specification
+    assert (restored.own_login, restored.setup_marker) == (own_login, b"second")
 
 
-@pytest.mark.parametrize("saved", [{"own_login": "setup"}, {"containers": mount("/former")}])
-async def test_a_restore_of_other_data_ends_closed(monkeypatch: pytest.MonkeyPatch, saved: Any) -> None:
+def test_a_deploy_a_rollback_and_a_failed_release_keep_the_latest_marker() -> None:
     vault = make_ready_pod()
-    call = make_call(vault)
-
-    async def transfer(*_: object) -> Any:
-        vault.call(SetOwnLogin, "ready")  # The app still has its old data, and asks for the password.
-        return SimpleNamespace(name="")
-
-    call.node.snapshot_service.restore_from = transfer
-    for module in (volumes, restore):
-        monkeypatch.setattr(module, "wait_for_primary", AsyncMock())
-    source = volumes.VolumeSource(vault.owner.node, Mock())
-    monkeypatch.setattr(restore, "check_restore_room", AsyncMock(return_value=source))
-    monkeypatch.setattr(restore, "_restore_key_values", AsyncMock(return_value=(0, [])))
-    definition = Mock(specification=replace(vault.service.specification, **saved), secrets=())
-    prepared = Mock(definition=definition, secrets={}, program_problem="Its program is gone.")
-    await restore._restore_in_place(call, prepared, vault.service)
-    assert not vault.admits(OWN_LOGIN_CALLER)
-
-
-@pytest.mark.parametrize("is_forced", [True, False])
-async def test_a_change_of_mode_closes_the_app_if_it_forces_a_failover(
-    monkeypatch: pytest.MonkeyPatch, is_forced: bool
-) -> None:
-    vault = make_ready_pod()
-    node = vault.owner.node
-    call = make_call(vault, consistency="available", failover_node=vault.owner.core.node_name(node))
-    monkeypatch.setattr(volumes, "fetch_volume_status", AsyncMock(return_value=Mock(voter_sets=())))
-    monkeypatch.setattr(volumes, "choose_failover_node", Mock(return_value=node if is_forced else None))
-    response = await volumes._set_consistency(call)
-    assert vault.admits(OWN_LOGIN_CALLER) != is_forced
-    assert bool(response.findings) == is_forced
+    wanted = replace(vault.service.specification, object_bytes=7)
+    vault.call(SetOwnLogin, "ready", b"first")
+    settings, _ = merge_request(
+        DeployRequest(wanted, "", 0), wanted, ServiceSettings.from_service(vault.service)
+    )
+    vault.call(UpdateService, settings, release="run")
+    assert vault.service.specification.setup_marker == b"first"
+    vault.call(SetOwnLogin, "ready", b"second")
+    assert vault.owner.core.catalog.rollback_settings(vault.id).specification.setup_marker == b"second"
+    vault.call(ReportReleasePhase, vault.service.release.id, "failed", "")
+    assert vault.service.release.reverted and vault.service.specification.setup_marker == b"second"
 
 
 async def test_a_failed_restore_of_a_backup_does_not_reopen_the_original() -> None:

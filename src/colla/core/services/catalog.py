@@ -409,6 +409,7 @@ def with_program(specification: SignedSpecification, other: SignedSpecification)
         "used_by",
         "audience",
         "own_login",
+        "setup_marker",
         "allowed_origins",
     )
     return msgspec.structs.replace(other, **{name: getattr(specification, name) for name in staying})

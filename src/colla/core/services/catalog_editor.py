@@ -63,7 +63,7 @@ from colla.model.domains import check_domains
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, ServiceId
 from colla.model.lan import preferred_port
-from colla.model.own_login import OWN_LOGIN
+from colla.model.own_login import OWN_LOGIN, check_may_say_ready, check_may_skip_setup
 from colla.model.record import RecordKey, encode_body
 from colla.model.release_phase import RELEASE_ID_MAX
 from colla.model.service import (
@@ -329,7 +329,9 @@ class CatalogEditor:
         """
         return self._set_flag(service, AUDIENCE, audience, author)
 
-    def set_own_login(self, service: ServiceId, own_login: OwnLogin, author: MemberId) -> RecordItems:
+    def set_own_login(
+        self, service: ServiceId, own_login: OwnLogin, marker: bytes, author: MemberId
+    ) -> RecordItems:
         """Return the records that say whether the app has its own login. The version stays the same.
 
         Raises:
@@ -338,17 +340,11 @@ class CatalogEditor:
         """
         existing = self._require_changeable_entry(service, author).service
         current = existing.specification
-        if own_login == "ready" and author not in (existing.owner, *existing.delegates):
-            message = f"Only the owner of {current.name} and its delegates can say that its set-up is done."
-            raise CollaError("not_owner", message, f"Run `colla inspect {current.name}` to see whom to ask.")
-        if (current.own_login, own_login) == ("setup", "no") and (current.public or current.public_ports):
-            raise CollaError(
-                "bad_option",
-                f"That would open {current.name} to the public before its set-up is done.",
-                f"Finish the set-up and run `colla service set {current.name} --own-login ready`, or first "
-                "deploy it with --private and without public ports.",
-            )
-        return self._set_flag(service, OWN_LOGIN, own_login, author)
+        if own_login == "ready":
+            check_may_say_ready(existing, author)
+        if (current.own_login, own_login) == ("setup", "no"):
+            check_may_skip_setup(current)
+        return self._set_flag(service, OWN_LOGIN, own_login, author, setup_marker=marker)
 
     def accept_hosts(
         self, service: ServiceId, hosts: tuple[str, ...], author: MemberId, *, restart: bool
@@ -388,13 +384,15 @@ class CatalogEditor:
         body = replace(body, specification=replace(body.specification, version=version))
         return list((records | {spec_key: encode_body(body)}).items())
 
-    def _set_flag(self, service: ServiceId, path: str, value: object, author: MemberId) -> RecordItems:
+    def _set_flag(
+        self, service: ServiceId, path: str, value: object, author: MemberId, **fields: object
+    ) -> RecordItems:
         entry = self._require_changeable_entry(service, author)
         replace = msgspec.structs.replace
         after = with_setting(entry.service.specification, path, value)
         if path == VOLUME_CONSISTENCY:
             after = with_setting(after, "volume.consistency_source", "owner")
-        after = replace(after, version=entry.version, runs_on=AllowedNodes())
+        after = replace(after, version=entry.version, runs_on=AllowedNodes(), **fields)
         self._check_change(after, author, service)
         origins = entry.service.origins
         origins = replace(origins, flags=tuple(sorted({*origins.flags, path})))

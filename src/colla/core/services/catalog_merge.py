@@ -77,7 +77,16 @@ from colla.model.service_settings import (
     with_setting,
 )
 
-_OUTSIDE_RELEASE = ("version", "runs_on", "audience", "own_login", "name", "domains", "volume")
+_OUTSIDE_RELEASE = (
+    "version",
+    "runs_on",
+    "audience",
+    "own_login",
+    "setup_marker",
+    "name",
+    "domains",
+    "volume",
+)
 """The fields of a specification that can change while a version is starting, without ending its phase."""
 
 

@@ -141,10 +141,11 @@ class SetAudience(WriteRequest, frozen=True):
 
 
 class SetOwnLogin(WriteRequest, frozen=True):
-    """A request to set `Specification.own_login`. Response: `ServiceWritten`."""
+    """A request to set `own_login` and `setup_marker` in a specification. Response: `ServiceWritten`."""
 
     service: ServiceId
     own_login: OwnLogin
+    setup_marker: bytes = b""
 
 
 class SetAcceptedHosts(WriteRequest, frozen=True):
@@ -395,8 +396,8 @@ class ServiceRequests:
                 return self._set_consistency(request, me, now)
             case SetAudience(audience=audience):
                 return self._editor.set_audience(service, audience, me)
-            case SetOwnLogin(own_login=own_login):
-                return self._editor.set_own_login(service, own_login, me)
+            case SetOwnLogin(own_login=own_login, setup_marker=marker):
+                return self._editor.set_own_login(service, own_login, marker, me)
             case SetAcceptedHosts():
                 return self._accept_hosts(request, me)
             case SetJob(name=name, job=job):

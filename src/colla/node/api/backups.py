@@ -42,14 +42,13 @@ from colla.model.contribution import AgentKind
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import NodeId, ServiceId, check_name
-from colla.model.own_login import find_own_login_obstacle
+from colla.model.own_login import find_own_login_obstacle, warn_about_setup
 from colla.model.service import ALL_MEMBERS, MINE, AllowedNodes, SecretText, Service, SignedSpecification
 from colla.model.service_ports import make_ports_private
 from colla.model.service_settings import intersect_callers
 from colla.model.volume import VolumeStatus
 from colla.node.api.audience import MEMBER_PREFIX
 from colla.node.api.deploy_settings import NODE_PREFIX
-from colla.node.api.own_login import warn_about_setup
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
 from colla.node.backups.backup_tree import (
     MANIFEST,

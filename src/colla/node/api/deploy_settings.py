@@ -70,7 +70,7 @@ def merge_request(
         )
     have = current.specification
     origins = current.origins
-    requested = replace(requested, owner=have.owner, version=have.version)
+    requested = replace(requested, owner=have.owner, version=have.version, setup_marker=have.setup_marker)
     kept = list_kept(have, origins, requested, asked, unset)
     given_paths = body.specification.volume.paths if body.specification.volume else ()
     if requested.volume and not set(requested.volume.paths) <= set(given_paths) and VOLUME_PATHS not in kept:

@@ -52,6 +52,7 @@ from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import MemberId, NodeId, ServiceId
 from colla.model.keys import SecretKey
+from colla.model.own_login import warn_about_setup
 from colla.model.service_state import list_container_warnings
 from colla.model.text import ELSEWHERE, escape_controls
 from colla.node.api.alerts import list_alert_warnings
@@ -66,7 +67,6 @@ from colla.node.api.local_node import (
     warn_about_missing_links,
 )
 from colla.node.api.nat_traversal import add_reachability, check_invite_connectivity, prepare_invite
-from colla.node.api.own_login import warn_about_setup
 from colla.node.api.public_relays import sign_initial_relays
 from colla.node.api.recovery import describe_ended_file, list_recovery_warnings
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, NodeComponents, RouteTable

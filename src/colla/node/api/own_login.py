@@ -2,22 +2,25 @@
 
 from __future__ import annotations
 
+import secrets
 from typing import Final
-
-from msgspec.structs import replace
 
 from colla.api.services import OwnLoginInfo, OwnLoginRequest
 from colla.core.node import Core
-from colla.core.services.requests import ModifyService, SetOwnLogin
+from colla.core.services.requests import SetOwnLogin
 from colla.model.contribution import LAN_ADDRESS
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.lan import derive_app_lan_url
-from colla.model.service import Service
+from colla.model.own_login import check_may_say_ready, check_may_skip_setup, find_own_login_obstacle
+from colla.model.service import SETUP_MARKER_BYTES, Service
 from colla.model.text import ELSEWHERE
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
+from colla.node.api.volumes import check_served_copy, fetch_volume_status
 from colla.node.ingress.lan_offers import LanOfferState
 from colla.node.ingress.token_lookup import list_service_hosts
 from colla.node.runner import now
+from colla.node.volumes.snapshots.rpc import SnapshotRequest
+from colla.node.volumes.snapshots.service import make_unmarked_error
 from colla.project.recommended_apps import read_recommendations
 
 OBSTACLES: Final[dict[LanOfferState, str]] = {
@@ -41,13 +44,40 @@ async def _get_own_login(call: ApiCall[None]) -> OwnLoginInfo:
 
 @routes.post(
     "services/{name}/own-login",
-    *("bad_option", "not_found", "not_owner", "no_effect", *WRITE_ERRORS),
+    *("bad_option", "not_found", "not_owner", "no_effect", "not_ready", "unreachable", *WRITE_ERRORS),
     dashboard="write",
 )
 async def _set_own_login(call: ApiCall[OwnLoginRequest]) -> OwnLoginInfo:
     """Say whether an app has its own login, and whether its set-up is done."""
-    await call.submit(SetOwnLogin(call.resolve_service().id, call.body.own_login))
+    service = call.resolve_service()
+    own_login = call.body.own_login
+    marker = b""
+    if own_login == "ready" and service.specification.volume:
+        marker = await _mark_served_copy(call, service)
+    elif own_login == "no" and await check_served_copy(call, service):
+        check_may_skip_setup(service.specification)
+    await call.submit(SetOwnLogin(service.id, own_login, marker))
     return await _describe_own_login(call, call.resolve_service())
+
+
+async def _mark_served_copy(call: ApiCall[OwnLoginRequest], service: Service) -> bytes:
+    """Store a set-up marker in the data of the running app, and return it. Raises `CollaError`."""
+    specification = service.specification
+    check_may_say_ready(service, call.core.context.require_member())
+    if obstacle := find_own_login_obstacle(specification):
+        raise obstacle
+    marker = specification.setup_marker
+    if specification.own_login != "ready" or not marker:
+        marker = secrets.token_bytes(SETUP_MARKER_BYTES)
+    # This waits for no failover, because the owner has not seen the next primary's copy.
+    if not (primary := (await fetch_volume_status(call, service)).primary):
+        raise make_unmarked_error(service.name, "it is not running")
+    call.operation.commit()
+    request = SnapshotRequest(service.id, "mark", version=specification.version, setup_marker=marker)
+    await call.node.snapshot_service.call(primary, request)
+    if call.resolve_service().specification != specification:
+        raise make_unmarked_error(service.name, "its settings have changed meanwhile")
+    return marker
 
 
 async def _describe_own_login(call: ApiContext, service: Service) -> OwnLoginInfo:
@@ -62,7 +92,11 @@ async def _describe_own_login(call: ApiContext, service: Service) -> OwnLoginInf
     )
     findings = [warn_about_service(name, "password_unencrypted", text)]
     gateways: tuple[str, ...] = ()
-    if specification.own_login == "ready":
+    own_login = specification.own_login
+    if closed := await check_served_copy(call, service):
+        own_login = "setup"
+        findings += closed
+    if own_login == "ready":
         offers = await call.node.lan_offers.fetch(service.id)
         states = [(core.node_name(node), state) for node, state in offers.items()]
         gateways = tuple(node for node, state in states if state == "offered")
@@ -81,7 +115,7 @@ async def _describe_own_login(call: ApiContext, service: Service) -> OwnLoginInf
         findings.append(warn_about_service(name, "clients_need_https", text, hint=hint))
     return OwnLoginInfo(
         name,
-        specification.own_login,
+        own_login,
         lan_url=derive_app_lan_url(service.id),
         lan_gateways=gateways,
         https_urls=tuple(urls),
@@ -120,34 +154,3 @@ def _warn_about_gateways(name: str, states: list[tuple[str, LanOfferState]]) -> 
         "that is usually on, and whose owner may use the app."
     )
     return warn_about_service(name, "no_lan_gateway", text, hint=hint)
-
-
-async def return_to_setup(call: ApiContext, service: Service) -> tuple[Finding, ...]:
-    """Close a `ready` app to strangers before it gets data that may not be set up, and return a warning.
-
-    This raises the version, so a node that waits for that version cannot serve the data as `ready`.
-    """
-    latest = (call.core.catalog.service(service.id) or service).specification
-    if latest.own_login != "ready":
-        return ()
-    # `call.submit` would make it too late to cancel the restore.
-    await call.node.core_client.submit(ModifyService(service.id, replace(latest, own_login="setup")))
-    return (warn_about_setup(call.core.display_name(service)),)
-
-
-async def withdraw_ready(call: ApiContext, service: Service) -> tuple[Finding, ...]:
-    """Do what `return_to_setup` does, but without a new version, so that it also works during a release."""
-    if (call.core.catalog.service(service.id) or service).specification.own_login != "ready":
-        return ()
-    await call.submit(SetOwnLogin(service.id, "setup"))
-    return (warn_about_setup(call.core.display_name(service)),)
-
-
-def warn_about_setup(name: str) -> Finding:
-    """Return the warning that the app `name` has returned to `setup`."""
-    text = (
-        f"{name} is closed to clients without a token and to the public, because it may not be set up with "
-        "this data, and its first visitor could then become its administrator."
-    )
-    hint = f"Check that it asks for your password, then run `colla service set {name} --own-login ready`."
-    return warn_about_service(name, "setup_unconfirmed", text, hint=hint)

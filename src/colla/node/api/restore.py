@@ -25,7 +25,7 @@ from colla.model.encrypted_variables import list_tags
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, warn_about_service
 from colla.model.ids import NodeId, ServiceId, check_name
-from colla.model.own_login import carry_own_login
+from colla.model.own_login import require_setup, warn_about_setup
 from colla.model.service import SecretText, Service, SignedSpecification
 from colla.model.service_ports import keep_opened_ports
 from colla.model.service_settings import ACCESS_SETTINGS, AUDIENCE, ServiceSettings
@@ -214,7 +214,13 @@ def _build_update(core: Core, prepared: PreparedRestore, service: Service) -> Se
     after = replace(before, specification=_with_replicated_paths(specification, definition))
     if specification.volume is None:
         after = replace(after, replicas=definition.replicas)
-    return None if after == before else after
+    if after == before:
+        return None
+    if definition.specification.setup_marker != current.setup_marker:
+        # That program starts on the current data, which has the marker, but may have no accounts for it.
+        closed = replace(after.specification, own_login=require_setup(current.own_login))
+        after = replace(after, specification=closed)
+    return after
 
 
 def _find_changed_secrets(core: Core, prepared: PreparedRestore, service: Service) -> dict[str, str]:
@@ -285,20 +291,14 @@ async def _restore_in_place(
         source = await check_restore_room(
             call, service, source, prepared.size_bytes, is_chosen=bool(call.body.node)
         )
-        program = (planned or service).specification
-        is_set_up = carry_own_login(prepared.definition.specification, program) == "ready"
         outcome = await restore_from(
-            call,
-            service,
-            source,
-            prepared.size_bytes,
-            secrets,
-            update if planned else None,
-            is_set_up=is_set_up,
+            call, service, source, prepared.size_bytes, secrets, update if planned else None
         )
     key_count, findings = await _restore_key_values(call, prepared, service.id, name)
     if planned:
         findings += warn_about_site_files(name, planned.specification)
+        if planned.specification.own_login != service.specification.own_login:
+            findings += (warn_about_setup(name),)
     if service.trashed_ms:
         await call.submit(SetActive(service.id, True))
     return replace(outcome, findings=(*outcome.findings, *findings), key_count=key_count)

@@ -69,6 +69,7 @@ from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId
 from colla.model.location import ReplicaPhase
 from colla.model.mount_changes import hash_mounts
+from colla.model.own_login import warn_about_setup
 from colla.model.release_phase import ReleaseAction
 from colla.model.service import (
     MINE,
@@ -113,7 +114,6 @@ from colla.node.api.deploy_settings import (
 )
 from colla.node.api.diagnostics import list_name_conflicts
 from colla.node.api.exclusion import warn_about_allowed_nodes
-from colla.node.api.own_login import warn_about_setup
 from colla.node.api.release_phase import plan_release_phase
 from colla.node.api.routes import (
     WRITE_ERRORS,
@@ -771,7 +771,8 @@ def _check_access_unchanged(call: ApiContext, existing: Service) -> None:
     """Raise `CollaError` (`busy`) if a deploy that has read `existing` would undo a later restriction."""
     before = existing.specification
     latest = (call.core.catalog.service(existing.id) or existing).specification
-    if any(getattr(latest, path) != getattr(before, path) for path in (AUDIENCE, "runs_on", "own_login")):
+    paths = (AUDIENCE, "runs_on", "own_login", "setup_marker")
+    if any(getattr(latest, path) != getattr(before, path) for path in paths):
         text = f"The audience, login or allowed nodes of {existing.name} were changed during the deploy."
         raise CollaError("busy", text, "Deploy again.")
 

@@ -44,7 +44,7 @@ from colla.core.volumes.requests import DescribeVolume, ForceFailover, StartFrom
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, warn_about_service
 from colla.model.ids import NodeId
-from colla.model.own_login import require_setup
+from colla.model.own_login import needs_setup_marker, require_setup, warn_about_setup
 from colla.model.service import SecretText, Service, SignedSpecification, Specification, VolumeSpec
 from colla.model.service_ports import make_ports_private
 from colla.model.service_settings import ACCESS_SETTINGS, ServiceSettings, format_setting
@@ -61,9 +61,8 @@ from colla.node.api.audience import warn_about_site_files
 from colla.node.api.deploy_settings import describe_changes, is_update_unstarted
 from colla.node.api.exclusion import warn_about_allowed_nodes
 from colla.node.api.objects import parse_absolute_path
-from colla.node.api.own_login import return_to_setup, warn_about_setup, withdraw_ready
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
-from colla.node.volumes.capture_report import UNSAVED_CODES, check_capture, fetch_capture_report
+from colla.node.volumes.capture_report import UNSAVED_CODES, check_capture, check_setup, fetch_capture_report
 from colla.node.volumes.fault_report import check_disks
 from colla.node.volumes.snapshots.maintenance import purge_at_s
 from colla.node.volumes.snapshots.rpc import (
@@ -174,8 +173,18 @@ async def _set_secrets(call: ApiCall[Any], service: Service, values: Mapping[str
 # -- status --------------------------------------------------------------------------------------------------
 
 
+async def check_served_copy(call: ApiContext, service: Service) -> tuple[Finding, ...]:
+    """Return a warning if the app is `ready`, but its primary says that it lacks the set-up marker."""
+    service = call.core.catalog.service(service.id) or service
+    if not needs_setup_marker(service.specification):
+        return ()
+    primary = (await fetch_volume_status(call, service)).primary
+    report = await fetch_capture_report(call.node.snapshot_service, service.id, primary)
+    return tuple(check_setup(call.core.display_name(service), service.specification, report))
+
+
 async def list_capture_warnings(call: ApiCall[Any]) -> list[Finding]:
-    """Return a warning for each running service of this node's owner whose files are not all replicated."""
+    """Warn about the running services of this node's owner whose data is not all replicated or not set up."""
     core = call.core
     owner = call.core.membership.owner_of(call.core.identity.node)
     running = [
@@ -190,7 +199,8 @@ async def list_capture_warnings(call: ApiCall[Any]) -> list[Finding]:
     return [
         finding
         for (service, _), report in zip(running, reports, strict=True)
-        for finding in check_capture(core.display_name(service), service.specification, report)
+        for check in (check_capture, check_setup)
+        for finding in check(core.display_name(service), service.specification, report)
         if finding.code not in UNSAVED_CODES  # The assessment of fault tolerance reports that.
     ]
 
@@ -436,14 +446,11 @@ async def restore_from(
     size_bytes: int,
     new_secrets: Mapping[str, str],
     update: Callable[[], Awaitable[None]] | None = None,
-    *,
-    is_set_up: bool = False,
 ) -> VolumeRestoreResponse:
     """Replace a volume's contents and set secrets, in a way that can be undone.
 
     Args:
         update: Changes the program. That goes first, because the current one may have destroyed the data.
-        is_set_up: Whether the app's own login was `ready` when the data was saved.
     """
     await wait_for_primary(call, service)
     current, missing = read_secrets(call.core, service)
@@ -460,28 +467,15 @@ async def restore_from(
             f"Nothing was changed, because the restore could not have been undone. {findings[0]}",
             "Try again when a snapshot can be taken.",
         )
-    if not is_set_up:
-        findings += await return_to_setup(call, service)
     if update:
         await update()
     name = call.core.display_name(service)
-
-    async def keep_closed() -> None:
-        nonlocal findings
-        # Whoever has said `ready` during the transfer has seen only the old data.
-        if not is_set_up:
-            findings += tuple(new for new in await withdraw_ready(call, service) if new not in findings)
-
-    async def finish_transfer() -> None:
-        await keep_closed()
-        await _set_secrets(call, service, changed)
-
     try:
         if isinstance(source, VolumeSource):
             call.operation.commit()
             await _set_secrets(call, service, changed)
         else:
-            source = commit_at_end(call, source, finish_transfer)
+            source = commit_at_end(call, source, lambda: _set_secrets(call, service, changed))
         replaced = await _replace_contents(call, service, source, size_bytes)
     except CollaError as error:
         if call.operation.committed and error.code in _UNCONFIRMED_ERRORS:
@@ -493,8 +487,7 @@ async def restore_from(
             hint = f"{error.hint} Repeat the restore to complete it."
             raise CollaError(error.code, text, hint) from error
         raise
-    finally:
-        await keep_closed()
+    findings += await check_served_copy(call, service)
     undo = snapshot or replaced
     if undo and not call.operation.is_connected():
         text = (
@@ -617,9 +610,6 @@ async def _rollback(call: ApiCall[RollbackRequest]) -> RollbackResponse:
         findings += warn_about_site_files(name, settings.specification)
         if (service.specification.own_login, settings.specification.own_login) == ("ready", "setup"):
             findings += (warn_about_setup(name),)
-    needs_setup = with_volume and before.own_login != "ready"
-    if needs_setup:
-        findings += await return_to_setup(call, service)
     changes = tuple(describe_changes(call, service))
     if snapshot is None:
         return RollbackResponse(name, before.version, findings=findings, changes=changes)
@@ -630,9 +620,7 @@ async def _rollback(call: ApiCall[RollbackRequest]) -> RollbackResponse:
         raise CollaError(
             error.code, f"The version was rolled back, but the restore did not complete. {error}", hint
         ) from None
-    finally:
-        if needs_setup:
-            findings += tuple(new for new in await withdraw_ready(call, service) if new not in findings)
+    findings += await check_served_copy(call, service)
     return RollbackResponse(name, before.version, replaced, findings, changes)
 
 
@@ -753,9 +741,8 @@ async def _force_failover(call: ApiCall[VolumeFailoverRequest]) -> ServiceChange
         raise CollaError(
             "not_found", text, f"Run `colla volume inspect {name}` to see which nodes have its volume."
         )
-    findings = await withdraw_ready(call, service)  # That node's copy may be old or empty.
     written: ServiceWritten = await call.submit(ForceFailover(service.id, node))
-    return ServiceChangeResponse(service.id.hex(), name, written.copies, findings=findings)
+    return ServiceChangeResponse(service.id.hex(), name, written.copies)
 
 
 @routes.post(
@@ -777,11 +764,10 @@ async def _set_consistency(call: ApiCall[VolumeConsistencyRequest]) -> ServiceCh
     if node is not None and core.node_name(node) != call.body.failover_node:
         text = f"Nothing was changed, because {name} now needs a forced failover to {core.node_name(node)}."
         raise CollaError("not_confirmed", text, "Try again to see what that risks.")
-    findings = await withdraw_ready(call, service) if node else ()
     written: ServiceWritten = await call.submit(SetConsistency(service.id, mode, node))
     if mode == "available":
         await _wait_until_available(call, service)
-    return ServiceChangeResponse(service.id.hex(), name, written.copies, findings=findings)
+    return ServiceChangeResponse(service.id.hex(), name, written.copies)
 
 
 async def _wait_until_available(call: ApiContext, service: Service) -> None:

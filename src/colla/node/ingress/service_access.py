@@ -74,6 +74,7 @@ from colla.model.contribution import AgentKind, Contribution, check_trusted_prox
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ReplicaId, ServiceId
 from colla.model.lan import preferred_port
+from colla.model.own_login import lacks_setup_marker
 from colla.model.processes import get_main_worker
 from colla.model.service import ALL_MEMBERS, ContainerPort, Service
 from colla.model.service_ports import find_main_port, is_for_audience, list_extra_ports, list_public_ports
@@ -95,6 +96,10 @@ UNKNOWN_RTT_S = 0.05
 """The round-trip time assumed for a node without a measurement when the nearest replica is chosen."""
 RTT_CACHE_S = 1.0
 """How long a round-trip time is cached. Querying the link for each replica on each request is too slow."""
+
+
+class NotSetUpError(RequestRejectedError):
+    """The settings admit a stranger, but the replica's data may be from before the app's set-up."""
 
 
 class NodeResolver:
@@ -370,7 +375,14 @@ class NodeTunnels:
         if not raw:
             connect = functools.partial(self._connect_through_proxy, peer, header, port)
         try:
-            level = authorize_tunnel(self._core(), peer, header, port)
+            level = self._authorize(peer, header, port)
+        except NotSetUpError as refusal:
+            if raw or self._get_setup_marker(header) is None:
+                raise TunnelError("endpoint_refused", str(refusal)) from None
+            # No other replica would admit the caller, and the gateway must not take this one for failed.
+            return await self._pool.open(
+                peer, header, functools.partial(_open_refusal, refusal), serving=True
+            )
         except RequestRejectedError as refusal:
             # Reject a gateway now, so that it tries another replica. A service that speaks HTTP instead gets
             # the reason in the response to its first request.
@@ -384,9 +396,31 @@ class NodeTunnels:
         self._pool.supervise(tunnel, (peer, header, port), level, check)
         return tunnel
 
+    def _authorize(self, peer: NodeId, header: TunnelHeader, port: ContainerPort | None) -> AccessLevel:
+        level = authorize_tunnel(self._core(), peer, header, port)
+        self._check_setup(peer, header, port)
+        return level
+
+    def _get_setup_marker(self, header: TunnelHeader) -> bytes | None:
+        ingest = self._volumes.get_ingest(header.service, header.replica)
+        return ingest.setup_marker if ingest else None
+
+    def _check_setup(self, peer: NodeId, header: TunnelHeader, port: ContainerPort | None) -> None:
+        """Raise `NotSetUpError` if an authorized caller is a stranger, and the copy lacks the marker."""
+        core = self._core()
+        service = core.catalog.service(header.service)
+        assert service is not None
+        if not lacks_setup_marker(service.specification, self._get_setup_marker(header)):
+            return
+        member = core.membership.owner_of(peer)
+        with contextlib.suppress(RequestRejectedError):
+            if member and _identify_caller(core, peer, member, header, service, port):
+                return
+        raise NotSetUpError(503, "not_set_up", "This app is closed until its owner has checked its set-up.")
+
     def _check_access(self, peer: NodeId, header: TunnelHeader, port: ContainerPort | None) -> AccessLevel:
         try:
-            return authorize_tunnel(self._core(), peer, header, port)
+            return self._authorize(peer, header, port)
         except RequestRejectedError:
             return AccessLevel.REFUSED
 
@@ -443,6 +477,7 @@ class NodeTunnels:
         """Return a tunnel's service and its caller's identity headers, which hold for this loop iteration."""
         core = self._core()
         identity = build_identity_headers(core, peer, header, port)
+        self._check_setup(peer, header, port)
         service = core.catalog.service(header.service)
         assert service is not None
         if not self._identities:

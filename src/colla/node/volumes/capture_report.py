@@ -9,7 +9,8 @@ from typing import Final
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import NodeId, ServiceId
-from colla.model.service import Specification
+from colla.model.own_login import lacks_setup_marker, warn_about_setup
+from colla.model.service import SignedSpecification, Specification
 from colla.model.volume_layout import VolumeLayout
 from colla.node.volumes.snapshots.rpc import SnapshotRequest, SnapshotResponse
 from colla.node.volumes.snapshots.service import SnapshotService
@@ -39,6 +40,12 @@ async def fetch_capture_report(
             async with asyncio.timeout(CAPTURE_WAIT_S):
                 return await snapshots.call(primary, SnapshotRequest(service, "capture"))
     return SnapshotResponse()
+
+
+def check_setup(name: str, specification: SignedSpecification, report: SnapshotResponse) -> list[Finding]:
+    """Return a warning if the app `name` is `ready`, but the report shows that its copy keeps it closed."""
+    is_closed = report.setup_marker is not None and lacks_setup_marker(specification, report.setup_marker)
+    return [warn_about_setup(name)] if is_closed else []
 
 
 def check_capture(name: str, specification: Specification, report: SnapshotResponse) -> list[Finding]:

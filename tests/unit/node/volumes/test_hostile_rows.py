@@ -46,6 +46,7 @@ from colla.volume_format.rows import (
     METADATA_TABLES,
     ROOT,
     RULES_INODE,
+    SETUP_INODE,
     STORE_FILE,
     InodeRecord,
     LocalState,
@@ -202,6 +203,7 @@ def test_name_below_an_annotation_does_not_spoil_a_rebuild(tmp_path: Path) -> No
     path = tmp_path / STORE_FILE
     with contextlib.closing(VolumeStore(path)) as store:
         store.write(PHOTO_FILE, sys.maxsize)
+        store.set_annotation(SETUP_INODE, b"ready")
         store.commit(NO_POSITION)
         with contextlib.suppress(MalformedMessageError):
             store.write([NameChange(RULES_INODE, b"unfinished", 2)], sys.maxsize)
@@ -214,6 +216,7 @@ def test_name_below_an_annotation_does_not_spoil_a_rebuild(tmp_path: Path) -> No
     with contextlib.closing(VolumeStore(path)) as store:
         assert [stored.entry.path for stored in PathReader(store, store.metadata.head).walk()] == [b"photo"]
         assert not store.reader.read_annotation(RULES_INODE)
+        assert not store.reader.read_annotation(SETUP_INODE)  # A repaired tree may lack the accounts.
 
 
 def test_file_with_the_most_links_does_not_block_the_restore_of_a_backup(tmp_path: Path) -> None:

@@ -52,12 +52,12 @@ from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES, count_blocks, has
 from colla.volume_format.reader import FREE_INODES_MIN, ServerStoreReader, StoreReader, connect_read_only
 from colla.volume_format.rows import (
     CONTENT_FILE,
-    INODE_MAX,
     MARKER_INODE,
     NEWEST,
     ROOT,
     ROOT_RECORD,
     RULES_INODE,
+    SETUP_INODE,
     TABLE_KEYS,
     InodeRecord,
     LocalState,
@@ -374,7 +374,7 @@ def test_work_and_space_of_short_changes_are_bounded(
 def test_hostile_numbers_do_not_exhaust_the_inodes(store: VolumeStore) -> None:
     commit(store, [*file(7), annotate(RULES_INODE, b"rules")])
     assert store.reader.find_next_inode() == 8
-    commit(store, file(INODE_MAX - 2) + file(FREE_INODES_MIN))
+    commit(store, file(RULES_INODE - 1) + file(FREE_INODES_MIN))
     store.commit(NO_POSITION, 1 << 70)
     assert store.reader.find_next_inode() == FREE_INODES_MIN + 1
 
@@ -389,8 +389,9 @@ def test_only_other_writers_fence_a_mount(store: VolumeStore) -> None:
         assert store.reader.read_mount_state() == (generation, 1)
         with pytest.raises(StaleEpochError):
             store.write_epoch(MountState(generation, 3), [], CAPACITY_BYTES)
-        with pytest.raises(MalformedMessageError):
-            write_epoch(store, [annotate(MARKER_INODE, b"forged")])
+        for inode in (SETUP_INODE, MARKER_INODE):
+            with pytest.raises(MalformedMessageError):
+                write_epoch(store, [annotate(inode, b"forged")])
         fence()
         assert store.reader.read_mount_state().generation != generation
         with pytest.raises(StaleEpochError):

@@ -47,11 +47,14 @@ export function EnableOwnLogin({ service, refresh }) {
 export function OwnLogin({ service, ...props }) {
   const state = service?.specification.own_login ?? 'no'
   return state !== 'no' && !session.readOnly && (service.can_use || service.can_modify)
-    && html`<${OwnLoginCard} key=${state} isReady=${state === 'ready'} ...${{ service, ...props }} />`
+    && html`<${OwnLoginCard} key=${state} ...${{ service, ...props }} />`
 }
 
-function OwnLoginCard({ service, isReady, status, refresh }) {
+function OwnLoginCard({ service, status, refresh }) {
   const [loaded, reload] = usePoll(ownLoginPath(service), POLL_MS)
+  // The setting stays `ready` while the app is closed because it runs on an old copy.
+  const isReady = (loaded?.own_login ?? service.specification.own_login) === 'ready'
+  const refreshAll = () => { reload(); return refresh() }
   const { contribution, gateway } = status.node
   const canOffer = !contribution.gateway && contribution.usually_on !== false && service.can_use
   const offer = () => updateContribution({ gateway: `lan:${gateway.split(':').at(-1)}` })
@@ -60,7 +63,7 @@ function OwnLoginCard({ service, isReady, status, refresh }) {
         <${ActionButton} label=${labels.offerHere} action=${offer} refresh=${reload} primary /><//>`
     : html`<${Warning} text=${describeFinding(finding)} />`
   const button = (value, label, question) =>
-    html`<${SetButton} ...${{ service, value, label, question, refresh }} />`
+    html`<${SetButton} refresh=${refreshAll} ...${{ service, value, label, question }} />`
   return html`<${Card} title=${labels.title}>
     ${!isReady && html`
       <p>${service.can_modify ? labels.setup(service.name) : labels.waiting(service.owner)}</p>`}

@@ -34,6 +34,7 @@ from colla.node.volumes.replica import invariants
 from colla.node.volumes.replica.progress_meter import ProgressMeter
 from colla.node.volumes.replica.volume_replica import VolumeReplica
 from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
+from colla.volume_format.rows import SETUP_INODE
 
 GATE_CLOSED_S_MAX = 15
 """How long a response waits at a closed output gate. This is longer than removing a dead voter takes."""
@@ -63,6 +64,10 @@ class ChangeIngest:
         self.trial = trial
         self.is_withholding = trial is not None
         """Whether the session completes barriers without committing the writes, because of the trial."""
+        self.setup_marker: bytes | None = None
+        """The set-up marker of the data that the program has, or None until its first session."""
+        self.pending_setup_marker = b""
+        """The marker that the next session commits with its first consistency point."""
         self.barriers = FlushBarriers(volume_replica)
         self.lag = LagTracker(volume_replica, self.barriers)
         self.liveness = SidecarLiveness()
@@ -159,6 +164,25 @@ class ChangeIngest:
             raise CollaError("volume_unavailable", "the service exited before its writes were stored")
         self.trial = None
         self.volume_replica.notify_waiters()
+
+    async def commit_setup_marker(self, marker: bytes) -> None:
+        """Store a set-up marker after all of the program's writes so far, and wait until a quorum has it.
+
+        Raises:
+            CollaError: `volume_unavailable`, like `wait_replicated`. The marker may then have been stored.
+        """
+        await self.wait_for_release()  # No state without the accounts may get the marker.
+        if marker == self.setup_marker:
+            return
+        self.pending_setup_marker = marker
+        self.volume_replica.notify_waiters()
+        await wait_at_gate(
+            self.volume_replica, self._generation, lambda: not self.pending_setup_marker or self.finished
+        )
+        await self.wait_for_release()
+        self.setup_marker = await read_setup_marker(self.volume_replica)
+        if self.setup_marker != marker:
+            raise CollaError("volume_unavailable", "the capture of the service's writes was interrupted")
 
     # -- output gate ----------------------------------------------------------------------------------------
 
@@ -297,6 +321,14 @@ class ChangeIngest:
             error_type = VolumeOverLimitError if self.is_over_limit else CollaError
             raise error_type("volume_unavailable", self.barriers.problem)
         return True
+
+
+async def read_setup_marker(volume_replica: VolumeReplica) -> bytes:
+    """Return the set-up marker of the newest stored version, or b"" if it has none. Raises `CollaError`."""
+    store = volume_replica.store
+    return await volume_replica.run(
+        lambda: store.reader.read_annotation(SETUP_INODE, store.metadata.head.number)
+    )
 
 
 async def wait_at_gate(

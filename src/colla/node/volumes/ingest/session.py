@@ -15,11 +15,12 @@ from colla.capture.protocol import CaptureStatus
 from colla.core.contract.events import ReplicaMaterialized
 from colla.model.errors import CollaError
 from colla.model.volume import VolumeBallot
-from colla.node.volumes.ingest.change_ingest import ChangeIngest
+from colla.node.volumes.ingest.change_ingest import ChangeIngest, read_setup_marker
 from colla.node.volumes.ingest.import_channel import ImportChannel
 from colla.node.volumes.ingest.sidecar_socket import SidecarSocket
 from colla.tasks import race
 from colla.volume_format.limits import MalformedMessageError
+from colla.volume_format.rows import SETUP_INODE
 
 BACKGROUND_BACKLOG_S = 0.2
 """The pre-copy of background files queues less than that of an upload, and so gives way to it."""
@@ -54,12 +55,15 @@ class CaptureSession(abc.ABC):
             if not hello.materialized:
                 self.volume_replica.room.end_refusal()
                 ingest.allowance.open_reserve(ingest)
+            ingest.setup_marker = await read_setup_marker(self.volume_replica)
             await self.start(hello)
+            await self._write_setup_marker()
             self.volume_replica.context.post(ReplicaMaterialized(ingest.replica))
             await race(
                 self.listen(),
                 ingest.barriers.run(self.connection),
                 ingest.imports.run(self.connection.send_unless_closed),
+                self.volume_replica.wait_until(lambda: ingest.pending_setup_marker),
                 *self.list_activities(),
             )
         finally:
@@ -67,6 +71,14 @@ class CaptureSession(abc.ABC):
             ingest.imports = ImportChannel(self.volume_replica)
             ingest.sidecar_bytes_max = 0
             ingest.lag.forget_batch()
+
+    async def _write_setup_marker(self) -> None:
+        """Put a pending marker into the open version. A session's first consistency point commits that."""
+        volume_replica = self.volume_replica
+        if marker := self.ingest.pending_setup_marker:
+            await volume_replica.run(lambda: volume_replica.store.set_annotation(SETUP_INODE, marker))
+            self.ingest.pending_setup_marker = b""
+            volume_replica.notify_waiters()
 
     async def receive(self) -> protocol.CaptureMessage:
         """Return the sidecar's next message. The watchdog counts the wait against the sidecar."""

@@ -11,6 +11,7 @@ Invariants:
   compares the hashes of all blocks before it has that result or a later version.
 - A restore removes the release marker, so that the data get their release command again. If it changes
   anything, it also removes the excluded files, which may describe another state.
+- The set-up marker is that of the snapshot. A tree of paths has none.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ from colla.node.volumes.transfer.tree_stream import TreeStream, bad_data_error, 
 from colla.volume_format.changes import PageChange, RowChange, decode_changes, encode_changes
 from colla.volume_format.limits import DENSE_BYTES, MalformedMessageError
 from colla.volume_format.pages import HASH_BYTES
-from colla.volume_format.rows import MARKER_INODE
+from colla.volume_format.rows import MARKER_INODE, SETUP_INODE
 
 ROW_BYTES: Final = 192
 """What a change adds to the store apart from its content."""
@@ -239,6 +240,7 @@ class VolumeRestore:
             await volume_replica.write(partial(replacement.write, changes))
         while await volume_replica.write(replacement.finish):
             pass
+        await volume_replica.run(partial(volume_replica.store.set_annotation, SETUP_INODE, b""))
 
     # -- committing -----------------------------------------------------------------------------------------
 

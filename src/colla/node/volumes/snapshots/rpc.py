@@ -19,7 +19,7 @@ from colla.core.node import Core
 from colla.core.services.manual_snapshots import SnapshotId, SnapshotName
 from colla.model.errors import CollaError
 from colla.model.ids import KEY, NAME_PATTERN, MemberId, NodeId, ServiceId
-from colla.model.service import SECRETS_MAX
+from colla.model.service import SECRETS_MAX, SetupMarker
 from colla.model.volume import Count, VolumePosition
 from colla.node.links.peer_rpc import RpcMethod
 from colla.node.volumes.replica.snapshot_entries import ServiceDefinition
@@ -212,17 +212,19 @@ class SnapshotRequest(VolumeRequest, frozen=True):
         operation: `capture` reports how file changes are being captured, and `replace` restores contents.
             `check` only raises `disk_full` if there is no room for that. It answers with the name `snapshot`
             if the volume's own store has that one. `faults` names the files that the disk has damaged.
+            `mark` stores `setup_marker` in the data of the running program.
         snapshot: A snapshot on the receiving node. Without one, `replace` reads the call's inputs.
         version: The receiver waits until it knows at least this version of the service.
         size_bytes: The size of the contents to restore.
         is_difference: For `check`, whether another node would send them by `RESTORE_DIFFERENCE`.
     """
 
-    operation: Literal["capture", "check", "replace", "faults"]
+    operation: Literal["capture", "check", "replace", "faults", "mark"]
     snapshot: SnapshotId | None = None
     version: Count = 0
     size_bytes: Count = 0
     is_difference: bool = False
+    setup_marker: SetupMarker = b""
 
 
 class SnapshotProof(msgspec.Struct, frozen=True):
@@ -253,6 +255,8 @@ class SnapshotResponse(msgspec.Struct, frozen=True):
     """For `faults`, the first files that are damaged in the current state."""
     damaged_snapshot_paths: _DamagedPaths = ()
     """For `faults`, the first files that are damaged only in snapshots."""
+    setup_marker: SetupMarker | None = None
+    """For `capture` and an app with its own login, the marker of this copy, or b"" if it has none."""
 
 
 MANAGE_VOLUME: Final = RpcMethod(

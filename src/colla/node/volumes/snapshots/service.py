@@ -17,9 +17,11 @@ from colla.capture.protocol import FileChange
 from colla.core.node import Core
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId, short_id
+from colla.model.own_login import check_may_say_ready
 from colla.model.service import Service
 from colla.node.links import LinkStream
 from colla.node.links.peer_rpc import PeerRpc
+from colla.node.volumes.ingest.change_ingest import read_setup_marker
 from colla.node.volumes.replica.snapshot_entries import SnapshotEntry
 from colla.node.volumes.replica.volume_replica import StorageRole
 from colla.node.volumes.snapshots.client import SnapshotClient
@@ -225,7 +227,9 @@ class SnapshotService:
 
     async def _authorize_operation(self, caller: NodeId, request: SnapshotRequest) -> None:
         service = await self._wait_for_service(request.service, request.version)
-        accesses_data = request.operation != "capture"
+        if request.operation == "mark":
+            check_may_say_ready(service, self._core().membership.owner_of(caller))
+        accesses_data = request.operation not in ("capture", "mark")
         authorize_request(self._core(), service, caller, accesses_data=accesses_data)
 
     async def _wait_for_service(self, service_id: ServiceId, version: int = 0) -> Service:
@@ -290,18 +294,49 @@ class SnapshotService:
             return SnapshotResponse(await self._check_room(request))
         if request.operation == "replace":
             return SnapshotResponse(await self._replace(request, chunks))
+        if request.operation == "mark":
+            await self._mark(service, request.setup_marker)
+            return SnapshotResponse()
         if request.operation == "faults":
             files = self._volumes.get_volume_replica(service.id).faults.unreadable
             return SnapshotResponse(
                 damaged_paths=_shorten_paths(files.paths),
                 damaged_snapshot_paths=_shorten_paths(files.snapshot_paths),
             )
+        marker = await self._find_setup_marker(service)
         report = self._volumes.capture_status(service.id)
         ingest = self._volumes.get_running_ingest(service.id)
         if not (report and ingest):
-            return SnapshotResponse()
+            return SnapshotResponse(setup_marker=marker)
         code = report.code if report.error else ""
-        return SnapshotResponse(report.mode, report.reason, report.error, ingest.sidecar_bytes_max, code)
+        return SnapshotResponse(
+            report.mode, report.reason, report.error, ingest.sidecar_bytes_max, code, setup_marker=marker
+        )
+
+    async def _find_setup_marker(self, service: Service) -> bytes | None:
+        if service.specification.own_login == "no" or service.id not in self._volumes.services():
+            return None
+        ingest = self._volumes.get_running_ingest(service.id)
+        if ingest and not ingest.superseded and ingest.setup_marker is not None:
+            return ingest.setup_marker
+        return await read_setup_marker(self._volumes.get_volume_replica(service.id))
+
+    async def _mark(self, service: Service, marker: bytes) -> None:
+        if (ingest := self._volumes.get_running_ingest(service.id)) is None:
+            raise make_unmarked_error(service.name, "it is not running")
+        try:
+            await ingest.commit_setup_marker(marker)
+        except CollaError as error:
+            raise make_unmarked_error(service.name, error.message) from error
+
+
+def make_unmarked_error(name: str, cause: str) -> CollaError:
+    """Return the error for a `ready` that has had no effect. `cause` is a sentence fragment."""
+    return CollaError(
+        "not_ready",
+        f"The set-up of {name} was not recorded: {cause.removesuffix('.')}.",
+        f"Check that {name} runs and asks for your password, then try again.",
+    )
 
 
 def _shorten_paths(paths: tuple[bytes, ...]) -> tuple[bytes, ...]:

@@ -76,6 +76,7 @@ from colla.volume_format.rows import (
     METADATA_TABLES,
     MOUNT_FORMAT,
     MOUNT_RECORD,
+    SETUP_INODE,
     SPACE_RECORD,
     STORE_VERSION,
     MountState,
@@ -283,8 +284,8 @@ class VolumeStore:
         with self.transaction():
             writer = self._start_write(capacity_bytes)
             for change in changes:
-                if change[0] == MARKER_INODE:
-                    raise MalformedMessageError("a mount may not change the marker of a trial")
+                if change[0] in (SETUP_INODE, MARKER_INODE):
+                    raise MalformedMessageError("a mount may not change the marker of a set-up or a trial")
                 if isinstance(change, LostPageChange):
                     raise MalformedMessageError("a mount may not write a page without its content")
                 self._apply(writer, change)

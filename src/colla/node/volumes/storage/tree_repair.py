@@ -35,6 +35,7 @@ from colla.volume_format.rows import (
     ROOT,
     ROOT_RECORD,
     RULES_INODE,
+    SETUP_INODE,
     SUM_MODULUS,
     TABLE_KEYS,
     BlockRow,
@@ -84,6 +85,8 @@ class TreeRepair:
     def run(self) -> VolumeTotals:
         """Repair the tree, and return its totals."""
         self._end_local_rows()
+        if marker := self._reader.find_inode(SETUP_INODE):  # The app's accounts may be among the losses.
+            self._end_row("inodes", SETUP_INODE, marker.born)
         for (inode,) in self._list("SELECT parent FROM names WHERE died IS NULL"):
             if self._reader.find_inode(inode) is None:
                 self._guess_inode(inode, _DIRECTORY)
