@@ -234,6 +234,7 @@ class DirectoryImportProgress(msgspec.Struct, frozen=True):
     same_files: int = 0
     omitted: tuple[OmittedFiles, ...] = ()
     error: ApiError | None = None
+    findings: tuple[Finding, ...] = ()
 
 
 class VolumeCloneRequest(msgspec.Struct, frozen=True):

@@ -53,6 +53,7 @@ async def import_directory(
         try:
             with out.show_progress_bar(f"{name}: comparing {directory}") as bar:
                 async for last in client.import_directory(name, directory, target, overwrite=overwrite):
+                    out.warn(*last.findings)
                     if last.phase == "estimate" and last.total_files:
                         out.note(_format_estimate(last))
                     bar.update_transfer(

@@ -14,9 +14,10 @@ from msgspec.structs import replace
 from colla.api.protocol import ApiError
 from colla.api.volumes import DirectoryImportProgress, DirectoryImportRequest, InitialImportRequest
 from colla.capture.protocol import is_valid_path, to_volume_path
-from colla.core.services.requests import ModifyService
+from colla.core.services.requests import ModifyService, SetOwnLogin
 from colla.core.volumes.requests import DescribeVolume
 from colla.model.errors import CollaError
+from colla.model.own_login import warn_about_setup
 from colla.model.service import VOLUMES, Service
 from colla.model.volume import VolumeStatus
 from colla.model.volume_layout import VolumeLayout, is_within, to_stored_volume
@@ -68,7 +69,13 @@ async def _import_directory(
             raise CollaError("not_running", text, f"Run `colla why {name}` for details.")
         async with call.node.import_service.open(status.primary, service.id) as perform:
             async for progress in run.run(perform):
-                yield progress
+                may_lose_accounts = progress.phase == "estimate" and run.replaces_files
+                if may_lose_accounts and call.resolve_service().specification.own_login == "ready":
+                    # `call.submit` would make it too late to cancel the import.
+                    await call.node.core_client.submit(SetOwnLogin(service.id, "setup"))
+                    yield replace(progress, findings=(warn_about_setup(name),))
+                else:
+                    yield progress
     except CollaError as error:
         # The response may have started, so the error has to be one of its lines.
         yield _describe_failure(service, error)

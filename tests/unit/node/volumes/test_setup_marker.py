@@ -15,6 +15,7 @@ from volume_replicas import file, real_capture
 
 from colla.api.services import OwnLoginInfo, OwnLoginRequest
 from colla.api.snapshots import SnapshotRestoreRequest
+from colla.api.volumes import DirectoryImportRequest
 from colla.capture.protocol import FileChange
 from colla.core.contract.effects import FenceVolume
 from colla.core.services.requests import ModifyService
@@ -27,9 +28,10 @@ from colla.gateway.interface import (
 )
 from colla.gateway.tunnels import TunnelHeader
 from colla.model.errors import CollaError
-from colla.node.api import own_login, restore, volumes
+from colla.node.api import own_login, restore, volume_files, volumes
 from colla.node.ingress.service_access import NodeTunnels
 from colla.node.volumes.snapshots.rpc import SnapshotRequest
+from colla.node.volumes.transfer.import_service import ImportService
 
 pytestmark = pytest.mark.extended
 
@@ -163,3 +165,24 @@ async def test_a_deploy_during_the_command_leaves_the_app_closed(wiki: Wiki) -> 
         with pytest.raises(CollaError, match="changed meanwhile"):
             await say(wiki, "ready")
         assert not await is_open(wiki.ben)
+
+
+@pytest.mark.parametrize("name", ["song", "accounts"])
+async def test_an_import_closes_the_app_before_it_replaces_a_file(
+    wiki: Wiki, tmp_path: Path, name: str
+) -> None:
+    for node in wiki.nodes:
+        node.import_service = ImportService(lambda node=node: node.core, node.volumes, node.rpc)
+    (source := tmp_path / "source").mkdir()
+    (source / name).write_text("nobody")
+    call = wiki.make_call(DirectoryImportRequest(str(source), "/data", overwrite=True))
+    async with real_capture(wiki.ben.storage) as (data, _):
+        (data / "accounts").write_text("anna")
+        await say(wiki, "ready")
+        findings = []
+        async for progress in volume_files._import_directory(call):
+            findings += progress.findings
+            assert findings or (data / "accounts").read_text() == "anna"
+        assert (data / name).read_text() == "nobody"
+        spread(wiki)
+        assert await is_open(wiki.ben) == (not findings) == (name == "song")

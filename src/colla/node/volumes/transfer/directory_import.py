@@ -174,6 +174,8 @@ class DirectoryImport(ImportSender):
     def __init__(self, source: Path, target: bytes, *, overwrite: bool) -> None:
         super().__init__(target, overwrite=overwrite)
         self._source = source
+        self.replaces_files = False
+        """Whether a file of the volume is overwritten. That is known when the phase is `estimate`."""
 
     async def run(self, perform: ImportCaller) -> AsyncIterator[DirectoryImportProgress]:
         """Yield the progress, which ends with the phase `done` once a quorum has the files.
@@ -222,6 +224,7 @@ class DirectoryImport(ImportSender):
             )
             text = f"Nothing was imported, because /{entry.path.decode(errors='replace')} is {why}."
             raise CollaError("import_failed", text, "Choose another directory with --to.")
+        self.replaces_files |= verdict == REPLACED
         return super()._plan(entry, verdict)
 
     def _read(self, tree: FileTree, entry: FileEntry) -> Iterator[FileChange]:
