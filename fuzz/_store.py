@@ -8,6 +8,7 @@ In between, the node takes snapshots, reuses freed places, repairs pages and reb
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import shutil
 import stat
@@ -343,9 +344,9 @@ class HostileWriter:
             if row.record.links:
                 yield from ((inode, block) for block in reader.iterate_blocks(inode, version=version.number))
 
-    def _collect(self, *, including_staged: bool = False) -> None:
+    def _collect(self, *, expiring_within_s: float = 0.0) -> None:
         wanted = [version.number for version in (*self._snapshots, self._store.metadata.head)]
-        while self._store.collect_garbage(wanted, including_staged=including_staged):
+        while self._store.collect_garbage(wanted, expiring_within_s=expiring_within_s):
             pass
 
     def _reuse_space(self) -> None:
@@ -415,7 +416,7 @@ class HostileWriter:
                 self._check_restore(version, kept)
         store.clear()
         self._snapshots.clear()
-        self._collect(including_staged=True)
+        self._collect(expiring_within_s=math.inf)
         for table in (*TABLE_KEYS, "chunks"):
             assert not store.reader.query(f"SELECT 1 FROM {table}"), f"garbage is left in {table}"
         store.shrink()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import math
 import time
 from collections.abc import AsyncIterator, Callable
 from functools import partial
@@ -172,7 +173,7 @@ class Siege:
         if victim.volume_replica.exists:
             victim.volume_replica._recent.clear()
             victim.volume_replica.committed = victim.volume_replica.head
-            await victim.volume_replica.collect_garbage(including_staged=True)
+            await victim.volume_replica.collect_garbage(expiring_within_s=math.inf)
         if victim.volume_replica.head.position != NO_POSITION:
             self.history.append(Moment(self.running_s, await victim.tree()))
 

@@ -134,6 +134,8 @@ class ModelVolume:
 
     drop_waste = drop_caches
     drop_staged_chunks = drop_caches
+    drop_anonymous_chunks = drop_caches
+    drop_anonymous_spools = drop_caches
 
 
 class ModelNode:

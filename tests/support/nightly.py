@@ -16,7 +16,11 @@ PARTS: dict[str, tuple[str, ...]] = {
         "tests/cluster/test_damaged_volumes.py",
     ),
     "hangs": ("tests/cluster/test_hangs.py", "tests/cluster/test_slow_flushes.py"),
-    "large-volumes": ("tests/cluster/test_large_uploads.py", "tests/cluster/test_tracked_volumes.py"),
+    "large-volumes": (
+        "tests/cluster/test_large_uploads.py",
+        "tests/cluster/test_anonymous_uploads.py",
+        "tests/cluster/test_tracked_volumes.py",
+    ),
     "volume-apps": (
         "tests/cluster/test_stateful_apps.py",
         "tests/cluster/test_self_hosted_apps.py",

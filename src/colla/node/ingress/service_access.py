@@ -433,10 +433,11 @@ class NodeTunnels:
 
         policy = None
         is_for_oidc = False
+        is_anonymous = True
         is_own = _is_own_request(self._core(), peer, header)
 
         def add_identity(head: bytes) -> bytes:
-            nonlocal is_for_oidc
+            nonlocal is_for_oidc, is_anonymous
             service, identity = self._identities.get(subject) or self._verify_caller(*subject)
             if get_main_worker(service.specification):
                 raise RequestRejectedError(
@@ -445,13 +446,14 @@ class NodeTunnels:
             if is_own and service.name not in service.specification.uses:
                 check_own_host(self._core(), service, head)
             is_for_oidc = is_oidc_request(service, head)
+            is_anonymous = _is_anonymous(self._core(), identity)
             head = apply_trusted_header(self._core(), service, head, identity)
             return head + sign_identity_headers(identity, key).encode()
 
         def prepare(request: RequestSummary) -> ByteStream | None:
             if is_for_oidc:
                 return self.oidc.open_front_channel(header.service)
-            return policy.prepare(request) if policy else None
+            return policy.prepare(request, is_anonymous=is_anonymous) if policy else None
 
         def has_relaxed_reads() -> bool:
             service = self._core().catalog.service(header.service)
@@ -565,8 +567,11 @@ def authorize_tunnel(
 ) -> AccessLevel:
     """Return whether `build_identity_headers` identifies a tunnel's caller. Raises like that function."""
     identity = build_identity_headers(core, peer, header, port)
-    is_anonymous = identity == _format_header("Group", core.membership.group_name)
-    return AccessLevel.ANONYMOUS if is_anonymous else AccessLevel.IDENTIFIED
+    return AccessLevel.ANONYMOUS if _is_anonymous(core, identity) else AccessLevel.IDENTIFIED
+
+
+def _is_anonymous(core: Core, identity: str) -> bool:
+    return identity == _format_header("Group", core.membership.group_name)
 
 
 def build_identity_headers(

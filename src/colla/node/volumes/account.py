@@ -25,7 +25,7 @@ from colla.node.volumes.replica.volume_replica import (
 from colla.node.volumes.snapshots.history import VolumeHistory
 from colla.node.volumes.snapshots.retention import is_removed
 from colla.node.volumes.storage.database import get_file_size
-from colla.node.volumes.storage.store import VolumeTotals
+from colla.node.volumes.storage.store import ANONYMOUS_STAGED_S, VolumeTotals
 from colla.ticks import sleep_until_tick
 from colla.volume_format.rows import DAMAGED_FILES
 
@@ -131,7 +131,9 @@ class VolumeAccount:
         else:
             plain_bytes += self._live_bytes
         transient_bytes = volume_replica.budget.restoring_bytes[volume_replica.service]
-        transient_bytes += sum(spool.size_bytes for spool in volume_replica.spools)
+        charged_spools = [spool for spool in volume_replica.spools if not spool.is_anonymous]
+        transient_bytes += sum(spool.size_bytes for spool in charged_spools)
+        cache_bytes += sum(spool.size_bytes for spool in volume_replica.spools if spool.is_anonymous)
         if (copy := self._backup_copy) and copy.is_in_use:
             transient_bytes += copy.size_bytes
         elif copy:
@@ -152,7 +154,7 @@ class VolumeAccount:
             transient_bytes=transient_bytes,
             overhead_bytes=store.overhead_bytes,
             overdraft_bytes=overdraft_bytes,
-            admitted_bytes=sum(spool.reserved_bytes for spool in volume_replica.spools),
+            admitted_bytes=sum(spool.reserved_bytes for spool in charged_spools),
         )
 
     async def measure(self, *, at_once: bool) -> None:
@@ -237,11 +239,21 @@ class VolumeAccount:
             await self.drop_staged_chunks()
         await self._shrink_store()
 
-    async def drop_staged_chunks(self) -> None:
-        """Delete all staged chunks. The writes that need them then carry the content themselves."""
+    async def drop_anonymous_chunks(self) -> None:
+        """Delete the staged chunks of anonymous uploads."""
+        await self.drop_staged_chunks(ANONYMOUS_STAGED_S)
+
+    async def drop_anonymous_spools(self) -> None:
+        """End the anonymous uploads that have a spool."""
+        for spool in list(self._volume_replica.spools):
+            if spool.is_anonymous and spool.size_bytes:
+                await spool.evict()
+
+    async def drop_staged_chunks(self, expiring_within_s: float = math.inf) -> None:
+        """Delete staged chunks. The writes that need them then carry the content themselves."""
         volume_replica = self._volume_replica
         if volume_replica.exists and volume_replica.store.chunks.unreferenced_bytes:
-            await volume_replica.collect_garbage(including_staged=True)
+            await volume_replica.collect_garbage(expiring_within_s=expiring_within_s)
             await self.measure(at_once=True)
             await self._shrink_store()
 
@@ -251,7 +263,7 @@ class VolumeAccount:
             await volume_replica.run(volume_replica.store.shrink)
 
     async def drop_caches(self) -> None:
-        """Delete what `VolumeSpace.cache_bytes` counts."""
+        """Delete the files that `VolumeSpace.cache_bytes` counts, other than spools."""
         directory = self._volume_replica.directory
         if self._is_standby and self._live_bytes:
             await self._delete(directory / LIVE_DIRECTORY)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
@@ -212,7 +213,7 @@ async def test_chunks_that_were_collected_after_a_precopy_are_fetched_again(grou
     a, b, c, program = group
     await precopy(a, FILM)
     for host in (a, b, c):
-        await host.volume_replica.collect_garbage(including_staged=True)
+        await host.volume_replica.collect_garbage(expiring_within_s=math.inf)
     await program.commit(*file(b"film", FILM))
     await a.wait_replicated_to(b, c)
     assert await b.tree() == await c.tree() == program.tree

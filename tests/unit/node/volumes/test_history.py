@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator
 from pathlib import Path
 from random import Random
@@ -222,7 +223,7 @@ async def test_collection_races_with_snapshots_branches_and_staging(group: Snaps
         while True:
             for host in (primary, group.standby):
                 await host.volume_replica.drop_recent_versions()
-                await host.volume_replica.collect_garbage(including_staged=True)
+                await host.volume_replica.collect_garbage(expiring_within_s=math.inf)
 
     async def work() -> None:
         for number in range(4):

@@ -8,6 +8,7 @@ import math
 import shutil
 import threading
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 from random import Random, randbytes
 from unittest.mock import Mock
@@ -15,10 +16,18 @@ from unittest.mock import Mock
 import pytest
 from fake_server import FakeServer
 from link_streams import PIPE_BYTES_MAX, MemoryStream, stream_pair
-from volume_replicas import SERVICE, FakeSidecar, VolumeHost, file, three_hosts
+from volume_replicas import DEFINITION, SERVICE, FakeSidecar, VolumeHost, file, three_hosts
 from waiting import eventually
 
-from colla.capture.protocol import DIRECTORY, FILE, ConsistencyPoint, FileCopy, FileEntry, FlushBarrierAck
+from colla.capture.protocol import (
+    DIRECTORY,
+    FILE,
+    ConsistencyPoint,
+    FileCopy,
+    FileEntry,
+    FlushBarrierAck,
+    PathDeletion,
+)
 from colla.core.contract.effects import SetOutputGate
 from colla.gateway.identity_proxy import IdentityProxyStream, RequestSummary
 from colla.gateway.output_gate import OutputGateStream, ReplicationWaiter
@@ -85,6 +94,7 @@ class ProxiedProgram:
         self.host = host
         self.sidecar = sidecar
         self.reads = "relaxed"
+        self.is_anonymous = False
         self.connections: list[MemoryStream] = []
         self.ingest = host.data.get_ingest(SERVICE, sidecar.replica)
 
@@ -96,9 +106,8 @@ class ProxiedProgram:
 
         transfer = self.host.data.get_chunk_transfer(SERVICE)
         policy = VolumeRequestPolicy(self.ingest, transfer, connect, lambda: self.reads == "relaxed")
-        client = IdentityProxyStream(
-            await policy.connect(), lambda head: head, policy.connect, policy.prepare
-        )
+        prepare = partial(policy.prepare, is_anonymous=self.is_anonymous)
+        client = IdentityProxyStream(await policy.connect(), lambda head: head, policy.connect, prepare)
         await client.write(f"{head}\r\n\r\n".encode() + body)
         return client
 
@@ -495,3 +504,147 @@ def test_search_for_files_ends_at_a_part_without_a_head() -> None:
     body = b"\r\n--xyz" * 3000 + b"\r\n" + FORM
     headers = [("Content-Type", "multipart/form-data; boundary=xyz")]
     assert not BlockExtractor(RequestSummary("POST", headers, len(body), False)).feed(body, is_last=True)
+
+
+async def keep_snapshot(group: Group, tight: VolumeHost, spare_bytes: int) -> None:
+    """Give a node an unprotected manual snapshot of 12 MB, and about this much space beyond its headroom."""
+    program, a, b = group
+    await a.wait_replicated_to(a, b)
+    tight.definition = DEFINITION
+    await tight.data.histories.update(SERVICE)
+    names = [b"old%d" % number for number in range(12)]
+    for name in names:
+        await program.sidecar.commit(*file(name, randbytes(1_000_000)))
+    await a.wait_replicated_to(a, b)
+    await eventually(lambda: tight.volume_replica.committed.position == a.volume_replica.head.position)
+    await tight.data.get_history(SERVICE).retain("manual")
+    await program.sidecar.commit(*map(PathDeletion, names))
+    await a.wait_replicated_to(a, b)
+
+    async def is_reclaimable() -> bool:
+        return (await tight.data.budget.measure_usage()).volumes[SERVICE].reclaimable_bytes > 11_000_000
+
+    await eventually(is_reclaimable)
+    await tight.data.budget.consumers[SERVICE].drop_waste()
+    tight.contributed_bytes = ((await tight.data.budget.measure_usage()).used_bytes + spare_bytes) * 32 // 29
+    assert await has_snapshot(tight)
+
+
+async def has_snapshot(host: VolumeHost) -> bool:
+    await host.data.budget.restore_headroom()
+    return any(entry.reason == "manual" for entry in host.data.get_history(SERVICE).entries)
+
+
+async def upload(program: ProxiedProgram, content: bytes, *, is_chunked: bool = False) -> None:
+    """Send a body, which the program reads completely and does not write."""
+    count = len(program.connections)
+    client = await program.send(CHUNKED_PUT if is_chunked else put(len(content)))
+
+    async def send() -> None:
+        for block in blocks_of(content):
+            await client.write(b"%x\r\n%b\r\n" % (len(block), block) if is_chunked else block)
+        await client.write(b"0\r\n\r\n" if is_chunked else b"")
+
+    sending = asyncio.ensure_future(send())
+    await eventually(lambda: len(program.connections) == count + 2)
+    received = await program.receive_body(b"\r\n0\r\n\r\n" if is_chunked else content[-20:])
+    assert is_chunked or received == content
+    await sending
+    await program.host.data.get_chunk_transfer(SERVICE).wait_precopied()
+    await client.abort()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("is_chunked", [False, True])
+@pytest.mark.parametrize("who", ["primary", "standby"])
+async def test_snapshot_gives_way_to_an_anonymous_body_only_when_it_is_written(
+    group: Group, who: str, is_chunked: bool
+) -> None:
+    program, a, b = group
+    tight = a if who == "primary" else b
+    await keep_snapshot(group, tight, 1_000_000)
+    program.is_anonymous = True
+    content = randbytes(3_000_000)
+    await upload(program, content, is_chunked=is_chunked)
+    assert await has_snapshot(tight)
+    await program.sidecar.commit(*file(b"film", content))
+    await a.wait_replicated_to(b)
+    assert not await has_snapshot(tight)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("who", ["primary", "standby"])
+async def test_anonymous_body_gives_way_to_a_neighbor_before_a_snapshot_does(group: Group, who: str) -> None:
+    program, a, b = group
+    tight = a if who == "primary" else b
+    await keep_snapshot(group, tight, 16_000_000)
+    program.is_anonymous = True
+    neighbor = ServiceId(bytes(len(SERVICE)))
+    budget = tight.data.budget
+    before = budget.usage
+    content = randbytes(64 * BLOCK_BYTES)
+    stalled = await program.send(put(len(content) + 1), content)
+    await eventually(lambda: has_all(b, content))
+    assert await budget.free_space(neighbor, before.free_bytes - 500_000)
+    assert await has_snapshot(tight)
+    if tight is a:
+        assert b"upload_evicted" in await stalled.read(999)
+    await stalled.abort()
+
+
+@pytest.mark.parametrize("is_chunked", [False, True])
+async def test_anonymous_bodies_are_precopied_up_to_a_bound_on_what_is_not_written(
+    group: Group, monkeypatch: pytest.MonkeyPatch, is_chunked: bool
+) -> None:
+    program, a, b = group
+    monkeypatch.setattr(chunk_transfer, "ANONYMOUS_BYTES_MAX", 16 * BLOCK_BYTES)
+    program.is_anonymous = True
+
+    async def is_precopied(content: bytes) -> bool:
+        await upload(program, content, is_chunked=is_chunked)
+        return await has_all(b, content)
+
+    contents = [randbytes(8 * BLOCK_BYTES) for _ in range(6)]
+    assert await is_precopied(contents[0]) and await is_precopied(contents[1])
+    a.sent_bytes = 0
+    assert not await is_precopied(contents[2]) and a.sent_bytes < BLOCK_BYTES
+    await program.sidecar.commit(*file(b"film", contents[0]))
+    assert await is_precopied(contents[3]) and not await is_precopied(contents[4])
+    program.is_anonymous = False
+    assert await is_precopied(contents[4])
+    program.is_anonymous = True
+    monkeypatch.setattr(chunk_transfer, "ANONYMOUS_STAGED_S", 0)
+    await upload(program, contents[5], is_chunked=is_chunked)
+    assert len(a.data.get_chunk_transfer(SERVICE)._anonymous_chunks) <= 8
+
+
+async def test_anonymous_body_continues_without_its_spool_when_the_bound_is_reached(
+    group: Group, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    program, a, _ = group
+    program.is_anonymous = True
+    client = await program.send(put(len(FILM)), FILM[:500_000])
+    assert a.volume_replica.spools[0].size_bytes == 500_000
+    monkeypatch.setattr(chunk_transfer, "ANONYMOUS_BYTES_MAX", 0)
+    sending = asyncio.ensure_future(client.write(FILM[500_000:-1]))
+    await eventually(lambda: len(program.connections) == 2)
+    assert await program.receive_body(FILM[-20:-1]) == FILM[:-1]
+    await sending
+    await client.write(FILM[-1:])
+    assert await program.connections[-1].read(9) == FILM[-1:] and not a.volume_replica.spools
+    await client.abort()
+
+
+async def test_program_can_refuse_an_anonymous_body_beyond_the_bound_at_its_head(
+    group: Group, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    program, _, _ = group
+    program.is_anonymous = True
+    monkeypatch.setattr(chunk_transfer, "ANONYMOUS_BYTES_MAX", 0)
+    client = await program.send(f"{put(len(FILM))}\r\nExpect: 100-continue")
+    assert b"100-continue" in program.connections[-1].incoming.buffer
+    await program.connections[-1].write(OK.replace(b"200 OK", b"401 Unauthorized"))
+    response = asyncio.ensure_future(client.read(999))
+    await program.sidecar.send(FlushBarrierAck((await program.sidecar.line.receive()).number))
+    assert (await response).startswith(b"HTTP/1.1 401")
+    await client.abort()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import math
 import os
 import sqlite3
 import stat
@@ -232,7 +233,7 @@ def test_retained_versions_match_a_model_whatever_the_form_of_their_rows(
             assert write_as_pages(pages, files).totals == version.totals
         assert not pages.reader.query("SELECT 1 FROM chunks")
     last = store.clear()
-    while store.collect_garbage([last.number], including_staged=True):
+    while store.collect_garbage([last.number], expiring_within_s=math.inf):
         pass
     for table in (*TABLE_KEYS, "chunks"):
         assert not store.reader.query(f"SELECT 1 FROM {table}")
@@ -585,7 +586,7 @@ def test_staged_chunks_are_bounded_and_collected_only_while_unused(store: Volume
     store.write([*file(2, size=65536, blocks=1), ChunkChange(2, 0, used.hash)], CAPACITY_BYTES)
     store.stage(unused[:1], CAPACITY_BYTES, 2 * 65536)
     assert sum(chunk.hash in store.chunks for chunk in unused) == 2
-    store.collect_garbage([0], including_staged=True)
+    store.collect_garbage([0], expiring_within_s=math.inf)
     assert not any(chunk.hash in store.chunks for chunk in unused)
     assert store.reader.read(2, 0, 65536, store.commit(NO_POSITION).number) == used.data
 

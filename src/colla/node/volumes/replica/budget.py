@@ -7,6 +7,7 @@ Invariants:
 - No write is admitted beyond the contribution or the disk's free space. If either has shrunk below what is
   charged, only the reserve for deletions is still given out, and the store's `DELETION_GRACE_BYTES`.
 - Nothing gives way to a write that is known not to fit.
+- An anonymous upload is not charged. It gets only spare space, and gives way before any cache or snapshot.
 - A volume is refused before any smaller one of the same creator, whatever its primary sends.
 """
 
@@ -62,9 +63,10 @@ class VolumeSpace(NamedTuple):
         share_bytes: What all volumes of that member may be charged.
         has_plain_files: Whether new content also takes space as plain files, on a primary that cannot mount.
         cache_bytes: A backup's idle copy, and on a standby the plain files or corrupt store of earlier times.
+            The spools of anonymous uploads count here too.
         staged_bytes: Chunks that were copied ahead of a write.
         plain_bytes: The fallback's files, including excluded ones, and what was salvaged after corruption.
-        transient_bytes: Spooled uploads and restores, and the copy of a running backup.
+        transient_bytes: The other spools, those of restores, and the copy of a running backup.
         overhead_bytes: The store's write-ahead log and free pages.
         overdraft_bytes: How much of its reserve for deletions it has used. This is not a further part.
         admitted_bytes: Nor is this: the content of the uploads that the program is about to write.
@@ -269,6 +271,8 @@ class SpaceConsumer(Protocol):
     def get_space(self, overdraft_bytes: int) -> VolumeSpace: ...
     async def measure(self, *, at_once: bool) -> None: ...
     async def drop_waste(self) -> None: ...
+    async def drop_anonymous_chunks(self) -> None: ...
+    async def drop_anonymous_spools(self) -> None: ...
     async def drop_caches(self) -> None: ...
     async def drop_staged_chunks(self) -> None: ...
 
@@ -406,6 +410,16 @@ class NodeBudget:
         """Return how much new content a volume may write here."""
         return compute_room(self.settle_usage(service), service)
 
+    def count_spare_bytes(self, service: ServiceId) -> int:
+        """Return what anonymous uploads to a volume may add on disk, so that nothing has to give way."""
+        space = self.usage
+        volume = space.volumes.get(service, NO_SPACE)
+        promised_bytes = sum(other.admitted_bytes * other.write_cost for other in space.volumes.values())
+        free_bytes = space.free_bytes - space.headroom_bytes - math.ceil(promised_bytes)
+        allowed_bytes = count_available_bytes(space, service) - volume.staged_bytes
+        # What is being freed now is meant for another write.
+        return 0 if self._release_lock.locked() else max(0, min(free_bytes, allowed_bytes))
+
     def note_upload(self, service: ServiceId, content_bytes: int, *, has_room: bool) -> None:
         """Remember a refused upload for a while, so that `colla status` can say what it needs."""
         if not has_room:
@@ -519,6 +533,8 @@ class NodeBudget:
                     await _tolerate_failure(service, drop(consumer))
 
         await drop_from_each(lambda consumer: consumer.drop_waste())
+        await drop_from_each(lambda consumer: consumer.drop_anonymous_chunks())
+        await drop_from_each(lambda consumer: consumer.drop_anonymous_spools())
         await drop_from_each(lambda consumer: consumer.drop_caches())
         # The sizes of snapshots are estimates, and other volumes write meanwhile.
         for _ in range(RELEASE_ROUNDS_MAX):

@@ -23,6 +23,7 @@ class Spool:
         evict: Refuses the request, deletes the spool and removes it from its replica's list.
         advanced_s: When the spool last grew or was read, in seconds of `time.monotonic()`.
         unanswered_bytes: The body's length from the start of its delivery until the response, or else 0.
+        is_anonymous: Whether colla has not identified the sender, so that the spool only borrows spare space.
     """
 
     client: Hashable
@@ -30,10 +31,11 @@ class Spool:
     size_bytes: int = 0
     advanced_s: float = field(default_factory=time.monotonic)
     unanswered_bytes: int = 0
+    is_anonymous: bool = False
 
     @property
     def reserved_bytes(self) -> int:
-        """The room in the volume that is set aside for the body. A spool that has some is not evicted."""
+        """The room in the volume that is set aside for the body. No other spool then evicts this one."""
         return self.unanswered_bytes if time.monotonic() - self.advanced_s < RESERVATION_S else 0
 
 
@@ -43,7 +45,7 @@ def choose_spool_to_evict(spools: Sequence[Spool], growing: Spool, total_bytes_m
     A client that holds more than half of that space loses its spools first, so that it cannot displace those
     of others by advancing more often. Otherwise the least recently advanced spool goes.
     """
-    spools = [spool for spool in spools if not spool.reserved_bytes]
+    spools = [spool for spool in spools if not (spool.reserved_bytes or spool.is_anonymous)]
     held_bytes = Counter[Hashable]()
     for spool in spools:
         held_bytes[spool.client] += spool.size_bytes

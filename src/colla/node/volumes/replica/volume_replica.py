@@ -485,14 +485,14 @@ class VolumeReplica(RetainedVersions):
 
     # -- garbage collection ---------------------------------------------------------------------------------
 
-    async def collect_garbage(self, *, including_staged: bool = False) -> None:
-        """Free the disk space of versions that are no longer in use, and optionally of all staged chunks."""
+    async def collect_garbage(self, *, expiring_within_s: float = 0.0) -> None:
+        """Free the disk space of unused versions, and of the staged chunks that expire within that time."""
 
         def collect(wanted: set[int]) -> bool:
             newest = max(wanted)
             # A list that was being written just now may name a version that `history` has already lost.
             written = {min(entry.version.number, newest) for entry in self._written_history.entries}
-            return self.store.collect_garbage(wanted | written, including_staged=including_staged)
+            return self.store.collect_garbage(wanted | written, expiring_within_s=expiring_within_s)
 
         has_more = True
         while has_more:

@@ -10,6 +10,7 @@ Invariants:
 - A chunk is accepted only if it matches its hash. If the upstream fails in any way, the primary is asked.
 - Pre-copy and its acknowledgments only affect speed. A write counts as stored only through `SegmentAck`.
 - Requests are sized to take `REQUEST_S`, so bulk content never queues for long in front of the log.
+- Nothing gives way to the chunks of an anonymous upload, and `ANONYMOUS_BYTES_MAX` bounds the unwritten ones.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from colla.node.volumes.replication import wire
 from colla.node.volumes.replication.encoding import PreparedSegment
 from colla.node.volumes.replication.repair import PageTransfer
 from colla.node.volumes.storage.chunks import VolumeChunk
-from colla.node.volumes.storage.store import NoRoomError, VolumeStore, VolumeVersion
+from colla.node.volumes.storage.store import ANONYMOUS_STAGED_S, NoRoomError, VolumeStore, VolumeVersion
 from colla.tasks import race, run_all
 from colla.volume_format.limits import MalformedMessageError
 from colla.volume_format.pages import BLOCK_BYTES, ZERO_PAGE_HASH
@@ -75,13 +76,18 @@ STAGE_FETCHED_AFTER_S = 0.5
 """A slower fetch stages its chunks as they arrive, so that it can resume and other standbys can have them."""
 STAGING_PAUSE_S = 60.0
 """How long a standby without disk space ignores announcements."""
+ANONYMOUS_BYTES_MAX = 256 << 20
+"""How much a primary pre-copies for anonymous callers within `ANONYMOUS_STAGED_S`, less what was written."""
+
+Announcements = deque[tuple[bytes, bool]]
+"""The names of chunks, each with its `PrecopyNotice.is_anonymous`."""
 
 
 class PrecopyQueue:
     """The chunks that the primary has announced, or is going to announce, to one standby."""
 
     def __init__(self) -> None:
-        self.unsent: deque[bytes] = deque()
+        self.unsent: Announcements = deque()
         self.added = self.acknowledged = 0
         """Running totals of chunks."""
         self._acks: deque[tuple[float, int]] = deque(maxlen=1024)
@@ -102,12 +108,12 @@ class PrecopyQueue:
         """Whether the standby has had a backlog for `STALLED_S` without acknowledging anything."""
         return bool(self.backlog) and time.monotonic() - self._progress_s > STALLED_S
 
-    def add(self, names: Sequence[bytes]) -> None:
+    def add(self, names: Sequence[bytes], *, is_anonymous: bool) -> None:
         """Queue chunks for announcement."""
         if not self.backlog:
             self._progress_s = time.monotonic()
         if len(self.unsent) < QUEUED_MAX:
-            self.unsent.extend(names)
+            self.unsent.extend((name, is_anonymous) for name in names)
             self.added += len(names)
 
     def acknowledge(self, count: int) -> None:
@@ -145,6 +151,8 @@ class ChunkTransfer:
         self._chosen_upstream = NO_NODE
         self._chosen_s = 0.0
         self._served_s = 0.0
+        self._anonymous_chunks: list[tuple[bytes, float]] = []
+        """What counts toward `ANONYMOUS_BYTES_MAX`, each chunk with the monotonic time of its pre-copy."""
         # A standby's state.
         self._cascade = wire.CascadeNotice(NO_NODE, ())
         self._cascade_until_s = 0.0
@@ -180,7 +188,39 @@ class ChunkTransfer:
         runs = [data] if isinstance(data, bytes) else data
         chunks = await asyncio.to_thread(lambda: [chunk for run in runs for chunk in _split_into_chunks(run)])
         await self._stage(chunks)
-        self._announce([chunk.hash for chunk in chunks])
+        self._announce([chunk.hash for chunk in chunks], is_anonymous=False)
+
+    async def precopy_anonymous(self, data: bytes, backlog_s: float) -> bool:
+        """Like `precopy`, for an anonymous upload. Return False beyond its bound or the spare space."""
+        if not self._queues:
+            return True
+        await self._wait_for_backlog(backlog_s)
+        chunks = await asyncio.to_thread(_split_into_chunks, data)
+        if not await self.has_anonymous_allowance(len(chunks) * BLOCK_BYTES):
+            return False
+        if not self._has_spare_space(len(chunks)):
+            return False
+        names = [chunk.hash for chunk in chunks]
+        self._anonymous_chunks += [(name, time.monotonic()) for name in names]
+        if not await self._stage_in_spare_space(chunks):
+            return False
+        self._announce(names, is_anonymous=True)
+        return True
+
+    async def has_anonymous_allowance(self, size_bytes: int) -> bool:
+        """Return whether this much more fits into `ANONYMOUS_BYTES_MAX`. Raises the store's `CollaError`."""
+        volume_replica = self.volume_replica
+        chunks_max = (ANONYMOUS_BYTES_MAX - size_bytes) // BLOCK_BYTES
+        if len(self._anonymous_chunks) > chunks_max >= 0:
+            names = [name for name, _ in self._anonymous_chunks]
+            written = await volume_replica.run(lambda: volume_replica.store.chunks.find_referenced(names))
+            oldest_s = time.monotonic() - ANONYMOUS_STAGED_S
+            self._anonymous_chunks = [
+                (name, at_s)
+                for name, at_s in self._anonymous_chunks
+                if at_s > oldest_s and name not in written
+            ]
+        return len(self._anonymous_chunks) <= chunks_max
 
     async def _wait_for_backlog(self, backlog_s: float) -> None:
         await self._wait_for_standbys(
@@ -188,9 +228,9 @@ class ChunkTransfer:
             lambda queue: queue.fits_within(STANDBY_BACKLOG_S),
         )
 
-    def _announce(self, names: list[bytes]) -> None:
+    def _announce(self, names: list[bytes], *, is_anonymous: bool) -> None:
         for queue in self._queues.values():
-            queue.add(names)
+            queue.add(names, is_anonymous=is_anonymous)
         self.volume_replica.notify_waiters()
 
     async def wait_precopied(self) -> None:
@@ -213,13 +253,37 @@ class ChunkTransfer:
         while not await self.volume_replica.wait_until(is_satisfied, 1.0):
             pass  # A standby becomes stalled without an event.
 
-    async def _stage(self, chunks: list[VolumeChunk]) -> None:
+    def _compute_staged_bytes_max(self) -> int:
         volume_replica = self.volume_replica
         # Staged chunks get no more space than the volume could take by growing.
         free_bytes = (
             volume_replica.context.bytes_max(volume_replica.service) - volume_replica.head.totals.size_bytes
         )
-        bytes_max = max(free_bytes, UNACKNOWLEDGED_MAX * BLOCK_BYTES)
+        return max(free_bytes, UNACKNOWLEDGED_MAX * BLOCK_BYTES)
+
+    def _has_spare_space(self, chunk_count: int) -> bool:
+        spare_bytes = self.volume_replica.budget.count_spare_bytes(self.volume_replica.service)
+        return STORE_COST * chunk_count * BLOCK_BYTES <= spare_bytes
+
+    async def _stage_in_spare_space(self, chunks: list[VolumeChunk]) -> bool:
+        """Stage the chunks of an anonymous upload, or return False if something would have to give way."""
+        volume_replica = self.volume_replica
+        spare_bytes = volume_replica.budget.count_spare_bytes(volume_replica.service)
+        capacity_bytes = volume_replica.disk_bytes + spare_bytes
+        bytes_max = self._compute_staged_bytes_max()
+        try:
+            await volume_replica.run(
+                lambda: volume_replica.store.stage(chunks, capacity_bytes, bytes_max, ANONYMOUS_STAGED_S)
+            )
+        except CollaError as error:
+            if error.code != "disk_full":
+                raise
+            return False
+        return True
+
+    async def _stage(self, chunks: list[VolumeChunk]) -> None:
+        volume_replica = self.volume_replica
+        bytes_max = self._compute_staged_bytes_max()
         needed_bytes = int(STORE_COST * sum(len(chunk.data) for chunk in chunks))
         volume_replica.staged_s = time.monotonic()
         if not await volume_replica.budget.free_space_for_staging(volume_replica.service, needed_bytes):
@@ -266,9 +330,7 @@ class ChunkTransfer:
                 sent = (self._chosen_s, volume_replica.authorized_peers)
                 await channel.send(wire.CascadeNotice(self._chosen_upstream, sent[1]))
             else:
-                await channel.send(
-                    wire.PrecopyNotice(tuple(queue.unsent.popleft() for _ in range(count_sendable())))
-                )
+                await channel.send(_take_notice(queue.unsent, count_sendable()))
 
     def _choose_upstream(self, node: NodeId, served_bytes: int) -> None:
         now_s = time.monotonic()
@@ -291,7 +353,7 @@ class ChunkTransfer:
         """As a standby, fetch and stage the chunks that the primary announces, until the stream fails."""
         volume_replica = self.volume_replica
         primary = self.volume_replica.ballot.node
-        announced = deque[bytes]()
+        announced: Announcements = deque()
         sending = asyncio.Lock()
 
         async def receive() -> None:
@@ -303,31 +365,38 @@ class ChunkTransfer:
                     self._cascade = message
                     self._cascade_until_s = time.monotonic() + CASCADE_VALID_S
                 elif isinstance(message, wire.PrecopyNotice) and len(announced) < UNACKNOWLEDGED_MAX:
-                    announced.extend(message.chunks)
+                    announced.extend((name, message.is_anonymous) for name in message.chunks)
                     volume_replica.notify_waiters()
                 else:
                     raise MalformedMessageError(f"unexpected {type(message).__name__} message in a pre-copy")
 
         async def stage() -> None:
             while await volume_replica.wait_until(lambda: announced):
-                if names := self._take_request(announced):
-                    await self._fetch_and_stage(primary, names)
+                if announced:
+                    notice = _take_notice(announced, self._request_chunks)
+                    await self._fetch_and_stage(primary, notice)
                     async with sending:
-                        await channel.send(wire.PrecopyAck(len(names)))
+                        await channel.send(wire.PrecopyAck(len(notice.chunks)))
 
         try:
             await race(receive(), *(stage() for _ in range(PARALLEL_REQUESTS)))
         finally:
             self._cascade = wire.CascadeNotice(NO_NODE, ())
 
-    async def _fetch_and_stage(self, primary: NodeId, names: list[bytes]) -> None:
+    async def _fetch_and_stage(self, primary: NodeId, notice: wire.PrecopyNotice) -> None:
         volume_replica = self.volume_replica
         if time.monotonic() < self._staging_from_s:
             return
+        if notice.is_anonymous and not self._has_spare_space(len(notice.chunks)):
+            return
         with contextlib.ExitStack() as claims:
-            claimed = self._claim(names, claims)
+            claimed = self._claim(list(notice.chunks), claims)
             missing = await volume_replica.run(partial(volume_replica.store.chunks.find_missing, claimed))
-            await self._stage_if_room(list((await self._fetch_once(primary, missing)).values()))
+            chunks = list((await self._fetch_once(primary, missing)).values())
+            if not notice.is_anonymous:
+                await self._stage_if_room(chunks)
+            elif await self._stage_in_spare_space(chunks):
+                self.on_stored()
 
     async def _stage_if_room(self, chunks: list[VolumeChunk]) -> None:
         volume_replica = self.volume_replica
@@ -479,6 +548,15 @@ class ChunkTransfer:
         self._choose_upstream(node, served_bytes)
         if served_bytes and node in self.on_served:
             self.on_served[node](served_bytes)
+
+
+def _take_notice(queued: Announcements, count_max: int) -> wire.PrecopyNotice:
+    """Remove the first chunks from a queue that has some, as far as one notice can name them."""
+    _, is_anonymous = queued[0]
+    names: list[bytes] = []
+    while queued and len(names) < count_max and queued[0][1] == is_anonymous:
+        names.append(queued.popleft()[0])
+    return wire.PrecopyNotice(tuple(names), is_anonymous)
 
 
 def _split_into_chunks(data: bytes) -> list[VolumeChunk]:

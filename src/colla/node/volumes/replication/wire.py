@@ -215,9 +215,14 @@ class StartPrecopy(ReplicationMessage, frozen=True, tag=12):
 
 
 class PrecopyNotice(ReplicationMessage, frozen=True, tag=13):
-    """Asks a standby to fetch and stage chunks that a later segment will probably name."""
+    """Asks a standby to fetch and stage chunks that a later segment will probably name.
+
+    Attributes:
+        is_anonymous: Whether they are from a caller whom colla has not identified, and get only spare space.
+    """
 
     chunks: ChunkNames
+    is_anonymous: bool = False
 
 
 class PrecopyAck(ReplicationMessage, frozen=True, tag=14):

@@ -120,7 +120,7 @@ class ChunkTable:
             if stored is None or stored.get_page(index) != page:
                 self._content.repair(content, index, page)
         if expires_s:
-            execute("UPDATE chunks SET expires_s = ? WHERE content = ?", (expires_s, content))
+            execute("UPDATE chunks SET expires_s = max(expires_s, ?) WHERE content = ?", (expires_s, content))
         if is_referenced:
             self.add_reference(content)
         return content
@@ -149,6 +149,11 @@ class ChunkTable:
     def find_missing(self, names: Sequence[bytes]) -> list[bytes]:
         """Return those of `names` that are not stored, without duplicates."""
         return [name for name in dict.fromkeys(names) if name not in self]
+
+    def find_referenced(self, names: Sequence[bytes]) -> set[bytes]:
+        """Return those of `names` that a file of some version contains."""
+        query = "SELECT 1 FROM chunks WHERE hash = ? AND refs > 0"
+        return {name for name in names if self._db.execute(query, (name,)).fetchone()}
 
     def measure_unreferenced_bytes(self) -> int:
         """Return the size of the chunks that no version needs, in whole pages."""

@@ -18,7 +18,6 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
-import math
 import secrets
 import sys
 import time
@@ -104,6 +103,8 @@ __all__ = [
 CORRUPT_PAGES_MAX = 4096
 STAGED_S = 86400
 """How long a staged chunk is kept if no version comes to need it."""
+ANONYMOUS_STAGED_S = 6 * 3600
+"""The same for a chunk of an anonymous upload. Its earlier expiry also makes it the first to be deleted."""
 
 RecordT = TypeVar("RecordT", bound=msgspec.Struct | float)
 
@@ -317,10 +318,16 @@ class VolumeStore:
     def _advance_generation(self) -> None:
         self.metadata = replace(self.metadata, mount=MountState(self.mount_state.generation + 1))
 
-    def stage(self, staged: Sequence[VolumeChunk], capacity_bytes: int, staged_bytes_max: int) -> None:
-        """Store chunks that no version needs yet, for a day (`ChunkTable.stage`). Raises `NoRoomError`."""
+    def stage(
+        self,
+        staged: Sequence[VolumeChunk],
+        capacity_bytes: int,
+        staged_bytes_max: int,
+        keep_s: int = STAGED_S,
+    ) -> None:
+        """Store chunks that no version needs yet (`ChunkTable.stage`). Raises `NoRoomError`."""
         with self.transaction():
-            self.chunks.stage(staged, int(time.time()) + STAGED_S, staged_bytes_max)
+            self.chunks.stage(staged, int(time.time()) + keep_s, staged_bytes_max)
             for chunk in staged:
                 self._repair_from(chunk.data)
             self._database.check_capacity(capacity_bytes)
@@ -412,17 +419,15 @@ class VolumeStore:
         """Return a meter for the space of what the head lacks, by its holders among `numbers`."""
         return OldContentMeter(self._db, self.metadata.head.number, numbers)
 
-    def collect_garbage(self, wanted: Collection[int], *, including_staged: bool = False) -> bool:
+    def collect_garbage(self, wanted: Collection[int], *, expiring_within_s: float = 0.0) -> bool:
         """Do one step of freeing the disk space of old versions, and return whether to call this again.
 
         These versions are kept: those whose numbers are in `wanted`, and all that are newer than the newest
-        of them. Staged chunks are kept until they expire, unless `including_staged` is set.
+        of them. Staged chunks are kept until `expiring_within_s` before they expire.
         """
         if self._database.limit_free_pages():
             return True
-        delete_chunks = partial(
-            self.chunks.delete_unreferenced, math.inf if including_staged else time.time()
-        )
+        delete_chunks = partial(self.chunks.delete_unreferenced, time.time() + expiring_within_s)
         head = self.metadata.head.number
         try:
             with self.transaction():

@@ -16,6 +16,7 @@ Invariants:
 - The spooled bodies that the program is working on fit into its volume together.
 - The other spools hold at most twice the volume's free size, beyond which some are evicted (`spools.py`).
 - A body reaches the program only if the node's budget and a quorum have room for it (`budget.py`).
+- Nothing gives way to the body of an *anonymous* caller, whom colla has not identified, until it is written.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ from colla.node.volumes.ingest.change_ingest import (
 from colla.node.volumes.ingest.lag import BULK_BYTES
 from colla.node.volumes.replica.budget import count_available_bytes
 from colla.node.volumes.replica.spools import Spool, choose_spool_to_evict
-from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
+from colla.node.volumes.replication.chunk_transfer import ANONYMOUS_BYTES_MAX, ChunkTransfer
 from colla.node.volumes.uploads.relaxed_reads import RelaxedRead
 from colla.tasks import spawn
 from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES
@@ -223,7 +224,7 @@ class VolumeRequestPolicy:
         if self._is_small_write:
             self._ingest.write_request_s = time.monotonic()
 
-    def prepare(self, request: RequestSummary) -> ByteStream | None:
+    def prepare(self, request: RequestSummary, *, is_anonymous: bool = False) -> ByteStream | None:
         """Return the stream that must carry this request, or None if an ordinary connection will do.
 
         The identity proxy calls this only after the previous response has left the output gate.
@@ -241,7 +242,7 @@ class VolumeRequestPolicy:
         if self._ingest.is_over_limit and not self._relaxed_read and request.method != "DELETE":
             raise self._over_limit_error("The request was refused")
         if request.length is None:
-            return StreamedUpload(request, self._ingest, self._transfer, self.connect)
+            return StreamedUpload(request, self._ingest, self._transfer, self.connect, is_anonymous)
         if not _has_room(self._ingest, request.length, self._ingest.volume_replica.head.totals.size_bytes):
             raise _volume_full_error()
         is_small = request.length < UPLOAD_BYTES_MIN and _has_room(self._ingest, request.length)
@@ -249,7 +250,7 @@ class VolumeRequestPolicy:
             self._is_small_write = request.method not in SAFE_METHODS
             return None
         client = (self._gateway, _find_visitor_network(request))
-        return SpooledUpload(request, self._ingest, self._transfer, self.connect, client)
+        return SpooledUpload(request, self._ingest, self._transfer, self.connect, is_anonymous, client)
 
 
 def _find_visitor_network(request: RequestSummary) -> str:
@@ -326,14 +327,19 @@ def _is_room_ready(ingest: ChangeIngest, body_bytes: int) -> bool:
     return body_bytes <= min(room.ready_bytes, volume_replica.room.get_quorum_room())
 
 
-async def _make_node_room(ingest: ChangeIngest, body_bytes: int) -> bool:
-    """Free this node's space for the content of a body, or return False if it or a quorum has no room."""
+async def _make_node_room(ingest: ChangeIngest, body_bytes: int, is_anonymous: bool) -> bool:
+    """Free this node's space for the content of a body, or return False if it or a quorum has no room.
+
+    The program may refuse an anonymous body, so the space for that is freed only as the program writes.
+    """
     volume_replica = ingest.volume_replica
     if body_bytes <= SMALL_BODY_BYTES:
         return True
     budget = volume_replica.budget
     service = volume_replica.service
-    has_room = await volume_replica.room.has_room(body_bytes) and await budget.make_room(service, body_bytes)
+    has_room = await volume_replica.room.has_room(body_bytes)
+    if has_room and not is_anonymous:
+        has_room = await budget.make_room(service, body_bytes)
     budget.note_upload(service, body_bytes, has_room=has_room)
     return has_room
 
@@ -401,8 +407,8 @@ def _evicted_error() -> RequestRejectedError:
     return RequestRejectedError(
         503,
         "upload_evicted",
-        "The upload was dropped because the service has too many unfinished uploads, and others needed its "
-        "space. Send it again, and fewer uploads at a time.",
+        "The upload was dropped because other uploads or writes needed its space before it was finished. "
+        "Send it again, and fewer uploads at a time.",
     )
 
 
@@ -413,8 +419,14 @@ class StreamedUpload:
     """
 
     def __init__(
-        self, request: RequestSummary, ingest: ChangeIngest, transfer: ChunkTransfer, connect: Connector
+        self,
+        request: RequestSummary,
+        ingest: ChangeIngest,
+        transfer: ChunkTransfer,
+        connect: Connector,
+        is_anonymous: bool,
     ) -> None:
+        self._is_anonymous = is_anonymous
         self._ingest = ingest
         self._transfer = transfer
         self._connect = connect
@@ -446,7 +458,7 @@ class StreamedUpload:
         self._received_bytes += len(content)
         # The length is unknown, and the program may not keep a stream, so only a full volume refuses it.
         await self._check_room(min(self._received_bytes, STEP_BYTES), content)
-        if not await _make_node_room(self._ingest, min(self._received_bytes, STEP_BYTES)):
+        if not await _make_node_room(self._ingest, min(self._received_bytes, STEP_BYTES), self._is_anonymous):
             raise _disk_full_error()
         if self._received_bytes >= BULK_BYTES:
             self._ingest.on_large_body()
@@ -481,7 +493,11 @@ class StreamedUpload:
     async def _precopy(self, content: bytes, backlog_s: float, *, is_last: bool) -> None:
         try:
             for run in self._extractor.feed(content, is_last=is_last) if self._extractor else ():
-                await self._transfer.precopy(run, backlog_s)
+                if not self._is_anonymous:
+                    await self._transfer.precopy(run, backlog_s)
+                elif not await self._transfer.precopy_anonymous(run, backlog_s):
+                    self._extractor = None
+                    return
         except CollaError as error:
             # The content then travels with the segment, whose failure is reported if it does not fit either.
             service = short_id(self._ingest.volume_replica.service)
@@ -539,7 +555,8 @@ class StreamedUpload:
 class SpooledUpload(StreamedUpload):
     """A `ByteStream` that spools and pre-copies a request's body of known length before it passes it on.
 
-    The replica is not connected until then, so a slow client occupies none of its workers.
+    The replica is not connected until then, so a slow client occupies none of its workers. An anonymous body
+    is spooled only while there is spare space for it. Otherwise it goes straight to the program.
 
     Args:
         client: Any value that identifies the sender.
@@ -551,13 +568,14 @@ class SpooledUpload(StreamedUpload):
         ingest: ChangeIngest,
         transfer: ChunkTransfer,
         connect: Connector,
+        is_anonymous: bool,
         client: Hashable,
     ) -> None:
-        super().__init__(request, ingest, transfer, connect)
+        super().__init__(request, ingest, transfer, connect, is_anonymous)
         self._length = request.length or 0
         self._unwritten = bytearray()
         self._delivery: asyncio.Task[None] | None = None
-        self._spool = Spool(client, self._evict)
+        self._spool = Spool(client, self._evict, is_anonymous=is_anonymous)
         self._is_evicted = False
         self._has_head = asyncio.Event()
         self._own_response = b""
@@ -583,9 +601,18 @@ class SpooledUpload(StreamedUpload):
             if not self._is_form:
                 await self._check_room(self._length)
             await self._check_node_room()
-            if expects_continue and head.partition(b"\r\n")[0].endswith(b"HTTP/1.1"):
+            # Only the start of a form shows whether it fits by replacing a file.
+            if (
+                _has_room(self._ingest, self._length, self._replaced_bytes or 0)
+                and not await self._may_spool()
+            ):
+                await self._stop_spooling(head + HEAD_END)
+            elif expects_continue and head.partition(b"\r\n")[0].endswith(b"HTTP/1.1"):
                 self._own_response = CONTINUE_RESPONSE
             self._has_head.set()
+        if self._program is not None:
+            await self._pass_on(data)
+            return
         self._unwritten += data
         is_last = self._spool.size_bytes + len(self._unwritten) >= self._length
         if len(self._unwritten) < STEP_BYTES and not is_last:
@@ -594,6 +621,10 @@ class SpooledUpload(StreamedUpload):
         self._unwritten = bytearray()
         await self._check_open()
         await self._check_room(self._length, content)
+        if not await self._may_spool():
+            await self._stop_spooling(self._head)
+            await self._pass_on(content)
+            return
         await self._grow_spool(len(content))
         await asyncio.to_thread(self._append, content)
         await self._precopy(content, SPOOLED_BACKLOG_S, is_last=is_last)
@@ -604,11 +635,49 @@ class SpooledUpload(StreamedUpload):
             # A program may respond without reading the body, so the caller must not wait for the delivery.
             self._delivery = spawn(self._deliver_spool(), lambda _: spawn(self.abort()))
 
+    async def _may_spool(self) -> bool:
+        """Return whether the rest of the body may be spooled and pre-copied."""
+        if not self._is_anonymous:
+            return True
+        volume_replica = self._ingest.volume_replica
+        left_bytes = self._length - self._spool.size_bytes
+        total_bytes = left_bytes + sum(
+            spool.size_bytes for spool in volume_replica.spools if spool.is_anonymous
+        )
+        free_bytes = _count_free_bytes(self._ingest) + (self._replaced_bytes or 0)
+        if total_bytes > min(ANONYMOUS_BYTES_MAX, 2 * free_bytes):
+            return False
+        # The content must fit as well, or writing it would evict the spools from which it comes.
+        content_cost = volume_replica.budget.get_space(volume_replica.service).write_cost * total_bytes
+        if left_bytes + content_cost > volume_replica.budget.count_spare_bytes(volume_replica.service):
+            return False
+        try:
+            return await self._transfer.has_anonymous_allowance(left_bytes)
+        except CollaError as error:
+            await self.abort()
+            raise ConnectionResetError(error.message) from error
+
+    async def _stop_spooling(self, head: bytes) -> None:
+        """Give the program the head and what is spooled so far."""
+        await self._check_open()
+        await self._open(head)
+        self._delivery = spawn(self._deliver_spool(), lambda _: spawn(self.abort()))
+        await asyncio.wait([self._delivery])
+
+    async def _pass_on(self, data: bytes) -> None:
+        """Give the program the next bytes of a body that is no longer spooled."""
+        received_bytes = self._delivered_bytes + len(data)
+        if received_bytes >= BULK_BYTES:
+            self._ingest.on_large_body()
+        # A program that has refused the request may have closed already, and `read` has its response.
+        with contextlib.suppress(BrokenPipeError):
+            await self._deliver(data, pause_after_s=0.0, is_last=received_bytes >= self._length)
+
     def _count_spool_space_bytes(self) -> int:
         """Return what the volume's spools may take, so that the node can still store this body's content."""
         volume_replica = self._ingest.volume_replica
         space = volume_replica.budget.usage
-        spooled_bytes = sum(spool.size_bytes for spool in volume_replica.spools)
+        spooled_bytes = sum(spool.size_bytes for spool in volume_replica.spools if not spool.is_anonymous)
         available_bytes = count_available_bytes(space, volume_replica.service) + spooled_bytes
         content_cost = volume_replica.budget.get_space(volume_replica.service).write_cost * self._length
         # Bodies that never end must leave room for the program's other writes.
@@ -616,6 +685,10 @@ class SpooledUpload(StreamedUpload):
 
     async def _check_node_room(self) -> None:
         """Raise a 507 unless the nodes would have room for the body if it were the only one."""
+        if self._is_anonymous:  # It can do without a spool.
+            if not await _make_node_room(self._ingest, self._length, is_anonymous=True):
+                raise _disk_full_error()
+            return
         volume_replica = self._ingest.volume_replica
         if min(self._count_spool_space_bytes(), volume_replica.room.get_quorum_room()) < self._length:
             await volume_replica.room.measure_room()
@@ -633,6 +706,8 @@ class SpooledUpload(StreamedUpload):
         total_bytes_max = min(2 * free_bytes, self._count_spool_space_bytes())
         spool.size_bytes = spool.size_bytes + added_bytes
         spool.advanced_s = time.monotonic()
+        if self._is_anonymous:
+            return  # `_may_spool` has found spare space.
         await self._evict_others(total_bytes_max)
         # The added bytes are charged already.
         if not await volume_replica.budget.free_space(volume_replica.service, 0):
@@ -662,16 +737,15 @@ class SpooledUpload(StreamedUpload):
             await self._check_room(self._length)
             await self._check_open()
             earlier_bytes = self._count_reserved_bytes()
-            if not earlier_bytes:
+            if not earlier_bytes and not self._is_anonymous:
                 await self._evict_others(self._count_spool_space_bytes())
             total_bytes = earlier_bytes + self._length
-            own_bytes = sum(spool.reserved_bytes for spool in ingest.volume_replica.spools)
-            fits = not own_bytes or own_bytes + self._length <= _count_free_bytes(ingest)
-            if fits and await _make_node_room(ingest, total_bytes):
+            fits = self._fits_beside_unanswered()
+            if fits and await _make_node_room(ingest, total_bytes, self._is_anonymous):
                 await self._check_open()
-                if self._count_reserved_bytes() <= earlier_bytes:  # Otherwise another body took the room.
-                    break
-            elif not earlier_bytes:
+                if self._count_reserved_bytes() <= earlier_bytes and self._fits_beside_unanswered():
+                    break  # No other body has taken the room meanwhile.
+            elif fits and not earlier_bytes:
                 raise _disk_full_error()
             await asyncio.sleep(GATE_POLL_S)
         self._spool.unanswered_bytes = self._length
@@ -691,8 +765,13 @@ class SpooledUpload(StreamedUpload):
             # The response has passed the output gate, so the volume's size includes what the program kept.
             self._release_room()
 
+    def _fits_beside_unanswered(self) -> bool:
+        """Return whether the volume can take this body as well as those that its program is working on."""
+        own_bytes = sum(spool.reserved_bytes for spool in self._ingest.volume_replica.spools)
+        return not own_bytes or own_bytes + self._length <= _count_free_bytes(self._ingest)
+
     def _count_reserved_bytes(self) -> int:
-        """Return the length of the bodies that the programs of all volumes on this node are working on."""
+        """Return the length of the identified callers' bodies that this node's programs are working on."""
         volumes = self._ingest.volume_replica.budget.usage.volumes
         return sum(volume.admitted_bytes for volume in volumes.values())
 
