@@ -132,6 +132,7 @@ class BackupInfo(msgspec.Struct, frozen=True):
         verified_s: When a check last found all of its parts, or 0 if this node does not know of one.
         epoch: The epoch of the volume, which each forced failover raises.
         lost_files: The first of the files that it lacks, because a disk had damaged them in the volume.
+        is_of_other_service: In the list for a service's schedule, whether it only has that service's name.
     """
 
     id: str
@@ -143,6 +144,7 @@ class BackupInfo(msgspec.Struct, frozen=True):
     verified_s: float = 0.0
     epoch: int = 0
     lost_files: tuple[str, ...] = ()
+    is_of_other_service: bool = False
 
 
 BackupHistoryState = Literal["lost", "failed_over", "exists", "trashed", "restored"]
@@ -187,6 +189,7 @@ class BackupRestoreRequest(msgspec.Struct, frozen=True):
 
     Attributes:
         id: The start of the backup's ID. Defaults to the newest backup in `source` that is not damaged.
+            It is required if `source` has backups of several services, even of one name.
         name: The new service's name. Defaults to the name in the backup.
         replace: If a service of the caller has that name, rename it and remove it.
     """

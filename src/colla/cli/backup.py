@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import time
+from collections.abc import Sequence
 from datetime import datetime
 from pathlib import Path
 from typing import Annotated
@@ -237,6 +238,38 @@ def _format_state(schedule: BackupScheduleInfo) -> str:
     return "ok" if schedule.last_backup_s else "waiting"
 
 
+def _print_backups(context: CommandContext, found: Sequence[BackupInfo]) -> None:
+    """Print the backups of each service together, with the service's ID if another one has had its name."""
+    grouped: dict[str, list[BackupInfo]] = {}
+    ids_by_name: dict[str, set[str]] = {}
+    for backup in found:
+        if not backup.is_of_other_service:
+            grouped.setdefault(backup.service_id, []).append(backup)
+            ids_by_name.setdefault(backup.service, set()).add(backup.service_id)
+
+    def format_service(backup: BackupInfo) -> str:
+        is_shared = len(ids_by_name[backup.service]) > 1
+        return f"{backup.service} ({backup.service_id[:ID_CHARS]})" if is_shared else backup.service
+
+    if not grouped:
+        context.out.note("There are no backups yet.")
+    context.out.print_rows(
+        [backup for backups in grouped.values() for backup in backups],
+        ("BACKUP", "SERVICE", "NUMBER", "CREATED", "VERIFIED"),
+        lambda backup: (
+            backup.id[:ID_CHARS],
+            format_service(backup),
+            str(backup.sequence),
+            format_time(backup.at_s),
+            _format_verification(backup),
+        ),
+    )
+    if any(backup.is_of_other_service for backup in found):
+        context.out.warn(
+            "Another service has had this name. For its backups, run `colla backup ls --from REPOSITORY`."
+        )
+
+
 async def list_backups(
     context: CommandContext,
     name: OptionalServiceArgument = "",
@@ -260,19 +293,7 @@ async def list_backups(
                 if schedule.service == name:
                     _warn_about_schedule(context, schedule)
             backups = await client.list_backups(source)
-        if not backups:
-            context.out.note("There are no backups yet.")
-        context.out.print_rows(
-            backups,
-            ("BACKUP", "SERVICE", "NUMBER", "CREATED", "VERIFIED"),
-            lambda backup: (
-                backup.id[:ID_CHARS],
-                backup.service,
-                str(backup.sequence),
-                format_time(backup.at_s),
-                _format_verification(backup),
-            ),
-        )
+        _print_backups(context, backups)
         return
     async with context.open_client() as client:
         schedules = await client.list_backup_schedules()
@@ -317,9 +338,9 @@ async def restore_backup(
 ) -> None:
     """Create a service from a backup, in any group. No existing service is changed.
 
-    SERVICE is needed if the repository holds several services. This node tries every backup key that it has
-    had, including those from `colla group recovery restore`. If such a key opens the repository and the
-    original service is gone, the new one continues its backups.
+    SERVICE is needed if the repository holds several services, and --id if several have had that name. This
+    node tries every backup key that it has had, including those from `colla group recovery restore`. If such
+    a key opens the repository and the original service is gone, the new one continues its backups.
 
     Examples:
         colla backup restore --from member:ben

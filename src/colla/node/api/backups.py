@@ -277,21 +277,23 @@ async def _find_backups(
     purged = backups.find_purged_plan(query.service)
     # Whoever has purged a service can create another with its name, which must not hide the backups.
     if purged is not None and not (current and backups.has_plan(current.id)):
-        purged_id, plan = purged
-        repository = await backups.unlock_repository(plan.target)
-        found = await repository.list_snapshots()
-        return repository, {
-            snapshot.backup: snapshot.id
-            for snapshot in found
-            if snapshot.backup.service_id == purged_id.hex()
-        }
-    service = call.require_service(query.service)
-    repository = await backups.unlock_repository((await backups.load_plan(service)).target)
-    return repository, {
-        backups.add_verification(service.id, snapshot.backup): snapshot.id
-        for snapshot in await repository.list_snapshots()
-        if snapshot.backup.service_id == service.id.hex() or snapshot.backup.service == service.name
-    }
+        service_id, plan = purged
+        name = query.service
+    else:
+        service = call.require_service(query.service)
+        service_id = service.id
+        plan = await backups.load_plan(service)
+        name = service.name
+    repository = await backups.unlock_repository(plan.target)
+    lineage = backups.list_lineage(service_id.hex())
+    selected = {}
+    for snapshot in await repository.list_snapshots():
+        backup = snapshot.backup
+        if backup.service_id in lineage:
+            selected[backups.add_verification(service_id, backup)] = snapshot.id
+        elif backup.service == name:
+            selected[replace(backup, is_of_other_service=True)] = snapshot.id
+    return repository, selected
 
 
 @routes.post("backups/list", "no_backup", *_RESTIC_ERRORS, dashboard="write")
@@ -388,6 +390,51 @@ def _refuse_incomplete(backup: BackupInfo, complete: list[BackupInfo]) -> NoRetu
     raise CollaError("bad_backup", _describe_lost_files(backup), hint)
 
 
+def _require_one_service(call: ApiContext, query: BackupListRequest, found: list[BackupInfo]) -> None:
+    """Raise `bad_option` if `query` could mean several services. `found` has its backups, newest first.
+
+    Any service can have had a name, and its program would run as the caller's own.
+    """
+    if not found:
+        return
+    backups = call.node.backups
+    lineage = backups.list_lineage(found[0].service_id)
+    if any(backup.is_of_other_service or backup.service_id not in lineage for backup in found):
+        grouped: dict[str, list[BackupInfo]] = {}
+        for backup in found:
+            grouped.setdefault(backup.service_id, []).append(backup)
+        choices = "; ".join(_describe_choice(call, own) for own in grouped.values())
+        text = f"This could mean one of several services. The repository has: {choices}."
+        hint = (
+            "Select a backup with `--id`."
+            if query.service
+            else "Name the service, or select a backup with `--id`."
+        )
+        raise CollaError("bad_option", text, hint)
+    if query.repository is None:
+        plans = backups.store.plans
+        own_places = {plan.target.repository for service, plan in plans.items() if service.hex() in lineage}
+        places = {plan.target.repository for plan in plans.values() if plan.service_name == query.service}
+        if own_places and not places <= own_places:
+            addresses = ", ".join(sorted(map(backups.format_address, places | own_places)))
+            text = f"You have backed up several services named {query.service}, to {addresses}."
+            raise CollaError(
+                "bad_option", text, "Select a repository with `--from`, or a backup with `--id`."
+            )
+
+
+def _describe_choice(call: ApiContext, backups: list[BackupInfo]) -> str:
+    """Tell the service of these backups, which are sorted newest first, from others of its name."""
+    offered = _choose(_list_complete(backups) or backups)
+    services = call.core.catalog.services()
+    service = next((known for known in services if known.id.hex() == offered.service_id), None)
+    origin = "no longer exists"
+    if service is not None:
+        origin = f"created by {call.core.member_name(service.specification.owner)}"
+    since = time.strftime("%Y-%m-%d %H:%M", time.localtime(backups[-1].at_s))
+    return f"backup {offered.id[:8]} of {offered.service} ({origin}, with backups since {since})"
+
+
 def _select_backup(
     backups: list[BackupInfo], prefix: str, recovery_s: float = 0.0
 ) -> tuple[BackupInfo, list[Finding]]:
@@ -398,9 +445,6 @@ def _select_backup(
         raise CollaError("not_found", "The repository has no such backup.", hint)
     if prefix and len(found) > 1:
         raise CollaError("bad_option", f"The IDs of several backups start with {prefix}.", hint)
-    if len(names := sorted({candidate.service for candidate in found})) > 1:
-        text = f"The repository has backups of several services: {', '.join(names)}."
-        raise CollaError("bad_option", text, "Name the service, or select a backup with `--id`.")
     backup = _choose(found, recovery_s)
     warnings = []
     if backup.lost_files:
@@ -539,6 +583,8 @@ def adapt_specification(
 async def _restore_backup(call: ApiCall[BackupRestoreRequest]) -> BackupRestoreResponse:
     """Create and start a service from a backup, with its program, settings, secrets and volume."""
     repository, backups = await _find_backups(call, call.body.source)
+    if not call.body.id:
+        _require_one_service(call, call.body.source, list(backups))
     backup, notes = _select_backup(list(backups), call.body.id, call.node.recovery.started_s)
     with _explain_unreadable(backup):
         manifest = decode_manifest(await repository.read_file(backups[backup], MANIFEST))
@@ -594,7 +640,7 @@ def _warn_about_empty_backup(backup: BackupInfo, backups: list[BackupInfo]) -> F
         (
             candidate
             for candidate in older
-            if candidate.service == backup.service and not candidate.is_damaged
+            if candidate.service_id == backup.service_id and not candidate.is_damaged
         ),
         None,
     )

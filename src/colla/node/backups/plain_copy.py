@@ -12,7 +12,7 @@ import contextlib
 import os
 import shutil
 import stat
-from collections import deque
+from collections import Counter, deque
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -32,6 +32,7 @@ from colla.capture.protocol import (
 )
 from colla.model.errors import CollaError, disk_full_error
 from colla.node.backups.backup_tree import VOLUME, BackupTree, remove_below
+from colla.node.backups.length_limit import limit_length, make_length_error
 from colla.node.storage.durable_files import translate_disk_errors, write_all
 from colla.volume_format.pages import PAGE_BYTES
 from colla.volume_fs.fixed_version import make_accessible
@@ -61,6 +62,7 @@ class PlainCopyWriter:
         read_changes: Callable[[VolumeInventory], AsyncIterable[Sequence[FileChange]]],
         expected_bytes: int,
         size_bytes_max: int,
+        volume_bytes: int = 0,
     ) -> None:
         """Make `volume/` and `entries.jsonl` equal to one state of the volume.
 
@@ -68,6 +70,7 @@ class PlainCopyWriter:
             read_changes: Yields, in batches, the changes from the listed files to that state.
             expected_bytes: The disk space that the state needs at least.
             size_bytes_max: The limit on the total size of its files.
+            volume_bytes: The volume's size, for `limit_length`.
         """
         with translate_disk_errors(self._backup.files):
             (self._backup.files / VOLUME).mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -84,7 +87,7 @@ class PlainCopyWriter:
             async def list_entries() -> AsyncIterator[list[FileEntry]]:
                 yield await self._backup.run(partial(self._finish, tree))
 
-            await self._backup.update_entries(list_entries())
+            await self._backup.update_entries(limit_length(list_entries(), volume_bytes))
 
     def _check_space(self, needed_bytes: int) -> None:
         if shutil.disk_usage(self._backup.files).free < HEADROOM_BYTES + needed_bytes:
@@ -150,9 +153,11 @@ class PlainCopyWriter:
             self._remove(tree, path)
             old = None
         self._size_bytes += entry.content_bytes - (old.size if old else 0)
-        if self._size_bytes > size_bytes_max or len(entries) > ENTRIES_MAX:
+        if len(entries) > ENTRIES_MAX:
             raise _bad_change_error("it is larger than its limit allows")
         entries[path] = entry
+        if self._size_bytes > size_bytes_max:
+            raise make_length_error(Counter({known.path: known.content_bytes for known in entries.values()}))
         if entry.link:
             with (
                 tree.open_parent(self._find_link_source(entry).path) as (source_parent, source),

@@ -210,6 +210,14 @@ class BackupService:
         ]
         return max(found, key=lambda pair: pair[1].changed_ms, default=None)
 
+    def list_lineage(self, service_id: str) -> list[str]:
+        """Return a hexadecimal service ID, and those of the services whose backups that service continues."""
+        origins = {service.hex(): plan.restored_from for service, plan in self.store.plans.items()}
+        lineage = [service_id]
+        while origin := origins.pop(lineage[-1], ""):
+            lineage.append(origin)
+        return lineage
+
     async def adopt_plan(self, service: ServiceId, plan: BackupPlan) -> None:
         """Continue the plan of a lost node, unless this node has or can fetch a plan for the service."""
         if self.has_plan(service):

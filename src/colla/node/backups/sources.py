@@ -22,6 +22,7 @@ from colla.model.ids import ServiceId
 from colla.model.volume import VolumeStatus
 from colla.node.backups.backup_tree import VOLUME, BackupTree
 from colla.node.backups.committed_state import CommittedStateReader
+from colla.node.backups.length_limit import limit_length
 from colla.node.storage.durable_files import translate_disk_errors
 from colla.node.volumes.fallback.listing import LISTED_PER_STEP, take_in_steps
 from colla.node.volumes.replica.budget import PlainCopy, estimate_plain_bytes
@@ -37,6 +38,8 @@ if IS_LINUX:  # Windows cannot import these, and `lock_directory` refuses other 
 
 MOUNTED: Final = "mounted"
 COPIED: Final = "files"
+COPY_TIMEOUT_S = 6 * 3600.0
+"""How long one run may update a plain copy. A primary that never finishes would hold up all other backups."""
 
 
 class BackupSource(NamedTuple):
@@ -97,13 +100,18 @@ class BackupSources:
                     async with mount_version(view, mounted.files / VOLUME) as mount:
                         if mount is not None:
                             await self._remove_copy(service)
-                            entries = tolerate_omissions(_list_entries(view, mount), omissions)
-                            await mounted.update_entries(entries)
+                            entries = _list_entries(view, mount, size_bytes_max)
+                            await mounted.update_entries(tolerate_omissions(entries, omissions))
                             yield BackupSource(mounted, lock, mount, omissions)
                             return
                 await mounted.remove_files()
                 copy = await stack.enter_async_context(self._using_copy(service))
-                await self._update_copy(copy, status, view, size_bytes_max, omissions)
+                try:
+                    async with asyncio.timeout(COPY_TIMEOUT_S):
+                        await self._update_copy(copy, status, view, size_bytes_max, omissions)
+                except TimeoutError:
+                    text = "Copying the volume to this node took too long, and other backups may be waiting."
+                    raise CollaError("backup_failed", text, "The next run continues the copy.") from None
             yield BackupSource(self._get_tree(service, COPIED), lock, None, omissions)
 
     @contextlib.asynccontextmanager
@@ -142,6 +150,7 @@ class BackupSources:
             lambda files: tolerate_omissions(self._reader.read_changes(status, view, files), omissions),
             min((size_bytes, *(contents.disk_bytes for contents in stored))),
             2 * max(size_bytes, size_bytes_max) + HEADROOM_BYTES,
+            size_bytes_max or size_bytes,
         )
         await self._count_copy(status.service)
 
@@ -179,16 +188,16 @@ class BackupSources:
                 await self._remove_copy(service)
 
 
-async def _list_entries(view: ReadView, mount: VersionMount) -> AsyncIterator[list[FileEntry]]:
+async def _list_entries(
+    view: ReadView, mount: VersionMount, size_bytes_max: int
+) -> AsyncIterator[list[FileEntry]]:
     """Yield the entries that a mount shows, and count its files. This also proves that no row is missing."""
     omitted = LongPaths()
     plan = PathReader(view.volume_replica.store, view.version, omitted).plan()
-    async for step in take_in_steps(view.volume_replica, plan, LISTED_PER_STEP):
-        entries = [
-            planned
-            for planned in step
-            if isinstance(planned, FileEntry) and not planned.path.startswith(LOCAL_PREFIX)
-        ]
+    steps = take_in_steps(view.volume_replica, plan, LISTED_PER_STEP)
+    batches = ([planned for planned in step if isinstance(planned, FileEntry)] async for step in steps)
+    async for batch in limit_length(batches, size_bytes_max or view.version.totals.size_bytes):
+        entries = [entry for entry in batch if not entry.path.startswith(LOCAL_PREFIX)]
         mount.file_count += sum(entry.kind == FILE for entry in entries)
         yield entries
     await view.check_omitted(omitted, mount.lost)

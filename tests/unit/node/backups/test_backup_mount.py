@@ -323,3 +323,16 @@ async def test_only_paths_that_are_too_long_are_left_out(
     await group.repository.restore(summary.snapshot_id, files := group.base / "restored")
     tree = apply_changes({}, [change async for change in read_restored_volume(files)])
     assert tree[b"photo"][1] == PHOTO and len(tree) == 2 + 8
+
+
+@pytest.mark.parametrize("methods", [(NAMESPACE,), ()], ids=["mount", "plain copy"])
+@pytest.mark.parametrize("length", [500 << 30, 16 << 20])
+async def test_a_sparse_file_with_many_names_is_named_before_restic_starts(
+    group: BackupGroup, monkeypatch: pytest.MonkeyPatch, methods: tuple[str, ...], length: int
+) -> None:
+    monkeypatch.setattr(version_mount, "METHODS", methods)
+    sparse = FileEntry(b"hole", FILE, size=length)
+    await group.commit(sparse, *(replace(sparse, path=b"name%d" % n, link=b"hole") for n in range(1000)))
+    with pytest.raises(CollaError, match=r"far longer than its size.* 'hole'\."):
+        async with group.open(group.primary):
+            pass

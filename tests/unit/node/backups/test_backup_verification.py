@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import itertools
 import json
@@ -17,6 +18,7 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 from finding_texts import join_findings
+from msgspec.structs import replace
 from restic_repositories import (
     KEY,
     create_fast_repository,
@@ -26,14 +28,15 @@ from restic_repositories import (
     run_restic,
 )
 
-from colla.api.backups import BackupInfo, BackupListRequest, BackupRepository
+from colla.api.backups import BackupInfo, BackupListRequest, BackupRepository, BackupRestoreRequest
 from colla.capture.fallback.inventory import VolumeInventory
 from colla.capture.protocol import FILE, FileChange, FileEntry, PageWrite
+from colla.cli import backup as cli
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ObjectId, ServiceId
 from colla.model.service import Service, SignedSpecification, VolumeSpec
 from colla.node.api import backups as api
-from colla.node.backups import recovery, restic, schedule
+from colla.node.backups import recovery, restic, schedule, sources
 from colla.node.backups.schedule import BackupPlan, BackupTarget
 from colla.node.backups.service import BackupService
 from colla.node.backups.verification import select_subset
@@ -410,3 +413,45 @@ async def test_a_key_that_another_node_has_removed_is_no_error(node: BackupNode)
     (current,) = await repository.list_keys()
     with pytest.raises(CollaError):
         await repository.remove_key(current)
+
+
+async def test_services_of_one_name_are_neither_mixed_nor_chosen_silently(node: BackupNode) -> None:
+    annas = node.enable("notes", b"a")
+    eves = node.enable("notes", b"e")
+    first, second = [await node.backups.back_up_now(service) for service in (annas, eves)]
+    call = Mock(core=node.core, node=Mock(backups=node.backups, recovery=Mock(started_s=0.0)))
+    call.require_service.return_value = annas
+    by_schedule = BackupListRequest("notes")
+    by_address = BackupListRequest("notes", BackupRepository(node.target.repository, KEY))
+    for query, names in (by_schedule, ["notes"]), (by_address, ["notes (65656565)", "notes (61616161)"]):
+        call.body = BackupRestoreRequest(query, name="back")
+        with pytest.raises(CollaError, match=f"several services.*{second.id[:8]}.*{first.id[:8]}"):
+            await api._restore_backup(call)
+        found = list((await api._find_backups(call, query))[1])
+        cli._print_backups(context := Mock(), found)
+        rows, _, format_row = context.out.print_rows.call_args.args
+        assert [format_row(row)[1] for row in rows] == names and rows[-1].id.startswith(first.id)
+
+    plans = node.backups.store.plans
+    plans[eves.id] = replace(plans[eves.id], restored_from=annas.id.hex())
+    api._require_one_service(call, by_schedule, found)  # A restored service continues its original.
+    plans[ServiceId(bytes(16))] = replace(
+        plans[annas.id], target=BackupTarget("/disk", KEY), service_name="notes"
+    )
+    with pytest.raises(CollaError, match="several services named notes, to /disk"):
+        api._require_one_service(call, by_schedule, found)
+
+
+async def test_a_primary_that_never_finishes_does_not_keep_the_repository(
+    node: BackupNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def read_forever(*_: object) -> AsyncIterator[list[FileChange]]:
+        yield []
+        await asyncio.Event().wait()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(node.backups.reader, "read_changes", read_forever)
+        patch.setattr(sources, "COPY_TIMEOUT_S", 0.1)
+        with pytest.raises(CollaError, match="took too long"):
+            await node.backups.back_up_now(node.enable("slow", b"s"))
+    assert not (await node.backups.back_up_now(node.enable())).findings

@@ -26,6 +26,8 @@ const labels = {
     restored: 'Already restored',
   },
   describe: (state, backup, place) => `${state} · backup of ${formatTime(backup.at_s)} · ${place}`,
+  sharedName: ({ service_id, at_s }) =>
+    ` · several apps had this name · ID ${service_id.slice(0, 8)}, oldest backup ${formatTime(at_s)}`,
   restore: 'Restore',
   restoreNamed: (name, state) => `Restore ${name}: ${labels.states[state]}`,
   backup: 'Backup',
@@ -93,7 +95,8 @@ export function BackupList({ status, refresh, isRecovering, sources = [] }) {
     ${found?.findings.map(({ text, hint }) => html`<${ErrorNotice} error=${{ message: text, hint }} />`)}
     ${found?.histories.length > 0 && html`<ul class="list divided" aria-label=${labels.title}>${
       found.histories.map(history => html`<${History} key=${history.repository + history.backups.at(-1).id}
-        source=${found.repository} ...${{ history, status, onRestored }} />`)}</ul>`}
+        source=${found.repository} histories=${found.histories}
+        ...${{ history, status, onRestored }} />`)}</ul>`}
     ${busy ? html`<p class="muted" role="status">${labels.searching}</p>` : html`
       ${found?.histories.length === 0 && html`
         <p>${labels.none} ${isRecovering ? labels.noneRecovering : labels.noneHint}</p>`}
@@ -143,7 +146,7 @@ function assessHistory({ service: name, state, backups }, services) {
   return isDown ? ['down', original.name] : [state, `${name}-restored`]
 }
 
-function History({ history, source, status, onRestored }) {
+function History({ history, histories, source, status, onRestored }) {
   const { service, repository, backups, offered } = history
   const [isOpen, setOpen] = useState(false)
   const [typed, setTyped] = useState(null)
@@ -160,8 +163,11 @@ function History({ history, source, status, onRestored }) {
   }
   const options = backups.map(backup => [backup.id, labels.option(backup)])
   const place = describeRepository(repository, status)
-  return html`<${Item} title=${service}
-      detail=${labels.describe(labels.states[state], backups.find(({ id }) => id === offered), place)}>
+  const isNameShared = histories.some(other =>
+    other.service === service && other.backups[0].service_id !== backups[0].service_id)
+  const detail = labels.describe(labels.states[state], backups.find(({ id }) => id === offered), place)
+    + (isNameShared ? labels.sharedName(backups.at(-1)) : '')
+  return html`<${Item} title=${service} detail=${detail}>
       <button type="button" aria-expanded=${isOpen} aria-label=${labels.restoreNamed(service, state)}
         class=${!isOpen && LOSSES.includes(state) ? 'primary' : undefined}
         onClick=${() => { setTyped(suggested); setOpen(!isOpen) }}>${labels.restore}</button>

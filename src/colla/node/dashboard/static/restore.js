@@ -45,7 +45,8 @@ function useBackups(service, { repository, last_backup_s, error }) {
   useEffect(() => {
     if (!repository) return undefined
     let stopped = false
-    request('POST', 'backups/list', { service: service.name }).catch(failure => failure)
+    request('POST', 'backups/list', { service: service.name })
+      .then(found => found.filter(backup => !backup.is_of_other_service), failure => failure)
       .then(response => stopped || setBackups(response))
     return () => { stopped = true }
   }, [repository, last_backup_s, error])
