@@ -222,3 +222,14 @@ async def test_replicas_cannot_use_up_the_connections(
         await cluster.launch(2)
     await first.stop("SIGTERM", 0)
     await cluster.launch(3)
+
+
+async def test_node_recognizes_its_pods_after_losing_every_sector(cluster: ScriptedCluster) -> None:
+    await cluster.launch()
+    for path in cluster.runtime.path.rglob("*"):
+        if path.is_file():
+            path.write_bytes(bytes(path.stat().st_size))
+    restarted = KubernetesDriver("next", cluster.runtime)
+    await restarted.probe()
+    await restarted.close()
+    assert not cluster.list_kinds()

@@ -54,7 +54,6 @@ from colla.environments.protocol import (
 )
 from colla.environments.runtime import ReplicaPaths, RuntimeDirectory, count_artifact, log_warning, make_error
 from colla.environments.server import HealthProblem, make_builtin_info
-from colla.files.atomic_file import write_atomically
 from colla.model.contribution import HOST_ROOT_ISOLATION
 from colla.model.kubernetes import KUBERNETES, find_kubernetes_obstacle
 from colla.model.service import ContainerSpec, HealthCheck, LimitName, Specification
@@ -389,10 +388,11 @@ class KubernetesDriver:
         self._live: set[str] = set()
         """The replicas whose objects must stay."""
         self.capacity: EnvironmentCapacity | None = None
-        id_file = directory.path / "node-id"
-        if not id_file.exists():
-            write_atomically(id_file, secrets.token_hex(16).encode())
-        self._node = id_file.read_text()
+        # The ID is in the name of an empty file, which has no sector to lose.
+        fresh = directory.path / f"{secrets.token_hex(16)}.node-id"
+        id_file = min(directory.path.glob("*.node-id"), default=fresh)
+        id_file.touch()
+        self._node = id_file.stem
         self.info = make_builtin_info(
             kind=KUBERNETES,
             instance=instance,
