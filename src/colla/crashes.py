@@ -110,7 +110,10 @@ class CrashSpool:
         entries = []
         with suppress(OSError):
             for path in sorted(self._directory.glob("*.txt")):
-                entry = path.read_text("utf-8", "replace")
+                try:
+                    entry = path.read_text("utf-8", "replace")
+                except OSError as error:  # One bad sector must not hold back the later entries.
+                    entry = f"a crash report cannot be read: {error}"
                 path.unlink()
                 entries.append(entry)
         return entries

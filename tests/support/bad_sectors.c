@@ -12,7 +12,7 @@
 #include <unistd.h>
 
 #define REAL(name) ({ static __typeof__(&name) real; real ? real : (real = dlsym(RTLD_NEXT, #name)); })
-enum { RANGES_MAX = 64, FOREVER = -1 };
+enum { RANGES_MAX = 100, FOREVER = -1 };
 struct range { uint64_t device, inode; int64_t first, end; _Atomic int failures; };
 static struct table { _Atomic int count; struct range entries[RANGES_MAX]; } unshared, *table = &unshared;
 #define ranges table->entries

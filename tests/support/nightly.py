@@ -12,6 +12,7 @@ PARTS: dict[str, tuple[str, ...]] = {
     "bad-sectors": ("tests/unit/node/volumes/test_bad_sectors.py",),
     "damaged-nodes": (
         "tests/cluster/test_damaged_backups.py",
+        "tests/cluster/test_damaged_environments.py",
         "tests/cluster/test_damaged_files.py",
         "tests/cluster/test_damaged_volumes.py",
     ),

@@ -4,8 +4,14 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import platform
+import sys
 import zipfile
 from pathlib import Path
+
+from colla.model.wheelhouse import LockedWheel, WheelTarget, write_lock
+
+HERE = WheelTarget.from_platform(sys.version_info[:2], sys.platform, platform.machine())
 
 
 def make_wheel(
@@ -36,6 +42,19 @@ def make_wheel(
             archive.writestr(inside, text)
         archive.writestr(f"{about}/RECORD", record + f"{about}/RECORD,,\n")
     return path
+
+
+def add_wheelhouse(directory: Path, target: WheelTarget, hello: str, broken: bool = False) -> None:
+    """Add a wheelhouse with one package, which includes a command."""
+    wheelhouse = directory / "wheelhouse"
+    command = f"print({hello!r})\n"
+    files = {
+        "greeting.py": f"hello = {hello!r}\n",
+        "greeting-1.0.data/scripts/greet": f"#!python\n{command}",
+    }
+    wheel = make_wheel(wheelhouse, "greeting", files)
+    found = "0" * 64 if broken else hashlib.sha256(wheel.read_bytes()).hexdigest()
+    (wheelhouse / target.lock).write_text(write_lock([LockedWheel("greeting", "1.0", found, wheel.name)]))
 
 
 def _hash(text: str) -> str:

@@ -54,7 +54,8 @@ from colla.environments.protocol import (
     TerminalInput,
     TerminalRequest,
 )
-from colla.environments.runtime import RuntimeDirectory, kill, wait_for_process_exit
+from colla.environments.runtime import RuntimeDirectory, find_by_command_line, kill, wait_for_process_exit
+from colla.files.bad_sectors import ignore_bad_sectors
 from colla.model.ids import ReplicaId
 from colla.platforms import IS_WINDOWS
 from colla.platforms.local_http import create_local_connector
@@ -192,6 +193,10 @@ class EnvironmentClient:
     async def _attach(self) -> bool:
         """Connect to a running server with a compatible protocol version, and return whether there is one."""
         if (handshake := self._directory.read_handshake()) is None:
+            if self._directory.handshake.exists():
+                # The file is damaged, so its server is unreachable. The next one takes over the replicas.
+                for server in await asyncio.to_thread(find_by_command_line, self._directory.is_server):
+                    kill(server)
             return False
         await self._connect(handshake)
         try:
@@ -240,7 +245,8 @@ class EnvironmentClient:
 
     def _popen(self) -> subprocess.Popen[bytes]:
         command = (*self._program, "--runtime", str(self._directory.path))
-        with suppress(FileNotFoundError):  # A server reports an exception by itself, but not a fatal signal.
+        # A server reports an exception by itself, but not a fatal signal.
+        with ignore_bad_sectors(), suppress(FileNotFoundError):
             _, start, rest = self._directory.log.read_text(errors="replace").partition(FATAL_ERROR_START)
             self._directory.crashes.add(f"the environment {self._kind}", start + rest)
         with self._directory.log.open("wb") as log:

@@ -5,11 +5,11 @@ hash. It runs in the sandbox if there is one, so even a malformed wheel cannot t
 code runs outside the sandbox. There is one directory per lock file and interpreter:
 
     DIR/python/KEY/env/       the virtual environment, read-only for the program
-    DIR/python/KEY/complete   its size in bytes, written last; without it the directory is rebuilt
+    DIR/python/KEY/complete   its size, hash and files, written last; without it the directory is rebuilt
     DIR/python-pins/KEY.HASH  a link to the wheels of an artifact for which it was prepared
 
 Invariant: an environment is never removed while a replica uses it or such an artifact exists. Of the others,
-the newest `UNUSED_CACHED_MAX` are kept.
+the newest `UNUSED_CACHED_MAX` are kept. A damaged one is installed again in place.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ import sys
 import threading
 import time
 import zipfile
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -40,6 +41,7 @@ from colla.environments.runtime import (
 )
 from colla.environments.sandbox import Bubblewrap
 from colla.files.atomic_file import write_atomically
+from colla.files.bad_sectors import ignore_bad_sectors
 from colla.host.uv_program import UV_HINT, find_uv
 from colla.model.ids import digest
 from colla.model.wheelhouse import DIRECTORY, LOCK_BYTES_MAX, LockedWheel, WheelTarget, read_lock
@@ -153,6 +155,7 @@ class VirtualenvCache:
         self._pins = make_private_directory(directory.path / "python-pins")
         self._bubblewrap = bubblewrap
         self._builds: dict[str, asyncio.Task[None]] = {}
+        self._verifying = asyncio.Lock()
         self._evicting = threading.Lock()
         self._choosing = threading.Lock()
         """Is held to claim an environment, and briefly to choose and rename those that are evicted."""
@@ -192,6 +195,14 @@ class VirtualenvCache:
             await asyncio.shield(self._builds[bundle.key])
         return self.path(bundle)
 
+    async def repair(self, bundle: WheelBundle) -> None:
+        """Read all installed files, and install them again unless they are intact. Raises like `install`."""
+        directory = self._directory / bundle.key
+        async with self._verifying:  # Otherwise a late verdict could discard the new installation.
+            if self.is_installed(bundle) and not await asyncio.to_thread(_is_intact, directory):
+                (directory / "complete").unlink(missing_ok=True)
+        await self.install(bundle)
+
     def pin(self, replica: str, bundle: WheelBundle) -> None:
         """Keep the virtual environment for `bundle` cached until `release` is called for this replica."""
         with self._choosing:
@@ -205,8 +216,10 @@ class VirtualenvCache:
                 link.symlink_to(bundle.wheelhouse)
 
     def read_size_bytes(self, bundle: WheelBundle) -> int:
-        """Return the size of the files of an installed virtual environment."""
-        return int((self._directory / bundle.key / "complete").read_bytes() or 0)
+        """Return the size of the files of an installed virtual environment, or 0 until it is repaired."""
+        with ignore_bad_sectors(), suppress(FileNotFoundError, ValueError):
+            return int((self._directory / bundle.key / "complete").read_bytes().partition(b"\0")[0])
+        return 0
 
     def release(self, replica: str) -> None:
         """Record that an exited replica no longer needs its virtual environment, and delete old unused ones.
@@ -252,18 +265,18 @@ class VirtualenvCache:
             )
         _check_size(bundle)
         directory = self._directory / bundle.key
-        remove_tree(directory)
+        _clear(directory)
         for part in (directory, directory / "env", directory / "home", directory / "tmp"):
             make_private_directory(part)
         try:
             self._run_uv(uv, bundle, directory)
+            summary = _summarize(directory / "env", _list_files(directory / "env"))
         except BaseException:
-            remove_tree(directory)
+            _clear(directory)
             raise
         for part in (directory / "home", directory / "tmp"):
             remove_tree(part)
-        files = (Path(parent, name) for parent, _, names in os.walk(directory) for name in names)
-        write_atomically(directory / "complete", b"%d" % sum(file.lstat().st_size for file in files))
+        write_atomically(directory / "complete", summary)
 
     def _run_uv(self, uv: str, bundle: WheelBundle, directory: Path) -> None:
         """Run uv twice: to create an empty environment, and to install the wheels into it."""
@@ -321,6 +334,44 @@ class VirtualenvCache:
             install.append("--compile-bytecode")
         for arguments in ([*create_arguments], [*install, "--requirements", str(lock)]):
             _run([*before, uv, *arguments, *common], variables, directory)
+
+
+def _clear(directory: Path) -> None:
+    """Delete an installation except for the empty `env`, which a running replica may have mounted."""
+    env = directory / "env"
+    for path in (*directory.glob("*"), *(() if env.is_symlink() else env.glob("*"))):
+        if path.is_symlink() or not path.is_dir():
+            path.unlink()
+        elif path != env:
+            remove_tree(path)
+
+
+def _summarize(env: Path, names: Iterable[str]) -> bytes:
+    """Return the content of `complete`: the size, hash and names of these files, separated by zero bytes."""
+    size_bytes = 0
+    hashes = hashlib.sha256()
+    regular = [name for name in sorted(names) if not (env / name).is_symlink() and (env / name).is_file()]
+    for name in regular:
+        size_bytes += (env / name).stat().st_size
+        # Only sparse files exceed the limit, and they could take days to read.
+        if size_bytes <= WRITTEN_BYTES_MAX:
+            with (env / name).open("rb") as file:
+                hashes.update(hashlib.file_digest(file, "sha256").digest())
+    return os.fsencode("\0".join([str(size_bytes), hashes.hexdigest(), *regular]))
+
+
+def _list_files(env: Path) -> list[str]:
+    return [str(Path(parent, name).relative_to(env)) for parent, _, names in os.walk(env) for name in names]
+
+
+def _is_intact(directory: Path) -> bool:
+    """Compare an installation with `complete`, ignoring what a program without a sandbox has added."""
+    with ignore_bad_sectors(), suppress(FileNotFoundError):
+        summary = (directory / "complete").read_bytes()
+        installed = set(os.fsdecode(summary).split("\0"))
+        env = directory / "env"
+        return summary == _summarize(env, installed.intersection(_list_files(env)))
+    return False
 
 
 def _check_size(bundle: WheelBundle) -> None:

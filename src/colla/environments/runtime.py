@@ -42,6 +42,7 @@ from colla.environments.protocol import (
 )
 from colla.files.atomic_file import write_atomically
 from colla.host.container_files import remove_container_files
+from colla.model.errors import DECODE_ERRORS
 from colla.model.ids import ReplicaId, digest
 from colla.platforms import get_user_id
 from colla.platforms.files import get_allocated_bytes, is_own_directory, make_private
@@ -171,7 +172,7 @@ class RuntimeDirectory:
         """Return the handshake of the latest server, which may have died since, or None if there is none."""
         try:
             return msgspec.json.decode(self.handshake.read_bytes(), type=EnvironmentHandshake)
-        except (OSError, msgspec.DecodeError):
+        except (OSError, *DECODE_ERRORS):
             return None
 
     def kill_all(self) -> None:
@@ -245,7 +246,7 @@ class ReplicaPaths:
         """Return the replica's saved spec and state, or None if the file is missing or corrupt."""
         try:
             return msgspec.json.decode(self._record.read_bytes(), type=ReplicaRecord)
-        except (OSError, msgspec.DecodeError):
+        except (OSError, *DECODE_ERRORS):
             return None
 
     def listen(self) -> socket.socket:

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import hashlib
 import json
-import platform
 import shutil
-import sys
-from pathlib import Path
 
 import psutil
 import pytest
 from waiting import eventually
-from wheels import make_wheel
+from wheels import HERE, add_wheelhouse, make_wheel
 
 from colla.environments.packages import UNUSED_CACHED_MAX, VirtualenvCache
 from colla.environments.protocol import EnvironmentCallError
@@ -25,7 +22,6 @@ pytestmark = [
     pytest.mark.asyncio(loop_scope="module"),
     pytest.mark.skipif(find_uv() is None, reason="uv is not installed"),
 ]
-HERE = WheelTarget.from_platform(sys.version_info[:2], sys.platform, platform.machine())
 PROGRAM = """
     import greeting, json, os, pathlib, subprocess, sys
     said = subprocess.run(["greet"], capture_output=True, text=True).stdout.strip()
@@ -38,19 +34,6 @@ PROGRAM = """
                     for path in (pathlib.Path(greeting.__file__).parent / "__pycache__").glob("greeting*"))
     print(json.dumps([greeting.hello, said, written, cached, sys.prefix == os.environ["VIRTUAL_ENV"]]))
 """
-
-
-def add_wheelhouse(directory: Path, target: WheelTarget, hello: str, broken: bool = False) -> None:
-    """Add a wheelhouse with one package, which includes a command."""
-    wheelhouse = directory / "wheelhouse"
-    command = f"print({hello!r})\n"
-    files = {
-        "greeting.py": f"hello = {hello!r}\n",
-        "greeting-1.0.data/scripts/greet": f"#!python\n{command}",
-    }
-    wheel = make_wheel(wheelhouse, "greeting", files)
-    found = "0" * 64 if broken else hashlib.sha256(wheel.read_bytes()).hexdigest()
-    (wheelhouse / target.lock).write_text(write_lock([LockedWheel("greeting", "1.0", found, wheel.name)]))
 
 
 async def test_packages_are_installed_read_only(programs):

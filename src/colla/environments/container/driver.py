@@ -105,6 +105,7 @@ from colla.environments.server import HealthProblem, make_builtin_info
 from colla.environments.start_period import WorkCounters, read_work_counters
 from colla.environments.volume_mounts import open_test_store
 from colla.files.atomic_file import write_atomically
+from colla.files.bad_sectors import ignore_bad_sectors
 from colla.host.engine_images import build_image_name
 from colla.model.contribution import HOST_ROOT_ISOLATION
 from colla.model.ids import ReplicaId
@@ -611,8 +612,9 @@ class ContainerDriver:
         assert this_process is not None, "this process is running"
         key = msgspec.json.encode([this_process.boot, self._engine.url, self._capabilities, with_volume])
         path = self._directory.path / PROBE_FILE
-        if path.exists() and path.read_bytes() == key:
-            return ""
+        with ignore_bad_sectors():
+            if path.exists() and path.read_bytes() == key:
+                return ""
         try:
             async with asyncio.timeout(PROBE_TIMEOUT_S):
                 reason = await self._run_probe_container(with_volume=with_volume)

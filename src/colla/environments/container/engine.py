@@ -41,6 +41,7 @@ from colla.environments.runtime import RuntimeDirectory, kill_tree, make_error
 from colla.files.atomic_file import write_atomically
 from colla.host.engine_images import LIVE_CONTAINER_STATES, get_image_prefix
 from colla.http.head import HEAD_END, encode_head, parse_status
+from colla.model.errors import DECODE_ERRORS
 from colla.model.service import HealthCheck, LimitName
 from colla.platforms.process_identity import ProcessIdentity
 
@@ -483,7 +484,7 @@ def _start_podman_service(runtime: RuntimeDirectory) -> str:
     log_path = runtime.path / "podman.log"
     path.unlink(missing_ok=True)
     url = f"unix://{path}"
-    with log_path.open("ab") as log:
+    with log_path.open("wb") as log:
         process = subprocess.Popen(
             ["podman", "system", "service", "--time", "0", url],
             stdin=subprocess.DEVNULL,
@@ -513,7 +514,7 @@ def _start_podman_service(runtime: RuntimeDirectory) -> str:
 def stop_podman_service(runtime: RuntimeDirectory) -> None:
     """Kill the Podman API service that was started for this runtime directory, if there is one."""
     note = runtime.path / SERVICE_NAME
-    with suppress(OSError, msgspec.DecodeError):
+    with suppress(OSError, *DECODE_ERRORS):
         # Use SIGKILL, because on SIGTERM the service waits for connections that others keep open.
         kill_tree(msgspec.json.decode(note.read_bytes(), type=ProcessIdentity))
     note.unlink(missing_ok=True)

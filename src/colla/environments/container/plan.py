@@ -12,6 +12,7 @@ import ipaddress
 import os
 import resource
 import signal
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -25,6 +26,8 @@ from colla.environments.container.image import ContainerImage, is_kernel_path, n
 from colla.environments.protocol import DATA_VARIABLE, SELF_DESTINATION, ReplicaExit, ReplicaSpec
 from colla.environments.runtime import check_artifact, make_error
 from colla.environments.sandbox import F_SETLEASE, F_WRLCK
+from colla.files.bad_sectors import ignore_bad_sectors
+from colla.model.errors import DECODE_ERRORS
 from colla.model.pod_health import PodHealth
 from colla.model.service import (
     DEFAULT_CAPABILITIES,
@@ -143,11 +146,9 @@ def read_report(replica_dir: Path) -> PodReport:
 
     If the file is missing or corrupt, the result says that the containers are still being created.
     """
-    try:
+    with ignore_bad_sectors(), suppress(FileNotFoundError, *DECODE_ERRORS):
         return msgspec.json.decode((replica_dir / REPORT_FILE).read_bytes(), type=PodReport)
-    # The report is not written yet, or was lost in a power failure.
-    except (FileNotFoundError, msgspec.DecodeError):
-        return PodReport()
+    return PodReport()
 
 
 def get_secrets_dir(replica: str) -> Path:

@@ -67,6 +67,7 @@ from colla.environments.runtime import (
 from colla.environments.shim.direct_egress import describe_fallback
 from colla.environments.start_period import SAMPLE_INTERVAL_S, WorkCounters, read_work_counters
 from colla.files.atomic_file import write_atomically
+from colla.files.bad_sectors import ignore_bad_sectors
 from colla.model.pod_health import CHECK_HEALTHY_S
 from colla.model.service import (
     VOLUMES,
@@ -620,7 +621,6 @@ class Pod:
         self.written_bytes_max = pod_plan.written_bytes_max
         self.ending = asyncio.Event()
         self._report = plan.PodReport()
-        self._written_report = b""
         self._changed = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
         self._loop = asyncio.get_running_loop()
@@ -776,11 +776,12 @@ class Pod:
             if container.cgroups and container.cgroups.freezer
         ]
         encoded = msgspec.json.encode(report)
-        if encoded == self._written_report:
-            return
+        path = self._paths.path / plan.REPORT_FILE
+        with suppress(OSError):  # A missing or damaged report is written again.
+            if path.read_bytes() == encoded:
+                return
         try:
-            write_atomically(self._paths.path / plan.REPORT_FILE, encoded, _write_readable)
-            self._written_report = encoded
+            write_atomically(path, encoded, _write_readable)
         except OSError as error:
             log_warning(f"cannot write the pod's status report: {error}")
 
@@ -1068,7 +1069,7 @@ class Pod:
         """Return the volume's limit with its reserve, which a resize may have raised since the start."""
         bytes_max = add_reserve((self.spec.specification.volume or VolumeSpec()).max_size_bytes)
         if self.spec.volume_dir:
-            with contextlib.suppress(FileNotFoundError):
+            with ignore_bad_sectors(), suppress(FileNotFoundError, ValueError):
                 resized = Path(self.spec.volume_dir).with_name(SIZE_LIMIT_FILE).read_bytes()
                 return max(bytes_max, int(resized or 0))
         return bytes_max

@@ -199,7 +199,7 @@ class StartAttempts(msgspec.Struct):
 
     @property
     def needs_repair(self) -> bool:
-        """Whether to look for a damaged image. That is slow, so only the launches 2, 4, 8 and so on do."""
+        """Whether to look for damaged files. That is slow, so only the launches 2, 4, 8 and so on do."""
         return self.count > 1 and self.count.bit_count() == 1
 
     def apply(self, specification: Specification) -> Specification:
@@ -476,7 +476,7 @@ class ReplicaManager:
             attempts = self._begin_attempt(effect, hidden)
             if list_tags(specification):
                 raise CollaError("not_allowed", "This node cannot decrypt the variables of that version.")
-            artifact = await self._materialize_artifact(specification)
+            artifact = await self._materialize_artifact(specification, repair=attempts.needs_repair)
             await self._wake(client)
             client.allow_unsandboxed = self._unsandboxed()
             await _prepare(client, specification, artifact, on_progress, repair=attempts.needs_repair)
@@ -1128,7 +1128,7 @@ class ReplicaManager:
         """Compare the unpacked program files of running replicas with the objects from which they came.
 
         Replicas whose files differ are stopped and reported as exited, so that they get replaced. Returns the
-        IDs of the objects whose unpacked files differed.
+        IDs of the objects whose unpacked files differed. Damaged Python packages are installed again.
         """
         using: dict[Path, list[ReplicaId]] = {}
         for replica, tracked in self._tracked.items():
@@ -1146,6 +1146,8 @@ class ReplicaManager:
                         await self._stop_corrupt_replica(replica)
                     if object_id.hex() not in self.list_used_objects():
                         await self._store.remove_materialized(path)  # A pin must not preserve the damage.
+                elif intact and path.parent.name == "process" and (client := self._clients.get("process")):
+                    await client.prepare(path, repair=True)
             except CollaError as error:
                 log.warning("could not verify %s: %s", path, error)
         return corrupt
@@ -1157,10 +1159,14 @@ class ReplicaManager:
         else:
             self._post(ReplicaExited(replica, "its files on this disk were corrupt"))
 
-    async def _materialize_artifact(self, specification: SignedSpecification) -> Path:
+    async def _materialize_artifact(
+        self, specification: SignedSpecification, *, repair: bool = False
+    ) -> Path:
         kind = choose_environment(specification, self._supervisors)
         path = self._artifacts / kind / specification.object.hex()
         async with self._artifact_locks.setdefault(path, asyncio.Lock()):
+            if repair:  # A bad sector changes no timestamp. After a failed check, the files are replaced.
+                await self._store.verify_materialized(specification.object, path)
             # Replace existing files, which a crash or an unsandboxed program may have altered. Enforce the
             # signed size, because a forged object could repeat chunks to fill the disk.
             return await self._store.materialize(
