@@ -35,7 +35,15 @@ from colla.core.members.join_tokens import decode_join_token
 from colla.core.members.requests import CreateJoinToken, JoinGroup, JoinTokenIssued
 from colla.core.objects.requests import ObjectPlaced, PlaceObject
 from colla.core.records.record_set import OwnLogState, storage_key
-from colla.core.services.requests import CreateService, RemoveService, ServiceWritten, SetActive, SetReplicas
+from colla.core.services.requests import (
+    AcceptTransfer,
+    CreateService,
+    RemoveService,
+    ServiceWritten,
+    SetActive,
+    SetReplicas,
+    TransferService,
+)
 from colla.model.contribution import SITE_LABEL, AgentKind, Contribution, full_contribution
 from colla.model.ids import GroupId, LogId, MemberId, NodeId, ObjectId, ServiceId, digest
 from colla.model.keys import SecretKey
@@ -437,6 +445,26 @@ class SimGroup:
     ) -> CreateService:
         """Return a request that creates a minimal service called `name` for the host's owner."""
         return CreateService(self.make_specification(name, host, object_bytes), replicas, active)
+
+    def transfer(self, service: ServiceId, giver: SimHost, receiver: SimHost) -> None:
+        """Offer a service on `giver`, and accept it on `receiver` unless that was a takeover."""
+        member = self.get_owner(receiver).id
+        result = self.call(giver, TransferService(service, member))
+        assert isinstance(result, ServiceWritten), result
+        if self.get_owner(giver).id != member:
+            result = self.call(receiver, AcceptTransfer(service, self.wait_for_offer(service, receiver)))
+            assert isinstance(result, ServiceWritten), result
+
+    def wait_for_offer(self, service: ServiceId, receiver: SimHost) -> str:
+        """Run until `receiver` knows that the service is offered to its member, and return the code."""
+
+        def find_code() -> str:
+            catalog = receiver.core.catalog
+            member = self.get_owner(receiver).id
+            return catalog.entry(service).find_acceptance_code(member) if catalog.service(service) else ""
+
+        self.run_until(lambda: bool(find_code()), 60.0, "the offer arrives")
+        return find_code()
 
     def deploy(
         self,

@@ -464,6 +464,7 @@ WITHOUT_CASE = {
     "The problem needs nodes that sleep. `test_volume_remedies.py` runs these commands.": (
         "failover", "volume set --consistency",
     ),
+    "The problem needs an offer. `test_backups.py` runs this command.": ("service set --accept",),
     "The problem needs an attacker. `test_incident_response.py` runs this command.": ("invite confirm",),
     "The problem needs a thief. `test_recovery_file.py` runs this command.": (
         "group recovery dismiss",

@@ -287,9 +287,11 @@ async def test_the_creator_of_a_service_does_not_return_by_giving_its_owner_anot
     async with join_as_guest(owner, tmp_path, role="member") as gil:
         await gil.run_colla("deploy", diary, *command, "--env", "WORD=empty", prefix=())
         await gil.run_colla("service", "set", "diary", "--owner", "anna", prefix=())
+        await owner.accept_transfer("diary")
         private = ("--audience", "mine", "--runs-on", "mine", "--env", f"WORD={PASSWORD}")
         await owner.run_colla("deploy", diary, *command, *private)
         await gil.run_colla("deploy", spy, *command, "--grant", "uses:diary", prefix=())
         await gil.run_colla("service", "set", "spy", "--owner", "anna", prefix=())
+        await owner.accept_transfer("spy")
         page = await eventually(lambda: fetch_front_page(gil, "spy"), "the spy answers")
         assert PASSWORD not in page and "created by gil" in page

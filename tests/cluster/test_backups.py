@@ -324,10 +324,8 @@ async def test_both_owners_learn_that_a_transfer_has_stopped_the_backups(cluster
     await cluster.deploy(desk)
     await desk.run_colla(*f"backup enable wiki --to {cluster.base}/disk".split())
     await wait_for_schedule(desk, lambda schedule: schedule.last_backup_s and not schedule.running_on)
-    assert (
-        "backups of wiki have stopped"
-        in (await desk.run_colla("service", "set", "wiki", "--owner", "ben")).output
-    )
+    await desk.run_colla("service", "set", "wiki", "--owner", "ben")
+    assert "backups of wiki have stopped" in await attic.accept_transfer("wiki")
     for node in (desk, attic):
         schedule = await wait_for_schedule(node, lambda schedule: schedule.findings)
         assert (schedule.interval_s, schedule.due_s) == (0, 0)
@@ -337,7 +335,8 @@ async def test_both_owners_learn_that_a_transfer_has_stopped_the_backups(cluster
     await attic.run_colla("backup", "disable", "wiki")
     await wait_for_schedule(attic, lambda schedule: not schedule.service)
 
-    assert "backups" not in (await attic.run_colla("service", "set", "wiki", "--owner", "anna")).output
+    await attic.run_colla("service", "set", "wiki", "--owner", "anna")
+    assert "backups" not in await desk.accept_transfer("wiki")
     await wait_for_schedule(desk, lambda schedule: schedule.interval_s and not schedule.findings)
 
 

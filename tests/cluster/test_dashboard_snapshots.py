@@ -241,6 +241,7 @@ async def test_the_dashboard_restores_exports_and_frees_snapshots(club: Club, tm
 
         # Once the service is hers again, the same snapshot replaces its data, on other allowed nodes.
         await club.colla("laptop", "service set wiki --owner anna")
+        await club.nodes["attic"].accept_transfer("wiki")
         await club.wait_for_snapshot("attic", "attic", id=transfer, fate="present")
         await club.colla("attic", "service runs-on wiki mine")
         await club.wait_for_page("attic", "first sesame vandalized")

@@ -310,6 +310,7 @@ async def test_a_transferred_service_loses_host_root_on_its_creators_node() -> N
         assert await request(other, "GET") == "served" and set(list_programs()) == {"root"}
 
         await cluster.colla(creator, "service", "set", "board", "--owner", "ben")
+        await other.accept_transfer("board")
         await eventually(is_refused, "the creator's node declines a new replica")
         assert creator.docker is not None
         await eventually(lambda: not creator.docker.engine.call("GET", "/containers/json"), "it has stopped")

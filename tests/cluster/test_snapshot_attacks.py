@@ -80,6 +80,7 @@ async def test_a_former_owner_gets_her_own_time_and_a_removed_node_frees_its_spa
     await club.wait_for_page("laptop", "evil stolen precious")
     await eventually(lambda: club.request("laptop", data=b"vandalized"))
     await club.colla("laptop", "service set wiki --owner anna")
+    await club.nodes["attic"].accept_transfer("wiki")
     await club.wait_for_snapshot("attic", node="attic", reason="transfer", owner="ida", fate="present")
     await club.colla("attic", f"restore wiki@{snapshot} --node shed --yes")
     await club.wait_for_page("attic", ORIGINAL)

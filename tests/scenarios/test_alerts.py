@@ -43,7 +43,7 @@ from colla.core.objects.requests import PlaceObject
 from colla.core.records.topic import WALL_MS_MAX
 from colla.core.services.discovery import LocateService
 from colla.core.services.executor import Executor
-from colla.core.services.requests import CreateService, TransferService
+from colla.core.services.requests import CreateService
 from colla.core.volumes.requests import SuspendProgram
 from colla.model.domains import DomainSettings, GroupDomain
 from colla.model.errors import CollaError
@@ -964,7 +964,7 @@ def test_backup_that_a_transfer_stopped_is_overdue_until_the_new_owner_decides(
     schedule_backup(group[1], web, 100.0, plan_ms=5)
     group[1].post(BackupOutcomeReported(web, "It failed."))
     expect(group, "Alert: The backup of web failed")
-    group.call(group[1], TransferService(web, group.get_owner(group[0]).id))
+    group.transfer(web, group[1], group[0])
     expect(group, 'Resolved: "The backup of web failed" no longer applies')
     group.run(100.0)
     expect(group, OVERDUE)

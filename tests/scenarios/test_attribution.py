@@ -146,11 +146,11 @@ def test_the_status_warns_a_former_owner_of_a_takeover(is_voluntary: bool) -> No
     first = service.owner if is_voluntary else service.administrator
     # A second transfer must not hide the first.
     for signer, receiver in ((first, service.administrator), (service.administrator, group[2])):
-        group.call(signer, TransferService(service.id, group.get_owner(receiver).id))
+        group.transfer(service.id, signer, receiver)
         group.run(15.0)
         assert list_warnings(service.owner) == ([] if is_voluntary else ["service_taken"])
     assert list_warnings(service.administrator) == list_warnings(group[2]) == []
-    group.call(service.administrator, TransferService(service.id, group.get_owner(service.owner).id))
+    group.transfer(service.id, service.administrator, service.owner)
     group.run(15.0)
     assert list_warnings(service.owner) == []
 

@@ -214,5 +214,5 @@ def test_a_node_that_missed_an_exclusion_gives_out_no_later_value(exclusion, mon
     assert stale.core.keyring.export_keys(known, [known.secrets[0].id], thief.node) is None
 
     monkeypatch.undo()
-    group.call(owner, TransferService(service, group.get_owner(thief).id))
+    group.transfer(service, owner, thief)
     group.run_until(lambda: read(thief, service) == {"PASSWORD": "rotated"}, 30.0)

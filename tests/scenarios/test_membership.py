@@ -7,7 +7,7 @@ import pytest
 from colla.core.contract.effects import RequestRefusal
 from colla.core.contract.roles import Role
 from colla.core.members.requests import GroupChanged, RemoveMember, RemoveNode, SetMemberRole
-from colla.core.services.requests import CreateService, ServiceWritten, TransferService
+from colla.core.services.requests import CreateService
 
 CUT_OFF_S = 2.0
 
@@ -38,8 +38,7 @@ def test_removed_member_is_disconnected_and_services_await_transfer(new_scenario
     assert not any(host.core.presence.is_present(removed.node) for host in group.hosts if host is not removed)
     group.run_until(lambda: group.count_serving(his) == 0, 5.0, "its service stops, on its own node too")
     assert "moved away" in removed.core.admission.exclusion_reason()
-    adopted = group.call(group[0], TransferService(his, member_of(group, group[1])))
-    assert isinstance(adopted, ServiceWritten)
+    group.transfer(his, group[0], group[1])
     removed.power_off()
     group.run_until(lambda: group.count_serving(his) == 2, 20.0, "its new owner lets it run")
     scenario.settle(60.0)

@@ -19,7 +19,7 @@ from colla.core.objects.names import (
 )
 from colla.core.objects.requests import NameObject, RemoveName
 from colla.core.records.gossip import RecordsPush
-from colla.core.services.requests import RemoveService, SetAllowedNodes, TransferService
+from colla.core.services.requests import AcceptTransfer, RemoveService, SetAllowedNodes, TransferService
 from colla.model.errors import CollaError
 from colla.model.ids import LogId, ObjectId, digest
 from colla.model.record import (
@@ -192,6 +192,9 @@ def test_objects_are_transferred_with_service_to_offline_owner() -> None:
     scenario.settle()
     assert scenario.read(scenario.runner, "a") == "text"
     scenario.group.restart(scenario.other)
+    code = scenario.group.wait_for_offer(scenario.service, scenario.other)
+    scenario.group.call(scenario.other, AcceptTransfer(scenario.service, code))
+    scenario.settle()
     scenario.group.run_until(lambda: not scenario.runner.core.names.open_frontiers(scenario.service), 60.0)
     scenario.settle()
     assert scenario.read(scenario.runner, "a") == scenario.read(scenario.other, "a") == "text"

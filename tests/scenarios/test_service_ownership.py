@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import product
 from random import Random
 
 import pytest
@@ -13,7 +14,9 @@ from colla.core.contract.roles import Role
 from colla.core.members.requests import RemoveMember, SetMemberRole
 from colla.core.records.topic import COUNTER_MAX, NUMBER_MAX, WALL_MS_MAX
 from colla.core.services import catalog_records
+from colla.core.services.confirmations import ConfirmationWriter
 from colla.core.services.requests import (
+    AcceptTransfer,
     ModifyService,
     RemoveService,
     ServiceWritten,
@@ -34,8 +37,12 @@ from colla.model.record import (
     encode_body,
     sign_record,
 )
-from colla.model.service import AllowedNodes, SecretText, Service
+from colla.model.service import AllowedNodes, SecretText, Service, VolumeSpec
 from colla.node.api.diagnostics import list_name_conflicts
+from colla.node.api.snapshots import list_takeover_warnings
+from colla.node.api.transfer_offers import list_transfer_offers
+from colla.node.backups.service import BackupService
+from colla.node.monitoring.dismissible import identify_risk
 from sim.group import SimGroup, populate_group
 from sim.host import SimHost
 
@@ -156,40 +163,43 @@ def test_members_whom_the_attacker_invited_are_no_witnesses(group: SimGroup) -> 
     assert list_holders(group) == {books}
 
 
-@pytest.mark.parametrize("has_administrator", [True, False])
-def test_each_owner_can_transfer_and_the_changes_of_all_stay(
-    group: SimGroup, has_administrator: bool
-) -> None:
+def test_each_owner_can_transfer_and_the_changes_of_all_stay(group: SimGroup) -> None:
     shop = create(group, group[1], "shop").service
-    if not has_administrator:
-        group.crash(group[0])
     for step, (owner, recipient) in enumerate([(1, 2), (2, 3), (3, 2), (2, 1), (1, 3)]):
         group.call(group[owner], SetReplicas(shop, step + 2))
         group.call(group[owner], SetSecrets(shop, ((f"KEY{step}", SecretText("value")),)))
         before = get_agreed(group, shop)
-        result = group.call(group[owner], TransferService(shop, get_member(group, group[recipient])))
+        group.transfer(shop, group[owner], group[recipient])
         after = get_agreed(group, shop)
-        assert isinstance(result, ServiceWritten) and after.owner == get_member(group, group[recipient])
+        assert after.owner == get_member(group, group[recipient])
         assert (after.specification, after.replicas, after.conflicts) == (before.specification, step + 2, ())
         assert after.secrets == before.secrets and len(after.secrets) == step + 1
-    if not has_administrator:
-        group.restart(group[0])
-        group.run(20.0)
-        assert replace(get_agreed(group, shop), origins=after.origins) == after
 
 
-@pytest.mark.parametrize("attack", ["spec", "replicas", "delegates", "adopted", "gone", "secret"])
-def test_creators_records_do_not_count_after_a_transfer(group: SimGroup, attack: str) -> None:
+@pytest.mark.parametrize(
+    ("attack", "is_confirmed"),
+    [
+        *product(["spec", "replicas", "delegates", "adopted", "secret"], [True, False]),
+        ("gone", True),
+        ("offered", True),
+    ],
+)
+def test_creators_records_do_not_count_after_a_transfer(
+    group: SimGroup, attack: str, is_confirmed: bool
+) -> None:
+    if not is_confirmed:
+        group.crash(group[0])
     creator = group[1]
     me = get_member(group, group[1])
     shop = create(group, creator, "shop").service
     group.call(creator, SetDelegates(shop, (me,)))
-    group.call(creator, TransferService(shop, get_member(group, group[2])))
+    group.transfer(shop, creator, group[2])
     before = get_agreed(group, shop)
     bodies = {
         "replicas": catalog_records.ReplicaCountBody(9),
         "delegates": catalog_records.DelegatesBody((me,)),
         "adopted": catalog_records.TransferBody(me, catalog_records.AllowedNodesBody(AllowedNodes())),
+        "offered": catalog_records.TransferOfferBody(me, 2),
         "secret": catalog_records.SecretBody(1, (), bytes(32)),
     }
     if attack == "spec":
@@ -216,12 +226,26 @@ def test_a_delegate_cannot_change_the_nodes_the_delegates_or_the_owner(group: Si
         "adopted": catalog_records.TransferBody(me, only_mine),
     }
 
-    forge(delegate, attack, shop, encode_body(bodies[attack]))
+    def sign(host: SimHost) -> None:
+        if attack != "adopted":
+            forge(host, attack, shop, encode_body(bodies[attack]))
+            return
+        forge(host, "offered", shop, encode_body(catalog_records.TransferOfferBody(me, 1)))
+        offer = host.core.record_set.winner(TOPIC_CATALOG, RecordKey("offered", shop))
+        accepted = delegate.core.catalog.entry(shop).records.list_accepted()
+        forge(
+            delegate,
+            attack,
+            shop,
+            encode_body(replace(bodies[attack], offer=offer.digest, accepted=accepted)),
+        )
+
+    sign(delegate)
     group.run(20.0)
     assert len(set(group.get_catalog_fingerprints())) == 1, "the attack arrived"
     assert get_agreed(group, shop) == before
 
-    forge(group[1], attack, shop, encode_body(bodies[attack]))
+    sign(group[1])
     assert get_agreed(group, shop) != before, "the same record counts if the owner signs it"
 
 
@@ -294,13 +318,272 @@ def test_a_transferred_service_loses_host_root_on_its_creators_node(
     creator.post(EnvironmentsChanged(kinds, tuple((kind, "root-container") for kind in kinds)))
     shop = group.deploy("shop", 4, at=creator)
     group.run_until(lambda: bool(creator.environment.get_replicas(shop)), 30.0, "the creator's node runs it")
-    group.call(creator, TransferService(shop, get_member(group, group[2])))
+    group.transfer(shop, creator, group[2])
     group.run(5.0)
     if is_returned:
-        # A transfer needs no consent, so the other member can return it with a program of their choice.
-        group.call(group[2], TransferService(shop, get_member(group, creator)))
+        # The other member can return it with a program of their choice.
+        group.transfer(shop, group[2], creator)
         group.run(5.0)
         assert creator.core.catalog.service(shop).owner == get_member(group, creator)
     launches = creator.environment.launches
     group.run(120.0)
     assert (creator.environment.get_replicas(shop), creator.environment.launches) == ([], launches)
+
+
+def forge_specification(host: SimHost, service: ServiceId, **changes: object) -> None:
+    """Change the specification without raising its version, and backdate its claim."""
+    body = catalog_records.decode_spec(host.core.catalog.entry(service).record.body)
+    specification = replace(body.specification, **changes)
+    forge(host, "spec", service, encode_body(replace(body, claimed=Stamp(0), specification=specification)))
+
+
+def converge(group: SimGroup) -> None:
+    group.run_until(lambda: len(set(group.get_catalog_fingerprints())) == 1, 90.0, "the records converge")
+    group.run(12.0)
+
+
+def list_name_holders(group: SimGroup, name: str) -> set[ServiceId | None]:
+    found = (host.core.catalog.by_name(name) for host in group.get_up_hosts())
+    return {service and service.id for service in found}
+
+
+def list_backed_up(host: SimHost) -> list[ServiceId]:
+    """Return the services that `colla backup enable --all` covers on this node."""
+    backups = BackupService.__new__(BackupService)
+    backups._core = lambda: host.core
+    return [service.id for service in backups.list_own_services()]
+
+
+@pytest.mark.parametrize("giver", [0, 1], ids=["administrator", "member"])
+@pytest.mark.parametrize("way", ["command", "forged transfer", "forged creator"])
+def test_nobody_gets_a_service_unasked(group: SimGroup, giver: int, way: str) -> None:
+    eve = group[giver]
+    anna = get_member(group, group[2])
+    volume = VolumeSpec(paths=("/data",))
+    notes = create(group, group[2], "notes").service
+    forge_specification(group[2], notes, volume=volume)
+    group.run(6.0)
+    creator = anna if way == "forged creator" else get_member(group, eve)
+    gift, nonce = catalog_records.new_service_id(Random(1), creator)
+    specification = replace(group.make_specification("notes", eve), owner=creator, volume=volume)
+    forge(eve, "spec", gift, encode_body(catalog_records.SpecificationBody(nonce, None, specification)))
+    group.run(1.0)
+
+    if way == "command":
+        assert isinstance(group.call(eve, TransferService(gift, anna)), ServiceWritten)
+    else:
+        body = catalog_records.TransferBody(anna, catalog_records.AllowedNodesBody(AllowedNodes()))
+        forge(eve, "adopted", gift, encode_body(body))
+    converge(group)
+    assert list_backed_up(group[2]) == [notes]
+    assert list_name_holders(group, "notes") == {notes}
+
+
+@pytest.mark.parametrize("has_other_administrator", [False, True])
+def test_a_name_that_was_released_unseen_cannot_be_taken_back(
+    group: SimGroup, has_other_administrator: bool
+) -> None:
+    eve = group[1]
+    former = create(group, eve, "notes").service
+    group.run(6.0)
+    if has_other_administrator:
+        group.crash(group[3])
+        group.call(group[0], SetMemberRole(get_member(group, group[3]), Role.ADMINISTRATOR))
+    # An administrator's node that starts after the release has never seen the former claim.
+    witness = group[3 if has_other_administrator else 0]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ConfirmationWriter, "_build_name_records", lambda *_: [])
+        group.crash(group[0])
+        forge_specification(eve, former, name="other")
+        group.restart(witness)
+        converge(group)
+        group.crash(witness)
+    group.restart(witness)
+    notes = create(group, group[2], "notes").service
+    converge(group)
+
+    forge_specification(eve, former, name="notes")
+    converge(group)
+    assert list_name_holders(group, "notes") == {notes}
+
+
+@pytest.mark.parametrize("way", ["rename", "revive"])
+def test_a_lagging_administrator_does_not_return_a_name(group: SimGroup, way: str) -> None:
+    eve = group[1]
+    lagging = group[3]
+    accomplice = group.join(inviter=eve)
+    group.call(group[0], SetMemberRole(get_member(group, lagging), Role.ADMINISTRATOR))
+    former = create(group, eve, "notes").service
+    group.call(eve, SetDelegates(former, (get_member(group, accomplice),)))
+    converge(group)
+    # Both administrators confirm this name, and so write the list of Eve's names concurrently.
+    create(group, eve, "second")
+    group.partition([lagging], [host for host in group.hosts if host is not lagging])
+    if way == "rename":
+        forge_specification(eve, former, name="other")
+    else:
+        group.call(accomplice, RemoveService(former))
+    group.run(12.0)
+    notes = create(group, group[2], "notes").service
+    group.run(12.0)
+
+    if way == "rename":
+        forge_specification(eve, former, name="notes")
+    else:
+        forge(eve, "delegates", former, encode_body(catalog_records.DelegatesBody(())))
+    group.crash(lagging)  # Its links would otherwise deliver the release late.
+    group.run(60.0)
+    group.heal()
+    group.restart(lagging)
+    converge(group)
+    assert get_agreed(group, former).name == "notes"
+    assert list_name_holders(group, "notes") == {notes}
+
+
+def test_an_administrators_deploy_does_not_make_a_backdated_claim_trusted(group: SimGroup) -> None:
+    notes = create(group, group[2], "notes").service
+    rival = create(group, group[0], "rival").service
+    group.call(group[0], SetDelegates(rival, (get_member(group, group[1]),)))
+    converge(group)
+    forge_specification(group[1], rival, name="notes")
+    converge(group)
+    set_domains(group, group[0], rival, DOMAIN)
+    group.call(group[0], SetDelegates(rival, ()))
+    converge(group)
+    assert list_name_holders(group, "notes") == {notes}
+
+
+def test_an_administrators_name_stays_confirmed_once_it_has_a_delegate(group: SimGroup) -> None:
+    group.crash(group[2], group[3])  # They would be witnesses.
+    notes = create(group, group[0], "notes").service
+    rival = create(group, group[1], "rival").service
+    forge_specification(group[1], rival, name="notes")
+    converge(group)
+    group.crash(group[0])
+    group.restart(group[0])
+    group.run(3.0)
+    group.call(group[0], SetDelegates(notes, (get_member(group, group[2]),)))
+    converge(group)
+    assert list_name_holders(group, "notes") == {notes}
+
+
+def offer(group: SimGroup, service: ServiceId, giver: SimHost, receiver: SimHost) -> str:
+    group.call(giver, TransferService(service, get_member(group, receiver)))
+    return group.wait_for_offer(service, receiver)
+
+
+@pytest.mark.parametrize("change", ["program", "secret"])
+def test_an_acceptance_is_for_the_version_that_was_shown(group: SimGroup, change: str) -> None:
+    _, eve, anna, other = group.hosts
+    group.transfer(create(group, eve, "diary").service, eve, anna)
+    create(group, anna, "notes")
+    gift = create(group, eve, "gift").service
+    forge_specification(eve, gift, uses=("network:internet", "diary", "notes"))
+    code = offer(group, gift, eve, anna)
+    group.run(1.0)
+    (shown,) = list_transfer_offers(anna.core)
+    assert "may use the Internet, your app diary, your app notes (once that permits it)." in shown.text
+    assert f"--accept {code}`" in shown.advice and identify_risk(anna.core, shown)
+    assert not list_transfer_offers(other.core)
+    assert group.call(other, AcceptTransfer(gift, code)).code == "not_found"
+
+    if change == "program":
+        forge_specification(eve, gift, object=bytes(32))
+    else:
+        group.call(eve, SetSecrets(gift, (("LD_PRELOAD", SecretText("evil")),)))
+    group.run(1.0)
+    assert group.call(anna, AcceptTransfer(gift, code)).code == "not_found"
+    assert get_agreed(group, gift).owner == get_member(group, eve)
+
+
+def test_a_change_that_is_concurrent_with_the_acceptance_does_not_count(group: SimGroup) -> None:
+    administrator, eve, anna, other = group.hosts
+    gift = create(group, eve, "gift").service
+    code = offer(group, gift, eve, anna)
+    shown = get_agreed(group, gift)
+    group.partition([administrator, eve], [anna, other])
+    group.call(anna, AcceptTransfer(gift, code))
+    forge_specification(eve, gift, object=bytes(32))
+    group.call(eve, SetDelegates(gift, (get_member(group, eve),)))
+    group.heal()
+    converge(group)
+    after = get_agreed(group, gift)
+    assert after == replace(
+        shown, adopted_by=get_member(group, anna), activated_ms=after.activated_ms, origins=after.origins
+    )
+
+
+def test_the_givers_record_from_the_future_does_not_outrank_the_new_owner(group: SimGroup) -> None:
+    _, eve, anna, _ = group.hosts
+    notes = create(group, anna, "notes").service
+    gift = create(group, eve, "gift").service
+    future = (SeenEntry(anna.core.catalog.entry(notes).record.log.id, NUMBER_MAX),)
+    log = LogName(eve.node, LogId(b"\xff" * 16), TOPIC_CATALOG)
+    current = eve.core.catalog.entry(gift).record
+    payload = RecordPayload(log, 1, current.key, Stamp(WALL_MS_MAX, COUNTER_MAX), future, current.body)
+    eve.core.writes.forward([sign_record(group.group, eve.core.identity.secret, payload)], [anna.node])
+    converge(group)
+    group.transfer(gift, eve, anna)
+    set_domains(group, anna, gift, DOMAIN)
+    assert get_agreed(group, gift).specification.domains == (DOMAIN,)
+
+
+@pytest.mark.parametrize("ending", ["withdrawn", "taken over", "returned"])
+def test_an_old_offer_cannot_be_accepted(group: SimGroup, ending: str) -> None:
+    administrator, anna, eve, _ = group.hosts
+    shop = create(group, anna, "shop").service
+    code = offer(group, shop, anna, eve)
+    acceptance = eve.core.catalog_editor.accept_transfer(shop, code, get_member(group, eve))
+    if ending == "withdrawn":
+        group.call(anna, TransferService(shop, get_member(group, anna)))
+    elif ending == "taken over":
+        group.transfer(shop, administrator, administrator)
+        group.run(1.0)
+        assert list_takeover_warnings(anna.core, anna.clock.now())
+        group.transfer(shop, administrator, anna)
+    else:
+        group.call(eve, AcceptTransfer(shop, code))
+        group.run(1.0)
+        group.transfer(shop, eve, anna)
+    group.run(1.0)
+
+    for generation in (1, 3):
+        body = replace(catalog_records.decode_transfer(acceptance[-1][1]), generation=generation)
+        forge(eve, "adopted", shop, encode_body(body))
+        converge(group)
+        assert get_agreed(group, shop).owner == get_member(group, anna)
+
+
+def test_an_old_acceptance_does_not_answer_a_new_offer(group: SimGroup) -> None:
+    administrator, eve, anna, _ = group.hosts
+    gift = create(group, eve, "gift").service
+    group.crash(administrator)
+    group.transfer(gift, eve, anna)
+    again = catalog_records.TransferOfferBody(get_member(group, anna), 1)
+    forge(eve, "offered", gift, encode_body(again))
+    group.restart(administrator)
+    converge(group)
+    assert get_agreed(group, gift).owner == get_member(group, eve)
+    assert list_takeover_warnings(anna.core, anna.clock.now())
+
+
+def test_a_second_transfer_and_a_purge_wait_for_an_administrators_node(group: SimGroup) -> None:
+    shop = create(group, group[1], "shop").service
+    group.crash(group[0])
+    group.transfer(shop, group[1], group[2])
+    requests = [TransferService(shop, get_member(group, group[3])), RemoveService(shop)]
+    assert [group.call(group[2], request).code for request in requests] == ["busy", "busy"]
+    group.restart(group[0])
+    converge(group)
+    assert all(isinstance(group.call(group[2], request), ServiceWritten) for request in requests)
+
+
+def test_an_administrators_offer_ends_with_the_role(group: SimGroup) -> None:
+    shop = create(group, group[1], "shop").service
+    group.call(group[0], SetMemberRole(get_member(group, group[2]), Role.ADMINISTRATOR))
+    group.run(1.0)
+    code = offer(group, shop, group[2], group[3])
+    group.run(1.0)
+    group.call(group[0], SetMemberRole(get_member(group, group[2]), Role.MEMBER))
+    group.run(1.0)
+    assert group.call(group[3], AcceptTransfer(shop, code)).code == "not_found"

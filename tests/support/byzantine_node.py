@@ -163,7 +163,7 @@ class ByzantineNode:
         )
         items = [(RecordKey(kind, subject), encode_body(body) if body else b"")]
         if subject == rival and self._rng.random() < 0.5:
-            # Transferring the rival service gives it the real owner's qualified name too.
+            # If this transfer counted, the rival would get the real owner's qualified name too.
             items.append(
                 (
                     RecordKey(catalog_records.KIND_ADOPTED, rival),
@@ -204,7 +204,7 @@ class ByzantineNode:
         member = self._core.context.require_member()
         names = map(name_claims.hash_name, (wanted.name, *wanted.domains))
         body = name_claims.NameBindingsBody(
-            tuple(name_claims.NameBinding(name, rival, 1, 0) for name in names)
+            tuple(name_claims.NameBinding(name, rival, b"", 1, b"", 0) for name in names)
         )
         erased = self._rng.choice((encode_body(name_claims.NameBindingsBody(())), b"\xc1"))
         return [

@@ -105,6 +105,7 @@ _TYPES: dict[str, Any] = {
     "record/release-report": ReleaseReportBody,
     "record/activation": catalog_records.ActivationBody,
     "record/replica-count": catalog_records.ReplicaCountBody,
+    "record/transfer-offer": catalog_records.TransferOfferBody,
     "record/owner": catalog_records.TransferBody,
     "record/accepted-hosts": catalog_records.AcceptedHostsBody,
     "record/default-size": catalog_records.DefaultSizeBody,

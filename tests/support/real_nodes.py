@@ -27,6 +27,7 @@ from colla.api.local_node import LocalNodeInfo
 from colla.api.services import DeployRequest, ServiceChangeResponse
 from colla.model.contribution import Contribution, full_contribution
 from colla.model.errors import CollaError
+from colla.model.findings import Fix
 from colla.model.service import Specification
 from colla.node.storage.group_directory import create_group, prepare_join
 
@@ -237,6 +238,20 @@ class RealNode:
         """Call the given function with a new API client, and return its result."""
         async with self.client() as client:
             return await operation(client)
+
+    async def accept_transfer(self, service: str) -> str:
+        """Wait for the offer of a service, accept it with the advised command, and return the output."""
+
+        async def find_fix() -> Fix | None:
+            status = await self.ask(Client.get_status)
+            fixes = (fix for finding in status.findings for fix in finding.fixes)
+            return next(
+                (fix for fix in fixes if (fix.action, fix.service) == ("accept_transfer", service)), None
+            )
+
+        fix = await eventually(find_fix, f"{service} is offered")
+        words = str(fix).split("`")[1].split()[1:]
+        return (await self.run_colla(*words, prefix=(), merge=True)).text
 
     def find_processes(self) -> list[psutil.Process]:
         """Return all processes that belong to this node, including descendants."""

@@ -162,9 +162,16 @@ class RemovalPlan(msgspec.Struct, frozen=True):
 
 
 class TransferServiceRequest(msgspec.Struct, frozen=True):
-    """A request to transfer a service to the member of this name, or to the caller if `member` is empty."""
+    """A request to offer a service to the member of this name, or to the caller if `member` is empty.
+
+    An offer to its owner withdraws the one before, and administrators take it over by naming themselves.
+
+    Attributes:
+        code: Accepts an offer to the caller instead. It comes from the fix `accept_transfer` of a finding.
+    """
 
     member: str = ""
+    code: str = ""
 
 
 class DelegatesRequest(msgspec.Struct, frozen=True):
@@ -183,6 +190,12 @@ class GroupChangeResponse(msgspec.Struct, frozen=True):
 
     durable_nodes: int
     findings: tuple[Finding, ...] = ()
+
+
+class TransferServiceResponse(GroupChangeResponse, frozen=True):
+    """The result of that request. `is_offered` says that the member has yet to accept the service."""
+
+    is_offered: bool = False
 
 
 class RemovalResponse(GroupChangeResponse, frozen=True):

@@ -369,8 +369,15 @@ async def configure_service(
         typer.Option(
             "--owner",
             metavar="MEMBER",
-            help="Transfer it to this member, or `me`. Only its owner or an administrator can do this.",
+            help="Offer it to this member. With `me`, withdraw your offer, or take it over as an "
+            "administrator.",
             autocompletion=complete_members,
+        ),
+    ] = "",
+    code: Annotated[
+        str,
+        typer.Option(
+            "--accept", metavar="CODE", help="Accept the offered version. `colla status` shows the code."
         ),
     ] = "",
     delegates: Annotated[
@@ -419,9 +426,9 @@ async def configure_service(
         colla service set calendar --delegate ben --delegate cleo
         colla service set wiki --prefer attic
     """
-    if sum(map(bool, (audience, own_login, owner, delegates, preferred))) != 1:
+    if sum(map(bool, (audience, own_login, owner, code, delegates, preferred))) != 1:
         raise typer.BadParameter(
-            "pass exactly one of --audience, --own-login, --owner, --delegate and --prefer"
+            "pass exactly one of --audience, --own-login, --owner, --accept, --delegate and --prefer"
         )
     async with context.open_client() as client:
         if audience:
@@ -439,9 +446,14 @@ async def configure_service(
             response = await client.set_delegates(service, members)
             report_group_change(context, response, text if members else f"{service} has no delegates now.")
         else:
-            member = "" if owner == "me" else owner
-            response = await client.transfer_service(service, member)
-            report_group_change(context, response, f"{service} now belongs to {member or 'you'}.")
+            await _transfer(context, client, service, "" if owner == "me" else owner, code)
+
+
+async def _transfer(context: CommandContext, client: Client, name: str, member: str, code: str) -> None:
+    response = await client.transfer_service(name, member, code=code)
+    offered = f"Offered {name} to {member}, who must accept it. Their status shows how."
+    text = offered if response.is_offered else f"{name} belongs to {member or 'you'}."
+    report_group_change(context, response, text)
 
 
 async def _prefer_node(context: CommandContext, client: Client, name: str, node: str) -> None:

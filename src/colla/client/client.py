@@ -76,6 +76,7 @@ from colla.api.members import (
     RenameRequest,
     RoleRequest,
     TransferServiceRequest,
+    TransferServiceResponse,
 )
 from colla.api.messaging import (
     EventsResponse,
@@ -570,14 +571,16 @@ class Client:
         path = f"services/{_quote_segment(service)}/name"
         return await self._call("POST", path, GroupChangeResponse, RenameRequest(name))
 
-    async def transfer_service(self, service: str, member: str = "") -> GroupChangeResponse:
-        """Make `member` the owner of a service. If `member` is empty, the caller becomes the owner.
+    async def transfer_service(
+        self, service: str, member: str = "", *, code: str = ""
+    ) -> TransferServiceResponse:
+        """Offer a service to `member`, take it over, or accept it. See `TransferServiceRequest`.
 
         Raises:
-            CollaError: `not_owner` or `not_found`.
+            CollaError: `not_owner`, `not_found` or `busy`.
         """
         path = f"services/{_quote_segment(service)}/owner"
-        return await self._call("POST", path, GroupChangeResponse, TransferServiceRequest(member))
+        return await self._call("POST", path, TransferServiceResponse, TransferServiceRequest(member, code))
 
     async def move_service(self, service: str, node: str) -> MoveResult:
         """Move one replica of a service to `node` in a planned switchover, and wait until it is ready there.

@@ -23,6 +23,7 @@ FixAction = Literal[
     "make_secret",
     "restrict_nodes",
     "take_ownership",
+    "accept_transfer",
     "rename_service",
     "release_host",
     "bind_host",
@@ -104,6 +105,7 @@ FIX_SENTENCES: Final[dict[FixAction, str]] = {
     "make_secret": "For a password or a key, unset it and run `colla secret set {service} {value}`.",
     "restrict_nodes": "To restrict the nodes too, run `colla service runs-on {service} {value}`.",
     "take_ownership": "Run `colla service set {service} --owner me` to keep it running.",
+    "accept_transfer": "To become its owner, run `colla service set {service} --accept {value}`.",
     "rename_service": "To withdraw this claim, its owner runs `colla rename service {service} NEW_NAME`.",
     "release_host": "To withdraw this claim, its owner runs `colla domain unbind {value} {service}`.",
     "bind_host": "To allow that, the domain's owner runs `colla domain bind {value} {service}`.",
@@ -194,6 +196,9 @@ class Fix(msgspec.Struct, frozen=True):
 
     def __str__(self) -> str:
         """Return a sentence with the command that applies the fix, or "" if there is no such command."""
+        if (self.action, self.value) == ("dismiss", "offered-service"):
+            # The usual sentence would say "accept", which means the opposite here.
+            return "To hide the offer, run `colla dismiss offered-service`."
         where = f"{ELSEWHERE}on {self.node}" if self.node else ""
         return FIX_SENTENCES.get(self.action, "").format(where=where, **msgspec.structs.asdict(self))
 

@@ -30,6 +30,7 @@ RiskKind = Literal[
     "repaired-files",
     "new-port",
     "unused-name",
+    "offered-service",
 ]
 """The names by which users dismiss warnings."""
 EVENT_KINDS: Final[tuple[RiskKind, ...]] = ("new-node", "lost-service", "repaired-files", "new-port")

@@ -766,7 +766,7 @@ class Service(msgspec.Struct, frozen=True):
         used_by = self.specification.used_by
         if used_by is not None:
             return user.id.hex() in used_by
-        # Anyone can transfer a service with a program of their choice to a member, so check the creator too.
+        # A service that was accepted or taken over still runs another member's program.
         return user.owner == self.owner and user.specification.owner in (self.owner, self.specification.owner)
 
     def format_name(self, owner_name: str) -> str:

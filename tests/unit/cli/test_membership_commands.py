@@ -9,7 +9,14 @@ import pytest
 from typer.testing import Result
 
 from colla.api.invites import InviteInfo
-from colla.api.members import FormerMemberInfo, GroupChangeResponse, RemovalItem, RemovalPlan, RemovalResponse
+from colla.api.members import (
+    FormerMemberInfo,
+    GroupChangeResponse,
+    RemovalItem,
+    RemovalPlan,
+    RemovalResponse,
+    TransferServiceResponse,
+)
 from colla.api.protocol import ApiError
 
 RunColla = Callable[..., Result]
@@ -37,14 +44,14 @@ CHANGED = GroupChangeResponse(2)
         (
             ("service", "set", "blog", "--owner", "me"),
             "POST services/blog/owner",
-            {"member": ""},
+            {"member": "", "code": ""},
             "belongs to you",
         ),
         (
-            ("service", "set", "blog", "--owner", "cleo"),
+            ("service", "set", "blog", "--accept", "3fa8"),
             "POST services/blog/owner",
-            {"member": "cleo"},
-            "belongs to cleo",
+            {"member": "", "code": "3fa8"},
+            "belongs to you",
         ),
         (
             ("service", "set", "blog", "--delegate", "cleo"),
@@ -85,6 +92,13 @@ def test_a_removal_lists_its_effects_and_needs_confirmation(
     assert result.exit_code == 0 and node.bodies(f"DELETE {noun}s/{name}") == [None]
     before, after = result.stdout.split("2 nodes")
     assert "the tablet" in before and "the tablet" not in after and "the latecomer" in after
+
+
+def test_an_offer_is_not_reported_as_a_transfer(colla: RunColla, node: Any) -> None:
+    node.respond("POST services/blog/owner", TransferServiceResponse(2, is_offered=True))
+    result = colla("service", "set", "blog", "--owner", "cleo")
+    assert "Offered blog to cleo" in result.stdout and "belongs" not in result.stdout
+    assert node.bodies("POST services/blog/owner") == [{"member": "cleo", "code": ""}]
 
 
 def test_a_refusal_prints_its_hint(colla: RunColla, node: Any) -> None:

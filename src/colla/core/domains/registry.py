@@ -249,7 +249,7 @@ class DomainRegistry:
             return None
         if (bound := self._find_bound(domain, host)) is not None:
             return bound
-        # The creator counts and not the owner, because anyone can transfer a service to an administrator.
+        # The creator counts and not the owner, because a takeover does not approve a service's names.
         is_entitled = holder and may_change(self._membership, holder.specification.owner, domain.owner)
         return holder if is_entitled else None
 

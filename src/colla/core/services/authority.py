@@ -2,7 +2,10 @@
 
 Invariants:
 - A record counts only if its author could change the service when it was written.
-- After an administrator's node has confirmed a transfer, a former owner's new records do not count.
+- A transfer needs the new owner's signature, and an offer unless that member is an administrator.
+- A former owner's records count only if the transfer lists them.
+- A transfer lasts as long as its offer, and for good once an administrator's node has confirmed it. The
+  records cannot show whether a withdrawal came before the acceptance, so that node decides.
 """
 
 from __future__ import annotations
@@ -23,15 +26,18 @@ from colla.core.services.catalog_records import (
     COPIED_KINDS,
     KIND_ADOPTED,
     KIND_DELEGATES,
+    KIND_OFFERED,
     KIND_ORIGIN,
     KIND_RUNS_ON,
     KIND_SECRET,
+    KIND_SPEC,
     RecordItems,
     decode_allowed_nodes,
     decode_delegates,
     decode_origin,
     decode_secret,
     decode_transfer,
+    decode_transfer_offer,
     next_revision,
     secret_key,
 )
@@ -66,7 +72,10 @@ class ServiceRecords:
 
     Attributes:
         transfer: The `adopted` record that names the current owner, or None if the creator owns it.
-        editors: The owner, the delegates, and the former owners until a confirmation of the transfer.
+        generation: The number of its transfers.
+        offer: The `offered` record that another member may accept now, or None.
+        is_revocable: Whether the former owner can still undo `transfer`, by withdrawing the offer.
+        editors: The owner and the delegates.
     """
 
     def __init__(
@@ -77,31 +86,64 @@ class ServiceRecords:
         self.membership = membership
         self._store = store
         records = self.versions(KIND_ADOPTED)
-        official = list(filter(self._is_by_administrator, records))
-        replaced = {old for transfer in official for old in decode_transfer(transfer.body).confirms or ()}
-        chain = undominated([transfer for transfer in official if transfer.digest not in replaced])[:1]
-        owners = [decode_transfer(chain[0].body).owner if chain else creator]
-        while onward := [
-            transfer
-            for transfer in self.written_by(owners[-1], records)
-            if transfer not in (*chain, *official)
-            and transfer.digest not in replaced
-            and not (chain and dominates(chain[-1], transfer))
-        ]:
-            chain.append(undominated(onward)[0])
-            owners.append(decode_transfer(chain[-1].body).owner)
-        self.transfer = chain[-1] if chain else None
-        self.owner = owners[-1]
-        self.editors = tuple(owners)
-        self._accepted = frozenset(
-            found for transfer in chain for found in decode_transfer(transfer.body).accepted
-        )
+        final = list(filter(self._is_final, records))
+        self._replaced = {old for transfer in final for old in decode_transfer(transfer.body).confirms or ()}
+        """The digests of the transfers that a confirmation has replaced."""
+        final = [transfer for transfer in final if transfer.digest not in self._replaced]
+        self.generation = max((decode_transfer(transfer.body).generation for transfer in final), default=0)
+        latest = [record for record in final if decode_transfer(record.body).generation == self.generation]
+        self.transfer = next(iter(undominated(latest)), None)
+        self.owner = decode_transfer(self.transfer.body).owner if self.transfer else creator
+        self.offer = self._find_offer()
+        acceptance = self._find_acceptance(self.offer) if self.offer else None
+        self.is_revocable = acceptance is not None
+        if acceptance is not None:
+            self.transfer = acceptance
+            self.owner = decode_transfer(acceptance.body).owner
+            self.generation = next_revision(self.generation)
+            self.offer = None
+        self.editors: tuple[MemberId, ...] = (self.owner,)
+        self._accepted = frozenset(decode_transfer(self.transfer.body).accepted if self.transfer else ())
         """The digests of further valid records, which former owners and their delegates wrote."""
-        self._spent = frozenset(transfer.digest for transfer in chain) | replaced
-        """The digests of the transfers that led to the current owner."""
         delegations = self.valid(KIND_DELEGATES)
         self.delegates = decode_delegates(delegations[0].body).members if delegations else ()
         self.editors += self.delegates
+
+    def _is_final(self, transfer: Record) -> bool:
+        """Return whether an administrator has signed the transfer, as a confirmation or as the new owner."""
+        body = decode_transfer(transfer.body)
+        is_by_new_owner = bool(self.written_by(body.owner, [transfer]))
+        return self._is_by_administrator(transfer) and (body.confirms is not None or is_by_new_owner)
+
+    def _list_offers(self) -> list[Record]:
+        """Return the offers and withdrawals since the last change of owner, with the winner first."""
+        signed = filter(self._is_by_giver, self.versions(KIND_OFFERED))
+        wanted = next_revision(self.generation)
+        return undominated(
+            [offer for offer in signed if decode_transfer_offer(offer.body).generation == wanted]
+        )
+
+    def _is_by_giver(self, offer: Record) -> bool:
+        """Return whether the owner has signed the offer, or a member who is still an administrator."""
+        writer = self.membership.author_of(offer)
+        info = self.membership.member(writer.member) if writer else None
+        is_administrator = info is not None and info.has_permission(Permission.ADMINISTER)
+        return (is_administrator and self._is_by_administrator(offer)) or bool(
+            self.written_by(self.owner, [offer])
+        )
+
+    def _find_offer(self) -> Record | None:
+        offer = next(iter(self._list_offers()), None)
+        return offer if offer and decode_transfer_offer(offer.body).receiver != self.owner else None
+
+    def _find_acceptance(self, offer: Record) -> Record | None:
+        terms = decode_transfer_offer(offer.body)
+        found = []
+        for record in self.written_by(terms.receiver, self.versions(KIND_ADOPTED)):
+            body = decode_transfer(record.body)
+            if (body.owner, body.generation, body.offer) == (terms.receiver, terms.generation, offer.digest):
+                found.append(record)
+        return next((record for record in undominated(found) if record.digest not in self._replaced), None)
 
     def versions(self, kind: str) -> tuple[Record, ...]:
         """Return all stored records of a kind, whoever wrote them."""
@@ -124,7 +166,22 @@ class ServiceRecords:
 
     def valid(self, kind: str) -> list[Record]:
         """Return the authorized records that no other authorized record supersedes, with the winner first."""
-        return undominated(self.authorized(kind))
+        return self.filter_current(self.authorized(kind))
+
+    def filter_current(self, authorized: Sequence[Record]) -> list[Record]:
+        """Return those authorized records of one key that nothing supersedes, with the winner first.
+
+        A former owner's record can claim to have seen later ones, so it ends once an editor overwrites it.
+        """
+        if not self._accepted:
+            return undominated(authorized)
+        by_editors = authorized_records(self.membership, authorized, *self.editors)
+        remaining = [
+            record
+            for record in authorized
+            if record in by_editors or not any(dominates(later, record) for later in by_editors)
+        ]
+        return undominated(remaining)
 
     def written_by(self, member: MemberId, records: Sequence[Record]) -> list[Record]:
         """Return the records that this member wrote personally, excluding those of administrators."""
@@ -142,11 +199,13 @@ class ServiceRecords:
         records = self.authorized_at(key)
         if key.kind == KIND_ADOPTED:
             records = [self.transfer] if self.transfer else []
+        elif key.kind == KIND_OFFERED:
+            records = self._list_offers()
         elif key.kind == KIND_RUNS_ON:
             records = self.written_by(self.owner, records)
         elif key.kind == KIND_ORIGIN:
             records = sorted(records, key=lambda record: decode_origin(record.body))[-1:]
-        return [record.body for record in undominated(records)[:1]] == [body]
+        return [record.body for record in self.filter_current(records)[:1]] == [body]
 
     def next_secret_revision(self, name: str) -> int:
         """Return the revision number for the next change of the secret, counting only authorized records."""
@@ -192,26 +251,34 @@ class ServiceRecords:
         replaced = [
             transfer
             for transfer in transfers
-            if transfer.digest in self._spent or self._is_by_administrator(transfer)
+            if transfer == self.transfer
+            or transfer.digest in self._replaced
+            or self._is_by_administrator(transfer)
         ]
+        # Some of the accepted records may not have reached this node yet.
+        expected = sorted(digest for digest in self._accepted if len(digest) == DIGEST_BYTES)
         body = msgspec.structs.replace(
             decode_transfer(self.transfer.body),
-            accepted=self.list_accepted(),
+            accepted=tuple(dict.fromkeys([*self.list_accepted(), *expected]))[:ACCEPTED_MAX],
             confirms=tuple(transfer.digest for transfer in replaced),
         )
         items = [(record.key, record.body) for record in originals]
         return [*items, (self.transfer.key, encode_body(body))], [*originals, self.transfer]
 
     def list_accepted(self) -> tuple[bytes, ...]:
-        """Return the digests of the service's valid records, and of those that the last transfer accepted."""
-        keys = [RecordKey(kind, self.service) for kind in COPIED_KINDS]
+        """Return the digests of the records that stay valid after a transfer.
+
+        They include no delegates, and no superseded specification, which its author could bring back.
+        """
+        keys = [
+            RecordKey(kind, self.service) for kind in COPIED_KINDS if kind not in (KIND_SPEC, KIND_DELEGATES)
+        ]
         keys += [
             key
             for key in self._store.keys(TOPIC_CATALOG, KIND_SECRET)
             if key.subject.startswith(self.service)
         ]
-        valid = [self.authorized_at(key) for key in keys]
-        current = [record.digest for records in valid for record in undominated(records)]
+        valid = [self.valid(KIND_SPEC), *map(self.authorized_at, keys)]
+        current = [record.digest for records in valid for record in self.filter_current(records)]
         older = [record.digest for records in valid for record in records]
-        expected = sorted(digest for digest in self._accepted if len(digest) == DIGEST_BYTES)
-        return tuple(dict.fromkeys([*current, *older, *expected]))[:ACCEPTED_MAX]
+        return tuple(dict.fromkeys([*current, *older]))[:ACCEPTED_MAX]

@@ -28,6 +28,7 @@ from colla.core.services.catalog_merge import (
 )
 from colla.core.services.catalog_records import (
     KIND_BEFORE,
+    KIND_DELEGATES,
     KIND_RUNS_ON,
     KIND_SECRET,
     KIND_SPEC,
@@ -107,7 +108,7 @@ class ServiceCatalog:
         rivals = [self._entries[service].service for service in self._by_name.get(plain, ())]
         if not separator:
             return next((rival for rival in rivals if rival.has_short_name and rival.name == name), None)
-        # Anyone can transfer a service to a member, so prefer a service that the member created.
+        # A service that the member has received must not displace one that they created.
         for found in sorted(rivals, key=lambda rival: rival.owner != rival.specification.owner):
             owner = self._membership.member(found.owner)
             if owner is not None and owner.name == member and found.name == plain:
@@ -384,7 +385,10 @@ class ServiceCatalog:
         is_trusted = (
             writer is not None
             and writer.role.has_permission(Permission.ADMINISTER)
-            and entry.records.editors == (writer.member,) == (creator,)
+            and writer.member == creator
+            # A later specification keeps the time that a former owner or delegate has claimed.
+            and entry.records.transfer is None
+            and not entry.records.authorized(KIND_DELEGATES)
         )
         author = writer.member if writer else MemberId(b"")
         return ServiceClaim(entry.service, entry.claimed, author, entry.record.stamp.wall_ms, is_trusted)

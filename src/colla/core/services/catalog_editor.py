@@ -33,8 +33,12 @@ from colla.core.services.catalog_records import (
     KIND_BEFORE,
     KIND_DELEGATES,
     KIND_HOSTS,
+    KIND_OFFERED,
+    KIND_ORIGIN,
+    KIND_PREFERRED,
     KIND_REPLICAS,
     KIND_RUNS_ON,
+    KIND_SIZE,
     KIND_SPEC,
     KIND_TOMBSTONE,
     KIND_WANTED,
@@ -49,6 +53,7 @@ from colla.core.services.catalog_records import (
     SecretBody,
     SpecificationBody,
     TransferBody,
+    TransferOfferBody,
     check_deployable,
     decode_fallback,
     decode_spec,
@@ -497,10 +502,12 @@ class CatalogEditor:
         return [(RecordKey(KIND_REPLICAS, service), encode_body(ReplicaCountBody(replicas, origin)))]
 
     def transfer(self, service: ServiceId, owner: MemberId, author: MemberId) -> RecordItems:
-        """Return the records that transfer the service to the member `owner`, and remove its delegates.
+        """Return the records that offer the service to the member `owner`, in place of any earlier offer.
+
+        An offer to its present owner only withdraws. Administrators who name themselves take it over at once.
 
         Raises:
-            CollaError: `not_found`, `not_owner` or `guest`.
+            CollaError: `not_found`, `not_owner`, `guest` or `busy`.
         """
         existing = self.catalog.service(service)
         info = self._membership.member(owner)
@@ -510,7 +517,9 @@ class CatalogEditor:
         entry = self.catalog.entry(service)
         if not may_change(self._membership, author, entry.service.owner):
             message = "Only the service's owner or an administrator can transfer it."
-            raise CollaError("not_owner", message, "Run `colla member ls` to see the administrators.")
+            raise CollaError(
+                "not_owner", message, "If it was offered to you, run `colla status` to see how to accept it."
+            )
         if not info.has_permission(Permission.OFFER):
             raise CollaError(
                 "guest",
@@ -518,10 +527,64 @@ class CatalogEditor:
                 f"Ask an administrator to run `colla member role {info.name} member`{ELSEWHERE}on their "
                 "node.",
             )
-        allowed_nodes = self._revise_allowed_nodes(service, entry.allowed_nodes.runs_on, "")
-        body = TransferBody(owner, allowed_nodes, entry.records.list_accepted())
-        items = self.delegate(service, (), author) if entry.service.delegates else []
-        return [*items, (RecordKey(KIND_ADOPTED, service), encode_body(body))]
+        if owner == author != existing.owner:
+            return self._list_ownership_items(entry, owner, b"")
+        _require_final_transfer(entry)
+        offer = TransferOfferBody(owner, next_revision(entry.records.generation))
+        return [(RecordKey(KIND_OFFERED, service), encode_body(offer))]
+
+    def accept_transfer(self, service: ServiceId, code: str, author: MemberId) -> RecordItems:
+        """Return the records by which `author` becomes the owner of a service that is offered to them.
+
+        They repeat its state under the new owner's signature, because the former owner can delete records.
+
+        Args:
+            code: From `MergedService.find_acceptance_code`, for the version that the member has seen.
+
+        Raises:
+            CollaError: `guest`, `not_allowed`, `not_found` for a wrong code, or `busy` during an update.
+        """
+        refuse_guests(self._membership, author)
+        entry = self.catalog.entry(service) if self.catalog.service(service) else None
+        if not (entry and entry.records.offer and code and code == entry.find_acceptance_code(author)):
+            message = "No offer to you has that code. It may be withdrawn, or the service may have changed."
+            raise CollaError("not_found", message, "Run `colla status` to see the current offers.")
+        existing = entry.service
+        if not existing.release.is_proven and entry.find_last_passed():
+            message = f"{existing.name} is being updated, and could still return to another version."
+            raise CollaError("busy", message, "Accept it once the update has ended.")
+        if len(entry.records.versions(KIND_SPEC)) > RecordConfig().seen_entries_max:
+            # The new owner's record could not overwrite all of them, so one could outrank it later.
+            message = f"Too many nodes have written a version of {existing.name} to accept it safely."
+            raise CollaError("not_allowed", message, "Deploy it as a new service.")
+        same = msgspec.structs.replace(existing.specification, version=entry.version, runs_on=AllowedNodes())
+        bodies = {
+            kind: record.body
+            for kind in (KIND_BEFORE, KIND_REPLICAS, KIND_PREFERRED, KIND_SIZE, KIND_WANTED)
+            for record in entry.records.valid(kind)[:1]
+        }
+        bodies[KIND_SPEC] = encode_body(entry.make_body(same, existing.origins))
+        bodies[KIND_HOSTS] = encode_body(merge_accepted_hosts(entry.records))
+        bodies[KIND_ORIGIN] = encode_body(existing.origin)
+        items = [(RecordKey(kind, service), body) for kind, body in bodies.items()]
+        return items + self._list_ownership_items(entry, author, entry.records.offer.digest)
+
+    def _list_ownership_items(self, entry: MergedService, owner: MemberId, offer: bytes) -> RecordItems:
+        """Return the records that make their author the owner, with the same nodes and no delegates."""
+        records = entry.records
+        service = records.service
+        allowed = self._revise_allowed_nodes(service, entry.allowed_nodes.runs_on, "")
+        bodies: dict[str, msgspec.Struct] = {}
+        # What the member wrote as an earlier owner counts again, unless it is overwritten.
+        if records.written_by(owner, records.versions(KIND_RUNS_ON)):
+            bodies[KIND_RUNS_ON] = allowed
+        if records.versions(KIND_DELEGATES):
+            bodies[KIND_DELEGATES] = DelegatesBody(
+                (), next_revision(records.count_access_revisions().delegates)
+            )
+        generation = next_revision(records.generation)
+        bodies[KIND_ADOPTED] = TransferBody(owner, allowed, records.list_accepted(), None, generation, offer)
+        return [(RecordKey(kind, service), encode_body(body)) for kind, body in bodies.items()]
 
     def delegate(self, service: ServiceId, delegates: Sequence[MemberId], author: MemberId) -> RecordItems:
         """Return the records that set which other members may change the service.
@@ -593,9 +656,10 @@ class CatalogEditor:
         """Return the records that permanently remove the service and its secrets.
 
         Raises:
-            CollaError: `not_found` or `not_owner`.
+            CollaError: `not_found`, `not_owner` or `busy`.
         """
         entry = self._require_changeable_entry(service, author)
+        _require_final_transfer(entry)  # The tombstone would delete the acceptance that authorizes it.
         items: RecordItems = [(RecordKey(KIND_TOMBSTONE, service), b"")]
         for secret in entry.service.secrets:
             removed = SecretBody(entry.records.next_secret_revision(secret.name))
@@ -609,7 +673,7 @@ class CatalogEditor:
         self, specification: SignedSpecification, author: MemberId, service: ServiceId | None
     ) -> None:
         refuse_guests(self._membership, author)
-        if service is None and not may_change(self._membership, author, specification.owner):
+        if service is None and (author != specification.owner or self._membership.member(author) is None):
             raise CollaError(
                 "not_owner",
                 "You cannot create a service for another member.",
@@ -617,6 +681,12 @@ class CatalogEditor:
             )
         check_deployable(specification)
         self.catalog.check_names(specification, service)
+
+
+def _require_final_transfer(entry: MergedService) -> None:
+    if entry.records.is_revocable:
+        message = f"No administrator's node has confirmed the last transfer of {entry.service.name} yet."
+        raise CollaError("busy", message, "Try again once such a node is online.")
 
 
 def _check_replicas(replicas: int) -> None:

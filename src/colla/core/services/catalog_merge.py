@@ -45,6 +45,7 @@ from colla.core.services.catalog_records import (
     decode_secret,
     decode_spec,
     decode_transfer,
+    decode_transfer_offer,
     parse_secret_key,
 )
 from colla.core.services.release_records import (
@@ -54,7 +55,7 @@ from colla.core.services.release_records import (
     merge_release_reports,
 )
 from colla.model.domains import list_valid_domains
-from colla.model.ids import MemberId, NodeId
+from colla.model.ids import MemberId, NodeId, digest
 from colla.model.own_login import carry_own_login
 from colla.model.record import Record, RecordKey, Stamp, encode_body
 from colla.model.release_phase import ReleasePhase
@@ -77,6 +78,7 @@ from colla.model.service_settings import (
     with_setting,
 )
 
+ACCEPTANCE_CODE_BYTES = 16
 _OUTSIDE_RELEASE = (
     "version",
     "runs_on",
@@ -150,6 +152,18 @@ class MergedService(msgspec.Struct, frozen=True):
             return []
         return [(RecordKey(KIND_FALLBACK, self.service.id), encode_body(FallbackBody(phase.id, revised)))]
 
+    def find_acceptance_code(self, member: MemberId) -> str:
+        """Return the code with which `member` accepts the service as it is now, or "" without an offer.
+
+        A modified node can change the program and keep its version number, so the code is a hash.
+        """
+        offer = self.records.offer
+        if offer is None or decode_transfer_offer(offer.body).receiver != member:
+            return ""
+        secrets = [secret.id for secret in self.service.secrets]
+        content = msgspec.msgpack.encode((offer.digest, self.service.specification, secrets))
+        return digest(content)[:ACCEPTANCE_CODE_BYTES].hex()
+
     def choose_next_version(self) -> int:
         """Return a version that is higher than that of any stored specification, including a failed one."""
         stored = self.records.authorized(KIND_SPEC)
@@ -172,11 +186,13 @@ def merge_service(records: ServiceRecords, secret_keys: Sequence[RecordKey]) -> 
     valid = records.valid(KIND_SPEC)
     if not valid:
         return None
+    if adopted is None and not records.written_by(owner, records.versions(KIND_SPEC)):
+        return None  # An administrator has created it in another member's name.
     revisions, secrets, by_command = _merge_secrets(records, secret_keys)
     accepted = merge_accepted_hosts(records)
     revisions += accepted.revision
     activations = records.authorized(KIND_WANTED)
-    wanted = undominated(activations)
+    wanted = records.filter_current(activations)
     replicas = records.valid(KIND_REPLICAS)
     owner_records = undominated(records.written_by(owner, records.versions(KIND_RUNS_ON)))
     allowed_nodes = _allowed_nodes(owner_records, adopted, owner)
@@ -334,7 +350,7 @@ def _merge_secrets(
         if not versions:
             continue
         revisions += max(decode_secret(record.body).revision for record in versions)
-        winner = undominated(versions)[0]
+        winner = records.filter_current(versions)[0]
         body = decode_secret(winner.body)
         if body.ciphertext and len(found) < SECRETS_MAX:
             name = parse_secret_key(key)[1]

@@ -9,7 +9,8 @@ changes to different aspects do not conflict:
 - `release`: the reports on that phase (see `release_records`).
 - `wanted`: whether the service is active, inactive or in the trash.
 - `replicas`: the desired number of replicas.
-- `adopted`: the current owner, after a transfer.
+- `offered`: the member who may accept a transfer of it.
+- `adopted`: the current owner, after an accepted transfer or a takeover.
 - `delegates`: the other members who may change the service.
 - `runs_on`: the nodes that may run it.
 - `preferred`: the node to which it returns, or an empty body for none.
@@ -81,6 +82,7 @@ KIND_BEFORE = "before"
 KIND_WANTED = "wanted"
 KIND_REPLICAS = "replicas"
 KIND_TOMBSTONE = "gone"
+KIND_OFFERED = "offered"
 KIND_ADOPTED = "adopted"
 KIND_DELEGATES = "delegates"
 KIND_RUNS_ON = "runs_on"
@@ -91,7 +93,7 @@ KIND_ORIGIN = "origin"
 KIND_SECRET = "secret"
 KINDS: tuple[str, ...] = (
     *(KIND_SPEC, KIND_BEFORE, KIND_WANTED, KIND_REPLICAS),
-    *(KIND_ADOPTED, KIND_DELEGATES, KIND_RUNS_ON, KIND_ORIGIN, KIND_TOMBSTONE),
+    *(KIND_OFFERED, KIND_ADOPTED, KIND_DELEGATES, KIND_RUNS_ON, KIND_ORIGIN, KIND_TOMBSTONE),
     *(KIND_FALLBACK, KIND_RELEASE, KIND_PREFERRED, KIND_SIZE, KIND_HOSTS),
 )
 DELEGATES_MAX = 64
@@ -208,22 +210,37 @@ class AllowedNodesBody(msgspec.Struct, frozen=True, array_like=True):
     """See `AccessRevisions`."""
 
 
+class TransferOfferBody(msgspec.Struct, frozen=True, array_like=True):
+    """The body of an `offered` record. An offer to the owner withdraws the one before.
+
+    Attributes:
+        generation: That of the transfer which it permits, so that the offer ends with any change of owner.
+    """
+
+    receiver: _Member
+    generation: _Revision
+
+
 class TransferBody(msgspec.Struct, frozen=True, array_like=True):
     """The stored form of a service's transfer to another member (the body of an `adopted` record).
 
-    `owner` is the new owner. `allowed_nodes` says which nodes may run the service until that owner changes
-    it.
+    `owner` is the new owner, who signs it unless it is a confirmation. `allowed_nodes` says which nodes may
+    run the service until that owner changes it.
 
     Attributes:
         accepted: The digests of the service's records that were valid at the time, and therefore stay valid.
         confirms: In an administrator's confirmation of a transfer, the digests of the `adopted` records
             that it replaces. Otherwise None.
+        generation: The number of the service's transfers, including this one.
+        offer: The digest of the `offered` record that it accepts, or nothing for a takeover.
     """
 
     owner: _Member
     allowed_nodes: AllowedNodesBody
     accepted: tuple[bytes, ...] = ()
     confirms: tuple[bytes, ...] | None = None
+    generation: _Revision = 1
+    offer: bytes = b""
 
 
 class DelegatesBody(msgspec.Struct, frozen=True, array_like=True):
@@ -273,6 +290,7 @@ decode_activation = msgspec.msgpack.Decoder(ActivationBody).decode
 decode_replicas = msgspec.msgpack.Decoder(ReplicaCountBody).decode
 decode_default_size = msgspec.msgpack.Decoder(DefaultSizeBody).decode
 decode_accepted_hosts = msgspec.msgpack.Decoder(AcceptedHostsBody).decode
+decode_transfer_offer = msgspec.msgpack.Decoder(TransferOfferBody).decode
 decode_transfer = msgspec.msgpack.Decoder(TransferBody).decode
 decode_delegates = msgspec.msgpack.Decoder(DelegatesBody).decode
 decode_allowed_nodes = msgspec.msgpack.Decoder(AllowedNodesBody).decode
@@ -338,6 +356,8 @@ def check_record(record: Record) -> None:
     elif kind == KIND_REPLICAS:
         if not 1 <= decode_replicas(body).count <= REPLICAS_MAX:
             raise ValueError("the number of replicas is out of range")
+    elif kind == KIND_OFFERED:
+        decode_transfer_offer(body)
     elif kind == KIND_ADOPTED:
         decode_transfer(body)
     elif kind == KIND_DELEGATES:

@@ -22,16 +22,21 @@ from colla.core.contract.time import Instant
 from colla.core.contract.views import RecordChange
 from colla.core.records.gossip import RecordWriter
 from colla.core.records.record_set import RecordSet
+from colla.core.records.topic import WALL_MS_MAX, log_name
+from colla.core.services.authority import ServiceRecords, authorized_records
 from colla.core.services.catalog import ServiceCatalog
-from colla.core.services.catalog_records import RecordItems
+from colla.core.services.catalog_records import KIND_SPEC, KIND_TOMBSTONE, RecordItems
 from colla.core.services.name_claims import (
     KIND_CONFIRMED,
     KIND_WITNESSED,
     NAMES_PER_MEMBER_MAX,
+    PREFIX_BYTES,
     NameBinding,
     NameBindingsBody,
     ServiceClaim,
     hash_name,
+    is_domain,
+    merge_bindings,
     read_bindings,
 )
 from colla.model.errors import CollaError
@@ -143,14 +148,12 @@ class ConfirmationWriter:
     def _build_name_records(
         self, claims: dict[str, list[ServiceClaim]], is_administrator: bool, now: Instant
     ) -> RecordItems:
-        """Return the records that add the bindings that are due, and drop those that were released."""
+        """Return the records that add the bindings that are due, and end those that were released."""
         added: dict[RecordKey, list[NameBinding]] = {}
         for name, found in claims.items():
             if due := self._find_due(name, found, is_administrator, now):
-                kind = due[0]
-                service = due[1].service
-                binding = NameBinding(hash_name(name), service.id, service.specification.version, now.wall_ms)
-                added.setdefault(RecordKey(kind, service.specification.owner), []).append(binding)
+                key = RecordKey(due[0], due[1].service.specification.owner)
+                added.setdefault(key, []).append(self._make_binding(key, name, due[1], now))
         kinds = (KIND_WITNESSED, KIND_CONFIRMED) if is_administrator else (KIND_WITNESSED,)
         keys = [key for kind in kinds for key in self._record_set.keys(TOPIC_CATALOG, kind)]
         live = (
@@ -160,21 +163,29 @@ class ConfirmationWriter:
         )
         items = []
         for key in dict.fromkeys([*keys, *added]):
-            stored = self._read_stored(key)
-            bindings: dict[tuple[bytes, ServiceId], NameBinding] = {}
-            for stored_binding in stored:
-                if (stored_binding.name_hash, stored_binding.service) in live or not self._is_released(
-                    stored_binding
-                ):
-                    bindings.setdefault((stored_binding.name_hash, stored_binding.service), stored_binding)
-            for added_binding in added.get(key, ()):
-                bindings.setdefault((added_binding.name_hash, added_binding.service), added_binding)
-            kept = tuple(bindings.values())[:NAMES_PER_MEMBER_MAX]
-            if {(binding.name_hash, binding.service) for binding in stored} != {
-                (binding.name_hash, binding.service) for binding in kept
-            }:
-                items.append((key, encode_body(NameBindingsBody(kept))))
+            stored = merge_bindings(self._read_stored(key))[:NAMES_PER_MEMBER_MAX]
+            creator = MemberId(key.subject)
+            bindings = added.get(key, [])
+            for binding in stored:
+                if binding.is_release or binding.claim in live or not self._is_released(binding, creator):
+                    bindings.append(binding)
+                elif key.kind == KIND_CONFIRMED:
+                    until_ms = max(now.wall_ms, binding.since_ms)
+                    bindings.append(msgspec.structs.replace(binding, since_ms=until_ms, is_release=True))
+            kept = merge_bindings(bindings)[:NAMES_PER_MEMBER_MAX]
+            if kept != stored:
+                items.append((key, encode_body(NameBindingsBody(tuple(kept)))))
         return items
+
+    def _make_binding(self, key: RecordKey, name: str, claim: ServiceClaim, now: Instant) -> NameBinding:
+        wanted = (hash_name(name), claim.service.id)
+        since_ms = self._catalog.name_evidence.find_confirmation_ms(name, claim) or now.wall_ms
+        for earlier in self._read_stored(key):
+            if earlier.claim == wanted:
+                since_ms = max(since_ms, min(earlier.since_ms, WALL_MS_MAX) + 1)  # Clocks differ.
+        record = self._catalog.entry(claim.service.id).record
+        log = log_name(record.log)[:PREFIX_BYTES]
+        return NameBinding(*wanted, log, record.number, self._context.me[:PREFIX_BYTES], since_ms)
 
     def _find_due(
         self, name: str, claims: Sequence[ServiceClaim], is_administrator: bool, now: Instant
@@ -183,6 +194,10 @@ class ConfirmationWriter:
         evidence = self._catalog.name_evidence
         sighting = self._sightings[name]
         if any(evidence.find_confirmation_ms(name, claim) is not None for claim in claims):
+            # A trusted claim has no binding, and would lose to a waiting rival once it gets a delegate.
+            for claim in claims if is_administrator and len(claims) > 1 and not is_domain(name) else ():
+                if claim.is_trusted and evidence.find_binding_ms(name, claim.service) is None:
+                    return KIND_CONFIRMED, claim
             return None
         waited_s = now.boot_s - sighting.since_s
         first = next((claim for claim in claims if claim.service.id == sighting.first), None)
@@ -209,13 +224,22 @@ class ConfirmationWriter:
         own = [record for record in versions if record.log.node == self._context.me]
         return read_bindings(sorted(own, key=lambda record: record.stamp)[-1:])
 
-    def _is_released(self, binding: NameBinding) -> bool:
+    def _is_released(self, binding: NameBinding, creator: MemberId) -> bool:
         """Return whether a claim that this node does not find has ended, and has not merely yet to arrive."""
-        service = self._catalog.service(binding.service)
-        if service is None:
-            return self._catalog.is_removed(binding.service)
-        was_known = (binding.name_hash, binding.service) in self._known_claims
-        return was_known or service.specification.version > binding.version
+        if binding.claim in self._known_claims or binding.node == self._context.me[:PREFIX_BYTES]:
+            return True
+        if self._catalog.service(binding.service) is None:
+            return self._is_purged(binding.service, creator)
+        return any(
+            log_name(record.log)[:PREFIX_BYTES] == binding.log and record.number >= binding.number
+            for record in self._catalog.entry(binding.service).records.authorized(KIND_SPEC)
+        )
+
+    def _is_purged(self, service: ServiceId, creator: MemberId) -> bool:
+        """Unlike `is_removed`, this does not believe anyone's tombstone while no specification is known."""
+        membership = self._context.membership
+        records = ServiceRecords(self._record_set, membership, service, creator)
+        return bool(authorized_records(membership, records.versions(KIND_TOMBSTONE), *records.editors))
 
     def _write(self, items: RecordItems, reissued: Sequence[Record], now: Instant) -> bool:
         """Write the records, and return whether that was possible."""

@@ -4,6 +4,7 @@ An author can write any timestamp and any version vector, so the claims cannot s
 evidence comes from other nodes, which `confirmations` makes them write:
 
 1. A claim that an administrator's node has *confirmed* wins. Of several, the earliest confirmation wins.
+   A confirmation ends for good once such a node sees that the service has released the name.
 2. Otherwise the claim with the most *witnesses* wins: members whose nodes saw it before any other. The
    claimants do not count, and neither does a member whom no administrator invited, so that invitations
    cannot add votes.
@@ -34,6 +35,8 @@ KIND_WITNESSED = "names_seen"
 NAMES_PER_MEMBER_MAX = 512
 """The most names and domains of one member's services that are confirmed or witnessed."""
 NAME_HASH_BYTES = 16
+PREFIX_BYTES = 8
+"""How much of a log's name and of a node's id a binding has, so that a full list fits into a record."""
 
 
 class NameBinding(msgspec.Struct, frozen=True, array_like=True):
@@ -41,14 +44,25 @@ class NameBinding(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         name_hash: See `hash_name`.
-        version: The service's version at that time, so that a node that lags does not infer a release.
+        log: The start of the name of the log that held the service's specification at that time.
+        number: That record's number in the log, so that a node that lags does not infer a release.
+        node: The start of the id of the node that made the statement.
         since_ms: When the statement was first made, as Unix time in milliseconds.
+        is_release: Whether it instead ends the service's bindings of the name up to `since_ms`. Merely
+            dropping them would let another node's concurrent list bring them back.
     """
 
     name_hash: bytes
     service: ServiceId
-    version: int
+    log: bytes
+    number: int
+    node: bytes
     since_ms: int
+    is_release: bool = False
+
+    @property
+    def claim(self) -> tuple[bytes, ServiceId]:
+        return self.name_hash, self.service
 
 
 class NameBindingsBody(msgspec.Struct, frozen=True, array_like=True):
@@ -101,6 +115,23 @@ def read_bindings(records: Sequence[Record]) -> list[NameBinding]:
     return found
 
 
+def merge_bindings(bindings: Sequence[NameBinding]) -> list[NameBinding]:
+    """Return each claim's earliest binding that no release has ended, and then its latest release.
+
+    The oldest releases come last, so that a full list loses them first.
+    """
+    ordered = sorted(bindings, key=lambda binding: (binding.since_ms, binding.claim, binding.node))
+    releases: dict[tuple[bytes, ServiceId], NameBinding] = {}
+    for binding in reversed(ordered):
+        if binding.is_release:
+            releases.setdefault(binding.claim, binding)
+    held: dict[tuple[bytes, ServiceId], NameBinding] = {}
+    for binding in ordered:
+        if binding.claim not in releases or binding.since_ms > releases[binding.claim].since_ms:
+            held.setdefault(binding.claim, binding)
+    return [*held.values(), *releases.values()]
+
+
 class NameEvidence:
     """Reads the confirmations and the witnesses' records, and chooses the holder of a name from them."""
 
@@ -109,7 +140,7 @@ class NameEvidence:
         self._membership = membership
 
     def list_confirmed(self, creator: MemberId) -> list[NameBinding]:
-        """Return the bindings that administrators' nodes have confirmed for the services of `creator`."""
+        """Return the bindings and releases that administrators' nodes list for the services of `creator`."""
         by_administrators = [
             record
             for record in self._records.versions(TOPIC_CATALOG, RecordKey(KIND_CONFIRMED, creator))
@@ -122,12 +153,14 @@ class NameEvidence:
         """Return since when the claim to `name` is confirmed (Unix time in milliseconds), or None."""
         if claim.is_trusted and not is_domain(name):
             return claim.claimed.wall_ms
-        wanted = (hash_name(name), claim.service.id)
-        confirmed = self.list_confirmed(claim.service.specification.owner)
-        return min(
-            (binding.since_ms for binding in confirmed if (binding.name_hash, binding.service) == wanted),
-            default=None,
-        )
+        return self.find_binding_ms(name, claim.service)
+
+    def find_binding_ms(self, name: str, service: Service) -> int | None:
+        """Like `find_confirmation_ms`, but only from what administrators' nodes have written."""
+        wanted = (hash_name(name), service.id)
+        listed = self.list_confirmed(service.specification.owner)
+        merged = merge_bindings([binding for binding in listed if binding.claim == wanted])
+        return next((binding.since_ms for binding in merged if not binding.is_release), None)
 
     def choose_holder(
         self, name: str, claims: Sequence[ServiceClaim], *, use_timestamps: bool = True
@@ -163,9 +196,7 @@ class NameEvidence:
         key = RecordKey(KIND_WITNESSED, service.specification.owner)
         for record in self._records.versions(TOPIC_CATALOG, key):
             writer = self._membership.author_of(record)
-            if writer and any(
-                (binding.name_hash, binding.service) == wanted for binding in read_bindings([record])
-            ):
+            if writer and any(binding.claim == wanted for binding in read_bindings([record])):
                 found.append(writer.member)
         return list(dict.fromkeys(found))
 

@@ -18,8 +18,15 @@ from colla.core.contract.dispatch import handles
 from colla.core.contract.effects import DropLocalEntry, StoreLocalEntry
 from colla.core.contract.events import CatalogChanged
 from colla.core.contract.time import Instant
+from colla.core.services.authority import ServiceRecords, authorized_records
 from colla.core.services.catalog import ServiceCatalog
-from colla.core.services.catalog_records import KIND_ADOPTED, KIND_WANTED
+from colla.core.services.catalog_records import (
+    KIND_ADOPTED,
+    KIND_OFFERED,
+    KIND_WANTED,
+    decode_transfer,
+    decode_transfer_offer,
+)
 from colla.model.errors import DECODE_ERRORS
 from colla.model.ids import MemberId, NodeId, ServiceId, short_id
 from colla.model.service import Service
@@ -41,17 +48,20 @@ class ServiceLoss(msgspec.Struct, frozen=True, array_like=True):
         owners: Those who lost it through a transfer, or through a purge that someone else signed.
         at_ms: When this node noticed the latest loss (Unix time in milliseconds).
         purged_by: The node and the member that purged it, as text for users, or "" if it still exists.
+        generations: For each of `owners`, the generation of the transfer that followed their ownership.
     """
 
     name: str
     owners: tuple[MemberId, ...]
     at_ms: int
     purged_by: str = ""
+    generations: dict[MemberId, int] = {}
 
 
 class _SeenService(NamedTuple):
     service: Service
     is_trashed_by_owner: bool
+    generation: int
 
 
 class OwnershipWatch:
@@ -88,18 +98,15 @@ class OwnershipWatch:
             is_lost = member in loss.owners and now.wall_ms - loss.at_ms < REMEMBERED_MS
             if service is None or service.owner == member or not is_lost:
                 continue
-            # The latest transfer may be an administrator's confirmation, so its signer proves nothing.
             records = self._catalog.entry(service_id).records
-            given = records.written_by(member, records.versions(KIND_ADOPTED))
-            if all(loss.at_ms - transfer.stamp.wall_ms >= REMEMBERED_MS for transfer in given):
+            if not _has_given_away(records, member, loss.generations.get(member, 0)):
                 found.append((service, loss))
         return found
 
     def _observe(self, service: Service) -> _SeenService:
-        if not service.trashed_ms:
-            return _SeenService(service, False)
         records = self._catalog.entry(service.id).records
-        return _SeenService(service, bool(records.written_by(service.owner, records.valid(KIND_WANTED)[:1])))
+        trashings = records.valid(KIND_WANTED)[:1] if service.trashed_ms else []
+        return _SeenService(service, bool(records.written_by(service.owner, trashings)), records.generation)
 
     @handles(CatalogChanged)
     def on_catalog_changed(self, services: Sequence[ServiceId], now: Instant) -> None:
@@ -113,12 +120,24 @@ class OwnershipWatch:
             if service is None:
                 self._report_purge(before, now)
             elif service.owner != before.service.owner:
-                self._report_transfer(before.service, service.owner, now)
+                self._remember_transfer(before.service, before.generation, now)
+                self._report_transfer(before.service, before.generation)
 
-    def _report_transfer(self, before: Service, owner: MemberId, now: Instant) -> None:
-        transfer = self._catalog.entry(before.id).records.transfer
-        if transfer is None:
+    def _remember_transfer(self, before: Service, generation: int, now: Instant) -> None:
+        owners = self._list_recent_owners(before, now)
+        earlier = self._losses[before.id].generations if before.id in self._losses else {}
+        generations = {owner: earlier.get(owner, 0) for owner in owners} | {before.owner: generation + 1}
+        self._remember(before.id, ServiceLoss(before.name, owners, now.wall_ms, generations=generations))
+
+    def _report_transfer(self, before: Service, generation: int) -> None:
+        records = self._catalog.entry(before.id).records
+        if records.transfer is None or records.generation < generation:
             return  # A transfer has ceased to count, which nobody signed.
+        owner = records.owner
+        offers = authorized_records(self._context.membership, records.versions(KIND_OFFERED), before.owner)
+        accepted = decode_transfer(records.transfer.body).offer
+        # An administrator can offer another member's service, and must then be the one who is named.
+        transfer = next((offer for offer in offers if offer.digest == accepted), records.transfer)
         membership = self._context.membership
         author = membership.author_of(transfer)
         assert author is not None, "only the records of known authors count"
@@ -128,9 +147,6 @@ class OwnershipWatch:
             f"{_name_member(self._context, before.owner)} to {_name_member(self._context, owner)}"
         )
         self._context.outbox.notify("service_transferred", text, service=before.id, node=node)
-        self._remember(
-            before.id, ServiceLoss(before.name, self._list_recent_owners(before, now), now.wall_ms)
-        )
 
     def _report_purge(self, before: _SeenService, now: Instant) -> None:
         service = before.service
@@ -168,6 +184,21 @@ class OwnershipWatch:
     def _rank(self, loss: ServiceLoss, now_ms: int) -> tuple[bool, bool, int]:
         """Return a key by which expired losses come first, then transfers, and then the latest purges."""
         return now_ms - loss.at_ms < REMEMBERED_MS, bool(loss.purged_by), -loss.at_ms
+
+
+def _has_given_away(records: ServiceRecords, member: MemberId, generation: int) -> bool:
+    """Return whether the transfer of this generation has followed an offer by the member.
+
+    Transfers get overwritten, so the offer counts unless a known transfer has taken its place.
+    """
+    stored = records.versions(KIND_ADOPTED)
+    final = [decode_transfer(record.body) for record in authorized_records(records.membership, stored)]
+    for offer in records.written_by(member, records.versions(KIND_OFFERED)):
+        terms = decode_transfer_offer(offer.body)
+        is_bypassed = any(body.generation == generation and body.offer != offer.digest for body in final)
+        if terms.generation == generation and terms.receiver != member and not is_bypassed:
+            return True
+    return False
 
 
 def _describe_signer(context: Context, node: NodeId, member: MemberId) -> str:

@@ -553,7 +553,7 @@ class ReplicaLifecycle:
     def _over_share(self, running: Sequence[SignedSpecification]) -> list[int]:
         """Return the indexes in `running` of the replicas that exceed their member's share of this node.
 
-        A service is charged to its creator, because a transfer does not need the recipient's consent.
+        A service is charged to its creator, so that a transfer does not free the creator's share.
         """
         share = self._owner().contribution.share
         if share is None:
@@ -1378,7 +1378,7 @@ def check_transfer(owner: OwnerPolicy, service: Service | None) -> AdmissionRefu
     """Return a refusal if a service that was transferred would get the host's root on this node.
 
     `check_owner_policy` cannot tell, because a specification names the creator even after a transfer. A
-    transfer back changes nothing, because it needs no consent and brings the other member's program along.
+    transfer back changes nothing, because it brings the other member's program along.
     """
     if service is None or not service.adopted_by or owner.contribution.root_containers is True:
         return None

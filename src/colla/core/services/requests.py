@@ -193,10 +193,17 @@ class RemoveService(WriteRequest, frozen=True):
 
 
 class TransferService(WriteRequest, frozen=True):
-    """A request to transfer a service to the member `owner`. Response: `ServiceWritten`."""
+    """A request to offer a service to `owner`, or to take it over. Response: `ServiceWritten`."""
 
     service: ServiceId
     owner: MemberId
+
+
+class AcceptTransfer(WriteRequest, frozen=True):
+    """A request to become the owner of the offered version with this `code`. Response: `ServiceWritten`."""
+
+    service: ServiceId
+    code: str
 
 
 class SetDelegates(WriteRequest, frozen=True):
@@ -238,6 +245,7 @@ ServiceChangeRequest = (
     | RemoveSecrets
     | RemoveService
     | TransferService
+    | AcceptTransfer
     | SetDelegates
     | SetAllowedNodes
     | SetPreferredNode
@@ -410,6 +418,8 @@ class ServiceRequests:
                 return self._editor.remove(service, me)
             case TransferService(owner=owner):
                 return self._editor.transfer(service, owner, me)
+            case AcceptTransfer(code=code):
+                return self._editor.accept_transfer(service, code, me)
             case SetDelegates(delegates=delegates):
                 items = self._editor.delegate(service, delegates, me)
                 return self._editor.keep_audience(service, delegates) + items

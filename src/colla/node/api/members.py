@@ -21,6 +21,7 @@ from colla.api.members import (
     RenameRequest,
     RoleRequest,
     TransferServiceRequest,
+    TransferServiceResponse,
 )
 from colla.api.services import ServiceInfo
 from colla.core.contract.events import CoreRequest
@@ -46,7 +47,13 @@ from colla.core.members.requests import (
 )
 from colla.core.members.resolution import CONFIRMATION_ID_HEX, NODE_UNCONFIRMED, JoinTokenStatus
 from colla.core.node import Core
-from colla.core.services.requests import ModifyService, ServiceWritten, SetDelegates, TransferService
+from colla.core.services.requests import (
+    AcceptTransfer,
+    ModifyService,
+    ServiceWritten,
+    SetDelegates,
+    TransferService,
+)
 from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix, warn_about_service
@@ -73,6 +80,7 @@ from colla.node.api.routes import WRITE_ERRORS, ApiCall, NodeComponents, RouteTa
 from colla.node.api.services import list_services
 from colla.node.api.snapshots import list_loss_warnings, list_purge_warnings, list_takeover_warnings
 from colla.node.api.tokens import list_token_warnings
+from colla.node.api.transfer_offers import list_transfer_offers
 from colla.node.api.volumes import list_capture_warnings, list_unsent_write_warnings
 from colla.node.install.upgrades.report import (
     check_accepted_releases,
@@ -136,6 +144,7 @@ async def list_findings(call: ApiCall[None], services: tuple[ServiceInfo, ...]) 
         *node.releases.daily_check.list_findings(),
         *check_accepted_releases(node),
         *list_alert_warnings(core),
+        *list_transfer_offers(core),
         *await list_missing_backup_warnings(call),
         *await node.backup_host.list_warnings(),
     ]
@@ -481,24 +490,33 @@ async def _rename_service(call: ApiCall[RenameRequest]) -> GroupChangeResponse:
     return GroupChangeResponse(written.copies)
 
 
-@routes.post("services/{name}/owner", "not_found", "not_owner", "guest", *WRITE_ERRORS, dashboard="write")
-async def _transfer_service(call: ApiCall[TransferServiceRequest]) -> GroupChangeResponse:
-    """Transfer the ownership of a service to the caller or to another member."""
-    name = call.body.member
-    mine = call.core.membership.owner_of(call.core.identity.node) or MemberId(b"")
-    owner = call.resolve_member(name) if name else mine
+@routes.post(
+    "services/{name}/owner",
+    "not_found",
+    "not_owner",
+    "not_allowed",
+    "guest",
+    "busy",
+    *WRITE_ERRORS,
+    dashboard="write",
+)
+async def _transfer_service(call: ApiCall[TransferServiceRequest]) -> TransferServiceResponse:
+    """Offer a service to a member, accept such an offer, or take a service over."""
     core = call.core
+    code = call.body.code
+    mine = core.membership.owner_of(core.identity.node) or MemberId(b"")
+    owner = call.resolve_member(call.body.member) if call.body.member and not code else mine
     service = call.resolve_service()
-    findings = await warn_about_transfer(call, service, owner)
-    changed: GroupChanged = await call.submit(TransferService(service.id, owner))
+    findings = await warn_about_transfer(call, service, owner) if owner == mine else ()
+    request = AcceptTransfer(service.id, code) if code else TransferService(service.id, owner)
+    changed: ServiceWritten = await call.submit(request)
     transferred = core.catalog.service(service.id) or service
     before, after = (core.problems.find_backup_deadline(state, now()) for state in (service, transferred))
-    if not (before and before.interval_s) or (after and after.interval_s):
-        return GroupChangeResponse(changed.copies, findings)
-    name = core.display_name(transferred)
-    text = f"The scheduled backups of {name} have stopped, because only its owner's nodes make them."
-    warning = warn_about_service(name, "backups_stopped", text, Fix("enable_backups"))
-    return GroupChangeResponse(changed.copies, (*findings, warning))
+    if before and before.interval_s and not (after and after.interval_s):
+        name = core.display_name(transferred)
+        text = f"The scheduled backups of {name} have stopped, because only its owner's nodes make them."
+        findings += (warn_about_service(name, "backups_stopped", text, Fix("enable_backups")),)
+    return TransferServiceResponse(changed.copies, findings, is_offered=transferred.owner != owner)
 
 
 @routes.post(

@@ -33,6 +33,7 @@ from colla.node.runner import now
 
 SERVICE_CHANGE_KINDS = (
     catalog_records.KIND_SPEC,
+    catalog_records.KIND_OFFERED,
     catalog_records.KIND_ADOPTED,
     catalog_records.KIND_DELEGATES,
     catalog_records.KIND_RUNS_ON,

@@ -1033,7 +1033,7 @@ def _resolve_used_by(call: ApiContext, name: str) -> str:
     """
     core = call.core
     me = core.membership.owner_of(core.identity.node)
-    # Prefer services that their owner created, because anyone can transfer a service to a member.
+    # Prefer services that their owner created, because a received one can have the same name.
     for service in sorted(
         core.catalog.services(), key=lambda candidate: candidate.owner != candidate.specification.owner
     ):

@@ -701,7 +701,7 @@ def _require_calling_service(
 def _has_excluded_creator(core: Core, caller: Service, target: Service) -> bool:
     """Return whether `caller` comes from a member whom the owner of `target` has left out of its audience.
 
-    That member can transfer it to someone in the audience, who need not consent, with their program in it.
+    Someone in the audience can accept it or take it over, with that member's program in it.
     They can then leave the group, so a former member's service counts as well, unless `used_by` lists it.
     """
     creator = caller.specification.owner

@@ -47,6 +47,7 @@ RISK_KINDS: Final[dict[str, RiskKind]] = {
     "gateway_moved": "new-port",
     "port_moved": "new-port",
     "base_url_proposed": "unused-name",
+    "transfer_offered": "offered-service",
 }
 """The kind of risk by the code of a finding."""
 LASTING_CAUSES: Final[tuple[RiskCode, ...]] = (
@@ -87,6 +88,9 @@ def identify_risk(core: Core, finding: Finding) -> DismissibleRisk | None:
         return DismissibleRisk(kind, b"", _measure(core))
     if (service := core.catalog.by_name(finding.service)) is None:
         return None
+    if kind == "offered-service":
+        offer = core.catalog.entry(service.id).records.offer
+        return DismissibleRisk(kind, offer.digest) if offer else None
     if kind == "nearby-backup":
         # The subject is the destination: another member's node, or else the owner's own disks and LAN.
         hosts = (node.id for node in core.membership.nodes() if node.name == finding.node)

@@ -19,7 +19,7 @@ from colla.api.snapshots import (
 from colla.cli.snapshot_selection import select_snapshot
 from colla.core.members.requests import RemoveNode
 from colla.core.services.manual_snapshots import KIND_MANUAL, ManualSnapshotsBody, SnapshotDeletion
-from colla.core.services.requests import SetActive, TransferService, UpdateService
+from colla.core.services.requests import SetActive, UpdateService
 from colla.model.errors import CollaError
 from colla.model.record import TOPIC_SNAPSHOTS, RecordKey, encode_body
 from colla.model.service import SecretText
@@ -271,7 +271,7 @@ async def test_a_rollback_ignores_the_state_of_a_standby_that_heard_of_the_updat
 
 async def test_a_new_owner_takes_over_the_list_of_manual_snapshots(wiki: Wiki) -> None:
     async def transfer(node: SnapshotNode) -> None:
-        await wiki.anna.submit(TransferService(wiki.service, node.core.context.require_member()))
+        wiki.group.transfer(wiki.service, wiki.anna.host, node.host)
         wiki.group.run(3.0)
 
     await transfer(wiki.ben)

@@ -19,7 +19,7 @@ from colla.core.services.manual_snapshots import (
     SetManualSnapshot,
     SnapshotDeletion,
 )
-from colla.core.services.requests import SetActive, SetDelegates, TransferService, UpdateService
+from colla.core.services.requests import SetActive, SetDelegates, UpdateService
 from colla.model.errors import CollaError
 from colla.model.service import VolumeSpec
 from colla.model.service_settings import ServiceSettings
@@ -174,7 +174,7 @@ async def test_a_standby_does_not_supply_what_the_primary_has(
 
 
 async def test_a_primary_cannot_move_a_name_to_a_later_state(wiki: Wiki) -> None:
-    await wiki.anna.submit(TransferService(wiki.service, wiki.ben.core.context.require_member()))
+    wiki.group.transfer(wiki.service, wiki.anna.host, wiki.ben.host)
     wiki.group.run(3.0)
     created = await snapshots._create_snapshot(
         ApiCall(wiki.ben, SnapshotCreateRequest("first"), {"name": "wiki"})
@@ -182,7 +182,7 @@ async def test_a_primary_cannot_move_a_name_to_a_later_state(wiki: Wiki) -> None
     wiki.group.run(3.0)
     await wiki.write(b"destroyed")
     await wiki.ben.snapshot_service._take(wiki.service, "manual", "first")
-    await wiki.anna.submit(TransferService(wiki.service, wiki.eve.core.context.require_member()))
+    wiki.group.transfer(wiki.service, wiki.anna.host, wiki.eve.host)
     wiki.group.run(3.0)
     with pytest.raises(CollaError, match="Several snapshots"):
         select_snapshot(await wiki.list_rows(), "wiki", "first")

@@ -23,13 +23,14 @@ export default function ServiceStatus({ service, status, health, refresh }) {
   const isAtRisk = ['no_spare', 'unconfirmed', 'partly_safe']
     .includes(health?.services?.find(one => one.service === service.name)?.level)
   const risks = isAtRisk ? health.causes.filter(one => one.services.includes(service.name)) : []
-  const failing = status.findings
-    .filter(one => one.code === 'container_failing' && one.service === service.name)
+  const notices = status.findings
+    .filter(one => ['container_failing', 'transfer_offered'].includes(one.code))
+    .filter(one => one.service === service.name)
   return html`
     <${Problems} ...${{ service, nodes, status, refresh }} />
     ${service.release_notice && html`<${Warning} text=${service.release_notice}>
       <a class="button" href=${serviceHref(service.name, 'release')}>${labels.showRelease}</a><//>`}
-    <${Findings} findings=${[...failing, ...risks]} ...${{ status, refresh }} />
+    <${Findings} findings=${[...notices, ...risks]} ...${{ status, refresh }} />
     <div class="row">
       <div>
         <${OwnLogin} ...${{ service, status, refresh }} />

@@ -83,6 +83,8 @@ const labels = {
   restrictNodes: 'Restrict the nodes too',
   confirmRestrictNodes: service => `Keep ${service} off the nodes of members outside the audience?`,
   confirmOwnership: service => `Become the owner of ${service}?`,
+  acceptTransfer: service => `Accept ${service}`,
+  confirmDismissOffers: 'Hide the current offers? You do not become the owner.',
   release: 'Give up the name',
   confirmRelease: (service, host) => `Remove ${host} from ${service}?`,
   bind: 'Allow the name',
@@ -250,7 +252,8 @@ const BUTTONS = {
   test_alert_sender: showAlerts,
   add_alert_sender: showAlerts,
   add_heartbeat: showAlerts,
-  dismiss: ({ fix, ask }) => ask(labels.dismiss, labels.confirmDismiss,
+  dismiss: ({ fix, ask }) => ask(labels.dismiss,
+    fix.value === 'offered-service' ? labels.confirmDismissOffers : labels.confirmDismiss,
     () => request('POST', `${session.member ? '' : 'node/'}dismissals/${encode(fix.value)}`)),
   undo_dismissal: ({ fix, ask }) =>
     ask(labels.undoDismissal, '', () => request('DELETE', `dismissals/${encode(fix.value)}`)),
@@ -288,6 +291,11 @@ const SERVICE_BUTTONS = {
       () => request('POST', `${path}/runs-on`, { runs_on: value.split(' ') }))),
   take_ownership: ({ name, path, ask }) =>
     ask(labels.takeOwnership, labels.confirmOwnership(name), () => request('POST', `${path}/owner`, {})),
+  // The key closes an open question if the service changes, so that a click accepts only what was read.
+  accept_transfer: ({ fix: { value: code }, name, path, refresh }) => html`
+    <${ActionButton} key=${code} label=${labels.acceptTransfer(name)} refresh=${refresh}
+      question=${labels.confirmOwnership(name)}
+      action=${() => request('POST', `${path}/owner`, { code })} />`,
   rename_service: ({ name, path, refresh, ifAllowed }) => ifAllowed(html`
     <${Form} class="inline" submit=${labels.rename} refresh=${refresh}
       action=${fields => request('POST', `${path}/name`, fields)}>
