@@ -1,4 +1,4 @@
-"""A photo and video library on home uplinks: uploads, background files, PostgreSQL, import, start and backup.
+"""A photo and video library on home uplinks: uploads, excluded files, PostgreSQL, import, start and backup.
 
     python benchmarks/large_volumes.py [--scale 1] [--only PART ...] [--quick]
 
@@ -148,7 +148,7 @@ async def measure_uploads(cluster: WikiCluster, scale: float) -> None:
 
 
 async def measure_large_files(cluster: WikiCluster, scale: float) -> None:
-    primary = await deploy_library(cluster, max_size_bytes=VOLUME_BYTES, background=("encoded",))
+    primary = await deploy_library(cluster, max_size_bytes=VOLUME_BYTES, exclude=("encoded",))
     mebibytes = round(1430 * scale)
     photos = round(2000 * scale)
     await run_in_program(cluster, primary, f"head -c {mebibytes}M /dev/urandom > files/video")
@@ -163,7 +163,7 @@ async def measure_large_files(cluster: WikiCluster, scale: float) -> None:
         remarks.append(f"{await run_in_program(cluster, primary, 'mv album holidays'):.1f} s")
     label = f"the last 30 MB of a file of {mebibytes * 2**20 / 1e6:.0f} MB"
     await measure_upload(cluster, primary, label, "/append/video", os.urandom(UPLOAD_BYTES))
-    async with beside_clients(cluster, primary, "a transcoder writes 5 MB/s to a background path") as remarks:
+    async with beside_clients(cluster, primary, "a transcoder writes 5 MB/s to an excluded path") as remarks:
         second = "head -c 5000000 /dev/urandom; sleep 1"
         script = f"mkdir encoded; for n in $(seq 10); do ({second}; {second}; {second}) > encoded/$n; done"
         remarks.append(f"for {await run_in_program(cluster, primary, script):.0f} s")

@@ -214,7 +214,7 @@ class HostileWriter:
     def _change_sharing(self) -> None:
         inode, record = self._choose_inode(stat.S_ISREG)
         state = self._choose(list(NameState))
-        local = {NameState.PENDING: LocalState(0, 1), NameState.EXCLUDED: LocalState(1)}.get(state)
+        local = LocalState(1) if state is NameState.EXCLUDED else None
         self._remove_names(inode)
         self._unsent.append(InodeChange(inode, record._replace(links=0 if local else 1), local))
         self._unsent.append(NameChange(ROOT, b"%d" % inode, inode, state))
@@ -227,7 +227,7 @@ class HostileWriter:
             (("size", SIZES), ("links", (0, 1, 2)), ("parent", INODES), ("blocks", BLOCKS), ("uid", (0, 1)))
         )
         record = self._choose((FILE, DIRECTORY, SYMLINK, annotate(inode, b"x").record or FILE))
-        local = self._choose((None, None, LocalState(1), LocalState(0, 1, self._choose(INODES))))
+        local = self._choose((None, None, LocalState(1), LocalState(2)))
         changes = (
             InodeChange(inode, record._replace(**{field: self._choose(values)}), local),
             InodeChange(inode, None, local),

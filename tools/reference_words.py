@@ -273,11 +273,6 @@ VOLUME = {
         "`*/cache`), or absolute as the program sees them. "
         "They are lost with the node and never delay a response."
     ),
-    "background": (
-        "Patterns like those of `exclude`, for files that the program can make again, such as thumbnails. "
-        "They are replicated once they are closed, and no response waits for them. After a failover, such a "
-        "file can be missing or older than the rest, but it is never partly written."
-    ),
     "min_replicas": (
         "How many disks must hold a write before a response acknowledges it, in `consistent` mode: 1 or 2. "
         "With 1, the service continues on one node, and a write on that node's disk alone can be lost. "

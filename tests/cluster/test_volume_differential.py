@@ -1,6 +1,6 @@
 """Random operations leave a volume equal to a plain directory, through failovers, restores and moves.
 
-`reference_directory` states the rule for excluded and background files. COLLA_DATA_SEED selects other
+`reference_directory` states the rule for excluded files. COLLA_DATA_SEED selects other
 operations, and the output lists them.
 """
 
@@ -22,7 +22,6 @@ from file_cluster import find_server, find_shared_inode, read_store, send_operat
 from file_program import DescribedEntry
 from real_nodes import RealNode
 from reference_directory import (
-    BACKGROUND,
     EXCLUDED,
     KEYS,
     AcknowledgedState,
@@ -97,7 +96,7 @@ class DifferentialRun:
         await self.apply_random(ROUND_OPERATIONS // 2)
         compare_trees((await self._describe())[1], self.plain.tree)
         if self.rng.random() < 0.7:
-            await self.publish()
+            await self.close_files()
         # Reading the tree flushes its mappings, so these operations are checked only after the next event.
         await self.apply_random(ROUND_OPERATIONS // 2)
 
@@ -105,8 +104,8 @@ class DifferentialRun:
         """Make a replicated change, which takes all earlier local changes to the primary's store."""
         await self.apply([("set_xattr", ".", "user.commit", str(self.rng.random()))])
 
-    async def publish(self) -> None:
-        """Close all files, and wait until the background ones are as safe as the others."""
+    async def close_files(self) -> None:
+        """Close all files, and check that the primary's store has them."""
 
         def is_stored(path: str) -> bool:
             with read_store(self.primary) as reader:
@@ -116,20 +115,15 @@ class DifferentialRun:
                 content = hashlib.sha1(reader.read(inode, 0, row.record.size)).hexdigest()
             entry = self.plain.tree[path]
             xattrs = {name.decode(): value.decode() for name, value in row.record.xattrs}
-            return (
-                not (row.local and row.local.draft)
-                and (content, row.record.mode, xattrs) == (entry.content, entry.mode, entry.xattrs)
-                and min(row.record.mtime_ns, file_program.SET_TIME_NS_MAX)
-                == (entry.set_mtime_ns or file_program.SET_TIME_NS_MAX)
-            )
+            return (content, row.record.mode, xattrs) == (entry.content, entry.mode, entry.xattrs) and min(
+                row.record.mtime_ns, file_program.SET_TIME_NS_MAX
+            ) == (entry.set_mtime_ns or file_program.SET_TIME_NS_MAX)
 
         await self.apply([("close", *KEYS)])
         await self.commit()
         for path, entry in self.plain.tree.items():
             if stat.S_ISREG(entry.mode) and not is_excluded(path):
-                await eventually(lambda path=path: is_stored(path), f"{path} is stored as {entry}")
-        await self.commit()
-        self.plain.mark_published()
+                assert is_stored(path), f"{path} is not stored as {entry}"
 
     async def _describe(self) -> tuple[str, Tree]:
         response = await self.cluster.get_until_ok(self.cluster.running_nodes[0], "/", json=[["describe"]])
@@ -203,7 +197,7 @@ class DifferentialRun:
         """Move the service, and check that no inode number changes and no block is sent or stored again."""
 
         async def list_rows() -> dict[str, object]:
-            await self.publish()
+            await self.close_files()
             await wait_for_standbys(self.cluster)
             with read_store(target) as reader:
                 inodes = {path: find_shared_inode(reader, path) for path in self.plain.tree}
@@ -240,7 +234,7 @@ async def start_run(base: Path, seed: int, prefix: Sequence[str] = ()) -> AsyncI
         first = await cluster.add()
         first.prefix += prefix
         await first.up()
-        volume = VolumeSpec(consistency="consistent", exclude=EXCLUDED, background=BACKGROUND)
+        volume = VolumeSpec(consistency="consistent", exclude=EXCLUDED)
         await cluster.deploy_wiki(volume, program=file_program.__file__)
         run = DifferentialRun(cluster, seed)
         await run.check()

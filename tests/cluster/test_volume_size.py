@@ -26,7 +26,7 @@ def create_project(base: Path) -> Path:
     shutil.copy(media_program.__file__, project / "wiki.py")
     (project / "colla.toml").write_text(
         'command = ["python3", "wiki.py"]\n[volume]\npaths = "/data"\nconsistency = "consistent"\n'
-        'exclude = ["*.tmp"]\nbackground = ["thumbs"]\n'
+        'exclude = ["*.tmp"]\n'
     )
     return project
 

@@ -36,12 +36,10 @@ class CapturedVolume:
         base: Path,
         bytes_max: int = 1 << 30,
         exclude: Sequence[str] = (),
-        background: Sequence[str] = (),
     ) -> None:
         self.base = base
         self.bytes_max = bytes_max
         self.exclude = list(exclude)
-        self.background = list(background)
         self._program = ExitStack()
         self._nodes = ExitStack()
         self.restore([])
@@ -92,7 +90,7 @@ class PlainVolume(CapturedVolume):
 
     def restart(self) -> None:
         self._program.close()
-        self._scope = VolumeScope(["data"], self.exclude, self.background)
+        self._scope = VolumeScope(["data"], self.exclude)
         self._tree = self._program.enter_context(closing(FileTree(str(self.data.parent))))
         materializer = VolumeMaterializer(self._tree, self._scope)
         found = VolumeInventory()
@@ -151,14 +149,7 @@ class PlainVolume(CapturedVolume):
             time.sleep(0.01)
         self.commit()
 
-    def step(self) -> dict[str, bytes]:
-        """Let the background work advance, and commit."""
-        self.engine.background.awaits_ack = False
-        self.engine.background.step()
-        return self.commit()
-
     def stop(self) -> None:
-        self.engine.background.finish()
         assert self.engine.capture_batch(workload_exited=True)
 
     def report(self) -> str:
@@ -192,7 +183,7 @@ class MountedVolume(CapturedVolume):
 
     def restart(self) -> None:
         self.stop()
-        settings = {"bytes_max": self.bytes_max, "ignore": self.exclude, "background": self.background}
+        settings = {"bytes_max": self.bytes_max, "ignore": self.exclude}
         self.data = self._program.enter_context(
             run_mounted(self.node, self._make_directory(), self.spare_bytes, **settings)
         )
@@ -218,7 +209,7 @@ class MountedVolume(CapturedVolume):
         assert not (error := self.node.flush()), error
         return self.files
 
-    settle = step = commit
+    settle = commit
 
     def stop(self) -> None:
         self._program.close()

@@ -20,13 +20,13 @@ from colla.volume_format.rows import ROOT, InodeRecord, LocalState, NameState
 from colla.volume_fs.protocol import Epoch, EpochRefused, EpochStored, MountAccepted, ServerHello
 
 
-def file_rows(inode: int, name: bytes, data: bytes, *, is_pending: bool = False) -> list[RowChange]:
-    """Return the changes that write a file in the root, which is shared unless it `is_pending`."""
-    links = 0 if is_pending else 1
+def file_rows(inode: int, name: bytes, data: bytes, *, is_excluded: bool = False) -> list[RowChange]:
+    """Return the changes that write a file in the root, which is shared unless it `is_excluded`."""
+    links = 0 if is_excluded else 1
     record = InodeRecord(stat.S_IFREG | 0o644, size=len(data), blocks=count_blocks(len(data)), links=links)
     return [
-        InodeChange(inode, record, LocalState(pending_links=1) if is_pending else None),
-        NameChange(ROOT, name, inode, NameState.PENDING if is_pending else NameState.SHARED),
+        InodeChange(inode, record, LocalState(excluded_links=1) if is_excluded else None),
+        NameChange(ROOT, name, inode, NameState.EXCLUDED if is_excluded else NameState.SHARED),
         *(
             PageChange(inode, at // PAGE_BYTES, data[at : at + BLOCK_BYTES])
             for at in range(0, len(data), BLOCK_BYTES)

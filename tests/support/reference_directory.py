@@ -1,12 +1,8 @@
 """A plain directory that chooses random operations, and says what a volume may hold after them.
 
-A running program sees exactly this directory. A new program sees it too, with these exceptions:
-
-- Excluded names are gone, unless it starts on the same node. There, only what the old program has written to
-  them through a mapping may be missing.
-- A background file with one name may be missing, or have a content that it had while it was closed or
-  protected. That ends when the file has been published. The fallback delays all changes of background
-  names, so this rule holds for it only once it has published them.
+A running program sees exactly this directory. A new program sees it too, except that excluded names are gone
+unless it starts on the same node. There, only what the old program has written to them through a mapping may
+be missing.
 """
 
 from __future__ import annotations
@@ -14,7 +10,6 @@ from __future__ import annotations
 import os
 import shutil
 import stat
-from collections import defaultdict
 from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
@@ -22,7 +17,6 @@ from typing import Any, NamedTuple
 from file_program import SET_TIME_NS_MAX, DescribedEntry, FileOperations
 
 EXCLUDED = ("cache", "*.log")
-BACKGROUND = ("thumbs", "*.jpg")
 NAMES = ("a", "b", "c", "d", "e", "é f", "x.log", "y.jpg", "cache", "thumbs")
 KEYS = range(5)
 FILES_MIN = 8
@@ -34,14 +28,6 @@ Operation = tuple[Any, ...]
 
 def is_excluded(path: str) -> bool:
     return f"{path}/".startswith("cache/") or ".log/" in f"{path}/"
-
-
-def is_background_path(path: str) -> bool:
-    return not is_excluded(path) and (f"{path}/".startswith("thumbs/") or ".jpg/" in f"{path}/")
-
-
-def is_background(path: str, entry: DescribedEntry) -> bool:
-    return is_background_path(path) and stat.S_ISREG(entry.mode) and entry.links == 1
 
 
 class TreeMismatchError(AssertionError):
@@ -67,10 +53,9 @@ def compare_trees(found: Tree, expected: Tree) -> None:
 
 
 class AcknowledgedState(NamedTuple):
-    """A tree, the contents that each of its unpublished files may have, and the inodes that are mapped."""
+    """A tree, and the inodes that are mapped."""
 
     tree: Tree
-    unpublished: dict[str, set[str]]
     mapped: set[int]
 
     def check_survivor(self, found: Tree, *, keeps_excluded: bool) -> None:
@@ -80,10 +65,7 @@ class AcknowledgedState(NamedTuple):
             path: entry for path, entry in self.tree.items() if keeps_excluded or not is_excluded(path)
         }
         for path, entry in list(expected.items()):
-            if path not in found:
-                if path in self.unpublished:
-                    del expected[path]
-            elif found[path].content in self.unpublished.get(path, ()) or entry.inode in self.mapped - shared:
+            if path in found and entry.inode in self.mapped - shared:
                 expected[path] = entry._replace(
                     content=found[path].content, set_mtime_ns=found[path].set_mtime_ns
                 )
@@ -99,8 +81,6 @@ class ReferenceDirectory:
         self.tree: Tree = {}
         self._rng = rng
         self._contents: dict[str, bytes] = {}
-        self._whole_contents: defaultdict[int, set[str]] = defaultdict(set)
-        self._published: Tree = {}
 
     def apply(self, operation: Operation) -> Any:
         """Apply an operation, and return its result."""
@@ -117,33 +97,12 @@ class ReferenceDirectory:
 
     def _observe(self) -> None:
         self.tree = self.files.describe()
-        opened = {self._stat(key).st_ino for key in self.files.descriptors}
-        for inode in self._whole_contents.keys() - {entry.inode for entry in self.tree.values()}:
-            del self._whole_contents[inode]
-        self._published = {
-            path: entry for path, entry in self._published.items() if self.tree.get(path) == entry
-        }
         for path, entry in self.tree.items():
             if stat.S_ISREG(entry.mode) and entry.content not in self._contents:
                 self._contents[entry.content] = (self.files.root / path).read_bytes()
-            if not is_excluded(path) and not (is_background(path, entry) and entry.inode in opened):
-                self._whole_contents[entry.inode].add(entry.content)
-
-    def mark_published(self) -> None:
-        """Note that other nodes have all background files as they are now."""
-        self._published = dict(self.tree)
-        self._whole_contents.clear()
-        self._observe()
 
     def get_state(self) -> AcknowledgedState:
-        unpublished = {
-            path: set(self._whole_contents[entry.inode])
-            for path, entry in self.tree.items()
-            if is_background(path, entry) and path not in self._published
-        }
-        return AcknowledgedState(
-            self.tree, unpublished, {self._stat(key).st_ino for key in self.files.mappings}
-        )
+        return AcknowledgedState(self.tree, {self._stat(key).st_ino for key in self.files.mappings})
 
     def reset(self, tree: Tree) -> list[Operation]:
         """Continue from a checked tree. Return the operations that clear its partly flushed files."""
@@ -173,7 +132,6 @@ class ReferenceDirectory:
             if entry.set_mtime_ns is not None:
                 files.set_time(path, entry.set_mtime_ns)
         self._observe()
-        self.mark_published()
         return repairs
 
     def _choose_bytes(self) -> int:

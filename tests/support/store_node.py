@@ -183,8 +183,6 @@ class StoreNode:
                 self._acknowledge(message.barrier, message.number)
             case mount.BarrierReached():
                 self._acknowledge(message.barrier, message.epoch)
-            case mount.PrecopyRequest():
-                self.send(capture.PrecopyDone())
             case mount.RepairRequest():
                 self.send(mount.RepairResult(message.inode, message.page, is_repaired=False))
             case capture.CaptureStatus():

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
-import os
 import socket
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
@@ -272,11 +271,8 @@ class FakeSidecar:
 class NoopFreezer:
     """A freezer that does nothing, for tests that write the files themselves and never during a flush."""
 
-    def __init__(self, *pids: int) -> None:
-        self._pids = list(pids)
-
     def list_pids(self) -> list[int]:
-        return self._pids
+        return []
 
     def freeze(self, deadline_s: float) -> bool:
         return True
@@ -294,7 +290,6 @@ class NoopFreezer:
 @asynccontextmanager
 async def real_capture(
     host: VolumeHost,
-    background: Sequence[str] = (),
     trial: VolumeTrial | None = None,
     method: str = "freeze",
     exclude: Sequence[str] = (),
@@ -308,13 +303,11 @@ async def real_capture(
         listener.bind("")
         listener.listen()
         kept = SidecarConfig(root=str(root), folders=["data"], ignore=list(exclude), bytes_max=host.bytes_max)
-        kept["background"] = list(background)
         if method == "tracking":
             root = root.parents[2] / f"mount-{replica.hex()}"
             kept["root"] = str(root)
             stack.enter_context(mount_store(host.volume_replica.directory / "store.db", kept))
-        # Background files depend on whether the writer, which is the test, has them open.
-        workload = NoopFreezer(os.getpid()) if background else NoopFreezer()
+        workload = NoopFreezer()
         supervisor = CaptureSupervisor(kept, listener.fileno(), workload)
         host.data.attach(SERVICE, replica, lambda: asyncio.sleep(0, listener.getsockname()), trial)
         try:

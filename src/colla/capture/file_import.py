@@ -6,8 +6,7 @@ if the program had written them. An `ImportRequest` has one of three steps:
 - `COMPARE` returns what would happen to each `FileEntry`.
 - `WRITE` creates entries. A file's `PageWrite`s follow its entry in order, possibly in later requests, and a
   `PathDeletion` abandons it. Each entry gets its verdict when it is complete or abandoned.
-- `SETTLE` abandons an incomplete file, and returns `PENDING` while an imported background path is not
-  captured yet, because a flush barrier would not wait for it.
+- `SETTLE` abandons an incomplete file.
 
 Invariants: a file gets its name only when it is whole, no symlink is followed, and nothing is replaced
 without `overwrite`, even if the program creates it meanwhile.
@@ -19,7 +18,7 @@ import contextlib
 import errno
 import os
 import stat
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Final
 
 from colla.volume_format.pages import PAGE_BYTES
@@ -29,8 +28,6 @@ from .file_tree import (
     MISSING_ERRNOS,
     FileTree,
     VolumeScope,
-    format_path,
-    strip_sqlite_suffix,
 )
 from .protocol import (
     DIRECTORY,
@@ -46,7 +43,7 @@ from .protocol import (
 )
 
 COMPARE, WRITE, SETTLE = range(3)
-ADDED, REPLACED, SAME, DIFFERENT, BLOCKED, EXCLUDED, INCOMPLETE, PENDING = range(8)
+ADDED, REPLACED, SAME, DIFFERENT, BLOCKED, EXCLUDED, INCOMPLETE = range(7)
 """The verdicts. `DIFFERENT` needs `overwrite`. `BLOCKED` means that only one side has a directory there, or
 that the path is inaccessible."""
 TEMPORARY_NAME: Final = LOCAL_PREFIX + b"import"
@@ -55,36 +52,22 @@ TEMPORARY_NAME: Final = LOCAL_PREFIX + b"import"
 class FileImporter:
     """The state of imports during one connection to the node."""
 
-    def __init__(
-        self,
-        tree: FileTree,
-        scope: VolumeScope,
-        is_pending: Callable[[FileEntry], bool],
-        lacks_room: Callable[[], bool],
-    ) -> None:
-        """Prepare to write into `tree`.
-
-        Args:
-            is_pending: Whether an imported background entry would be missing from the next version.
-            lacks_room: Whether background files are held back because they do not fit into the volume.
-        """
+    def __init__(self, tree: FileTree, scope: VolumeScope) -> None:
         self._tree = tree
         self._scope = scope
-        self._is_pending = is_pending
-        self._lacks_room = lacks_room
         self._entry: FileEntry | None = None
         """The file that is being written, without a name or under `TEMPORARY_NAME`."""
         self._is_nameless = False
         self._file = -1
         self._written_bytes = 0
-        self._uncaptured: dict[bytes, FileEntry] = {}
 
     def handle(self, request: ImportRequest) -> ImportResult:
         """Perform a request. Raises `MalformedMessageError` for invalid frames, and reports disk errors."""
         verdicts = bytearray()
         try:
             if request.step == SETTLE:
-                return self._settle(request.number)
+                self.close()
+                return ImportResult(request.number)
             changes = CaptureFrameDecoder().feed(request.frames)
             if request.step == WRITE:
                 for change in changes:
@@ -134,9 +117,6 @@ class FileImporter:
             if (found := self._tree.stat(entry.path)) is None:
                 return ADDED
             if self._matches(entry, found):
-                # A file with several names is never treated as a background file.
-                if entry.kind == DIRECTORY or found.st_nlink == 1:
-                    self._track(entry)
                 return SAME
         except PermissionError:
             return BLOCKED
@@ -148,13 +128,9 @@ class FileImporter:
         if KINDS.get(stat.S_IFMT(found.st_mode)) != entry.kind:
             return False
         if entry.kind == SYMLINK:
-            return is_same_content(entry, self._tree.make_entry(entry.path, found))
+            existing = self._tree.make_entry(entry.path, found)
+            return existing is not None and existing.target == entry.target
         return entry.kind == DIRECTORY or (found.st_size, found.st_mtime_ns) == (entry.size, entry.mtime_ns)
-
-    def _track(self, entry: FileEntry) -> None:
-        # SQLite's auxiliary files are captured as part of their database.
-        if self._scope.is_background(entry.path) and strip_sqlite_suffix(entry.path) == entry.path:
-            self._uncaptured[entry.path] = entry
 
     def _write(self, change: object, overwrite: bool) -> bytes:
         """Apply one change, and return the verdicts of the entries that it ends."""
@@ -195,8 +171,8 @@ class FileImporter:
         self._is_nameless = False
         if entry.kind == DIRECTORY:
             return
-        # Only a named file can replace another. A nameless background file would be pre-copied once more.
-        if entry.kind == FILE and not overwrite and not self._scope.is_background(entry.path):
+        # Only a named file can replace another.
+        if entry.kind == FILE and not overwrite:
             self._is_nameless = self._create_nameless(entry)
             if self._is_nameless:
                 return
@@ -244,7 +220,6 @@ class FileImporter:
             ):
                 raise
             return BLOCKED
-        self._track(entry)
         return verdict
 
     def _inherit_owner(self, holder: int, name: bytes, directory: int) -> None:
@@ -278,28 +253,6 @@ class FileImporter:
         if stat.S_IMODE(os.fstat(self._file).st_mode) != _choose_mode(entry):
             os.fchmod(self._file, _choose_mode(entry))
 
-    def _settle(self, number: int) -> ImportResult:
-        self.close()
-        while self._uncaptured:
-            path, entry = self._uncaptured.popitem()
-            found = self._tree.stat(path)
-            # A file that the program has changed or removed since is no longer the import's concern.
-            if found and self._matches(entry, found) and self._is_pending(entry):
-                self._uncaptured[path] = entry
-                if self._lacks_room():
-                    return ImportResult(number, error=f"{format_path(path)} does not fit into the volume")
-                return ImportResult(number, bytes([PENDING]))
-        return ImportResult(number)
-
 
 def _choose_mode(entry: FileEntry) -> int:
     return entry.mode & 0o777 | 0o400
-
-
-def is_same_content(entry: FileEntry, other: FileEntry | None) -> bool:
-    """Return whether an import takes two entries for equal, by kind, size, target and a file's mtime."""
-    return (
-        other is not None
-        and (entry.kind, entry.size, entry.target) == (other.kind, other.size, other.target)
-        and (entry.kind != FILE or entry.mtime_ns == other.mtime_ns)
-    )

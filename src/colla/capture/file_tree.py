@@ -263,13 +263,11 @@ class VolumeScope:
     patterns.
     """
 
-    def __init__(
-        self, directories: Sequence[str], ignore: Sequence[str], background: Sequence[str] = ()
-    ) -> None:
+    def __init__(self, directories: Sequence[str], ignore: Sequence[str]) -> None:
         """Create the scope from the persistent directories and the exclude patterns.
 
         `ignore` holds shell patterns in which `*` also matches `/`. A pattern is relative to each persistent
-        directory, or to the root if it starts with `/`. `background` holds patterns of the same form.
+        directory, or to the root if it starts with `/`.
         """
         self.directories = [os.fsencode(directory) for directory in directories]
         self._prefixes = tuple(directory + b"/" for directory in (*self.directories, METADATA_DIR))
@@ -280,17 +278,6 @@ class VolumeScope:
         They may be mount points, so they are never replaced.
         """
         self._ignored = _compile_patterns(ignore, directories)
-        self._background = _compile_patterns(background, directories) if background else None
-
-    def is_background(self, path: bytes) -> bool:
-        """Return whether `path` is replicated in the background, so that no response waits for it."""
-        return bool(
-            self._background
-            and path
-            and path not in self.mount_paths
-            and not path.startswith(METADATA_DIR)
-            and self._background.match(strip_sqlite_suffix(path))
-        )
 
     def covers(self, path: bytes) -> bool:
         """Return whether `path` is in one of the service's persistent directories, even if it is excluded.

@@ -38,7 +38,6 @@ from .protocol import (
     METADATA_DIR,
     AttachServer,
     CaptureStatus,
-    FileEntry,
     FlushBarrier,
     FlushBarrierAck,
     ImportRequest,
@@ -49,7 +48,7 @@ from .protocol import (
     encode,
 )
 from .server_client import NodeBarrier, ServerClient
-from .server_protocol import UNPUBLISHED_XATTR, UNSEEDED_XATTR
+from .server_protocol import UNSEEDED_XATTR
 from .supervisor import SidecarConfig
 
 FAILED_FREEZES_MAX: Final = 3
@@ -137,7 +136,7 @@ class MountedSidecar:
         self._config = config
         self._call_supervisor = call_supervisor
         self._tree = FileTree(config["root"], config.get("owners", False))
-        self._scope = VolumeScope(config["folders"], config["ignore"], config.get("background", ()))
+        self._scope = VolumeScope(config["folders"], config["ignore"])
         with socket.socket(fileno=config["control"]) as control:
             self._server = ServerClient(control, config["root"], call_supervisor)
         self._nodes = NodeAcceptor(listener, self._server, has_started=materialized)
@@ -190,26 +189,23 @@ class MountedSidecar:
         conflicts = add_initial_files(
             self._tree,
             self._scope,
-            [path for path in map(os.fsencode, seeds) if self._has_mark(UNSEEDED_XATTR, path)],
+            [path for path in map(os.fsencode, seeds) if self._is_unseeded(path)],
             seeds,
             self._config.get("artifact"),
             report_progress,
         )
         self._remark = describe_conflicts(conflicts)
 
-    def _has_mark(self, attribute: bytes, path: bytes) -> bool:
-        """Ask the server about a path, by reading one of the extended attributes of `server_protocol`."""
+    def _is_unseeded(self, path: bytes) -> bool:
+        """Ask the server whether the stored volume lacked a persistent directory."""
         try:
             with ignore_missing(), self._tree.open_parent(path) as (directory, name):
-                os.getxattr(b"/proc/self/fd/%d/%b" % (directory, name), attribute, follow_symlinks=False)
+                os.getxattr(b"/proc/self/fd/%d/%b" % (directory, name), UNSEEDED_XATTR, follow_symlinks=False)
                 return True
         except OSError as error:
             if error.errno != errno.ENODATA:
                 raise
         return False
-
-    def _is_unpublished(self, entry: FileEntry) -> bool:
-        return self._has_mark(UNPUBLISHED_XATTR, entry.path)
 
     def _serve(self, connection: SidecarConnection) -> None:
         server = self._server
@@ -218,8 +214,7 @@ class MountedSidecar:
         self._send_status(connection)
         connection.flush()
         probe_due_s = 0.0
-        # Background files count toward the size limit when they are written, so they never lack room later.
-        importer = FileImporter(self._tree, self._scope, self._is_unpublished, lacks_room=lambda: False)
+        importer = FileImporter(self._tree, self._scope)
         with contextlib.closing(importer):
             while not has_workload_exited():
                 connection.begin_work()

@@ -309,22 +309,6 @@ class WorkloadExited:
 
 
 @dataclass(frozen=True, slots=True)
-class PrecopyData:
-    """The sidecar's request to send blocks of a background file to the standbys, ahead of any batch.
-
-    `data` consists of 64 KiB blocks, of which the last may be shorter. Empty `data` asks the node to wait
-    until the standbys have the earlier blocks. The sidecar sends no other such request before `PrecopyDone`.
-    """
-
-    data: bytes
-
-
-@dataclass(frozen=True, slots=True)
-class PrecopyDone:
-    """The node's reply to `PrecopyData`. It only paces the sidecar and promises nothing."""
-
-
-@dataclass(frozen=True, slots=True)
 class SizeLimit:
     """The limit on the total size of the replicated files, including the volume's reserve.
 
@@ -378,8 +362,6 @@ CaptureMessage = (
     | FlushBarrierAck
     | CaptureStatus
     | WorkloadExited
-    | PrecopyData
-    | PrecopyDone
     | SizeLimit
     | ImportRequest
     | ImportResult
@@ -392,7 +374,7 @@ LENGTH: Final = struct.Struct("<I")
 _FIELDS: Final[dict[type[CaptureMessage], str]] = {
     FileEntry: "yBHIIqQyxy", PageWrite: "yQy", PathDeletion: "y", ConsistencyPoint: "Q", SidecarHello: "??y",
     BlockHashes: "yy", InventoryEnd: "", StartWorkload: "?t", FlushBarrier: "Q", FlushBarrierAck: "Qt",
-    CaptureStatus: "tttt", WorkloadExited: "", PrecopyData: "y", PrecopyDone: "", FileCopy: "yy",
+    CaptureStatus: "tttt", WorkloadExited: "", FileCopy: "yy",
     SizeLimit: "Q", ImportRequest: "QB?y", ImportResult: "Qyt", SidecarHeartbeat: "", AttachServer: "",
 }  # fmt: skip
 """Each message's field formats: `struct` codes, `y` for bytes, `t` for text, `x` for extended attributes.

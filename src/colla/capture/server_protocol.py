@@ -22,10 +22,8 @@ from .protocol import LOCAL_PREFIX
 
 ALIAS_PREFIX: Final = LOCAL_PREFIX + b"inode-"
 """This name in the mount's root, followed by an inode number, is the *alias* of a file that is open."""
-UNPUBLISHED_XATTR: Final = b"colla.unpublished"
-"""An unlisted extended attribute that a background file has until other nodes get its present content."""
 UNSEEDED_XATTR: Final = b"colla.unseeded"
-"""Another one, which a persistent directory has if the stored volume lacked it."""
+"""An unlisted extended attribute that a persistent directory has if the stored volume lacked it."""
 
 
 @dataclass(frozen=True, slots=True)

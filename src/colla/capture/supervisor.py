@@ -70,8 +70,6 @@ class SidecarConfig(TypedDict):
     ignore: list[str]
     """The patterns of files that are not captured (`VolumeSpec.exclude`)."""
     bytes_max: int
-    background: NotRequired[list[str]]
-    """The patterns of files for which no flush barrier waits (`VolumeSpec.background`)."""
     replica: NotRequired[str]
     """The replica's ID. The node finds the sidecar by this part of its command line."""
     owners: NotRequired[bool]

@@ -142,8 +142,6 @@ class VolumeSpec(msgspec.Struct, frozen=True):
     """With `relaxed`, downloads and prompt responses to GET and HEAD do not wait for replication while the
     volume lags behind a bulk write. With `strict`, every response waits.
     """
-    background: Annotated[tuple[str, ...], Meta(max_length=64)] = ()
-    """Paths below the volume's directories that are replicated without any response waiting for them."""
     min_replicas: Literal[1, 2] | None = None
     """How many disks must hold a write before a response acknowledges it, in `consistent` mode. With 1, the
     service can continue on one node. If unset, it is 2 with three or more volume replicas, and otherwise 1.

@@ -34,7 +34,7 @@ def to_stored_volume(specification: Specification) -> VolumeSpec | None:
     if (volume := specification.volume) is None:
         return None
     convert = VolumeLayout(specification).to_stored_patterns
-    return replace(volume, exclude=convert(volume.exclude), background=convert(volume.background))
+    return replace(volume, exclude=convert(volume.exclude))
 
 
 def is_within(path: str, top: str) -> bool:
@@ -117,7 +117,7 @@ class VolumeLayout:
         return below
 
     def to_stored_patterns(self, patterns: Iterable[str]) -> tuple[str, ...]:
-        """Convert the patterns of `VolumeSpec.exclude` or `background` to patterns for stored paths."""
+        """Convert the patterns of `VolumeSpec.exclude` to patterns for stored paths."""
         if not self._is_pod:
             return tuple(patterns)
         return tuple(dict.fromkeys(stored for pattern in patterns for stored in self._convert(pattern)))

@@ -169,6 +169,11 @@ def suggest_toml_fix(error: str, settings: type) -> str:
     if unknown:
         keys = _list_keys(inspect.type_info(settings))
         tried = ".".join([*path, word])
+        if tried == "volume.background":
+            return (
+                "`background` no longer exists. Remove it to replicate these files like all others, or list "
+                "them in `exclude` if the program can make them again after a failover."
+            )
         near = [key for key in keys if key.split(".")[-1] == word] or difflib.get_close_matches(
             tried, keys, 1, 0.8
         )

@@ -352,7 +352,7 @@ def _check_build_context(plan: DeployPlan, deployed: Specification | None) -> li
 def _warn_about_patterns(specification: Specification) -> Iterator[str]:
     layout = VolumeLayout(specification)
     if volume := specification.volume:
-        for pattern in (*volume.exclude, *volume.background):
+        for pattern in volume.exclude:
             if not layout.to_stored_patterns([pattern]):
                 yield f"The pattern {pattern} has no effect. Use a path in {' or '.join(layout.directories)}."
 

@@ -39,7 +39,6 @@ class VolumeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         exclude: Patterns of files that are not replicated.
         size: The size limit, in bytes or as text such as `10G`.
         reads: `relaxed` or `strict`: whether reads skip the wait for replication during a bulk write.
-        background: Patterns of files that are replicated without any response waiting for them.
         min_replicas: How many disks must hold an acknowledged write (1 or 2), or None for the default.
         spread: `sites` or `nodes`: whether the copies are at different sites, or stay on one LAN.
         only_grows: Whether the data is seldom rewritten, which allows a larger default size.
@@ -51,7 +50,6 @@ class VolumeSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     exclude: tuple[str, ...] = ()
     size: str | int | None = None
     reads: str = DEFAULT_VOLUME.reads
-    background: tuple[str, ...] = ()
     min_replicas: int | None = None
     spread: str = DEFAULT_VOLUME.spread
     only_grows: bool = False
@@ -203,7 +201,6 @@ def build_volume_spec(settings: VolumeSettings, environment: str, deployed: Path
         "exclude": [posixpath.normpath(path) for path in settings.exclude],
         "max_size_bytes": max_size_bytes,
         "reads": settings.reads,
-        "background": [posixpath.normpath(path) for path in settings.background],
         "min_replicas": settings.min_replicas,
         "spread": settings.spread,
         "only_grows": settings.only_grows,

@@ -173,9 +173,7 @@ def _is_valid_record(inode: int, record: InodeRecord) -> bool:
 def _is_valid_local_state(inode: int, local: LocalState) -> bool:
     if inode >= RULES_INODE:  # No total counts an annotation, so a rebuild would take its state for damage.
         return not any(local)
-    return (
-        min(local) >= 0 and local.excluded_links + local.pending_links < 1 << 32 and local.draft <= INODE_MAX
-    )
+    return 0 <= local.excluded_links < 1 << 32
 
 
 def _is_well_formed(change: RowChange) -> bool:

@@ -42,6 +42,7 @@ from colla.volume_format.rows import (
     InodeRow,
     MountState,
     NameRow,
+    NameState,
     PageKey,
     StoreUsage,
     compute_block_checksum,
@@ -309,10 +310,10 @@ class StoreReader:
         """Return the next `count` entries of all directories, sorted by parent and name."""
         return self._list_names(f"WHERE {VISIBLE}", version, after, count)
 
-    def list_local_names(self, state: int, after: tuple[int, bytes], count: int) -> list[NameRow]:
-        """Return the next `count` of the newest names in a local `NameState`, sorted by parent and name."""
+    def list_local_names(self, after: tuple[int, bytes], count: int) -> list[NameRow]:
+        """Return the next `count` of the newest local names, sorted by parent and name."""
         where = "INDEXED BY local_names WHERE state AND died IS NULL AND state = ?1 + 0"
-        return self._list_names(where, state, after, count)
+        return self._list_names(where, NameState.EXCLUDED, after, count)
 
     def _list_names(self, where: str, value: int, after: tuple[int, bytes], count: int) -> list[NameRow]:
         following = "(parent, name) > (?2, ?3) ORDER BY parent, name LIMIT ?4"

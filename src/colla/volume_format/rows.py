@@ -49,16 +49,15 @@ SUM_MODULUS: Final = 1 << 8 * HASH_BYTES
 HEAD_RECORD, HISTORY_RECORD, CLOCK_RECORD, MOUNT_RECORD, SPACE_RECORD = range(5)
 """The rows of the table `metadata`. They are separate, so that a commit rewrites no list of snapshots."""
 METADATA_TABLES: Final = ("metadata", "metadata_copy")
-MOUNT_FORMAT: Final = struct.Struct("<8Q")
+MOUNT_FORMAT: Final = struct.Struct("<7Q")
 """The value of `MOUNT_RECORD`: a `MountState` and a `StoreUsage`."""
 
 
 class NameState(enum.IntEnum):
-    """Whether a name is shared. A background file's name is `PENDING` until the file has been pre-copied."""
+    """Whether a name is shared with other nodes."""
 
     SHARED = 0
-    PENDING = 1
-    EXCLUDED = 2
+    EXCLUDED = 1
 
 
 TABLE_KEYS: Final = {
@@ -129,7 +128,7 @@ _XATTR: Final = struct.Struct("<BI")
 _DERIVED: Final = struct.Struct(f"<{HASH_BYTES}sIQ")
 _OVERLAY: Final = struct.Struct(f"<B{HASH_BYTES}sQ")
 _CHECKSUM_BYTES: Final = 4
-LOCAL_FORMAT: Final = struct.Struct("<IIQ")
+LOCAL_FORMAT: Final = struct.Struct("<I")
 
 Xattrs = tuple[tuple[bytes, bytes], ...]
 """The names and values of extended attributes, sorted by name."""
@@ -168,11 +167,9 @@ ROOT_RECORD: Final = InodeRecord(stat.S_IFDIR | 0o755, links=1, parent=ROOT)
 
 
 class LocalState(NamedTuple):
-    """An inode's numbers of local names, and the inode that holds its unpublished content, or 0."""
+    """What only this node knows of an inode: the number of its local names."""
 
     excluded_links: int = 0
-    pending_links: int = 0
-    draft: int = 0
 
 
 class InodeRow(NamedTuple):
@@ -238,7 +235,6 @@ class StoreUsage(NamedTuple):
         entries: The number of shared names.
         local_bytes: The size of the local inodes.
         local_entries: The number of local names.
-        pending_bytes: The part of `local_bytes` that has a pending name.
         last_inode: The highest inode number so far. `StoreReader.find_next_inode` allocates new ones.
     """
 
@@ -246,7 +242,6 @@ class StoreUsage(NamedTuple):
     entries: int = 0
     local_bytes: int = 0
     local_entries: int = 0
-    pending_bytes: int = 0
     last_inode: int = ROOT
 
 
@@ -309,7 +304,7 @@ def decode_record(data: bytes) -> InodeRecord:
 def encode_inode_row(inode: int, row: InodeRow) -> bytes:
     """Return the column `value` of an inode's row."""
     body = _DERIVED.pack(encode_sum(row.content_sum), row.stored_blocks, row.local_since)
-    body += LOCAL_FORMAT.pack(*(row.local or (0, 0, 0))) + encode_record(row.record)
+    body += LOCAL_FORMAT.pack(*(row.local or LocalState())) + encode_record(row.record)
     return _compute_inode_checksum(inode, row.born, body) + body
 
 

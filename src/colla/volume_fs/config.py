@@ -12,7 +12,6 @@ class VolumeServerConfig(TypedDict):
         folders: The persistent directories as volume paths. The server creates them before its first reply.
         local_folders: Further directories to create then. They stay local outside the persistent ones.
         ignore: The patterns of files that are not replicated.
-        background: The patterns of files for which no response waits.
         bytes_max: The size limit with its reserve, until the node sends another.
         spare_bytes: How far all files, including local ones, may exceed the size limit.
         owners: Whether the files belong to several users, as in a container. Otherwise, new files are stored
@@ -25,7 +24,6 @@ class VolumeServerConfig(TypedDict):
     folders: list[str]
     local_folders: list[str]
     ignore: list[str]
-    background: list[str]
     bytes_max: int
     spare_bytes: int
     owners: bool

@@ -27,28 +27,27 @@ class FileContents:
 
     def read(self, inode: Inode, offset: int, count: int) -> bytes:
         """Return a part of a file, which is shorter than `count` only at the file's end."""
-        content = self._inodes.get_content(inode)
-        end = min(offset + count, content.size)
+        end = min(offset + count, inode.size)
         if offset >= end:
             return b""
         first, lead = divmod(offset, PAGE_BYTES)
-        pages = self._pages.read(content.number, first, -(-end // PAGE_BYTES))
+        pages = self._pages.read(inode.number, first, -(-end // PAGE_BYTES))
         return b"".join(pages)[lead : lead + end - offset]
 
-    def iterate_blocks(self, content: Inode, first: int, end: int = END_BLOCK) -> Iterator[int]:
-        """Yield the blocks within a range that are not holes. `content` is from `InodeTable.get_content`."""
-        return self._pages.iterate_blocks(content.number, first, min(end, count_blocks(content.size)))
+    def iterate_blocks(self, inode: Inode, first: int, end: int = END_BLOCK) -> Iterator[int]:
+        """Yield the blocks within a range that are not holes."""
+        return self._pages.iterate_blocks(inode.number, first, min(end, count_blocks(inode.size)))
 
-    def _count_present(self, content: Inode, first: int, end: int = END_BLOCK) -> int:
-        if content.is_dense or (first, end) == (0, END_BLOCK):
-            return max(0, min(end, content.blocks) - first)
-        return sum(1 for _ in self.iterate_blocks(content, first, end))
+    def _count_present(self, inode: Inode, first: int, end: int = END_BLOCK) -> int:
+        if inode.is_dense or (first, end) == (0, END_BLOCK):
+            return max(0, min(end, inode.blocks) - first)
+        return sum(1 for _ in self.iterate_blocks(inode, first, end))
 
-    def _measure_filled(self, content: Inode, offset: int, end: int) -> tuple[int, int]:
+    def _measure_filled(self, inode: Inode, offset: int, end: int) -> tuple[int, int]:
         """Return the size and the number of blocks that a file has after a write."""
         touched = range(offset // BLOCK_BYTES, count_blocks(end))
-        holes = len(touched) - self._count_present(content, touched.start, touched.stop)
-        return max(content.size, end), content.blocks + holes
+        holes = len(touched) - self._count_present(inode, touched.start, touched.stop)
+        return max(inode.size, end), inode.blocks + holes
 
     def _admit(self, inode: Inode, size: int, blocks: int, count: int = 0) -> int:
         """Check that a file may get this size and number of blocks, with `count` bytes of new data.
@@ -57,15 +56,15 @@ class FileContents:
             The bytes that it gains without data, for which its nodes are charged too.
         """
         quota = self._tree.quota
-        content = self._inodes.get_content(inode)
         more_bytes = 0
-        if size > content.size or blocks > content.blocks:
-            if size > max(content.size, LENGTH_BYTES_MAX):
+        if size > inode.size or blocks > inode.blocks:
+            if size > max(inode.size, LENGTH_BYTES_MAX):
                 raise VolumeQuotaError(VolumeLimit.LENGTH)
-            more_bytes = content.measure(size, blocks).disk_bytes - content.charged.disk_bytes
-            quota.check_growth(inode.measure(size, blocks).size_bytes - inode.charged.size_bytes, more_bytes)
+            charge = inode.measure(size, blocks)
+            more_bytes = charge.disk_bytes - inode.charged.disk_bytes
+            quota.check_growth(charge.size_bytes - inode.charged.size_bytes, more_bytes)
         if (needed_bytes := max(count, more_bytes)) > quota.allowed_bytes:
-            is_database = self._may_delete_rows(inode, grows=size > content.size)
+            is_database = self._may_delete_rows(inode, grows=size > inode.size)
             quota.check_allowance(needed_bytes, is_database=is_database)
         return needed_bytes - count
 
@@ -74,13 +73,6 @@ class FileContents:
         if inode.name_count and self._tree.buffer.get_link(inode)[1].endswith(SQLITE_SUFFIXES):
             return True
         return not grows and self.read(inode, 0, len(SQLITE_MAGIC)) == SQLITE_MAGIC
-
-    def _begin_change(self, inode: Inode) -> Inode:
-        """Return the inode whose content is to be changed."""
-        if not inode.draft and self._tree.is_published(inode):
-            self._inodes.begin_draft(inode)
-        self._inodes.note_activity(inode)
-        return self._inodes.get_content(inode)
 
     def _fill_pages(self, inode: Inode, offset: int, data: bytes | memoryview) -> bytes | memoryview:
         """Return `data` with the rest of its first and last page."""
@@ -96,63 +88,57 @@ class FileContents:
         """Write to a file. No limit applies to pages of a mapping, because no system call could fail."""
         if not data:
             return
-        size, blocks = self._measure_filled(self._inodes.get_content(inode), offset, offset + len(data))
+        size, blocks = self._measure_filled(inode, offset, offset + len(data))
         extension_bytes = 0 if is_mapped else self._admit(inode, size, blocks, len(data))
         pages = self._fill_pages(inode, offset, data)
-        content = self._begin_change(inode)
-        self._pages.write(content.number, offset // PAGE_BYTES, pages)
+        self._pages.write(inode.number, offset // PAGE_BYTES, pages)
         self._tree.buffer.written_bytes += extension_bytes
-        content.size = size
-        content.blocks = blocks
-        self._inodes.touch(content, is_modified=True)
+        inode.size = size
+        inode.blocks = blocks
+        self._inodes.touch(inode, is_modified=True)
 
     def check_room(self, inode: Inode, offset: int, end: int) -> None:
         """Raise unless a range could be written now. As on ZFS, no space is reserved."""
-        self._admit(inode, *self._measure_filled(self._inodes.get_content(inode), offset, end))
+        self._admit(inode, *self._measure_filled(inode, offset, end))
 
     def resize(self, inode: Inode, size: int) -> None:
         """Truncate or extend a file."""
-        content = self._inodes.get_content(inode)
-        if size >= content.size:
-            self._tree.buffer.written_bytes += self._admit(inode, size, content.blocks)
-            content = self._begin_change(inode)
+        if size >= inode.size:
+            self._tree.buffer.written_bytes += self._admit(inode, size, inode.blocks)
         else:
             # Only the page in which the file will end is read, so that no other corrupt page is in the way.
             page = (size - 1) // PAGE_BYTES
             end_block = count_blocks(size)
             pages = b""
-            if size % BLOCK_BYTES and self._count_present(content, end_block - 1, end_block):
-                end_page = min(end_block * BLOCK_PAGES, -(-content.size // PAGE_BYTES))
+            if size % BLOCK_BYTES and self._count_present(inode, end_block - 1, end_block):
+                end_page = min(end_block * BLOCK_PAGES, -(-inode.size // PAGE_BYTES))
                 kept = self.read(inode, page * PAGE_BYTES, size - page * PAGE_BYTES)
                 pages = kept.ljust((end_page - page) * PAGE_BYTES, b"\0")
-            cut_count = self._count_present(content, end_block)
-            content = self._begin_change(inode)
-            self._pages.clear(content.number, end_block)
-            content.blocks -= cut_count
+            cut_count = self._count_present(inode, end_block)
+            self._pages.clear(inode.number, end_block)
+            inode.blocks -= cut_count
             if pages:
-                self._pages.write(content.number, page, pages)
-        content.size = size
-        self._inodes.touch(content, is_modified=True)
+                self._pages.write(inode.number, page, pages)
+        inode.size = size
+        self._inodes.touch(inode, is_modified=True)
 
     def punch_hole(self, inode: Inode, offset: int, end: int) -> None:
         """Fill the part of a range that lies within a file with zeros, and free its whole blocks."""
-        content = self._inodes.get_content(inode)
-        if offset >= content.size:
+        if offset >= inode.size:
             return
-        if end >= content.size:
-            end = count_blocks(content.size) * BLOCK_BYTES
+        if end >= inode.size:
+            end = count_blocks(inode.size) * BLOCK_BYTES
         whole = range(count_blocks(offset), end // BLOCK_BYTES)
         edges = {}
         for block in offset // BLOCK_BYTES, (end - 1) // BLOCK_BYTES:
-            if block not in whole and self._count_present(content, block, block + 1):
+            if block not in whole and self._count_present(inode, block, block + 1):
                 start = max(offset, block * BLOCK_BYTES)
-                zeros = bytes(min(end, content.size, (block + 1) * BLOCK_BYTES) - start)
+                zeros = bytes(min(end, inode.size, (block + 1) * BLOCK_BYTES) - start)
                 edges[start // PAGE_BYTES] = self._fill_pages(inode, start, zeros)
-        cut_count = self._count_present(content, whole.start, whole.stop)
-        content = self._begin_change(inode)
+        cut_count = self._count_present(inode, whole.start, whole.stop)
         if cut_count:
-            self._pages.clear(content.number, whole.start, whole.stop)
-            content.blocks -= cut_count
+            self._pages.clear(inode.number, whole.start, whole.stop)
+            inode.blocks -= cut_count
         for first, pages in edges.items():
-            self._pages.write(content.number, first, pages)
-        self._inodes.touch(content, is_modified=True)
+            self._pages.write(inode.number, first, pages)
+        self._inodes.touch(inode, is_modified=True)

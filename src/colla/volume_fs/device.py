@@ -205,7 +205,7 @@ class FuseDevice:
         epochs = self._buffer.epochs
         if request.code != WRITE:
             return sum(epoch.request_counts[request.thread] for epoch in epochs) > BULK_REQUESTS
-        number = self._buffer.get_inode(request.inode).draft or request.inode
+        number = request.inode
         files = (epoch.files[number] for epoch in epochs if number in epoch.files)
         return sum(changes.weight_bytes for changes in files) > BULK_FILE_BYTES
 

@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from colla.volume_format.changes import (
-    ContentCopy,
     HoleChange,
     InodeChange,
     NameChange,
@@ -41,6 +40,11 @@ class InodeCharge(NamedTuple):
     size_bytes: int
     disk_bytes: int
 
+    @property
+    def local_bytes(self) -> int:
+        """How much the volume's size would grow if the inode got a shared name."""
+        return self.disk_bytes - self.size_bytes
+
 
 NO_CHARGE: Final = InodeCharge(0, 0)
 
@@ -68,15 +72,13 @@ class Inode:
     target: bytes = b""
     xattrs: Xattrs = ()
     excluded_links: int = 0
-    pending_links: int = 0
-    draft: int = 0
     link: Link | None = None
     charged: InodeCharge = NO_CHARGE
 
     @property
     def name_count(self) -> int:
         """The number of its shared and local names."""
-        return self.links + self.excluded_links + self.pending_links
+        return self.links + self.excluded_links
 
     @property
     def is_directory(self) -> bool:
@@ -91,7 +93,7 @@ class Inode:
     def measure(self, size: int, blocks: int) -> InodeCharge:
         """Return what it would be charged with this content."""
         used_bytes = measure_inode(InodeRecord(self.mode, size=size, blocks=blocks, xattrs=self.xattrs))
-        return InodeCharge(used_bytes if self.links or self.pending_links else 0, used_bytes)
+        return InodeCharge(used_bytes if self.links else 0, used_bytes)
 
     def to_change(self) -> InodeChange:
         """Return the change that stores it."""
@@ -99,14 +101,14 @@ class Inode:
             self.mode, self.uid, self.gid, self.size, self.blocks, self.links, self.parent,
             self.atime_ns, self.mtime_ns, self.ctime_ns, self.target, self.xattrs,
         )  # fmt: skip
-        local = LocalState(self.excluded_links, self.pending_links, self.draft)
-        return InodeChange(self.number, record, local if any(local) else None)
+        local = LocalState(self.excluded_links) if self.excluded_links else None
+        return InodeChange(self.number, record, local)
 
 
 class ContentChanges:
     """A file's content: that of the inode `base` before the epoch, less `holes`, under the pages in `blocks`.
 
-    `base` is the file itself, the source of a copy, or `NO_CONTENT`.
+    `base` is the file itself, or `NO_CONTENT` if the file is new or was emptied.
     """
 
     __slots__ = ("base", "blocks", "holes", "page_count")
@@ -185,20 +187,13 @@ class BufferedEpoch:
     written_bytes: int = 0
     pause_us: int = 0
 
-    def copy_content(self, number: int) -> ContentChanges:
-        """Return changes that give any file the content that this one has now."""
-        if (changes := self.files.get(number)) is None:
-            return ContentChanges(number)
-        copy = ContentChanges(changes.base)
-        copy.apply(changes)
-        return copy
-
     def merge(self, later: BufferedEpoch) -> None:
         """Add the next epoch to this one, and drop the pages that it has replaced or deleted."""
-        files = {number: self.copy_content(changes.base) for number, changes in later.files.items()}
         for number, changes in later.files.items():
-            files[number].apply(changes)
-        self.files |= files
+            if number in self.files and changes.base != NO_CONTENT:
+                self.files[number].apply(changes)
+            else:
+                self.files[number] = changes
         self.inodes |= later.inodes
         self.created |= later.created
         for parent, names in later.names.items():
@@ -212,13 +207,10 @@ class BufferedEpoch:
         )
 
     def list_changes(self) -> Iterator[RowChange]:
-        """Yield the changes that store the epoch. Copies precede whatever could change their sources."""
+        """Yield the changes that store the epoch."""
         deleted = {number: change for number, change in self.inodes.items() if change.record is None}
         files = {number: changes for number, changes in self.files.items() if number not in deleted}
         yield from (change for change in self.inodes.values() if change.record is not None)
-        for number, changes in files.items():
-            if changes.base not in (number, NO_CONTENT):
-                yield ContentCopy(number, changes.base)
         for parent, names in self.names.items():
             for name, target in names.items():
                 if target is not None:

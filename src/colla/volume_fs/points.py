@@ -22,7 +22,6 @@ from colla.capture.protocol import CaptureStatus, WorkloadExited
 from colla.capture.server_protocol import FlushRequest, PointTaken, TakePoint, encode_server_message
 from colla.volume_fs.connections import PolledConnection
 from colla.volume_fs.epochs import Inode
-from colla.volume_fs.publisher import BackgroundPublisher
 from colla.volume_fs.requests import StoreFileSystem
 from colla.volume_fs.sender import EpochSender
 
@@ -54,7 +53,6 @@ class AwaitedFlush(NamedTuple):
 
     barrier: int
     must_freeze: bool
-    sent_s: float
 
 
 class PointScheduler:
@@ -68,7 +66,6 @@ class PointScheduler:
         self,
         file_system: StoreFileSystem,
         sender: EpochSender,
-        publisher: BackgroundPublisher,
         sidecar: PolledConnection,
     ) -> None:
         self._tree = file_system.tree
@@ -77,7 +74,6 @@ class PointScheduler:
         self._names = file_system.names
         self._status = file_system.status
         self._sender = sender
-        self._publisher = publisher
         self._sidecar = sidecar
         self._phase = MountPhase.UNKNOWN
         self._list_number = 0
@@ -121,13 +117,9 @@ class PointScheduler:
 
     def on_take(self, take: TakePoint) -> None:
         """Take a point, or ask for what it still needs."""
-        if self._tree.quota.is_seeding and self._tree.inodes.unpublished and not take.is_last:
-            self._tree.walks.append(self._publisher.publish_seeds())
         self._tree.quota.is_seeding = False
         self._barrier = max(self._barrier, take.barrier)
         if take.is_last:
-            if self._phase is MountPhase.RUNNING:
-                self._tree.walks.append(self._publisher.finish())
             self._phase = MountPhase.EXITED
             self._awaited = None
             return
@@ -135,8 +127,6 @@ class PointScheduler:
         if take.list_number == self._list_number:
             awaited = self._awaited
             self._awaited = None
-            if awaited is not None:
-                self._publisher.alive_s = awaited.sent_s
             if self._can_take:
                 self._take_flushed(take, awaited)
             self._pause_walks(time.monotonic())
@@ -203,15 +193,13 @@ class PointScheduler:
         holds_deleted = self._holds_deleted
         if holds_deleted:
             self._point_s = min(self._point_s, now_s + (SHARED_DELAY_S if is_urgent else LOCAL_DELAY_S))
-        if now_s >= (poll_s := self._publisher.poll_s):
-            self._request_flush(must_freeze=self._must_freeze)
-        elif self._is_point_due(now_s):
+        if self._is_point_due(now_s):
             if holds_deleted or self._list_followed() or self._list_stale():
                 self._request_flush(must_freeze=self._must_freeze)
             else:
                 self._take(self._barrier)
         else:
-            self.due_s = min(self._point_s, poll_s)
+            self.due_s = self._point_s
 
     def _finish(self) -> None:
         self._point_s = 0.0
@@ -302,7 +290,7 @@ class PointScheduler:
     def _find_shared(self, numbers: Iterable[int]) -> Iterator[Inode]:
         """Yield those of these files whose content other nodes get with the next point."""
         inodes = filter(None, map(self._buffer.find_inode, numbers))
-        return (inode for inode in inodes if inode.links and not inode.draft)
+        return (inode for inode in inodes if inode.links)
 
     def _request_flush(self, *, must_freeze: bool) -> None:
         names = self._names
@@ -312,6 +300,6 @@ class PointScheduler:
         names.listed = listed
         names.aliased &= listed
         self._list_number += 1
-        self._awaited = AwaitedFlush(self._barrier, must_freeze, time.monotonic())
+        self._awaited = AwaitedFlush(self._barrier, must_freeze)
         request = FlushRequest(self._list_number, sorted(listed), closed, self._list_stale(), must_freeze)
         self._sidecar.send(encode_server_message(request))

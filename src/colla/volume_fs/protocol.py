@@ -7,7 +7,6 @@ The node passes one end of a socket pair to the server through the sidecar (see 
 | `ServerHello`, first | `MountAccepted`, or it restarts the replica |
 | `Epoch`, numbered without gaps | `EpochStored` or `EpochRefused` |
 | `BarrierReached`, if a barrier needs no epoch | |
-| `PrecopyRequest`, one at a time | `PrecopyDone` |
 | `RepairRequest` | `RepairResult` |
 | `CaptureStatus`, at first and when it changes | |
 | `SizeLimit`, to confirm the node's | |
@@ -25,12 +24,11 @@ import struct
 from dataclasses import dataclass
 from typing import Final
 
-from colla.capture.protocol import LENGTH, CaptureStatus, PrecopyDone, SizeLimit, WorkloadExited
+from colla.capture.protocol import LENGTH, CaptureStatus, SizeLimit, WorkloadExited
 from colla.volume_format.limits import TEXT_BYTES_MAX, MalformedMessageError
 
 MOUNT_FRAME_BYTES_MAX: Final = 32 << 20
 """An epoch has about 4 MiB at most, but one that replaces refused epochs holds the whole write buffer."""
-PRECOPY_FILES_MAX: Final = 128
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,17 +104,6 @@ class EpochRefused:
 
 
 @dataclass(frozen=True, slots=True)
-class PrecopyRequest:
-    """Asks the node to send the chunks of closed background files to the standbys, at the lowest priority.
-
-    The inodes are local, and their epochs precede this. They may have changed or be gone since. After
-    `PrecopyDone`, which promises nothing, the server publishes the unchanged ones in an ordinary epoch.
-    """
-
-    inodes: tuple[int, ...]
-
-
-@dataclass(frozen=True, slots=True)
 class RepairRequest:
     """Asks the node to fetch a corrupt page of the newest rows. The program's request waits meanwhile.
 
@@ -155,8 +142,6 @@ MountMessage = (
     | BarrierReached
     | EpochStored
     | EpochRefused
-    | PrecopyRequest
-    | PrecopyDone
     | RepairRequest
     | RepairResult
     | CaptureStatus
@@ -167,17 +152,16 @@ MountMessage = (
 
 _FIELDS: Final[dict[type[MountMessage], str]] = {
     ServerHello: "Qqqq", MountAccepted: "q", Epoch: "qy?QqQ", BarrierReached: "Qq", EpochStored: "q",
-    EpochRefused: "q", PrecopyRequest: "n", PrecopyDone: "", RepairRequest: "qIy", RepairResult: "qI?",
+    EpochRefused: "q", RepairRequest: "qIy", RepairResult: "qI?",
     CaptureStatus: "tttt", SizeLimit: "Q", WriteAllowance: "qq", WorkloadExited: "",
 }  # fmt: skip
-"""Each message's field formats: `struct` codes, `y` for bytes, `t` for text and `n` for inode numbers."""
-_TAIL_CODES: Final = "ytn"
+"""Each message's field formats: `struct` codes, `y` for bytes and `t` for text."""
+_TAIL_CODES: Final = "yt"
 _KINDS: Final = list(_FIELDS)
 _HEADERS: Final = {
     kind: struct.Struct("<B" + "".join("I" if code in _TAIL_CODES else code for code in codes))
     for kind, codes in _FIELDS.items()
 }
-_INODE: Final = struct.Struct("<q")
 
 
 def encode_mount_message(message: MountMessage) -> bytes:
@@ -189,8 +173,6 @@ def encode_mount_message(message: MountMessage) -> bytes:
         value = getattr(message, name)
         if code == "t":
             value = value.encode(errors="replace")[:TEXT_BYTES_MAX]
-        elif code == "n":
-            value = b"".join(map(_INODE.pack, value))
         if code in _TAIL_CODES:
             tails.append(value)
             value = len(value)
@@ -217,15 +199,11 @@ def decode_mount_message(body: bytes | memoryview) -> MountMessage:
     return kind(*values)
 
 
-def _decode_tail(code: str, tail: bytes) -> bytes | str | tuple[int, ...]:
+def _decode_tail(code: str, tail: bytes) -> bytes | str:
     if code == "y":
         return tail
-    if code == "t":
-        text = tail[:TEXT_BYTES_MAX].decode(errors="replace")
-        return "".join(character if character.isprintable() else "?" for character in text)
-    if len(tail) % _INODE.size or len(tail) > PRECOPY_FILES_MAX * _INODE.size:
-        raise MalformedMessageError("malformed list of inodes")
-    return tuple(number for (number,) in _INODE.iter_unpack(tail))
+    text = tail[:TEXT_BYTES_MAX].decode(errors="replace")
+    return "".join(character if character.isprintable() else "?" for character in text)
 
 
 class MountFrameDecoder:

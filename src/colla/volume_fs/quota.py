@@ -69,7 +69,7 @@ class VolumeQuota:
     """The usage and limits of one mounted volume.
 
     Attributes:
-        size_bytes: The size of the files that are shared or pending.
+        size_bytes: The size of the shared files.
         disk_bytes: The size of all files, including excluded ones and deleted ones that are open.
         entries: The number of all names.
         is_seeding: Whether the sidecar is still adding the deployed files. It may use the margins.
@@ -82,7 +82,7 @@ class VolumeQuota:
         self._buffer = buffer
         self._spare_bytes = spare_bytes
         self.bytes_max = bytes_max
-        self.size_bytes = usage.size_bytes + usage.pending_bytes
+        self.size_bytes = usage.size_bytes
         self.disk_bytes = usage.size_bytes + usage.local_bytes
         self.entries = usage.entries + usage.local_entries
         self.allowance = WriteAllowance(NO_LIMIT, NO_LIMIT)

@@ -23,7 +23,7 @@ from collections.abc import Callable
 from typing import Final
 
 from colla.capture.protocol import USER_PREFIX
-from colla.capture.server_protocol import ALIAS_PREFIX, UNPUBLISHED_XATTR, UNSEEDED_XATTR
+from colla.capture.server_protocol import ALIAS_PREFIX, UNSEEDED_XATTR
 from colla.volume_format.changes import TIME_NS_MAX
 from colla.volume_format.limits import NAME_BYTES_MAX
 from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES
@@ -103,14 +103,13 @@ class FileRequests:
 
     def pack_attributes(self, inode: Inode) -> bytes:
         """Encode an inode's status. A directory has one link, as on Btrfs."""
-        content = self._inodes.get_content(inode)
         atime_s, atime_ns = divmod(inode.atime_ns, 10**9)
-        mtime_s, mtime_ns = divmod(content.mtime_ns, 10**9)
-        ctime_s, ctime_ns = divmod(max(inode.ctime_ns, content.ctime_ns), 10**9)
-        sectors = -(-min(content.size, content.blocks * BLOCK_BYTES) // PAGE_BYTES) * (PAGE_BYTES // 512)
+        mtime_s, mtime_ns = divmod(inode.mtime_ns, 10**9)
+        ctime_s, ctime_ns = divmod(inode.ctime_ns, 10**9)
+        sectors = -(-min(inode.size, inode.blocks * BLOCK_BYTES) // PAGE_BYTES) * (PAGE_BYTES // 512)
         owners = self._owners
         return ATTRIBUTES.pack(
-            inode.number, content.size + len(inode.target), sectors,
+            inode.number, inode.size + len(inode.target), sectors,
             atime_s, mtime_s, ctime_s, atime_ns, mtime_ns, ctime_ns,
             owners.limit_mode(inode.mode), inode.name_count,
             owners.users.to_kernel(inode.uid), owners.groups.to_kernel(inode.gid), 0, PAGE_BYTES, 0,
@@ -129,7 +128,6 @@ class FileRequests:
             self.transients.check_growth(inode, size)
             self._contents.resize(inode, size)
             self.transients.on_resize(inode)
-        content = self._inodes.get_content(inode)
         before = inode.to_change()
         if valid & (SET_KILL_SUID | SET_UID | SET_GID) and not inode.is_directory:
             inode.mode = _clear_setuid(inode.mode)
@@ -140,8 +138,8 @@ class FileRequests:
         if valid & SET_ATIME:
             inode.atime_ns = _join_time(atime_s, atime_ns)
         if valid & SET_MTIME:
-            content.mtime_ns = _join_time(mtime_s, mtime_ns)
-            self._inodes.save(content)
+            inode.mtime_ns = _join_time(mtime_s, mtime_ns)
+            self._inodes.save(inode)
         # When root only reads a database, SQLite gives its WAL the owner that it already has.
         self._inodes.touch(inode, may_defer=inode.to_change() == before)
         return self.getattr(inode, body)
@@ -168,7 +166,7 @@ class FileRequests:
         if more_bytes > 0:
             if sum(len(key + text) + XATTR_HEADER_BYTES for key, text in xattrs.items()) > XATTR_BYTES_MAX:
                 raise OSError(errno.ENOSPC, "the file's attributes are too large")
-            self._tree.quota.check_growth(more_bytes if inode.links or inode.pending_links else 0, more_bytes)
+            self._tree.quota.check_growth(more_bytes if inode.links else 0, more_bytes)
             self._tree.quota.check_allowance(more_bytes)
             self._tree.buffer.written_bytes += more_bytes
             self._tree.buffer.note_change(more_bytes)
@@ -185,8 +183,6 @@ class FileRequests:
     def getxattr(self, inode: Inode, body: memoryview) -> bytes:
         """Return the value of an extended attribute or its size, or answer a question of the sidecar."""
         name = bytes(body[8:-1])
-        if name == UNPUBLISHED_XATTR and (inode.draft or inode.pending_links):
-            return _fit(b"1", body)
         if name == UNSEEDED_XATTR and inode.number in self._tree.buffer.own_inodes:
             return _fit(b"1", body)
         return _fit(_get_xattr(inode, name), body)
@@ -214,8 +210,6 @@ class FileRequests:
         if mode == os.O_RDWR:
             self.mapped.discard(inode.number)
             self.transients.on_close(inode)
-        if mode != os.O_RDONLY:
-            self._inodes.note_activity(inode)
 
     def read(self, inode: Inode, body: memoryview) -> bytes:
         """Read a part of a file."""
@@ -230,7 +224,7 @@ class FileRequests:
             self.mapped.add(inode.number)
             self._contents.write(inode, offset, data, is_mapped=True)
             self.transients.on_mapped_write(inode, offset, data)
-            if inode.links and not inode.draft:
+            if inode.links:
                 self.mapped_s = time.monotonic()
         else:
             self.transients.check_growth(inode, offset + count)
@@ -252,7 +246,7 @@ class FileRequests:
         if not mode & PUNCH_HOLE:
             self.transients.check_growth(inode, end)
             self._contents.check_room(inode, offset, end)
-        if not mode & KEEP_SIZE and end > self._inodes.get_content(inode).size:
+        if not mode & KEEP_SIZE and end > inode.size:
             self._contents.resize(inode, end)
         self.transients.share(inode)
         if mode & (PUNCH_HOLE | ZERO_RANGE):
@@ -262,13 +256,12 @@ class FileRequests:
     def lseek(self, inode: Inode, body: memoryview) -> bytes:
         """Find the next data or hole. A file that may be mapped has no holes: they may hold dirty pages."""
         _, offset, whence = struct.unpack_from("<QQI", body)
-        content = self._inodes.get_content(inode)
-        if offset >= content.size:
+        if offset >= inode.size:
             raise OSError(errno.ENXIO, "the offset is beyond the end")
-        if content.is_dense or inode.number in self._inodes.opens[os.O_RDWR]:
-            return NUMBER.pack(offset if whence == os.SEEK_DATA else content.size)
+        if inode.is_dense or inode.number in self._inodes.opens[os.O_RDWR]:
+            return NUMBER.pack(offset if whence == os.SEEK_DATA else inode.size)
         hole = offset // BLOCK_BYTES
-        for block in self._contents.iterate_blocks(content, hole):
+        for block in self._contents.iterate_blocks(inode, hole):
             if whence == os.SEEK_DATA:
                 return NUMBER.pack(max(offset, block * BLOCK_BYTES))
             if block != hole:
@@ -276,7 +269,7 @@ class FileRequests:
             hole += 1
         if whence == os.SEEK_DATA:
             raise OSError(errno.ENXIO, "only a hole follows")
-        return NUMBER.pack(min(content.size, max(offset, hole * BLOCK_BYTES)))
+        return NUMBER.pack(min(inode.size, max(offset, hole * BLOCK_BYTES)))
 
 
 class NameRequests:

@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from colla.capture.protocol import PrecopyDone, SizeLimit
+from colla.capture.protocol import SizeLimit
 from colla.capture.server_protocol import (
     AttachNode,
     ProbeServer,
@@ -46,7 +46,6 @@ from colla.volume_fs.protocol import (
     RepairResult,
     WriteAllowance,
 )
-from colla.volume_fs.publisher import BackgroundPublisher
 from colla.volume_fs.requests import WRITE_BYTES_MAX, StoreFileSystem
 from colla.volume_fs.sender import EpochSender
 from colla.volume_fs.startup import free_leftovers, open_tree
@@ -83,8 +82,7 @@ class VolumeServer:
         self._node_decoder = MountFrameDecoder()
         self._kernel = FuseDevice(file_system, device, self._request_repair)
         self._sender = EpochSender(tree, self._node)
-        self._publisher = BackgroundPublisher(tree, self._sender, file_system.status)
-        self._points = PointScheduler(file_system, self._sender, self._publisher, self._sidecar)
+        self._points = PointScheduler(file_system, self._sender, self._sidecar)
         self._cleanups = deque([free_leftovers(tree)])
         self._rest_s = math.inf
         os.set_blocking(device, False)
@@ -132,9 +130,6 @@ class VolumeServer:
         now_s = time.monotonic()
         if self._can_walk:
             self._run_slice(self._tree.walks or self._cleanups)
-        if self._points.is_running and self._publisher.is_due:
-            self._publisher.step()
-            self._buffer.settle()
         if self._kernel.has_parked:
             self._kernel.retry_parked()
         self._points.advance(now_s, is_urgent=self._kernel.has_parked)
@@ -149,8 +144,7 @@ class VolumeServer:
         if self._is_reading != self._kernel.can_read:
             self._is_reading = self._kernel.can_read
             self._poller.modify(self._device, select.POLLIN if self._is_reading else 0)
-        has_work = self._can_walk or (self._points.is_running and self._publisher.is_due)
-        if has_work or self._kernel.is_freezing != self._points.is_freezing:
+        if self._can_walk or self._kernel.is_freezing != self._points.is_freezing:
             self._kernel.is_freezing = self._points.is_freezing
             self._rest_s = now_s + REST_S
             return now_s
@@ -219,7 +213,6 @@ class VolumeServer:
                 self._node.replace(connection)
                 self._node_decoder = MountFrameDecoder()
                 self._points.on_new_node()
-                self._publisher.on_new_node()
                 self._sender.greet()
             else:
                 self._sidecar.close()
@@ -253,8 +246,6 @@ class VolumeServer:
                 self._tree.quota.bytes_max = bytes_max
                 self._sender.send(message)
                 self._points.send_status()
-            case PrecopyDone():
-                self._publisher.on_precopied()
             case RepairResult(inode, page, _):
                 self._kernel.end_repair(inode, page)
             case _:

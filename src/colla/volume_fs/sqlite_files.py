@@ -21,7 +21,6 @@ from colla.volume_format.rows import NameState
 from colla.volume_fs.contents import FileContents
 from colla.volume_fs.epochs import Inode, Link
 from colla.volume_fs.tree import VolumeTree
-from colla.volume_fs.zones import NameClass
 
 INDEX_SUFFIX: Final = b"-shm"
 WAL_SUFFIX: Final = b"-wal"
@@ -59,7 +58,7 @@ class TransientFiles:
             return b""
         link = self._tree.buffer.get_link(inode)
         suffix = link[1][-len(INDEX_SUFFIX) :]
-        if suffix in (INDEX_SUFFIX, WAL_SUFFIX) and self._tree.index.classify(link) is not NameClass.EXCLUDED:
+        if suffix in (INDEX_SUFFIX, WAL_SUFFIX) and not self._tree.index.is_excluded(link):
             return suffix
         return b""
 
@@ -114,5 +113,4 @@ class TransientFiles:
         if inode.name_count == 1 and not inode.excluded_links:
             link = self._tree.buffer.get_link(inode)
             if link[1].endswith(INDEX_SUFFIX) and self.is_transient_name(link):
-                self._tree.inodes.end_draft(inode)
                 self._tree.put_name(link, inode, NameState.EXCLUDED)

@@ -45,13 +45,9 @@ def open_tree(reader: StoreReader, config: VolumeServerConfig) -> VolumeTree:
 
 def _prepare_tree(buffer: WriteBuffer, config: VolumeServerConfig) -> VolumeTree:
     quota = VolumeQuota(buffer, config["bytes_max"], config["spare_bytes"])
-    root_zone = make_root_zone(config["folders"], config["ignore"], config["background"])
+    root_zone = make_root_zone(config["folders"], config["ignore"])
     tree = VolumeTree(InodeTable(buffer, quota), root_zone)
     rules = hash_rules(config["folders"], config["ignore"])
-    # An earlier program may have been killed halfway through an unpublished file.
-    for link, inode in _iterate_local_names(tree, NameState.PENDING):
-        _delete(tree, link, inode)
-        buffer.settle()
     _add_shadow(tree, ROOT, rules)
     # A container's users must pass through. Programs such as PostgreSQL insist on a private directory.
     mode = DIRECTORY_MODE if config["owners"] else PRIVATE_DIRECTORY_MODE
@@ -67,9 +63,9 @@ def _prepare_tree(buffer: WriteBuffer, config: VolumeServerConfig) -> VolumeTree
     return tree
 
 
-def _iterate_local_names(tree: VolumeTree, state: NameState) -> Iterator[tuple[Link, Inode]]:
+def _iterate_local_names(tree: VolumeTree) -> Iterator[tuple[Link, Inode]]:
     link = (0, b"")
-    while rows := tree.buffer.read_store().list_local_names(state, link, WALK_NAMES):
+    while rows := tree.buffer.read_store().list_local_names(link, WALK_NAMES):
         for row in rows:
             link = (row.parent, row.name)
             if inode := tree.index.find(link):
@@ -109,7 +105,7 @@ def _make_directories(tree: VolumeTree, folder: str, mode: int, rules: bytes) ->
 
 
 def _apply_new_rules(tree: VolumeTree, folders: list[int]) -> Iterator[None]:
-    for link, inode in _iterate_local_names(tree, NameState.EXCLUDED):
+    for link, inode in _iterate_local_names(tree):
         if link[0] == ROOT and link[1].startswith(SHADOW_PREFIX):
             if inode.number not in tree.index.shadows.values():
                 yield from _delete_subtree(tree, link)
@@ -134,7 +130,7 @@ def _delete_subtree(tree: VolumeTree, top: Link) -> Iterator[None]:
 
 
 def free_leftovers(tree: VolumeTree) -> Iterator[None]:
-    """Free the drafts and deleted files of earlier programs, in small steps that each leave a valid tree.
+    """Free the deleted files of earlier programs, in small steps that each leave a valid tree.
 
     Their pipes and partly excluded hard links stay, and are noted again, because a failover would lose them.
     """
@@ -146,10 +142,6 @@ def free_leftovers(tree: VolumeTree) -> Iterator[None]:
             if may_be_lost and (inode := buffer.find_inode(number)):
                 tree.update_noted(inode)
             is_in_use = number in buffer.own_inodes or number in tree.inodes.deleted
-            if is_in_use or (row.local and not row.local.draft) or not (inode := buffer.find_inode(number)):
-                continue
-            if inode.name_count:
-                tree.inodes.save(inode)  # It was loaded without its draft.
-            else:
+            if not (is_in_use or row.local) and (inode := buffer.find_inode(number)) and not inode.name_count:
                 tree.inodes.free(inode)
         yield

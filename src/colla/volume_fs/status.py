@@ -48,7 +48,6 @@ class MountStatus:
     """Collects the troubles of one mount.
 
     Attributes:
-        without_room: A background file that could not be published because the volume is full, or 0.
         has_news: Whether something has been noted since the last `describe`.
     """
 
@@ -58,7 +57,6 @@ class MountStatus:
         self._written_outside = b""
         self._described: set[int] = set()
         self._notes = ""
-        self.without_room = 0
         self.has_news = False
 
     def note_refusal(self, limit: VolumeLimit) -> None:
@@ -84,10 +82,7 @@ class MountStatus:
         self.has_news = False
         trouble = ""
         code = ""
-        if self.without_room in self._tree.inodes.unpublished:
-            code = "no_room"
-            trouble = f"{self._format(self.without_room)} is not saved because the volume is full."
-        elif self._written_outside:
+        if self._written_outside:
             code = "outside_volume"
             trouble = (
                 f"The service writes {format_path(self._written_outside)}, which is outside its volume. To "

@@ -3,10 +3,8 @@
 A directory above the persistent ones may hold stored paths that another version of the service persists. The
 program must neither see nor change those, so its own names there are kept in a local *shadow* directory.
 
-Invariants, except while a walk is in progress:
-- The shared names and inodes form a tree, and an inode's counts of links are those of its names.
-- A file with a pending name or a draft has one name, which is a background name. A second name could be
-  outside the background paths, and writes to that one must be protected.
+Invariant, except while a walk is in progress: the shared names and inodes form a tree, and an inode's counts
+of links are those of its names.
 """
 
 from __future__ import annotations
@@ -27,15 +25,13 @@ from colla.volume_format.rows import ROOT, NameState
 from colla.volume_fs.epochs import Inode, Link, NameTarget
 from colla.volume_fs.inodes import InodeTable
 from colla.volume_fs.quota import DEPTH_MAX, ENTRY_BYTES, VolumeLimit, VolumeQuotaError
-from colla.volume_fs.zones import NameClass, Zone
+from colla.volume_fs.zones import Zone
 
 SQLITE_SUFFIXES: Final = (b"-journal", b"-wal", b"-shm")
 WALK_NAMES: Final = 64
 CHECKED_PATHS_MAX: Final = 256
 """How many paths below a moved directory are checked against the limits. A move must take constant time."""
 CACHED_PLACES_MAX: Final = 1024
-UNPUBLISHED_MAX: Final = 10_000
-"""Beyond this many waiting background files, closed ones are shared without a pre-copy."""
 NOTED_INODES_MAX: Final = 1000
 
 
@@ -92,10 +88,10 @@ class DirectoryIndex:
             place = self._places[number] = place.enter(name)
         return place
 
-    def classify(self, link: Link) -> NameClass:
-        """Return what the rules say about a name."""
+    def is_excluded(self, link: Link) -> bool:
+        """Return whether the rules keep a name local."""
         parent, name = link
-        return self.get_place(parent).zone.classify(name)
+        return self.get_place(parent).zone.is_excluded(name)
 
     def locate(self, parent: int, name: bytes) -> Link:
         """Return where a name of the program is stored."""
@@ -155,7 +151,7 @@ class DirectoryIndex:
             after = names.pop()[0]
             leaves = self._buffer.read_store().select_leaves([target.inode for _, target in names])
             for name, target in names:
-                if target.inode not in leaves or zone.classify(name) is not old_zone.classify(name):
+                if target.inode not in leaves or zone.is_excluded(name) != old_zone.is_excluded(name):
                     yield directory, name
             yield directory, after  # This lets the caller pause after each batch.
 
@@ -202,26 +198,10 @@ class VolumeTree:
 
     # --- states ---
 
-    def _choose_state(self, link: Link, inode: Inode, name_count: int) -> NameState:
-        """Return the state for a name of an inode that will have `name_count` names."""
-        name_class = self.index.classify(link)
-        if name_class is NameClass.EXCLUDED or stat.S_IFMT(inode.mode) not in KINDS:
+    def _choose_state(self, link: Link, inode: Inode) -> NameState:
+        if self.index.is_excluded(link) or stat.S_IFMT(inode.mode) not in KINDS:
             return NameState.EXCLUDED
-        if name_class is NameClass.REPLICATED or not stat.S_ISREG(inode.mode) or name_count > 1:
-            return NameState.SHARED
-        if inode.draft:
-            return NameState.SHARED
-        if inode.pending_links or not inode.name_count or self.inodes.is_open_for_writing(inode.number):
-            return NameState.PENDING
-        if inode.links or len(self.inodes.unpublished) >= UNPUBLISHED_MAX:
-            return NameState.SHARED
-        return NameState.PENDING
-
-    def is_published(self, inode: Inode) -> bool:
-        """Return whether a file is a background file that other nodes have."""
-        if inode.links != 1 or inode.name_count != 1 or not self.index.get_place(ROOT).zone.background:
-            return False
-        return self.index.classify(self.buffer.get_link(inode)) is NameClass.BACKGROUND
+        return NameState.SHARED
 
     def put_name(self, link: Link, inode: Inode | None, state: int = NameState.SHARED) -> bool:
         """Set or delete a name, with no check and no change of times. Return whether it is or was shared."""
@@ -241,8 +221,6 @@ class VolumeTree:
         inode = self.buffer.get_inode(target.inode)
         if target.state == NameState.SHARED:
             inode.links += step
-        elif target.state == NameState.PENDING:
-            inode.pending_links += step
         else:
             inode.excluded_links += step
         self.quota.entries += step
@@ -255,27 +233,20 @@ class VolumeTree:
         if not inode.name_count:
             self.inodes.deleted.add(inode.number)
         self.inodes.save(inode)
-        self.inodes.note_activity(inode)
-
-    def _review(self, inode: Inode) -> None:
-        """Update what depends on all names of an inode, once those are final."""
-        if inode.draft and not self.is_published(inode):
-            self.inodes.end_draft(inode)
-        self.update_noted(inode)
 
     def update_noted(self, inode: Inode) -> None:
         """Record whether an inode belongs in `noted`."""
         self.noted.discard(inode.number)
         is_lost = bool(inode.links and inode.excluded_links)
         if inode.name_count and stat.S_IFMT(inode.mode) not in KINDS:
-            is_lost = self.index.classify(self.buffer.get_link(inode)) is not NameClass.EXCLUDED
+            is_lost = not self.index.is_excluded(self.buffer.get_link(inode))
         if is_lost and len(self.noted) < NOTED_INODES_MAX:
             self.noted.add(inode.number)
 
     def apply_rules(self, link: Link, inode: Inode) -> None:
         """Give a name the state that the rules demand."""
-        self.put_name(link, inode, self._choose_state(link, inode, inode.name_count))
-        self._review(inode)
+        self.put_name(link, inode, self._choose_state(link, inode))
+        self.update_noted(inode)
 
     def apply_rules_below(self, directory: int, old_zone: Zone | None) -> Iterator[None]:
         """Return the steps for `walks` after a directory's zone has changed."""
@@ -283,12 +254,6 @@ class VolumeTree:
             for link, inode, _ in self.index.walk(directory, self.index.get_place(directory), old_zone):
                 self.apply_rules(link, inode)
                 yield
-
-    def publish(self, inode: Inode) -> None:
-        """Share a background file as it is now."""
-        self.inodes.end_draft(inode)
-        if inode.pending_links:
-            self.put_name(self.buffer.get_link(inode), inode)
 
     # --- the program's operations ---
 
@@ -300,7 +265,7 @@ class VolumeTree:
     def _touch_renamed(self, *inodes: Inode | None) -> None:
         for inode in filter(None, inodes):
             self.inodes.touch(inode)
-            self._review(inode)
+            self.update_noted(inode)
 
     def create(self, link: Link | None, mode: int, target: bytes = b"", *, is_local: bool = False) -> Inode:
         """Create an inode at a vacant name, or without one. If it `is_local`, the rules do not apply."""
@@ -315,9 +280,9 @@ class VolumeTree:
         if link is None:
             self.inodes.deleted.add(inode.number)
         else:
-            state = NameState.EXCLUDED if is_local else self._choose_state(link, inode, 1)
+            state = NameState.EXCLUDED if is_local else self._choose_state(link, inode)
             self._set_name(link, inode, state)
-            self._review(inode)
+            self.update_noted(inode)
         return inode
 
     def link(self, link: Link, inode: Inode) -> None:
@@ -327,8 +292,8 @@ class VolumeTree:
         self.quota.check_allowance(ENTRY_BYTES)
         self._admit(self._measure_move(inode, link))
         first = self.buffer.get_link(inode) if inode.name_count == 1 else None
-        self._set_name(link, inode, self._choose_state(link, inode, inode.name_count + 1))
-        if first is not None:
+        self._set_name(link, inode, self._choose_state(link, inode))
+        if first is not None:  # A transient file of SQLite becomes an ordinary one.
             self.apply_rules(first, inode)
         self._touch_renamed(inode)
 
@@ -374,9 +339,8 @@ class VolumeTree:
         if old_zones and (self.walks or self.are_moves_paused):
             raise WalkInProgressError
         self._admit(sum(self._measure_move(*move) for move in moves), freed_bytes)
-        states = [self._choose_state(link, moved, moved.name_count) for moved, link in moves]
-        for (moved, link), state in zip(moves, states, strict=True):
-            self._set_name(link, moved, state)
+        for moved, link in moves:
+            self._set_name(link, moved, self._choose_state(link, moved))
         if len(moves) == 1:
             self._set_name(source, None)
         if old_zones:
@@ -396,9 +360,9 @@ class VolumeTree:
         """Check the paths that a new name makes, and return the bytes that it adds to the volume's size."""
         above = self.index.get_place(link[0])
         above.check_path(link[1])
-        is_excluded = above.zone.classify(link[1]) is NameClass.EXCLUDED
+        is_excluded = above.zone.is_excluded(link[1])
         if not inode.is_directory:
-            return 0 if is_excluded else self.inodes.measure_unshared_bytes(inode)
+            return 0 if is_excluded else inode.charged.local_bytes
         old = self.index.get_place(inode.number)
         new = above.enter(link[1])
         if new.prefix_bytes > old.prefix_bytes or new.depth > old.depth:
@@ -411,8 +375,8 @@ class VolumeTree:
             return 0  # Even all local files would fit, so the walk is not worth its time.
         shared_bytes = 0
         for (_, name), below, place in self.index.walk(inode.number, new, old.zone):
-            if place.zone.classify(name) is not NameClass.EXCLUDED:
-                shared_bytes += self.inodes.measure_unshared_bytes(below)
+            if not place.zone.is_excluded(name):
+                shared_bytes += below.charged.local_bytes
             if below.name_count == 1:  # The caller may hold a file that has a further name.
                 self.buffer.evict(below.number)
         return shared_bytes

@@ -171,9 +171,6 @@ class WriteBuffer:
         inode = self._cache[number] = Inode(number, *record)
         if local and self.version == NEWEST:
             inode.excluded_links = local.excluded_links
-            inode.pending_links = local.pending_links
-            # An earlier program may have been killed halfway through its draft.
-            inode.draft = local.draft if local.draft in self.own_inodes else 0
         inode.charged = inode.measure(inode.size, inode.blocks)
         return inode
 
@@ -371,10 +368,3 @@ class BufferedPages:
         old_bytes = changes.weight_bytes
         changes.clear(range(first, end))
         self._buffer.note_change(changes.weight_bytes - old_bytes)
-
-    def copy(self, number: int, source: int) -> None:
-        """Give a file the content of another, without reading it."""
-        self.clear(number)
-        epoch = self._buffer.epochs[-1]
-        changes = epoch.files[number] = epoch.copy_content(source)
-        self._buffer.note_change(changes.weight_bytes)

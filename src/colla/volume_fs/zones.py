@@ -9,7 +9,6 @@ Source: Brzozowski, "Derivatives of Regular Expressions" (1964).
 
 from __future__ import annotations
 
-import enum
 import fnmatch
 import functools
 import json
@@ -29,14 +28,6 @@ NO_PATTERNS: Final[Patterns] = frozenset()
 CACHED_PATTERNS_MAX: Final = 256
 
 
-class NameClass(enum.Enum):
-    """What the rules say about a name."""
-
-    REPLICATED = enum.auto()
-    BACKGROUND = enum.auto()
-    EXCLUDED = enum.auto()
-
-
 class Zone(NamedTuple):
     """The rules for everything below a directory, relative to that directory.
 
@@ -48,7 +39,6 @@ class Zone(NamedTuple):
     folders: frozenset[bytes] = frozenset()
     is_persistent: bool = False
     excluded: Patterns = NO_PATTERNS
-    background: Patterns = NO_PATTERNS
 
     def list_anchors(self) -> list[bytes]:
         """Return the names that are persistent directories or lead to one."""
@@ -63,17 +53,13 @@ class Zone(NamedTuple):
         """Whether the directory is replicated only because it leads to a persistent one."""
         return not self.is_persistent and bool(self.folders)
 
-    def classify(self, name: bytes) -> NameClass:
-        """Return the class of a name in the directory. SQLite's other files follow their database."""
-        if self.is_anchor(name):
-            return NameClass.REPLICATED
-        if not self.is_persistent or _matches(self.excluded, name):
-            return NameClass.EXCLUDED
-        return NameClass.BACKGROUND if _matches(self.background, name) else NameClass.REPLICATED
+    def is_excluded(self, name: bytes) -> bool:
+        """Return whether a name in the directory stays local. SQLite's other files follow their database."""
+        return not self.is_anchor(name) and (not self.is_persistent or _matches(self.excluded, name))
 
     def enter(self, name: bytes) -> Zone:
         """Return the zone of a subdirectory."""
-        if self.classify(name) is NameClass.EXCLUDED:
+        if self.is_excluded(name):
             return Zone(is_persistent=self.is_persistent, excluded=EVERYTHING)
         if name == METADATA_DIR and name in self.folders:
             return Zone(is_persistent=True)
@@ -82,14 +68,13 @@ class Zone(NamedTuple):
             frozenset(folder.removeprefix(prefix) for folder in self.folders if folder.startswith(prefix)),
             self.is_persistent or name in self.folders,
             _derive(self.excluded, prefix),
-            _derive(self.background, prefix),
         )
 
 
-def make_root_zone(folders: Sequence[str], ignore: Sequence[str], background: Sequence[str] = ()) -> Zone:
+def make_root_zone(folders: Sequence[str], ignore: Sequence[str]) -> Zone:
     """Return the zone of a volume's root. The arguments are those of `VolumeServerConfig`."""
     paths = frozenset({METADATA_DIR, *map(os.fsencode, folders)})
-    return Zone(paths, False, _expand(ignore, folders), _expand(background, folders))
+    return Zone(paths, False, _expand(ignore, folders))
 
 
 def hash_rules(folders: Sequence[str], ignore: Sequence[str]) -> bytes:

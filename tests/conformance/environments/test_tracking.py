@@ -373,13 +373,13 @@ def test_node_that_returns_frees_a_sidecar_which_waits_in_a_flush(program):
     assert set(program.files["data/file"][::4096]) == {1}
 
 
-def test_first_version_has_the_seeds_of_a_background_path(program):
+def test_first_version_has_the_seeds(program):
     """A volume is seeded only once, so a program that crashed at its first start would never get them."""
     program.stop()
     seed = {"new/thumbs/logo": b"image"}
     points = []
     program.node.on_consistency_point = lambda: points.append(program.files)
-    program.start(seed, paths=("/new",), background=("thumbs",))
+    program.start(seed, paths=("/new",))
     program.confirm()
     assert points[0] == seed
 

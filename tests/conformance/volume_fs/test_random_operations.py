@@ -13,16 +13,13 @@ from capture_methods import for_each_method
 from captured_volume import open_volume
 from file_program import FileOperations
 from reference_directory import (
-    BACKGROUND,
     EXCLUDED,
     KEYS,
     ReferenceDirectory,
     compare_trees,
-    is_background_path,
     is_excluded,
 )
 from volume_scenarios import SEED
-from waiting import eventually
 
 pytestmark = pytest.mark.nightly
 
@@ -41,7 +38,7 @@ async def test_random_operations_are_captured(tmp_path: Path, method: str, seed:
     is_fallback = method == "freeze"
     plain = ReferenceDirectory(tmp_path / "plain", rng)
     with (
-        open_volume(tmp_path, method, exclude=EXCLUDED, background=BACKGROUND) as volume,
+        open_volume(tmp_path, method, exclude=EXCLUDED) as volume,
         ExitStack() as stack,
     ):
         stack.callback(plain.files.close, *KEYS)
@@ -55,20 +52,12 @@ async def test_random_operations_are_captured(tmp_path: Path, method: str, seed:
                 # The fallback may miss a hard link that exists only between two consistency points.
                 if rng.random() < 0.15 or (is_fallback and operation[0] == "link"):
                     print("consistency point")
-                    unsaved = list_unsaved(plain, volume.step()) - plain.get_state().unpublished.keys()
-                    assert not [path for path in unsaved if not (is_fallback and is_background_path(path))]
+                    assert not list_unsaved(plain, volume.commit())
             compare_trees(files.describe(), plain.tree)
             files.close(*KEYS)
             plain.apply(("close", *KEYS))
 
-            def is_published() -> bool:
-                is_busy = is_fallback and volume.engine.background.next_step_in_s < float("inf")
-                return not list_unsaved(plain, volume.step()) and not is_busy
-
             volume.commit()
-            if is_fallback:
-                await eventually(is_published, "the background files are published")
-                plain.mark_published()
             volume.fail_over()
             tree = FileOperations(volume.data).describe()
             plain.get_state().check_survivor(tree, keeps_excluded=False)

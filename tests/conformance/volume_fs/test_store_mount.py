@@ -26,7 +26,6 @@ from store_node import NO_ROOM, StoreNode
 from stored_files import damage_content
 
 from colla.capture.protocol import SizeLimit
-from colla.capture.server_protocol import UNPUBLISHED_XATTR
 from colla.volume_fs.device import BUFFER_BYTES_MAX, THROTTLE_BYTES
 from colla.volume_fs.protocol import RepairRequest, RepairResult, WriteAllowance
 
@@ -46,7 +45,7 @@ def node(tmp_path):
 def mount(node, tmp_path):
     @contextlib.contextmanager
     def run(**settings):
-        rules = {"ignore": ["cache", "a/cache"], "background": ["uploads"]}
+        rules = {"ignore": ["cache", "a/cache"]}
         with run_mounted(node, tmp_path / "mount", **rules | settings) as directory:
             assert node.flush() == ""
             yield directory
@@ -170,9 +169,7 @@ async def test_random_operations_match_a_plain_directory_and_the_copy(node, moun
                         files = list_included(plain)
                         copied = list_copy(node)
                         assert copied.keys() <= files.keys()
-                        assert all(
-                            copied.get(key) == files[key] for key in files if not key.startswith("uploads")
-                        )
+                        assert all(copied.get(key) == files[key] for key in files)
             await eventually(lambda: list_copy(node) == list_included(plain), "all files are published")
 
 
@@ -186,30 +183,6 @@ def test_directory_crosses_the_boundary_of_an_excluded_one_in_both_directions(no
     assert read_copy(node) == {f"renamed/deep/{number}": b"%d" % number for number in range(1500)}
     (data / "renamed").rename(data / "cache/old")
     assert list_copy(node) == {}
-
-
-async def test_background_file_is_shared_only_as_it_was_when_closed(node, data):
-    (data / "uploads").mkdir()
-    photo = data / "uploads/photo"
-
-    async def wait_for(name: str, content: bytes) -> None:
-        await eventually(lambda: read_copy(node).get(f"uploads/{name}") == content, "it is published")
-
-    for before, after in (None, b"a" * 100_000), (b"a" * 100_000, b"b" * 5000):
-        with photo.open("wb", 0) as file:
-            file.write(after)
-            (data / "uploads/later").write_bytes(after)
-            await wait_for("later", after)
-            assert read_copy(node).get("uploads/photo") == before and os.getxattr(photo, UNPUBLISHED_XATTR)
-        await wait_for("photo", after)
-
-
-def test_background_file_with_a_second_name_is_shared_at_once(node, data):
-    (data / "uploads").mkdir()
-    with (data / "uploads/first").open("wb", 0) as file:
-        file.write(b"text")
-        os.link(data / "uploads/first", data / "uploads/second")
-        assert read_copy(node) == {"uploads/first": b"text", "uploads/second": b"text"}
 
 
 def test_quota_refuses_growth_and_statfs_reports_it(node, data):

@@ -348,10 +348,16 @@ async def test_songs_in_a_folder_that_was_empty_get_a_command(group: RecordingDe
 
 
 async def test_a_pattern_outside_the_mounts_is_reported(group: RecordingDestination) -> None:
-    settings = "x-colla: {volume: {exclude: [/data/tmp, tmp], background: [/volumes/db/thumbs]}}"
+    settings = "x-colla: {volume: {exclude: [/data/tmp, tmp, /volumes/db/thumbs]}}"
     await group.deploy({"compose.yaml": compose("db:/data")["compose.yaml"] + settings})
     assert group.remarks.count("no effect") == 1
     assert "/volumes/db/thumbs has no effect. Use a path in /data." in group.remarks
+
+
+async def test_the_former_setting_background_is_refused_with_advice(group: RecordingDestination) -> None:
+    with pytest.raises(CollaError, match="background") as caught:
+        await group.deploy({"colla.toml": 'command = ["true"]\n[volume]\nbackground = ["thumbs"]\n'})
+    assert "list them in `exclude`" in caught.value.hint
 
 
 async def test_a_single_file_of_data_is_not_uploaded_unasked(group: RecordingDestination) -> None:

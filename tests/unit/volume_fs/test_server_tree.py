@@ -37,12 +37,11 @@ from colla.volume_fs.epochs import Inode, Link
 from colla.volume_fs.owners import FileOwners, IdMap
 from colla.volume_fs.points import PointScheduler
 from colla.volume_fs.protocol import MountFrameDecoder
-from colla.volume_fs.publisher import BackgroundPublisher
 from colla.volume_fs.requests import NUMBER, TRANSFER_IN, UNLINK, WRITE, WRITE_FROM_MAPPING, StoreFileSystem
 from colla.volume_fs.sender import EpochSender
 from colla.volume_fs.startup import free_leftovers, open_fixed_tree, open_tree
 from colla.volume_fs.write_buffer import StateReplacedError
-from colla.volume_fs.zones import NameClass, make_root_zone
+from colla.volume_fs.zones import make_root_zone
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the server runs only on Linux")
 
@@ -63,7 +62,7 @@ class ServedStore:
     def restart(self, **settings) -> None:
         self.store.discard()
         self.store.begin_mount()
-        rules = {"folders": ["data"], "local_folders": [], "ignore": IGNORE, "background": ["up"]}
+        rules = {"folders": ["data"], "local_folders": [], "ignore": IGNORE}
         limits = {"bytes_max": 1 << 40, "spare_bytes": 0}
         self.tree = open_tree(self.reader, {"owners": False} | limits | rules | settings)
         self.buffer = self.tree.buffer
@@ -120,11 +119,6 @@ class ServedStore:
 
     def list_names(self, path: str) -> list[str]:
         return [name.decode() for name, _ in self.tree.index.list_visible(self.get(path).number, b"", 999)]
-
-    def publish(self) -> None:
-        self.finish_walks()
-        for number in list(self.tree.inodes.unpublished):
-            self.tree.publish(self.buffer.get_inode(number))
 
 
 @pytest.fixture
@@ -194,7 +188,7 @@ def change_content(served: ServedStore, model: TreeModel, rng: random.Random) ->
 
 def disturb(served: ServedStore, rng: random.Random) -> None:
     """Do something that the program must not notice."""
-    match rng.choice(["seal", "seal", "store", "merge", "publish", "forget", "evict", "walk"]):
+    match rng.choice(["seal", "seal", "store", "merge", "forget", "evict", "walk"]):
         case "seal":
             served.buffer.seal(is_point=not served.tree.walks and rng.random() < 0.5)
         case "store":
@@ -202,8 +196,6 @@ def disturb(served: ServedStore, rng: random.Random) -> None:
         case "merge":
             served.buffer.drop_stored(served.store.mount_state.epoch)
             served.buffer.merge_sealed()
-        case "publish":
-            served.publish()
         case "forget":
             for number in sorted(served.tree.inodes.deleted):
                 served.tree.inodes.forget(number)
@@ -228,7 +220,6 @@ def test_random_operations_match_a_model_however_the_epochs_are_stored(served, s
             served.buffer.settle()
             if rng.random() < 0.5:
                 disturb(served, rng)
-        served.publish()
         includes = VolumeScope(["data"], ignore).includes
         assert served.commit() == {
             path: content
@@ -253,7 +244,7 @@ def test_zones_agree_with_the_patterns_of_the_fallback():
             zone = make_root_zone(["a"], [pattern]).enter(path)
             for name in rng.choices([b"a", b"b", b"ab", b"[", "é".encode()], k=3):
                 path += b"/" + name
-                assert (zone.classify(name) is NameClass.REPLICATED) == scope.includes(path), pattern
+                assert zone.is_excluded(name) != scope.includes(path), pattern
                 zone = zone.enter(name)
 
 
@@ -278,18 +269,13 @@ def test_paths_that_are_no_longer_persisted_are_hidden_and_kept(served):
     assert served.read("data/file") == b"stored" and served.tree.quota.disk_bytes == len(b"stored")
 
 
-def test_restart_drops_what_a_killed_program_left_half_written_or_deleted(served):
-    served.make_directory("data/up")
-    served.write("data/up/old", b"whole")
-    served.publish()
-    for path in "data/up/old", "data/up/new", "data/deleted":
-        served.write(path, b"half")
+def test_restart_frees_a_deleted_file_that_a_killed_program_had_open(served):
+    served.write("data/kept", b"text")
+    served.write("data/deleted", b"text")
     served.tree.unlink(served.locate("data/deleted"))
-    assert served.commit() == {"data/up/old": b"whole"}
+    assert served.commit() == {"data/kept": b"text"} and served.store.local_bytes
     served.restart()
-    served.publish()
-    assert served.list_names("data/up") == ["old"] and served.read("data/up/old") == b"whole"
-    assert served.commit() == {"data/up/old": b"whole"} and not served.store.local_bytes
+    assert served.commit() == {"data/kept": b"text"} and not served.store.local_bytes
 
 
 def test_server_reads_nothing_once_its_generation_has_ended(served):
@@ -387,9 +373,7 @@ def take(served):
         connection.send = frames.extend
     file_system = StoreFileSystem(served.tree, OWNERS)
     sender = EpochSender(served.tree, node)
-    points = PointScheduler(
-        file_system, sender, BackgroundPublisher(served.tree, sender, file_system.status), sidecar
-    )
+    points = PointScheduler(file_system, sender, sidecar)
     sender.on_accepted(served.store.mount_state.epoch)
 
     def deliver(message: TakePoint) -> tuple[list[int], list[FlushRequest]]:
@@ -446,13 +430,3 @@ def test_signal_fails_no_request_while_a_node_restarts_but_frees_it_in_the_end(s
             requests.retry_parked()
         assert REPAIR_WAIT_S <= now_s < LAST_BATCH_S_MAX
         assert OUT_HEADER.unpack(kernel.recv(4096))[1] == -errno.EINTR
-
-
-def test_background_file_that_a_kill_closed_is_not_published_by_a_late_last_point(served, take):
-    take(TakePoint(0))
-    served.make_directory("data/up")
-    number = served.write("data/up/file", b"half").number
-    served.tree.inodes.unpublished[number] -= 1.0
-    take(TakePoint(0))
-    take(TakePoint(0, is_last=True))
-    assert served.commit() == {}

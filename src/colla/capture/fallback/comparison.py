@@ -75,9 +75,6 @@ class ComparisonHost(Protocol):
     def enqueue(self, path: bytes, suspicion: int) -> None:
         """Have another path compared."""
 
-    def enqueue_deferred_name(self, inode: int) -> None:
-        """Have the background name of a file compared, now that it has a further name."""
-
     def postpone(self, path: bytes, known: LedgerEntry, found: os.stat_result) -> bool:
         """Leave a changed file to a later pass if that must read it anyway, and return whether it must."""
 
@@ -191,9 +188,6 @@ class PathComparison:
         known = self._ledger.entries.get(path)
         if known and entry.kind != DIRECTORY and (found.st_nlink > 1 or known in self._link_counts):
             self._link_counts[known] = found.st_nlink
-            if found.st_nlink > len(known.names):
-                # Only the ledger leads from a write through a name that is then deleted to the other names.
-                self._host.enqueue_deferred_name(found.st_ino)
         return notes
 
     def _put(self, entry: FileEntry) -> LedgerEntry:

@@ -21,14 +21,13 @@ import os
 import stat
 import tempfile
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from functools import cached_property
 from typing import Final
 
 from ..deployed_files import APP_PREFIX
 from ..file_tree import FileTree, VolumeScope, format_path, ignore_missing, parent_path, strip_sqlite_suffix
 from ..protocol import CapturedChange, CaptureMessage, CaptureStatus, ConsistencyPoint
-from .background_files import BackgroundFiles
 from .comparison import PATHS_MAX, PathComparison
 from .inotify import ANY_INODE, MAPPED, METADATA, SUSPECT, WRITTEN, InotifyWatcher, probe_mmap_updates_ctime
 from .inventory import ENTRIES_MAX, LISTED_BYTES_MAX
@@ -69,14 +68,13 @@ class FreezingEngine:
         self.on_progress: Callable[[], None] = lambda: None
         """Is called throughout comparisons, which can take hours without finding a change."""
         self._comparison = PathComparison(tree, scope, ledger, self)
-        self.background = BackgroundFiles(tree, scope, ledger, send, self)
         self.watcher = InotifyWatcher()
         self.dirty = {b"": SUSPECT}
         """The suspicion level of each path that must be compared."""
         self._queue: list[bytes] = []
         """A heap of the dirty paths that the current pass has yet to compare."""
         self._touched_directories: set[bytes] = set()
-        """Those in which only journals, excluded or background files changed. That alone causes no batch."""
+        """Those in which only journals or excluded files changed. That alone causes no batch."""
         self._open_inodes: dict[int, int] = {}
         self._listed_ns = 0
         """When `_open_inodes` was read, in nanoseconds of `time.time_ns()`."""
@@ -123,9 +121,6 @@ class FreezingEngine:
         code = ""
         if trouble:
             code = "over_limit" if self._comparison.over_quota else "freeze_failed"
-        elif self.background.without_room:
-            code = "no_room"
-            trouble = f"{format_path(self.background.without_room)} is not saved because the volume is full."
         elif self._written_outside:
             code = "outside_volume"
             trouble = (
@@ -235,7 +230,7 @@ class FreezingEngine:
             assert known.stamp is not None
             if known.stamp.inode in self._open_inodes or not is_past(known.stamp, self._listed_ns):
                 continue
-            if not (known.racy and has_unreadable) and not any(map(self.background.is_pending, known.names)):
+            if not (known.racy and has_unreadable):
                 self._ledger.mark_verified(known)
                 verified.append(known)
         if verified:
@@ -256,7 +251,7 @@ class FreezingEngine:
     def _note_change(self, path: bytes, suspicion: int) -> None:
         is_included = self._scope.includes(path)
         if suspicion == WRITTEN and (parent := parent_path(path)) in self._ledger.entries:
-            if is_included and path == strip_sqlite_suffix(path) and not self._scope.is_background(path):
+            if is_included and path == strip_sqlite_suffix(path):
                 self._mark_dirty(parent, METADATA)
             else:
                 self._touched_directories.add(parent)
@@ -273,24 +268,15 @@ class FreezingEngine:
 
     def _mark_dirty(self, path: bytes, suspicion: int) -> None:
         """Have the next pass compare a path."""
-        if len(self.dirty) >= PATHS_MAX and not self._scope.is_background(path):
+        if len(self.dirty) >= PATHS_MAX:
             path = b""
             suspicion = SUSPECT
-        for due in self._defer(path, suspicion, is_event=True):
-            self.dirty[due] = max(suspicion, self.dirty.get(due, 0))
+        self.dirty[path] = max(suspicion, self.dirty.get(path, 0))
 
     def enqueue(self, path: bytes, suspicion: int) -> None:
         """Have the current pass compare a path."""
-        for due in self._defer(path, suspicion, is_event=False):
-            self.dirty[due] = max(suspicion, self.dirty.get(due, 0))
-            heapq.heappush(self._queue, due)
-
-    def _defer(self, path: bytes, suspicion: int, *, is_event: bool) -> list[bytes]:
-        """Hand over a background path. Return the paths to compare now, such as its other names."""
-        if not self.background.defer(path, suspicion, is_event=is_event):
-            return [path]
-        known = self._ledger.entries.get(path)
-        return [name for name in known.names if not self._scope.is_background(name)] if known else []
+        self.dirty[path] = max(suspicion, self.dirty.get(path, 0))
+        heapq.heappush(self._queue, path)
 
     # --- for `PathComparison` ---
 
@@ -298,11 +284,6 @@ class FreezingEngine:
         """Add a change to the open batch."""
         self._batch_open = True
         self._send(change)
-
-    def enqueue_deferred_name(self, inode: int) -> None:
-        """Have the background name of a file compared, now that it has a further name."""
-        if path := self.background.pop_name(inode):
-            self.enqueue(path, SUSPECT)
 
     def postpone(self, path: bytes, known: LedgerEntry, found: os.stat_result) -> bool:
         """Leave a changed file to the freeze if that must read it anyway, and return whether it must."""
@@ -319,23 +300,3 @@ class FreezingEngine:
             os.fdatasync(file)
             racy = not self._mmap_updates_ctime
         return racy
-
-    # --- for `BackgroundFiles` ---
-
-    def list_open_inodes(self) -> Collection[int]:
-        """Return the files that are open for writing, and then process all pending inotify events."""
-        inodes = {inode for inode, _ in json.loads(self._call_supervisor("open"))}
-        self.poll()
-        return inodes
-
-    def capture_background_path(self, path: bytes, suspicion: int) -> bool:
-        """Send the changes of one background path. Return False if it does not fit into the volume."""
-        self._comparison.begin_pass()
-        self._sync_path(path, suspicion)
-        fits = path not in self._comparison.over_quota
-        self._comparison.over_quota.discard(path)
-        return fits
-
-    def drop_background_file(self, path: bytes) -> None:
-        """Remove a background file from the node's copy of the volume."""
-        self._comparison.drop(path)

@@ -58,12 +58,12 @@ class PlainFileScrubber:
         """The seconds until `step` has something to do."""
         return max(0.0, self._due_s - _read_clock_s())
 
-    def step(self, is_pending: Callable[[bytes], bool]) -> None:
-        """Do a short piece of work if that is due. A file `is_pending` if no consistency point covers it."""
+    def step(self) -> None:
+        """Do a short piece of work if that is due."""
         if (began_s := _read_clock_s()) < self._due_s:
             return
         for suspect, points in self._steps:
-            if points >= CONFIRMATIONS and not is_pending(suspect):
+            if points >= CONFIRMATIONS:
                 self.corrupt_path = suspect
                 break
             if (spent_s := _read_clock_s() - began_s) >= SLICE_S or suspect:

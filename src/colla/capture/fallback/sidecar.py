@@ -19,7 +19,7 @@ from colla.volume_format.limits import MalformedMessageError
 
 from ..connection import WORKLOAD_EXIT_FD, NodeDisconnectedError, SidecarConnection, has_workload_exited
 from ..deployed_files import add_initial_files, describe_conflicts
-from ..file_import import FileImporter, is_same_content
+from ..file_import import FileImporter
 from ..file_tree import FileTree, VolumeScope, format_path
 from ..protocol import (
     HEARTBEAT_INTERVAL_S,
@@ -31,7 +31,6 @@ from ..protocol import (
     ImportRequest,
     PageWrite,
     PathDeletion,
-    PrecopyDone,
     SidecarHeartbeat,
     SidecarHello,
     SizeLimit,
@@ -75,7 +74,7 @@ class FallbackSidecar:
         self._listener = listener
         self.call_supervisor = call_supervisor
         self._tree = FileTree(config["root"], config.get("owners", False))
-        self._scope = VolumeScope(config["folders"], config["ignore"], config.get("background", ()))
+        self._scope = VolumeScope(config["folders"], config["ignore"])
         self._remark = ""
         self._ledger = CaptureLedger()
         """It outlasts a connection, so that the next one need not read all files."""
@@ -184,10 +183,6 @@ class FallbackSidecar:
         connection.begin_work()
         restore_stamps(self._tree, self._ledger, connection.report_progress)
 
-    def _is_pending(self, entry: FileEntry) -> bool:
-        known = self._ledger.entries.get(entry.path)
-        return known is None or not is_same_content(entry, known.entry)
-
     def _capture_changes(self, connection: SidecarConnection) -> None:
         capture = FreezingEngine(
             self._tree,
@@ -198,9 +193,7 @@ class FallbackSidecar:
             self.call_supervisor,
         )
         capture.on_progress = connection.report_progress
-        importer = FileImporter(
-            self._tree, self._scope, self._is_pending, lambda: bool(capture.background.without_room)
-        )
+        importer = FileImporter(self._tree, self._scope)
         with contextlib.closing(capture), contextlib.closing(importer):
             connection.send(SizeLimit(capture.bytes_max))
             connection.flush()
@@ -215,7 +208,6 @@ class FallbackSidecar:
                 self._config["bytes_max"] = capture.bytes_max  # The next connection starts with it.
             # Standard input also closes if the supervisor dies while the workload is still writing.
             self.call_supervisor("ended")
-            capture.background.finish()
             complete = capture.capture_batch(workload_exited=True)
             scheduler.send_status()
             if complete:
@@ -266,9 +258,7 @@ class CaptureScheduler:
         connection = self._connection
         while connection.received:
             message = connection.received.popleft()
-            if isinstance(message, PrecopyDone):
-                capture.background.awaits_ack = False
-            elif isinstance(message, ImportRequest):
+            if isinstance(message, ImportRequest):
                 connection.send(self._importer.handle(message))
                 connection.flush()
             elif isinstance(message, SizeLimit):
@@ -283,14 +273,13 @@ class CaptureScheduler:
             self._capture_batch()
         else:
             capture.poll()
-        connection.flush()  # The acknowledgment of a barrier must not wait for background work.
-        capture.background.step()
-        self._scrubber.step(capture.background.is_pending)
-        background_s = min(capture.background.next_step_in_s, self._scrubber.next_step_in_s)
-        poll_s = min(ACTIVE_POLL_S, background_s) if self._barrier is None else 0.0
+        connection.flush()  # The acknowledgment of a barrier must not wait for the scrub.
+        self._scrubber.step()
+        scrub_s = self._scrubber.next_step_in_s
+        poll_s = min(ACTIVE_POLL_S, scrub_s) if self._barrier is None else 0.0
         if connection.wait(poll_s, WORKLOAD_EXIT_FD) or self._barrier is not None:
             return
-        if background_s >= IDLE_POLL_S and time.monotonic() - capture.last_write_at > ACTIVE_WINDOW_S:
+        if scrub_s >= IDLE_POLL_S and time.monotonic() - capture.last_write_at > ACTIVE_WINDOW_S:
             left_s = self._due_s - time.monotonic()
             connection.wait(
                 left_s if 0 < left_s < IDLE_POLL_S and capture.dirty else IDLE_POLL_S,

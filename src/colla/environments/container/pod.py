@@ -1086,7 +1086,6 @@ class Pod:
                 to_volume_path(directory) for directory in (VOLUMES, *plan.list_persistent_paths(self.spec))
             ],
             ignore=list(layout.to_stored_patterns(volume.exclude)),
-            background=list(layout.to_stored_patterns(volume.background)),
             bytes_max=add_reserve(volume.max_size_bytes),
             replica=self.spec.replica,
             owners=True,

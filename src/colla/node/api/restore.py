@@ -255,7 +255,6 @@ def _with_replicated_paths(
         volume,
         paths=earlier.paths,
         exclude=earlier.exclude,
-        background=earlier.background,
         imports=earlier.imports,
         max_size_bytes=max(volume.max_size_bytes, earlier.max_size_bytes),
     )

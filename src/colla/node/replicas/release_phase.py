@@ -405,6 +405,4 @@ def _as_release_command(specification: SignedSpecification) -> SignedSpecificati
         _without_workers(replace(specification, command=specification.release_command)),
         healthcheck=HealthCheck(start_period_s=specification.release_timeout_s + START_MARGIN_S),
         socket_activation=False,
-        # A background file that is closed just before the exit would be dropped as possibly unfinished.
-        volume=replace(specification.volume, background=()) if specification.volume else None,
     )

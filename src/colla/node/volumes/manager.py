@@ -256,7 +256,7 @@ class VolumeManager:
             for old in ended[:-ENDED_REPLICAS_MAX]:
                 del self._connectors[old]
             volume = self._ensure_volume(service)
-            ingest = ChangeIngest(volume.transfer, replica, trial)
+            ingest = ChangeIngest(volume.volume_replica, replica, trial)
             volume.connector = SidecarConnector(ingest, get_socket_path, self._choose_session)
             self._connectors[replica] = volume.connector
             volume.connector.resume()

@@ -108,7 +108,7 @@ from colla.project.volumes import LocalData, VolumeSettings, build_volume_spec
 EXTENSION_KEYS: Final = (
     "port", "base_url", "protocol", "memory", "processes", "uses", "used_by", "allowed_origins", "public",
     "domains", "labels", "runs_on", "volume.paths", "volume.consistency", "volume.replicas", "volume.exclude",
-    "volume.size", "volume.reads", "volume.background", "volume.min_replicas", "code", "request_timeout_s",
+    "volume.size", "volume.reads", "volume.min_replicas", "code", "request_timeout_s",
     "user_header", "oidc_redirects", "oidc_email_verified", "public_ports", "jobs", "drain_timeout_s",
     "volume.spread", "audience", "expose",
 )  # fmt: skip
@@ -309,7 +309,6 @@ class _ProjectReader:
                 "port",
                 "memory",
                 "volume.exclude",
-                "volume.background",
                 "protocol",
             ):
                 self.compose_context.add_error(
@@ -387,7 +386,6 @@ class _ProjectReader:
             as_texts(extension.get("volume.exclude")),
             bytes_max or None,
             as_text(extension.get("volume.reads")) or "relaxed",
-            as_texts(extension.get("volume.background")),
             parse_int(extension.get("volume.min_replicas")) if "volume.min_replicas" in extension else None,
             as_text(extension.get("volume.spread")) or "sites",
         )

@@ -396,8 +396,7 @@ async def test_more_corrupt_pages_than_are_listed_are_repaired_after_a_restart(
 
 @pytest.mark.extended
 @pytest.mark.skipif(not CAN_MOUNT, reason="only root can mount here")
-@pytest.mark.parametrize("background", [(), ("new-*",)])
-async def test_program_can_do_all_but_read_a_lost_page(group: Group, background: tuple[str, ...]) -> None:
+async def test_program_can_do_all_but_read_a_lost_page(group: Group) -> None:
     a, b, _, program = group
     program.die()
     await a.data.on_replica_ended(program.replica)
@@ -452,13 +451,13 @@ async def test_program_can_do_all_but_read_a_lost_page(group: Group, background:
     async with real_capture(a, method="tracking") as (data, replicate):
         await asyncio.to_thread(upload, data)
         await replicate()
-        # A single page is stored apart from its chunk, and a draft has to copy it.
+        # A single page is stored apart from its chunk.
         await asyncio.to_thread(write, data / names[0], lost_at + 100, b"single")
         await wait_stored()
     for name in NEW:
         await damage(a, name, 20)
         await damage(b, name, 20)
-    async with real_capture(a, background, method="tracking") as (data, replicate):
+    async with real_capture(a, method="tracking") as (data, replicate):
         await asyncio.to_thread(use, data)
         await replicate()
         await asyncio.to_thread(overwrite, data)

@@ -54,7 +54,7 @@ async def imports(tmp_path: Path, method: str) -> AsyncIterator[ImportFixture]:
     (source := tmp_path / "source").mkdir()
     async with three_hosts(tmp_path) as (a, b, _):
         await a.become_primary(b)
-        async with real_capture(a, ["thumbs"], method=method) as (data, _):
+        async with real_capture(a, method=method) as (data, _):
             yield ImportFixture(a, b, source, data)
 
 
@@ -62,8 +62,8 @@ def list_omitted(progress: DirectoryImportProgress) -> dict[str, int]:
     return {omission.reason: omission.count for omission in progress.omitted}
 
 
-@pytest.mark.parametrize("target", ["new/library", "thumbs"])
-async def test_import_is_batched_and_replicated_when_it_ends(imports: ImportFixture, target: str) -> None:
+async def test_import_is_batched_and_replicated_when_it_ends(imports: ImportFixture) -> None:
+    target = "new/library"
     files = {f"album/{number}": randbytes(5000) for number in range(60)} | {"film": FILM}
     (imports.source / "album").mkdir()
     for name, content in files.items():

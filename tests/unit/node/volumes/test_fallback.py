@@ -37,7 +37,7 @@ DATA = FileEntry(b"data", DIRECTORY, 0o700)
 
 @pytest.fixture
 def volume(tmp_path: Path) -> Iterator[PlainVolume]:
-    with open_volume(tmp_path, "freeze", background=["slow"]) as made:
+    with open_volume(tmp_path, "freeze") as made:
         (made.data / "album").mkdir()
         (made.data / "album/photo").write_bytes(PHOTO)
         made.settle()
@@ -139,8 +139,8 @@ def test_overlong_stamp_log_is_rewritten_with_all_files(volume):
     assert log.stat().st_size == 2 * HASH_BYTES
 
 
-def test_write_through_a_background_name_outlives_that_name(volume):
-    os.link(volume.data / "album/photo", link := volume.data / "slow")
+def test_write_through_a_second_name_outlives_that_name(volume):
+    os.link(volume.data / "album/photo", link := volume.data / "second")
     volume.settle()
     link.write_bytes(b"new")
     link.unlink()

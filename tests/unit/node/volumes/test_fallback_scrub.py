@@ -120,12 +120,6 @@ def test_changes_by_the_program_are_not_corruption(volume, change):
         assert not run_scrub(volume, act).error
 
 
-def test_background_file_with_unsent_changes_is_not_corrupt(volume, monkeypatch):
-    rot(volume)  # A write to a dirty mapped page looks the same.
-    monkeypatch.setattr(volume.engine.background, "is_pending", lambda path: path == b"data/photo")
-    assert not run_scrub(volume).error
-
-
 @pytest.fixture
 async def sidecar(tmp_path: Path) -> AsyncIterator[FakeSidecar]:
     async with three_hosts(tmp_path) as (host, _, _):

@@ -17,7 +17,7 @@ from stored_files import damage_content
 from volume_replicas import DEFINITION, SERVICE, VolumeHost, three_hosts
 from waiting import eventually
 
-from colla.capture.protocol import FlushBarrierAck, PrecopyDone
+from colla.capture.protocol import FlushBarrierAck
 from colla.core.contract.effects import FenceVolume, SaveBranch
 from colla.core.contract.events import VolumeOperationFailed, VolumeOperationSucceeded, VolumeReplicaFailed
 from colla.model.errors import CollaError
@@ -27,10 +27,10 @@ from colla.node.volumes.ingest.trial import ReleaseMarker, VolumeTrial, read_mar
 from colla.node.volumes.replica import scrubber
 from colla.node.volumes.replica.budget import count_storable_bytes
 from colla.node.volumes.storage import database, scrub
-from colla.volume_format.changes import InodeChange, NameChange, PageChange
-from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES, hash_page
+from colla.volume_format.changes import InodeChange, NameChange
+from colla.volume_format.pages import PAGE_BYTES, hash_page
 from colla.volume_format.rows import ROOT, InodeRecord, LocalState
-from colla.volume_fs.protocol import BarrierReached, PrecopyRequest, RepairRequest, RepairResult
+from colla.volume_fs.protocol import BarrierReached, RepairRequest, RepairResult
 
 Pair = tuple[VolumeHost, VolumeHost, FakeServer]
 PHOTO = randbytes(300_000)
@@ -171,7 +171,7 @@ async def test_no_snapshot_gives_way_to_an_epoch_that_cannot_fit(pair: Pair) -> 
 @pytest.mark.extended
 async def test_local_files_of_a_former_primary_give_way_to_its_catch_up(pair: Pair) -> None:
     a, b, server = pair
-    await server.commit(*file_rows(11, b"download", randbytes(6 << 20), is_pending=True))
+    await server.commit(*file_rows(11, b"download", randbytes(6 << 20), is_excluded=True))
     await server.end(is_clean=True)
     await a.do(FenceVolume, b"")
     a.contributed_bytes = 10 << 20
@@ -199,22 +199,6 @@ async def test_local_files_are_bounded(pair: Pair) -> None:
     record = InodeRecord(stat.S_IFREG, size=64 << 20)
     assert await server.store(InodeChange(20, record, LocalState(1)))
     assert not await server.store(*(InodeChange(inode, record, LocalState(1)) for inode in range(21, 99)))
-
-
-@pytest.mark.parametrize("step", [BLOCK_BYTES, PAGE_BYTES])
-async def test_background_file_is_copied_before_it_is_published(pair: Pair, step: int) -> None:
-    a, b, server = pair
-    await eventually(lambda: server.ingest.transfer._queues)
-    film = randbytes(1 << 19)
-    position = a.volume_replica.head.position
-    pages = [PageChange(12, at // PAGE_BYTES, film[at : at + step]) for at in range(0, len(film), step)]
-    await server.commit(*file_rows(12, b"film", film, is_pending=True)[:2], *pages)
-    server.line.send(PrecopyRequest((12, 99, -1)))
-    await server.expect(PrecopyDone)
-    assert a.volume_replica.head.position == position and b"film" not in await a.tree()
-    a.sent_bytes = 0
-    await server.commit(*file_rows(12, b"film", film)[:2])
-    assert a.sent_bytes < 3000 and (await b.tree())[b"film"][1] == film
 
 
 @pytest.mark.parametrize("has_copy", [True, False])

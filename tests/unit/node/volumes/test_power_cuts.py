@@ -167,7 +167,7 @@ class Life:
         if rng.random() < 0.8:
             source = rng if rng.random() < 0.8 else Random(0)  # Files share some chunks.
             data = source.randbytes(rng.choice([9, 9000, 70_000, 140_000]))
-            changes += file_rows(reader.find_next_inode(), name, data, is_pending=rng.random() < 0.2)
+            changes += file_rows(reader.find_next_inode(), name, data, is_excluded=rng.random() < 0.2)
         return changes
 
     def write(self, capacity_bytes: int = UNLIMITED) -> None:

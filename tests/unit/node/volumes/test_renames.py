@@ -34,7 +34,6 @@ pytestmark = pytest.mark.extended
 
 # These patterns also match inside one directory only, so that renaming it moves entries across them.
 EXCLUDED = ("cache", "a/cache")
-BACKGROUND = ("slow", "b/slow")
 Listing = dict[str, tuple[bytes | str | None, tuple[tuple[bytes, bytes], ...], object]]
 """Each path's content, link target or None; its extended attributes; and what identifies its hard links."""
 
@@ -138,27 +137,22 @@ async def test_random_renames_match_a_plain_directory(hosts, tmp_path, monkeypat
     monkeypatch.setattr(sending, "RangeComparison", None)
     notices = []
     monkeypatch.setattr(ChangeIngest, "notify_owner", lambda _, text: notices.append(text))
-    unchecked = EXCLUDED + BACKGROUND
-    async with real_capture(primary, BACKGROUND, method=method, exclude=EXCLUDED) as (data, replicate):
+    async with real_capture(primary, method=method, exclude=EXCLUDED) as (data, replicate):
         for number in range(1, 49):
             await asyncio.to_thread(change_both, rng, data, plain)
             await replicate()
             await primary.wait_replicated_to(standby)
-            expected = omit(list_directory(plain), unchecked)
-            assert omit(list_stored(await standby.tree()), BACKGROUND) == expected
+            expected = omit(list_directory(plain), EXCLUDED)
+            assert omit(list_stored(await standby.tree()), ()) == expected
             if number % 8 == 0:
                 snapshots[standby.volume_replica.head] = expected
                 standby.volume_replica.pins[standby.volume_replica.head.number] += 1
                 is_connected.set()
                 await primary.wait_replicated_to(lagging)
                 is_connected.clear()
-                assert omit(list_stored(await lagging.tree()), BACKGROUND) == expected
-
-        async def has_background_files() -> bool:
-            return omit(list_stored(await standby.tree()), ()) == omit(list_directory(plain), EXCLUDED)
+                assert omit(list_stored(await lagging.tree()), ()) == expected
 
         is_connected.set()
-        await eventually(has_background_files)
     await primary.wait_replicated_to(standby, lagging)
     assert all(NOTES["link"] in text for text in notices), notices
     standby.volume_replica._recent.clear()
@@ -166,25 +160,25 @@ async def test_random_renames_match_a_plain_directory(hosts, tmp_path, monkeypat
     for version, expected in snapshots.items():
         reader = PathReader(store, version)
         tree = apply_changes({}, await standby.volume_replica.run(partial(reader.load, reader.plan())))
-        assert omit(list_stored(tree), BACKGROUND) == expected
+        assert omit(list_stored(tree), ()) == expected
 
 
 @only_tracking
 @pytest.mark.parametrize(
     ("source", "target"),
-    [("album", "trip"), ("album", "new/trip"), ("album/video", "film"), ("slow/album", "slow/trip")],
+    [("album", "trip"), ("album", "new/trip"), ("album/video", "film")],
 )
 async def test_rename_moves_no_content(hosts, monkeypatch, method, source, target) -> None:
     primary, standby, _ = hosts
     sizes = {"video": 16 << 20} | {f"{number}.txt": 3000 for number in range(20)}
-    async with real_capture(primary, BACKGROUND, method=method) as (data, replicate):
+    async with real_capture(primary, method=method) as (data, replicate):
         (album := data / source.removesuffix("/video")).mkdir(parents=True)
         for name, size in sizes.items():
             await asyncio.to_thread((album / name).write_bytes, randbytes(size))
         await eventually(lambda: standby.volume_replica.head.totals.size_bytes >= sum(sizes.values()))
         await replicate()
         await primary.wait_replicated_to(*hosts)
-        # Publishing leaves dead local rows, whose periodic collection would count toward the rename.
+        # Writing leaves dead rows, whose periodic collection would count toward the rename.
         await primary.volume_replica.collect_garbage()
         databases = [host.volume_replica.store._db for host in hosts]
         rows_before = [database.total_changes for database in databases]

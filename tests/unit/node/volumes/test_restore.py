@@ -74,7 +74,7 @@ async def write_excluded_file(wiki: Wiki) -> None:
     def write():
         inode = store.reader.find_next_inode()
         changes = [
-            InodeChange(inode, record, LocalState(1, 0, 0)),
+            InodeChange(inode, record, LocalState(1)),
             NameChange(ROOT, b"index", inode, NameState.EXCLUDED),
         ]
         store.write_epoch(MountState(store.begin_mount().generation, 1), changes, sys.maxsize)

@@ -319,7 +319,7 @@ def test_invalid_open_version_is_refused_also_after_a_restart(tmp_path: Path, li
         InodeChange(1 << 63, FILE),
         InodeChange(ROOT, FILE),
         InodeChange(RULES_INODE, FILE),
-        InodeChange(2, FILE, LocalState(draft=3)),
+        InodeChange(2, FILE, LocalState(1)),
         InodeChange(2, FILE._replace(links=0)),
         InodeChange(2, FILE._replace(size=1 << 63)),
         InodeChange(2, FILE._replace(mtime_ns=1 << 63)),

@@ -241,7 +241,7 @@ def test_new_rules_load_only_the_files_that_they_exclude(store, monkeypatch):
     logs = (FileEntry(path, FILE) for path in (b"data/1.log", b"data/0/1.log"))
     path_writer.write_paths(store, [*directories, *files, *logs], ROOM_BYTES)
     store.commit(NO_POSITION)
-    rules = {"folders": ["data"], "local_folders": [], "ignore": ["*.log"], "background": []}
+    rules = {"folders": ["data"], "local_folders": [], "ignore": ["*.log"]}
     tree = open_tree(store.reader, {**rules, "bytes_max": ROOM_BYTES, "spare_bytes": 0, "owners": False})
     monkeypatch.setattr(store.reader, "find_inode", find_inode := Mock(wraps=store.reader.find_inode))
     steps = len(list(tree.walks[0]))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import AsyncIterator
-from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
@@ -17,9 +16,9 @@ from volume_replicas import SERVICE, VolumeHost, real_capture, three_hosts
 from colla.core.contract.effects import LaunchReplica
 from colla.model.errors import CollaError
 from colla.model.release_phase import ReleasePhase
-from colla.model.service import Service, Specification, VolumeSpec
+from colla.model.service import Service
 from colla.node.replicas.release_output import ReleaseOutputStore
-from colla.node.replicas.release_phase import ReleasePhaseRunner, _as_release_command
+from colla.node.replicas.release_phase import ReleasePhaseRunner
 from colla.node.volumes.ingest.trial import ReleaseMarker, VolumeTrial, read_marker
 from colla.node.volumes.snapshots.service import SnapshotService
 
@@ -63,24 +62,6 @@ async def test_new_version_gets_the_files_of_the_release_command(
     assert await read_notes(host) == b"migrated"
     assert (await host.tree())[b"data/notes"][0].mode == 0o640
     assert await read_marker(host.volume_replica) == MARKER
-
-
-@for_each_method
-async def test_release_command_keeps_the_background_files_that_it_wrote_last(
-    host: VolumeHost, method: str
-) -> None:
-    volume = VolumeSpec(background=("thumb",))
-    release = _as_release_command(
-        Specification(name="photos", environment="process", volume=volume, release_command=("migrate",))
-    )
-    trial = VolumeTrial(host.volume_replica)
-    capture = partial(real_capture, host, trial=trial, method=method)
-    async with capture(background=release.volume.background) as (data, _):
-        await host.data._get_latest_ingest(SERVICE).wait_captured()
-        (data / "thumb").write_text("converted")
-    trial.has_files = True
-    async with capture(background=volume.background) as (data, _):
-        assert (data / "thumb").read_text() == "converted"
 
 
 @for_each_method

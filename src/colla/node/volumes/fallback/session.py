@@ -69,7 +69,6 @@ class FallbackSession(CaptureSession):
         """`restart_program` begins a planned restart of a replica, which outlasts this session."""
         super().__init__(ingest, connection, ballot)
         self._restart_program = restart_program
-        self._precopy_request: bytes | None = None
         self._last_entry_bytes = 0
         self._listed_bytes = 0
         """The size of the inventory when the session began."""
@@ -111,7 +110,6 @@ class FallbackSession(CaptureSession):
         corrupt = volume_replica.store.corrupt_pages
         listed = set(corrupt)
         return [
-            self._precopy_background(self.connection),
             self._repair_files(),
             send_size_limits(
                 volume_replica,
@@ -129,14 +127,6 @@ class FallbackSession(CaptureSession):
                 lambda: self.ingest.is_withholding and self.ingest.trial and self.ingest.trial.marker
             ),
         ]
-
-    def on_message(self, message: protocol.CaptureMessage) -> None:
-        """Also accept a request to pre-copy."""
-        if isinstance(message, protocol.PrecopyData) and self._precopy_request is None:
-            self._precopy_request = message.data
-            self.volume_replica.notify_waiters()
-        else:
-            super().on_message(message)
 
     async def _repair_files(self) -> None:
         """Restart the program once the sidecar's scrub has found a corrupt file, which a start repairs."""
@@ -161,12 +151,6 @@ class FallbackSession(CaptureSession):
                 log.warning("volume of %s: restarting its program to repair a plain file", name)
                 self._restart_program(ingest)
             await asyncio.sleep(REPAIR_RETRY_S)
-
-    async def _precopy_background(self, connection: SidecarSocket) -> None:
-        while await self.volume_replica.wait_until(lambda: self._precopy_request is not None):
-            await self.precopy(self._precopy_request or b"")
-            self._precopy_request = None
-            await connection.send_unless_closed(encode(protocol.PrecopyDone()))
 
     def _estimate_listed_bytes(self) -> int:
         blocks = count_blocks(self.volume_replica.store.open_version.totals.size_bytes)

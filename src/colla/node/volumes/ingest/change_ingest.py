@@ -33,7 +33,6 @@ from colla.node.volumes.ingest.write_allowance import AllowanceSender
 from colla.node.volumes.replica import invariants
 from colla.node.volumes.replica.progress_meter import ProgressMeter
 from colla.node.volumes.replica.volume_replica import VolumeReplica
-from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
 from colla.volume_format.rows import SETUP_INODE
 
 GATE_CLOSED_S_MAX = 15
@@ -52,14 +51,13 @@ class ChangeIngest:
     """Holds one replica's responses until its writes are replicated, from its launch until after its exit.
 
     Args:
-        transfer: Pre-copies background files, and leads to this node's stored copy of the volume.
         trial: The trial to which the replica belongs, until it has been committed.
     """
 
-    def __init__(self, transfer: ChunkTransfer, replica: ReplicaId, trial: VolumeTrial | None = None) -> None:
-        volume_replica = transfer.volume_replica
+    def __init__(
+        self, volume_replica: VolumeReplica, replica: ReplicaId, trial: VolumeTrial | None = None
+    ) -> None:
         self.volume_replica = volume_replica
-        self.transfer = transfer
         self.replica = replica
         self.trial = trial
         self.is_withholding = trial is not None

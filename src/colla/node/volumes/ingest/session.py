@@ -13,7 +13,6 @@ from collections.abc import Awaitable
 from colla.capture import protocol
 from colla.capture.protocol import CaptureStatus
 from colla.core.contract.events import ReplicaMaterialized
-from colla.model.errors import CollaError
 from colla.model.volume import VolumeBallot
 from colla.node.volumes.ingest.change_ingest import ChangeIngest, read_setup_marker
 from colla.node.volumes.ingest.import_channel import ImportChannel
@@ -22,8 +21,6 @@ from colla.tasks import race
 from colla.volume_format.limits import MalformedMessageError
 from colla.volume_format.rows import SETUP_INODE
 
-BACKGROUND_BACKLOG_S = 0.2
-"""The pre-copy of background files queues less than that of an upload, and so gives way to it."""
 ROOM_POLL_S = 1.0
 
 
@@ -104,18 +101,6 @@ class CaptureSession(abc.ABC):
             case _:
                 raise MalformedMessageError(f"unexpected {type(message).__name__} message")
         self.volume_replica.notify_waiters()
-
-    async def precopy(self, data: bytes) -> None:
-        """Send blocks of a background file to the standbys. Without any, wait for the earlier ones."""
-        try:
-            if data:
-                await self.ingest.transfer.precopy(data, BACKGROUND_BACKLOG_S)
-            else:
-                await self.ingest.transfer.wait_precopied()
-        except CollaError as error:
-            # The content then travels with its segment, which reports if it does not fit either.
-            if error.code != "disk_full":
-                raise
 
     async def wait_for_room(self) -> None:
         """Wait until there is notably more room than when a write was refused."""

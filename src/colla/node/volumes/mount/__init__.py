@@ -5,6 +5,6 @@
 | `preparation.py` | handing the store to a new server, before a launch |
 | `session.py` | the handshake, barriers, limits and reports |
 | `epochs.py` | storing and committing the server's changes |
-| `server_requests.py` | pre-copying background files and repairing pages for the server |
+| `server_requests.py` | repairing pages for the server |
 | `server_socket.py` | the connection to the server |
 """

@@ -142,7 +142,6 @@ def _count_all_bytes(store: VolumeStore) -> int:
 
 def _check_size(store: VolumeStore, bytes_max: int, total_before_bytes: int, *, is_point: bool) -> None:
     shared_bytes_max = max(bytes_max, store.metadata.head.totals.size_bytes)
-    # A background file that is being changed is there twice, until its draft is published.
     total_bytes_max = max(OPEN_VERSION_FACTOR * shared_bytes_max + LOCAL_SPARE_BYTES, total_before_bytes)
     is_shared_over = is_point and store.open_version.totals.size_bytes > shared_bytes_max
     if is_shared_over or _count_all_bytes(store) > total_bytes_max:

@@ -31,7 +31,6 @@ from colla.volume_fs.protocol import (
     EpochRefused,
     EpochStored,
     MountAccepted,
-    PrecopyRequest,
     RepairRequest,
     ServerHello,
 )
@@ -87,7 +86,6 @@ class MountSession(CaptureSession):
         activities: list[Awaitable[object]] = [
             self._listen_to_sidecar(),
             self._send_limits(),
-            self._requests.run_precopies(),
             self._requests.run_repairs(),
         ]
         if self.ingest.is_withholding and (trial := self.ingest.trial):
@@ -104,7 +102,7 @@ class MountSession(CaptureSession):
                     self._answer_barrier(barrier, epoch)
                 case Epoch():
                     await self._on_epoch(message)
-                case PrecopyRequest() | RepairRequest():
+                case RepairRequest():
                     self._requests.submit(message)
                 case SizeLimit(bytes_max):
                     self._server_bytes_max = bytes_max

@@ -39,7 +39,6 @@ from colla.volume_format.rows import (
     InodeRecord,
     InodeRow,
     NameRow,
-    NameState,
     compute_name_checksum,
     encode_inode_row,
     encode_record,
@@ -82,7 +81,6 @@ class RowWriter:
         self._entries = totals.entries
         self._local_bytes = metadata.local.size_bytes
         self._local_entries = metadata.local.entries
-        self._pending_bytes = metadata.local.pending_bytes
         self._local_inodes = metadata.local.inodes
         self._last_inode = metadata.last_inode
         self._has_new_shape = metadata.changes.has_new_shape
@@ -120,9 +118,8 @@ class RowWriter:
 
     def drop_some_local(self) -> None:
         """Delete a batch of local names and inodes, or of the local state of shared inodes."""
-        for state in NameState.PENDING, NameState.EXCLUDED:
-            for name in self._reader.list_local_names(state, (0, b""), BATCH_ROWS):
-                self.apply(NameChange(name.parent, name.name, 0))
+        for name in self._reader.list_local_names((0, b""), BATCH_ROWS):
+            self.apply(NameChange(name.parent, name.name, 0))
         for inode, row in self._reader.list_local_inodes(0, BATCH_ROWS):
             self.apply(InodeChange(inode, row.record if row.record.links else None))
 
@@ -145,9 +142,7 @@ class RowWriter:
                 self._miscounted_files,
                 self._has_shared_rows,
             ),
-            local=LocalTotals(
-                self._local_bytes, self._local_entries, self._pending_bytes, self._local_inodes
-            ),
+            local=LocalTotals(self._local_bytes, self._local_entries, self._local_inodes),
             last_inode=self._last_inode,
         )
 
@@ -250,8 +245,6 @@ class RowWriter:
             self._size_bytes += size_bytes
         else:
             self._local_bytes += size_bytes
-            if row.local and row.local.pending_links:
-                self._pending_bytes += size_bytes
         if row.has_local:
             self._local_inodes += sign
 

@@ -539,7 +539,6 @@ def encode_mount_record(metadata: StoreMetadata) -> bytes:
         totals.entries,
         local.size_bytes,
         local.entries,
-        local.pending_bytes,
         metadata.last_inode,
     )
     if min(usage) < 0:

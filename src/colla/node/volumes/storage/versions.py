@@ -31,7 +31,6 @@ class LocalTotals(msgspec.Struct, frozen=True, array_like=True):
 
     size_bytes: int = 0
     entries: int = 0
-    pending_bytes: int = 0
     inodes: int = 0
 
 

@@ -40,7 +40,7 @@ BACKLOG_S: Final = 0.5
 """How much transfer time may be queued. Other writes wait for it, and uploads may queue more."""
 READY_WAIT_S: Final = 10.0
 """How long an import waits for the sidecar to connect, and for an interrupted import to end."""
-SETTLE_POLL_S: Final = 0.2
+READY_POLL_S: Final = 0.2
 
 
 class ImportVolumes(Protocol):
@@ -105,8 +105,7 @@ async def open_local_import(volumes: ImportVolumes, service: ServiceId) -> Async
 
     async def perform(call: ImportCall) -> bytes:
         if call.step == SETTLE:
-            while await channel.exchange(SETTLE):  # noqa: ASYNC110 - the sidecar only answers requests
-                await asyncio.sleep(SETTLE_POLL_S)
+            await channel.exchange(SETTLE)
             try:
                 await ingest.wait_for_release()
             except CollaError as error:
@@ -240,12 +239,12 @@ class ImportService:
 
     async def _wait_until_pending(self, request: ImportOpening) -> VolumeSpec:
         """Return the volume's settings once this node has received the version that waits for the import."""
-        for _ in range(round(READY_WAIT_S / SETTLE_POLL_S)):
+        for _ in range(round(READY_WAIT_S / READY_POLL_S)):
             known = self._core().catalog.service(request.service)
             volume = to_stored_volume(known.specification) if known else None
             if known and volume and {*request.initial} <= {*known.pending_imports}:
                 return volume
-            await asyncio.sleep(SETTLE_POLL_S)
+            await asyncio.sleep(READY_POLL_S)
         raise import_error("the primary does not expect this data")
 
     async def _authorize(self, caller: NodeId, request: VolumeRequest) -> None:
