@@ -8,17 +8,12 @@ Invariants:
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
-from collections.abc import Callable
 from functools import partial
 
 from colla.model.volume import VolumeBallot, VolumePosition, add_reserve
 from colla.node.volumes.ingest.change_ingest import NO_ROOM, ChangeIngest
 from colla.node.volumes.replica.fencing import make_fenced_error
-from colla.node.volumes.replication import lost_pages
 from colla.node.volumes.storage.store import (
-    CorruptPageError,
     NoRoomError,
     StaleEpochError,
     VolumeStore,
@@ -75,7 +70,7 @@ class EpochWriter:
         state = MountState(self.state.generation, epoch.number)
         bytes_max = add_reserve(volume_replica.context.bytes_max(volume_replica.service))
         try:
-            head = await self._write_past_corruption(partial(self._store, state, epoch, bytes_max))
+            head = await volume_replica.write(partial(self._store, state, epoch, bytes_max))
         except StaleEpochError:
             raise MalformedMessageError("the volume has changed since it was mounted") from None
         except EpochOverLimitError:
@@ -90,16 +85,6 @@ class EpochWriter:
         volume_replica.room.end_refusal()
         volume_replica.advance(head)
         return True
-
-    async def _write_past_corruption(self, work: Callable[[int], VolumeVersion]) -> VolumeVersion:
-        """Store an epoch that may copy corrupt pages. Each fails one attempt, and is then copied as it is."""
-        with contextlib.suppress(CorruptPageError):
-            return await self._volume_replica.write(work)
-        await asyncio.sleep(lost_pages.LOSS_WAIT_S)  # The error may pass.
-        for _ in range(lost_pages.LOSSES_PER_WAIT):
-            with contextlib.suppress(CorruptPageError):
-                return await self._volume_replica.write(work)
-        return await self._volume_replica.write(work)
 
     def _store(self, state: MountState, epoch: Epoch, bytes_max: int, capacity_bytes: int) -> VolumeVersion:
         """Apply and commit an epoch, and prepare its segment, in one visit of the store's thread."""
