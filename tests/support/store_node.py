@@ -115,10 +115,11 @@ class StoreNode:
         """Wait until all writes so far are committed, and return "" or why they are not."""
         self._barrier_count += 1
         self._sidecar.sendall(capture.encode(capture.FlushBarrier(self._barrier_count)))
-        while (answer := self.receive_until(capture.FlushBarrierAck)).number < self._barrier_count:
+        kinds = capture.FlushBarrierAck | capture.FlushBarrierFailed
+        while (answer := self.receive_until(kinds)).number < self._barrier_count:
             pass
         self._has_sidecar_status.wait()
-        return answer.error
+        return answer.reason if isinstance(answer, capture.FlushBarrierFailed) else ""
 
     def receive_until(self, kind: type[T]) -> T:
         """Return the next event of this kind. Raises `ConnectionError` once the sidecar has hung up."""
@@ -191,9 +192,10 @@ class StoreNode:
                 self._events.put(message)
 
     def _acknowledge(self, barrier: int, epoch: int) -> None:
-        if barrier:
-            error = "" if epoch <= self.store.mount_state.epoch else NO_ROOM
-            self._events.put(capture.FlushBarrierAck(barrier, error))
+        if barrier and epoch <= self.store.mount_state.epoch:
+            self._events.put(capture.FlushBarrierAck(barrier))
+        elif barrier:
+            self._events.put(capture.FlushBarrierFailed(barrier, NO_ROOM))
 
     def _store_epoch(self, epoch: mount.Epoch) -> None:
         store = self.store

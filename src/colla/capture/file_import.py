@@ -37,6 +37,7 @@ from .protocol import (
     SYMLINK,
     CaptureFrameDecoder,
     FileEntry,
+    ImportFailed,
     ImportRequest,
     ImportResult,
     PageWrite,
@@ -61,7 +62,7 @@ class FileImporter:
         self._file = -1
         self._written_bytes = 0
 
-    def handle(self, request: ImportRequest) -> ImportResult:
+    def handle(self, request: ImportRequest) -> ImportResult | ImportFailed:
         """Perform a request. Raises `MalformedMessageError` for invalid frames, and reports disk errors."""
         verdicts = bytearray()
         try:
@@ -77,7 +78,7 @@ class FileImporter:
                 verdicts.extend(self._compare_all(entries, request.overwrite))
         except OSError as error:
             self.close()
-            return ImportResult(request.number, error=f"a file cannot be written: {error.strerror}")
+            return ImportFailed(request.number, f"a file cannot be written: {error.strerror}")
         return ImportResult(request.number, bytes(verdicts))
 
     def close(self) -> None:

@@ -39,7 +39,7 @@ from .protocol import (
     AttachServer,
     CaptureStatus,
     FlushBarrier,
-    FlushBarrierAck,
+    FlushBarrierFailed,
     ImportRequest,
     SidecarHeartbeat,
     SidecarHello,
@@ -256,7 +256,7 @@ class MountedSidecar:
         if self._cannot_freeze != had_failed:
             self._send_status(connection)
         if self._cannot_freeze and server.barrier.attachment == self._nodes.attachment:
-            connection.send(FlushBarrierAck(server.barrier.number, FREEZE_FAILED))
+            connection.send(FlushBarrierFailed(server.barrier.number, FREEZE_FAILED))
             server.barrier = NodeBarrier()
 
     @property

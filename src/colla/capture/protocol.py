@@ -19,14 +19,14 @@ connection replaces the previous one. `SidecarHello` says whether the volume is 
 2. The sidecar adds seeds and deployed files. Only then does it ask the server for the first consistency
    point, and send a `CaptureStatus`.
 3. The sidecar passes each `FlushBarrier` on to the server, which acknowledges it. The sidecar itself sends
-   a `FlushBarrierAck` only with an error.
+   only `FlushBarrierFailed`.
 4. `WorkloadExited` follows once the node has stored the last point.
 
 **Plain files.** If the workload has not started yet:
 
 1. The sidecar sends `SidecarHello(materialized=False)` and its inventory, ending with `InventoryEnd`.
 2. The node sends the changes from `diff_inventories` and `StartWorkload()`, or only
-   `StartWorkload(fresh=True)` if the volume has no state yet.
+   `StartWorkload(fresh=True)` if the volume has no state yet. `StartRefused` ends the launch instead.
 
 If the workload has already started, because the node or the sidecar restarted:
 
@@ -35,8 +35,8 @@ If the workload has already started, because the node or the sidecar restarted:
 
 The sidecar then sends batches relative to that state (an empty tree after `fresh`), and a `CaptureStatus`
 whenever the status changes. The first batch is sent unprompted, even if it is empty. The node may send
-`FlushBarrier(n)` at any time, and the sidecar replies with `FlushBarrierAck(n)`. After the workload exits,
-the sidecar sends a final batch and `WorkloadExited`.
+`FlushBarrier(n)` at any time, and the sidecar replies with `FlushBarrierAck(n)` or `FlushBarrierFailed`.
+After the workload exits, the sidecar sends a final batch and `WorkloadExited`.
 
 The node keeps reading while it stops the workload, because the replica ends only after `WorkloadExited`. The
 sidecar waits `LINGER_S` for a node that is not connected. If a connection ends without `WorkloadExited`, the
@@ -252,8 +252,13 @@ class StartWorkload:
     """
 
     fresh: bool = False
-    error: str = ""
-    """If not empty, why the volume cannot become plain files. The program then does not start."""
+
+
+@dataclass(frozen=True, slots=True)
+class StartRefused:
+    """The node's message that the volume cannot become plain files, so the program must not start."""
+
+    reason: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -273,12 +278,18 @@ class FlushBarrierAck:
     """The reply to the node's request (a `FlushBarrier`) for everything that a service has written so far.
 
     It means that all writes to the volume made before request `number` have been sent, and so answers earlier
-    requests too. If `error` is not empty, the writes could not be captured, for example because the volume is
-    too large, and those who wait for them fail with that message.
+    requests too.
     """
 
     number: int
-    error: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class FlushBarrierFailed:
+    """The reply to a `FlushBarrier` whose writes could not be captured. Its waiters fail with `reason`."""
+
+    number: int
+    reason: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -334,11 +345,18 @@ class ImportRequest:
 
 @dataclass(frozen=True, slots=True)
 class ImportResult:
-    """The reply to an `ImportRequest`: one byte per entry in `verdicts`, or why the import cannot go on."""
+    """The reply to an `ImportRequest`: one byte per entry in `verdicts`."""
 
     number: int
     verdicts: bytes = b""
-    error: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class ImportFailed:
+    """The reply to an `ImportRequest` after which the import cannot go on."""
+
+    number: int
+    reason: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -358,13 +376,16 @@ CaptureMessage = (
     | BlockHashes
     | InventoryEnd
     | StartWorkload
+    | StartRefused
     | FlushBarrier
     | FlushBarrierAck
+    | FlushBarrierFailed
     | CaptureStatus
     | WorkloadExited
     | SizeLimit
     | ImportRequest
     | ImportResult
+    | ImportFailed
     | SidecarHeartbeat
 )
 
@@ -373,9 +394,10 @@ CaptureMessage = (
 LENGTH: Final = struct.Struct("<I")
 _FIELDS: Final[dict[type[CaptureMessage], str]] = {
     FileEntry: "yBHIIqQyxy", PageWrite: "yQy", PathDeletion: "y", ConsistencyPoint: "Q", SidecarHello: "??y",
-    BlockHashes: "yy", InventoryEnd: "", StartWorkload: "?t", FlushBarrier: "Q", FlushBarrierAck: "Qt",
+    BlockHashes: "yy", InventoryEnd: "", StartWorkload: "?", FlushBarrier: "Q", FlushBarrierAck: "Q",
     CaptureStatus: "tttt", WorkloadExited: "", FileCopy: "yy",
-    SizeLimit: "Q", ImportRequest: "QB?y", ImportResult: "Qyt", SidecarHeartbeat: "", AttachServer: "",
+    SizeLimit: "Q", ImportRequest: "QB?y", ImportResult: "Qy", SidecarHeartbeat: "", AttachServer: "",
+    StartRefused: "t", FlushBarrierFailed: "Qt", ImportFailed: "Qt",
 }  # fmt: skip
 """Each message's field formats: `struct` codes, `y` for bytes, `t` for text, `x` for extended attributes.
 Add new kinds at the end."""

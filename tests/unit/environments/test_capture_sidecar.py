@@ -38,7 +38,7 @@ def test_frames_round_trip_and_corrupt_ones_are_rejected():
     said = [
         FileEntry(b"a/\xff", SYMLINK, target=b"/etc"),
         PageWrite(b"a", 3, b"x"),
-        protocol.FlushBarrierAck(2, "é"),
+        protocol.FlushBarrierFailed(2, "é"),
         protocol.WorkloadExited(),
     ]
     data = b"".join(map(encode, said))

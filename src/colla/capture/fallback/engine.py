@@ -23,7 +23,7 @@ import tempfile
 import time
 from collections.abc import Callable
 from functools import cached_property
-from typing import Final
+from typing import Final, Literal, NamedTuple
 
 from ..deployed_files import APP_PREFIX
 from ..file_tree import FileTree, VolumeScope, format_path, ignore_missing, parent_path, strip_sqlite_suffix
@@ -41,6 +41,13 @@ FAILED_BATCHES_MAX: Final = 5
 """How many consecutive batches may end without a consistency point before barriers fail."""
 PRECOPY_GROWTH_BYTES_MIN: Final = 4 << 20
 """A file that is still being written is read only during the freeze, unless it has grown by this much."""
+
+
+class CaptureFailure(NamedTuple):
+    """Why new writes cannot be saved: a code of `CaptureStatus`, and a message for users."""
+
+    code: Literal["over_limit", "freeze_failed"]
+    message: str
 
 
 class FreezingEngine:
@@ -94,33 +101,35 @@ class FreezingEngine:
     # --- status reporting ---
 
     @property
-    def error(self) -> str:
-        """A message for users that says why the service's new writes cannot be saved, or "" if they can.
+    def failure(self) -> CaptureFailure | None:
+        """Why the service's new writes cannot be saved, or None if they can.
 
         The cause is either that the volume exceeds its size limit, or that repeated attempts to copy its
         changing files during a brief suspension of the service have failed.
         """
         if self._comparison.over_quota:
-            return (
+            return CaptureFailure(
+                "over_limit",
                 f"The volume exceeds its limit ({self.bytes_max:,} bytes with its reserve, "
                 f"{ENTRIES_MAX:,} files, or {LISTED_BYTES_MAX >> 20} MiB of paths and block hashes), so new "
-                "writes are not saved, and only GET, HEAD and DELETE requests reach the service."
+                "writes are not saved, and only GET, HEAD and DELETE requests reach the service.",
             )
         if self._failed_batches >= FAILED_BATCHES_MAX:
-            return (
+            return CaptureFailure(
+                "freeze_failed",
                 "The files that the service writes continuously cannot be copied while it is paused, so "
                 "new writes are not saved. List them in `exclude` in [volume] if they are not needed, or run "
-                "the service on a faster node."
+                "the service on a faster node.",
             )
-        return ""
+        return None
 
     @property
     def status(self) -> CaptureStatus:
         """A summary for users of how the volume's changes are captured, and what is wrong, if anything."""
-        trouble = self.error
+        trouble = ""
         code = ""
-        if trouble:
-            code = "over_limit" if self._comparison.over_quota else "freeze_failed"
+        if (failure := self.failure) is not None:
+            code, trouble = failure
         elif self._written_outside:
             code = "outside_volume"
             trouble = (

@@ -28,12 +28,14 @@ from ..protocol import (
     FileEntry,
     FlushBarrier,
     FlushBarrierAck,
+    FlushBarrierFailed,
     ImportRequest,
     PageWrite,
     PathDeletion,
     SidecarHeartbeat,
     SidecarHello,
     SizeLimit,
+    StartRefused,
     StartWorkload,
     WorkloadExited,
 )
@@ -155,10 +157,10 @@ class FallbackSidecar:
             message := connection.receive(wait_after_exit=False), FileEntry | PageWrite | PathDeletion
         ):
             materializer.apply(message)
+        if isinstance(message, StartRefused):
+            raise OSError(message.reason)
         if not isinstance(message, StartWorkload):
             raise MalformedMessageError(f"expected a file change, got {type(message).__name__}")
-        if message.error:
-            raise OSError(message.error)
         if message.fresh:
             materializer.clear()
         artifact = self._config.get("artifact")
@@ -293,8 +295,11 @@ class CaptureScheduler:
         if complete := capture.capture_batch():
             self._scrubber.point_count += 1
         self.send_status()
-        if self._barrier is not None and (complete or capture.error):
-            self._connection.send(FlushBarrierAck(self._barrier, capture.error))
+        if self._barrier is not None and complete:
+            self._connection.send(FlushBarrierAck(self._barrier))
+            self._barrier = None
+        elif self._barrier is not None and (failure := capture.failure) is not None:
+            self._connection.send(FlushBarrierFailed(self._barrier, failure.message))
             self._barrier = None
         rest_s = max(REST_S, BACKGROUND_CPU_SPACING * (time.process_time() - began_s))
         self._due_s = time.monotonic() + min(rest_s, BACKGROUND_DELAY_S_MAX)
@@ -302,7 +307,7 @@ class CaptureScheduler:
     def send_status(self) -> None:
         """Tell the node how file changes are being captured and of any error, unless it already knows."""
         status = self._capture.status
-        if self._scrubber.corrupt_path and not self._capture.error:
+        if self._scrubber.corrupt_path and self._capture.failure is None:
             text = (
                 f"{format_path(self._scrubber.corrupt_path)} is corrupt on the primary's disk, and the "
                 "service may have read wrong data. It will be restarted with the stored copy of the file, if "

@@ -71,14 +71,14 @@ class InMemoryCaptureReceiver:
         """
         self._barrier_count += 1
         self._socket.sendall(protocol.encode(protocol.FlushBarrier(self._barrier_count)))
-        answer = self.receive_until(protocol.FlushBarrierAck)
-        assert isinstance(answer, protocol.FlushBarrierAck) and answer.number == self._barrier_count, (
-            f"unexpected barrier acknowledgment: {answer}"
-        )
-        return answer.error
+        answer = self.receive_until(protocol.FlushBarrierAck, protocol.FlushBarrierFailed)
+        if isinstance(answer, protocol.FlushBarrierFailed) and answer.number == self._barrier_count:
+            return answer.reason or "the flush barrier failed"
+        assert answer == protocol.FlushBarrierAck(self._barrier_count), f"unexpected answer: {answer}"
+        return ""
 
-    def receive_until(self, message_type: type[CaptureMessage]) -> CaptureMessage:
-        """Receive messages until one of `message_type` arrives, and return it.
+    def receive_until(self, *message_types: type[CaptureMessage]) -> CaptureMessage:
+        """Receive messages until one of `message_types` arrives, and return it.
 
         Meanwhile, each complete batch of file changes is applied to the files in memory.
         """
@@ -93,7 +93,7 @@ class InMemoryCaptureReceiver:
                 self._batch = []
                 self.consistency_points.append(message)
                 self.on_consistency_point()
-            if isinstance(message, message_type):
+            if isinstance(message, message_types):
                 return message
 
     def apply(self, batch: Sequence[protocol.CapturedChange]) -> None:

@@ -38,7 +38,7 @@ async def wait_for_hung_replica(replica: ReplicaId, ingest: ChangeIngest) -> str
     find_helpers = partial(find_by_command_line, is_helper)
     await race(
         wait_for_hang(ingest.liveness.wait_for_heartbeat, find_helpers, ingest.volume_replica.wait_for_disk),
-        ingest.volume_replica.wait_until(lambda: ingest.rejection),
+        ingest.volume_replica.wait_until(lambda: ingest.rejection is not None),
     )
     return ingest.rejection or HUNG_REASON
 

@@ -34,7 +34,7 @@ from colla.capture.protocol import (
     PageWrite,
     PathDeletion,
     SidecarHello,
-    StartWorkload,
+    StartRefused,
 )
 from colla.core.contract.effects import FenceVolume, FetchVolumeState
 from colla.core.contract.events import VolumeOperationSucceeded
@@ -272,9 +272,9 @@ async def test_fallback_starts_no_program_on_a_lost_page_and_names_the_files(gro
     await damage(a, OLD, 20)
     sidecar = FakeSidecar(a)
     await sidecar.accept(SidecarHello(materialized=False), InventoryEnd())
-    while not isinstance(message := await sidecar.line.receive(), StartWorkload):
+    while not isinstance(message := await sidecar.line.receive(), StartRefused):
         assert not isinstance(message, PathDeletion)
-    assert "'new-1', 'old'" in message.error and "`colla volume export" in message.error
+    assert "'new-1', 'old'" in message.reason and "`colla volume export" in message.reason
 
 
 async def test_read_error_that_passes_does_not_spread(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -26,7 +26,7 @@ from waiting import eventually
 from colla.capture.fallback import scrub
 from colla.capture.fallback.sidecar import CaptureScheduler
 from colla.capture.file_tree import make_stamp
-from colla.capture.protocol import CaptureStatus, FlushBarrier, FlushBarrierAck
+from colla.capture.protocol import CaptureStatus, FlushBarrier, FlushBarrierAck, FlushBarrierFailed
 from colla.core.volumes.requests import SuspendProgram
 from colla.node.volumes.manager import SUSPEND_S
 from colla.volume_format.pages import BLOCK_BYTES
@@ -131,7 +131,8 @@ async def sidecar(tmp_path: Path) -> AsyncIterator[FakeSidecar]:
 
 async def report(sidecar: FakeSidecar, error: str = "") -> None:
     await sidecar.send(REPORT)
-    await sidecar.send(FlushBarrierAck((await sidecar.line.receive()).number, error))
+    number = (await sidecar.line.receive()).number
+    await sidecar.send(FlushBarrierFailed(number, error) if error else FlushBarrierAck(number))
 
 
 async def test_node_tells_its_owner_and_restarts_the_program(sidecar):

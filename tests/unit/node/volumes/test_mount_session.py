@@ -17,7 +17,7 @@ from stored_files import damage_content
 from volume_replicas import DEFINITION, SERVICE, VolumeHost, three_hosts
 from waiting import eventually
 
-from colla.capture.protocol import FlushBarrierAck
+from colla.capture.protocol import FlushBarrierAck, FlushBarrierFailed
 from colla.core.contract.effects import FenceVolume, SaveBranch
 from colla.core.contract.events import VolumeOperationFailed, VolumeOperationSucceeded, VolumeReplicaFailed
 from colla.model.errors import CollaError
@@ -112,6 +112,15 @@ async def test_server_of_another_state_is_rejected_after_a_restart(pair: Pair, c
     assert "has changed" in await wait_for_hung_replica(server.sidecar.replica, server.ingest)
     with pytest.raises(CollaError, match="has changed"):
         await server.ingest.wait_for_release()
+
+
+async def test_barrier_that_fails_without_a_reason_releases_no_response(pair: Pair) -> None:
+    _, _, server = pair
+    held, barrier = await server.hold_response()
+    await server.sidecar.send(FlushBarrierFailed(barrier, ""))
+    with pytest.raises(CollaError):
+        await held
+    await server.commit(*NOTE)
 
 
 @pytest.mark.parametrize("lie", ["gap", "repeat", "dangling name", "early answer", "sidecar answers"])

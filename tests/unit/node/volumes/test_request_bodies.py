@@ -26,6 +26,7 @@ from colla.capture.protocol import (
     FileCopy,
     FileEntry,
     FlushBarrierAck,
+    FlushBarrierFailed,
     PathDeletion,
 )
 from colla.core.contract.effects import SetOutputGate
@@ -442,7 +443,9 @@ async def test_program_cannot_acknowledge_a_body_that_the_node_cut_short(
     client = await program.send(put(len(FILM)), FILM)
     received = program.connections[-1].incoming
     if fault == "the capture fails":
-        await program.sidecar.send(FlushBarrierAck((await program.sidecar.line.receive()).number, "failed"))
+        await program.sidecar.send(
+            FlushBarrierFailed((await program.sidecar.line.receive()).number, "failed")
+        )
     else:
         a.data.perform(SetOutputGate(SERVICE, GateState(gate.ballot, gate.confirmed, -math.inf, None)))
         await received.read(1 << 20)

@@ -574,7 +574,7 @@ async def test_waiting_for_replication_fails_when_commit_is_impossible(
         monkeypatch.setattr(connector, "GATE_CLOSED_S_MAX", 0.05)
         program.die()
     else:
-        await program.send(protocol.FlushBarrierAck(mark.number, "too much"))
+        await program.send(protocol.FlushBarrierFailed(mark.number, "too much"))
     with pytest.raises(CollaError, match="no space" if "disk" in how else None):
         await held
 

@@ -94,7 +94,7 @@ class FallbackSession(CaptureSession):
             if not hello.materialized:
                 while not isinstance(await self.connection.receive(), protocol.InventoryEnd):
                     self.ingest.launch_meter.advance()
-                await self.connection.send(encode(protocol.StartWorkload(error=BEYOND_LIMITS)))
+                await self.connection.send(encode(protocol.StartRefused(BEYOND_LIMITS)))
             raise MalformedMessageError(BEYOND_LIMITS) from None
         self._listed_bytes = listing.inventory.listed_bytes
         if hello.materialized:
@@ -187,7 +187,7 @@ class FallbackSession(CaptureSession):
         if listing.lost.paths:
             # A plain file cannot fail with EIO, and a program takes a missing one for a reason to begin anew.
             reason = _describe_lost_files(listing.lost)
-            await connection.send(encode(protocol.StartWorkload(error=reason)))
+            await connection.send(encode(protocol.StartRefused(reason)))
             raise MalformedMessageError(reason)
         await connection.send(encode(protocol.StartWorkload(fresh=not head.position.number)))
 
@@ -228,8 +228,8 @@ class FallbackSession(CaptureSession):
                 if is_complete:
                     return
                 is_complete = isinstance(message, protocol.ConsistencyPoint)
-            elif isinstance(message, protocol.FlushBarrierAck):
-                self.on_message(protocol.FlushBarrierAck(message.number, NO_ROOM))
+            elif isinstance(message, protocol.FlushBarrierAck | protocol.FlushBarrierFailed):
+                self.ingest.barriers.fail(message.number, NO_ROOM)
             elif not isinstance(message, protocol.WorkloadExited):  # That would acknowledge every barrier.
                 self.on_message(message)
 

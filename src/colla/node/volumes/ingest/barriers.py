@@ -7,6 +7,7 @@ arrives meanwhile shares it (group commit).
 from __future__ import annotations
 
 import asyncio
+import enum
 import math
 import time
 
@@ -27,13 +28,21 @@ capture.
 """
 
 
+class BarrierState(enum.Enum):
+    """What has become of a barrier. Only `COMPLETED` says that the writes before it are in this store."""
+
+    PENDING = enum.auto()
+    COMPLETED = enum.auto()
+    FAILED = enum.auto()
+
+
 class FlushBarriers:
     """Numbers, sends and completes the barriers of one replica, across all of its connections.
 
     Attributes:
         requested: The number of the latest such barrier, as are `sent`, `completed` and `failed`.
         segment: The newest segment at the time when the last barrier completed.
-        problem: Why the last failed barrier failed, as a sentence fragment.
+        problem: Why the last failed barrier failed, as a sentence fragment. It is only shown.
         has_exited: Whether `segment` has the program's last writes, which answers every barrier.
         pending_since_s: When the oldest pending barrier was requested (`time.monotonic()`), or infinity.
     """
@@ -67,27 +76,39 @@ class FlushBarriers:
             asyncio.get_running_loop().call_soon(self._send_or_defer)
         return self.requested
 
+    def get_state(self, number: int) -> BarrierState:
+        """Return a barrier's state. A failed one still completes if a later one does."""
+        if self.completed >= number or self.has_exited:
+            return BarrierState.COMPLETED
+        return BarrierState.FAILED if self.failed >= number else BarrierState.PENDING
+
     def is_answered(self, number: int) -> bool:
         """Return whether a barrier has completed or failed."""
-        return self.completed >= number or self.failed >= number or self.has_exited
+        return self.get_state(number) is not BarrierState.PENDING
 
-    def on_ack(self, number: int, problem: str) -> None:
-        """Take the answer to a barrier, once the writes before it are in the newest version.
+    def complete(self, number: int) -> None:
+        """Complete the barriers up to `number`, because the writes before them are in the newest version.
 
         Raises:
             MalformedMessageError: No such barrier was sent.
         """
+        self._note_answer(number)
+        self.completed = max(self.completed, number)
+        self.segment = self._volume_replica.head.position.number
+        self.ledger.on_flushed(number, self.segment)
+
+    def fail(self, number: int, problem: str) -> None:
+        """Fail the barriers up to `number` that have not completed. Raises like `complete`."""
+        self._note_answer(number)
+        self.failed = max(self.failed, number)
+        self.problem = problem
+        self._volume_replica.notify_waiters()
+
+    def _note_answer(self, number: int) -> None:
         if number > self.sent:
             raise MalformedMessageError("unexpected answer to a flush barrier")
         self._answered_s = time.monotonic()
         self.pending_since_s = self._answered_s if self.requested > number else math.inf
-        if problem:
-            self.failed = max(self.failed, number)
-            self.problem = problem
-        else:
-            self.completed = max(self.completed, number)
-            self.segment = self._volume_replica.head.position.number
-            self.ledger.on_flushed(number, self.segment)
 
     def on_exited(self) -> None:
         """Note that the newest version has the last writes of the program."""

@@ -24,7 +24,7 @@ from colla.core.contract.events import ReplicaProgressed, WriteAcknowledged
 from colla.model.errors import CollaError
 from colla.model.ids import ReplicaId
 from colla.model.volume import VolumeBlocker
-from colla.node.volumes.ingest.barriers import FlushBarriers
+from colla.node.volumes.ingest.barriers import BarrierState, FlushBarriers
 from colla.node.volumes.ingest.import_channel import ImportChannel
 from colla.node.volumes.ingest.lag import LagTracker
 from colla.node.volumes.ingest.sidecar_socket import SidecarLiveness
@@ -120,13 +120,12 @@ class ChangeIngest:
         if not self.barriers.requested:
             self._startup_barrier = self.barriers.request()
 
-    def on_barrier_ack(self, number: int, problem: str = "") -> None:
-        """Take the answer to a barrier like `FlushBarriers.on_ack`, and wake those who wait for it."""
-        self.barriers.on_ack(number, problem)
-        if not problem:
-            self.volume_replica.room.end_refusal()
-            if number == self._startup_barrier:
-                self._acknowledged_segment = self.barriers.segment
+    def complete_barrier(self, number: int) -> None:
+        """Call `FlushBarriers.complete`, and wake those who wait for the barrier."""
+        self.barriers.complete(number)
+        self.volume_replica.room.end_refusal()
+        if number == self._startup_barrier:
+            self._acknowledged_segment = self.barriers.segment
         self.volume_replica.notify_waiters()
 
     def on_status(self, status: CaptureStatus) -> None:
@@ -287,7 +286,9 @@ class ChangeIngest:
             if self.rejection is not None:
                 raise CollaError("volume_unavailable", self.rejection)
             await wait_at_gate(
-                volume_replica, self._generation, lambda: is_committed() or may_skip() or bool(self.rejection)
+                volume_replica,
+                self._generation,
+                lambda: is_committed() or may_skip() or self.rejection is not None,
             )
         if number > self._acknowledged_segment:
             self._acknowledged_segment = number
@@ -311,14 +312,15 @@ class ChangeIngest:
             await wait_at_gate(
                 self.volume_replica, self._generation, lambda: is_answered() or may_skip(), needs_quorum=False
             )
-        if self.barriers.completed < barrier and not self.barriers.has_exited:
-            if self.is_over_limit and may_skip():
-                return False
-            if self.barriers.failed < barrier:
-                raise CollaError("volume_unavailable", "the service exited before its writes were stored")
-            error_type = VolumeOverLimitError if self.is_over_limit else CollaError
-            raise error_type("volume_unavailable", self.barriers.problem)
-        return True
+        state = self.barriers.get_state(barrier)
+        if state is BarrierState.COMPLETED:
+            return True
+        if self.is_over_limit and may_skip():
+            return False
+        if state is BarrierState.PENDING:
+            raise CollaError("volume_unavailable", "the service exited before its writes were stored")
+        error_type = VolumeOverLimitError if self.is_over_limit else CollaError
+        raise error_type("volume_unavailable", self.barriers.problem)
 
 
 async def read_setup_marker(volume_replica: VolumeReplica) -> bytes:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from colla.capture.protocol import ImportRequest, ImportResult, encode
+from colla.capture.protocol import ImportFailed, ImportRequest, ImportResult, encode
 from colla.model.errors import CollaError
 from colla.node.volumes.replica.volume_replica import VolumeReplica
 
@@ -19,7 +19,7 @@ class ImportChannel:
         self._number = 0
         self._is_closed = False
         self._unsent: ImportRequest | None = None
-        self._result = ImportResult(0)
+        self._result: ImportResult | ImportFailed = ImportResult(0)
 
     async def run(self, send: Callable[[bytes], Awaitable[None]]) -> None:
         """Send requests until canceled. A canceled import thus never leaves half a frame in the socket."""
@@ -34,7 +34,7 @@ class ImportChannel:
         self._is_closed = True
         self._volume_replica.notify_waiters()
 
-    def on_result(self, result: ImportResult) -> None:
+    def on_result(self, result: ImportResult | ImportFailed) -> None:
         """Take a reply of the sidecar. The caller wakes the volume replica's waiters."""
         self._result = result
 
@@ -48,8 +48,10 @@ class ImportChannel:
         """Send a request and return its verdicts. Raises `CollaError` (`import_failed`)."""
         self.post(step, overwrite, frames)
         await self._volume_replica.wait_until(lambda: self._is_closed or self._result.number == self._number)
-        if self._is_closed or self._result.error:
-            raise import_error("the service stopped or moved" if self._is_closed else self._result.error)
+        if self._is_closed:
+            raise import_error("the service stopped or moved")
+        if isinstance(self._result, ImportFailed):
+            raise import_error(self._result.reason)
         return self._result.verdicts
 
 

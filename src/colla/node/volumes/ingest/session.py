@@ -88,11 +88,13 @@ class CaptureSession(abc.ABC):
             case protocol.SidecarHeartbeat():
                 ingest.liveness.expects_heartbeats = True
                 ingest.liveness.note_progress()
-            case protocol.FlushBarrierAck(number, problem):
-                ingest.on_barrier_ack(number, problem)
+            case protocol.FlushBarrierAck(number):
+                ingest.complete_barrier(number)
+            case protocol.FlushBarrierFailed(number, reason):
+                ingest.barriers.fail(number, reason)
             case protocol.SizeLimit(bytes_max):
                 ingest.sidecar_bytes_max = bytes_max
-            case protocol.ImportResult():
+            case protocol.ImportResult() | protocol.ImportFailed():
                 ingest.imports.on_result(message)
             case protocol.WorkloadExited():
                 ingest.barriers.on_exited()

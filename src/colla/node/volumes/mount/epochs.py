@@ -8,6 +8,7 @@ Invariants:
 
 from __future__ import annotations
 
+import enum
 from functools import partial
 
 from colla.model.volume import VolumeBallot, VolumePosition, add_reserve
@@ -24,11 +25,17 @@ from colla.volume_format.limits import MalformedMessageError
 from colla.volume_format.rows import MARKER_INODE, MountState
 from colla.volume_fs.protocol import Epoch, ServerHello
 
-OVER_LIMIT = "the data exceeds the `size` limit in [volume]"
 LOCAL_SPARE_BYTES = 4 << 30
 """No environment lets its server keep more local files than this beyond the size limit."""
 OPEN_VERSION_FACTOR = 2
 """Before a point, a new file may arrive earlier than the deletion of the file that it replaces."""
+
+
+class EpochRefusal(enum.Enum):
+    """Why a valid epoch was not stored. The value is a sentence fragment for users."""
+
+    OVER_LIMIT = "the data exceeds the `size` limit in [volume]"
+    NODES_FULL = NO_ROOM
 
 
 class EpochOverLimitError(Exception):
@@ -40,7 +47,7 @@ class EpochWriter:
 
     Attributes:
         state: The server's generation and its last stored epoch.
-        refusal: Why the epoch after that was refused, as a sentence fragment, or None if it was not.
+        refusal: Why the epoch after that was refused, or None if it was not.
     """
 
     def __init__(self, ingest: ChangeIngest, ballot: VolumeBallot) -> None:
@@ -48,7 +55,7 @@ class EpochWriter:
         self._volume_replica = ingest.volume_replica
         self._ballot = ballot
         self.state = MountState()
-        self.refusal: str | None = None
+        self.refusal: EpochRefusal | None = None
 
     async def accept(self, hello: ServerHello) -> None:
         """Raise `MalformedMessageError` unless the store has exactly the state that a server builds on."""
@@ -74,11 +81,11 @@ class EpochWriter:
         except StaleEpochError:
             raise MalformedMessageError("the volume has changed since it was mounted") from None
         except EpochOverLimitError:
-            self.refusal = OVER_LIMIT
+            self.refusal = EpochRefusal.OVER_LIMIT
             return False
         except NoRoomError:
             await volume_replica.room.note_refusal()
-            self.refusal = NO_ROOM
+            self.refusal = EpochRefusal.NODES_FULL
             return False
         self.state = state
         self.refusal = None

@@ -19,7 +19,7 @@ from colla.model.volume import VolumeBallot, add_reserve
 from colla.node.volumes.ingest.change_ingest import ChangeIngest
 from colla.node.volumes.ingest.session import CaptureSession
 from colla.node.volumes.ingest.sidecar_socket import SidecarSocket
-from colla.node.volumes.mount.epochs import OVER_LIMIT, EpochWriter
+from colla.node.volumes.mount.epochs import EpochRefusal, EpochWriter
 from colla.node.volumes.mount.server_requests import ServerRequests
 from colla.node.volumes.mount.server_socket import ServerSocket
 from colla.node.volumes.storage.store import CorruptPageError
@@ -120,7 +120,7 @@ class MountSession(CaptureSession):
         # The epochs that were already under way when one was refused come again, merged with that one.
         if refusal is None or epoch.number <= self._epochs.state.epoch + 1:
             await self._store_or_refuse(epoch)
-        if self._epochs.refusal != refusal:
+        if self._epochs.refusal is not refusal:
             self._report_status()
         if epoch.is_point and epoch.barrier:
             self._answer_barrier(epoch.barrier, epoch.number)
@@ -143,9 +143,9 @@ class MountSession(CaptureSession):
 
     def _answer_barrier(self, barrier: int, epoch: int) -> None:
         if epoch <= self._epochs.state.epoch:
-            self.ingest.on_barrier_ack(barrier)
+            self.ingest.complete_barrier(barrier)
         elif self._epochs.refusal is not None:
-            self.ingest.on_barrier_ack(barrier, self._epochs.refusal)
+            self.ingest.barriers.fail(barrier, self._epochs.refusal.value)
         else:
             raise MalformedMessageError("a flush barrier was answered before its epoch")
 
@@ -162,7 +162,7 @@ class MountSession(CaptureSession):
             if isinstance(message, CaptureStatus):
                 self._sidecar_status = message
                 self._report_status()
-            elif isinstance(message, protocol.FlushBarrierAck) and not message.error:
+            elif isinstance(message, protocol.FlushBarrierAck):
                 raise MalformedMessageError("only the volume's server can complete a flush barrier")
             else:
                 self.on_message(message)
@@ -173,10 +173,9 @@ class MountSession(CaptureSession):
         if (status := self._sidecar_status) is None:
             return
         status = replace(status, reason=self._server_status.reason + status.reason)
-        if self._epochs.refusal is OVER_LIMIT:
-            status = replace(
-                status, error=f"New writes are not saved, because {OVER_LIMIT}.", code="over_limit"
-            )
+        if self._epochs.refusal is EpochRefusal.OVER_LIMIT:
+            error = f"New writes are not saved, because {EpochRefusal.OVER_LIMIT.value}."
+            status = replace(status, error=error, code="over_limit")
         elif self._server_status.error:
             error = f"{self._server_status.error} {status.error}".strip()
             status = replace(status, error=error, code=self._server_status.code)
