@@ -50,7 +50,7 @@ pytestmark = [
 
 ROUND_OPERATIONS = 120
 FILM_BYTES = 8 << 20
-PLANTED_FAULT = "PointScheduler._is_followed = lambda *_: False\n"
+PLANTED_FAULT = "FlushList._may_be_replicated = lambda *_: False\n"
 """No barrier flushes a mapping."""
 
 
@@ -272,7 +272,7 @@ async def test_volume_equals_a_plain_directory(tmp_path: Path, seed: int) -> Non
 
 async def test_planted_fault_is_found(tmp_path: Path) -> None:
     shutil.copytree(Path(colla.__file__).parent, tmp_path / "planted/colla")
-    with (tmp_path / "planted/colla/volume_fs/points.py").open("a") as source:
+    with (tmp_path / "planted/colla/volume_fs/flush_list.py").open("a") as source:
         source.write(PLANTED_FAULT)
     async with start_run(tmp_path, 0, ["env", f"PYTHONPATH={tmp_path / 'planted'}"]) as run:
         with pytest.raises(TreeMismatchError) as caught:

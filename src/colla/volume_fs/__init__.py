@@ -9,7 +9,7 @@ The server reads the store, and lays the program's changes over it until the nod
 - `inodes`, `tree`, `contents`, `sqlite_files`: the operations on files. `startup` opens a tree.
 - `requests`, `device`: the kernel's requests, and when they wait.
 - `protocol`, `connections`, `sender`, `status`: what the server and the node tell each other.
-- `points`: consistency points.
+- `point_states`, `points`, `flush_list`: consistency points, and when one may answer a barrier.
 - `fixed_version`: the loop that serves one version to a backup instead.
 - `config`, `server`, `mount`: the process, its loop, and how it is mounted and confined.
 """

@@ -35,6 +35,7 @@ from colla.volume_fs.device import (
 )
 from colla.volume_fs.epochs import Inode, Link
 from colla.volume_fs.owners import FileOwners, IdMap
+from colla.volume_fs.point_states import TRANSITIONS, check_transition
 from colla.volume_fs.points import PointScheduler
 from colla.volume_fs.protocol import MountFrameDecoder
 from colla.volume_fs.requests import NUMBER, TRANSFER_IN, UNLINK, WRITE, WRITE_FROM_MAPPING, StoreFileSystem
@@ -385,6 +386,7 @@ def take(served):
         ]
         return barriers, ServerLineDecoder().feed(bytes(sent[1]))
 
+    deliver.points = points
     yield deliver
     node.close()
     sidecar.close()
@@ -412,6 +414,45 @@ def test_unflushed_file_whose_holes_may_hide_mapped_pages_needs_a_freeze(served,
     served.contents.resize(second, 4096)
     assert take(TakePoint(1, barrier=1)) == ([], [FlushRequest(2, sorted(mappable), [], [], True)])
     assert take(TakePoint(2, barrier=1, is_frozen=True))[0] == [1]
+
+
+def test_flush_that_was_requested_for_an_earlier_connection_answers_no_barrier(served, take):
+    served.tree.inodes.opens[os.O_RDWR][served.write("data/a", b"text").number] = 1
+    take(TakePoint(0, barrier=7))
+    take.points.on_new_node()
+    assert take(TakePoint(1)) == ([], [])
+    assert take(TakePoint(1, barrier=1)) == ([1], [])
+
+
+def test_events_in_any_order_take_every_transition_of_the_table_and_no_other(served, take, monkeypatch):
+    taken = set()
+
+    def record(before, trigger, after) -> None:
+        check_transition(before, trigger, after)
+        taken.add((type(before), trigger, type(after)))
+
+    monkeypatch.setattr("colla.volume_fs.points.check_transition", record)
+    rng = random.Random(0)
+    points = take.points
+    files = [served.write(f"data/{number}", b"") for number in range(40)]
+    for file in files[::2]:
+        served.contents.resize(file, 4096)
+    mappable = served.tree.inodes.opens[os.O_RDWR]
+    for barrier in range(1, 4000):
+        mappable.clear()
+        mappable.update(file.number for file in rng.sample(files, rng.randrange(3)))
+        served.tree.walks = [iter(())] if rng.random() < 0.1 else []
+        served.buffer.drop_stored(served.buffer.sealed_epoch)
+        match rng.randrange(10):
+            case 0:
+                points.on_new_sidecar()
+            case 1:
+                points.on_new_node()
+            case 2 | 3 | 4:
+                points.advance(0.0, is_urgent=False)
+            case kind:
+                take(TakePoint(points._list.number, barrier, is_frozen=kind == 5, is_last=kind == 6))
+    assert taken == {(before, row.trigger, row.after) for row in TRANSITIONS for before in row.before}
 
 
 def test_signal_fails_no_request_while_a_node_restarts_but_frees_it_in_the_end(served, monkeypatch):
