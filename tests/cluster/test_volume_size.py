@@ -82,8 +82,8 @@ async def test_full_volume_explains_itself_and_is_resized_without_a_restart(tmp_
         assert (await other.ask(lambda client: client.get_volume("wiki"))).max_size_bytes == 100 << 20
         assert await get_replica_locations(other, "wiki") == replicas
 
-        # The mount enforces the new limit: 100 MiB, its reserve, and 1 GiB for excluded files.
-        fill = "fallocate -l 1150M a.tmp && rm a.tmp && ! fallocate -l 1250M b.tmp"
+        # The mount enforces the new limit: 100 MiB and its reserve, also for excluded files.
+        fill = "fallocate -l 150M a.tmp && rm a.tmp && ! fallocate -l 250M b.tmp"
         assert (await cluster.ask(other, "POST", "/shell", data=fill)).status == 200
         assert f"{200 << 20:,} bytes" in (await other.run_colla("why", "wiki", prefix=())).text
         assert not await other.ask(list_failures)

@@ -95,7 +95,8 @@ class ModelVolume:
 
     def commit(self, blocks: Blocks) -> None:
         number = self.head.number + 1
-        totals = VolumeTotals(number.to_bytes(16), len(blocks) * BLOCK_BYTES, len(blocks))
+        size_bytes = len(blocks) * BLOCK_BYTES
+        totals = VolumeTotals(number.to_bytes(16), size_bytes, len(blocks), size_bytes)
         successor = VolumeVersion(number, VolumePosition(number=number), totals)
         self.versions[number] = blocks
         self.snapshots.before_advance(successor)

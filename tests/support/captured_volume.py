@@ -159,9 +159,7 @@ class PlainVolume(CapturedVolume):
 
 
 class MountedVolume(CapturedVolume):
-    """A real mount with the methods of `PlainVolume`. Local files get `spare_bytes` beyond `bytes_max`."""
-
-    spare_bytes = 0
+    """A real mount with the methods of `PlainVolume`."""
 
     def restore(self, changes: Iterable[protocol.FileChange]) -> None:
         self.close()
@@ -184,9 +182,7 @@ class MountedVolume(CapturedVolume):
     def restart(self) -> None:
         self.stop()
         settings = {"bytes_max": self.bytes_max, "ignore": self.exclude}
-        self.data = self._program.enter_context(
-            run_mounted(self.node, self._make_directory(), self.spare_bytes, **settings)
-        )
+        self.data = self._program.enter_context(run_mounted(self.node, self._make_directory(), **settings))
         self.commit()
 
     def disconnect(self) -> None:

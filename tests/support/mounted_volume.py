@@ -36,10 +36,10 @@ class WaitingWorkload:
 
 
 @contextmanager
-def mount_store(store: Path, config: SidecarConfig, spare_bytes: int = 1 << 30) -> Iterator[None]:
+def mount_store(store: Path, config: SidecarConfig) -> Iterator[None]:
     """Mount a store at the `root` of `config`, to which this adds `control`. Only root can do that."""
     (mount := Path(config["root"])).mkdir(exist_ok=True)
-    server = build_server_config(config, spare_bytes, range(65536) if config.get("owners") else None)
+    server = build_server_config(config, range(65536) if config.get("owners") else None)
     ours, theirs = socket.socketpair()
     # The shell also unmounts if the test is killed.
     unmount = ["sh", "-c", 'read line; umount -l "$0"', mount]
@@ -55,7 +55,7 @@ def mount_store(store: Path, config: SidecarConfig, spare_bytes: int = 1 << 30) 
 
 
 @contextmanager
-def run_mounted(node: StoreNode, mount: Path, spare_bytes: int = 1 << 30, **settings: Any) -> Iterator[Path]:
+def run_mounted(node: StoreNode, mount: Path, **settings: Any) -> Iterator[Path]:
     """Yield the directory `data` of the node's mounted volume. `settings` are keys of `SidecarConfig`.
 
     `node.flush()` commits what the test has written, and so does the end of the block.
@@ -63,7 +63,7 @@ def run_mounted(node: StoreNode, mount: Path, spare_bytes: int = 1 << 30, **sett
     config = SidecarConfig(root=str(mount), folders=["data"], ignore=[], bytes_max=1 << 40) | settings
     with (
         socket.socket(socket.AF_UNIX) as listener,
-        mount_store(Path(node.begin_mount()), config, spare_bytes),
+        mount_store(Path(node.begin_mount()), config),
     ):
         listener.bind("")
         listener.listen()

@@ -84,6 +84,8 @@ class VolumeStatusResponse(msgspec.Struct, frozen=True):
     error_code: str = ""
     remedy: Fix | None = None
     failover_node: str = ""
+    used_bytes: int = 0
+    """What counts toward `max_size_bytes`: the data, with its names, links and excluded files."""
 
 
 class VolumeImportRequest(msgspec.Struct, frozen=True):

@@ -60,6 +60,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
+from colla.volume_format.costs import measure_inode_parts, measure_name
 from colla.volume_format.limits import (
     FILE_BYTES_MAX,
     NAME_BYTES_MAX,
@@ -148,6 +149,16 @@ class FileEntry:
     def content_bytes(self) -> int:
         """The length of the content that belongs to this entry in a stream. A hard link has none."""
         return 0 if self.link else self.size
+
+    @property
+    def inode_cost_bytes(self) -> int:
+        """What its inode counts toward a volume's size, if it has no holes."""
+        return measure_inode_parts(self.size, self.target, self.xattrs, is_directory=self.kind == DIRECTORY)
+
+    @property
+    def cost_bytes(self) -> int:
+        """The same with its name. A hard link adds only that."""
+        return measure_name(self.path.rpartition(b"/")[2]) + (0 if self.link else self.inode_cost_bytes)
 
 
 @dataclass(frozen=True, slots=True)

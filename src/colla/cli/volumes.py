@@ -95,7 +95,7 @@ async def inspect_volume(
     method = CAPTURE_METHODS.get(report.capture_mode, report.capture_mode)
     pairs = {
         "paths": format_list(report.paths),
-        "size": f"{format_size(report.size_bytes)} (limit: {format_size(report.max_size_bytes)})",
+        "size": f"{format_size(report.used_bytes)} (limit: {format_size(report.max_size_bytes)})",
         "primary": report.primary or "none",
         "consistency": CONSISTENCY_MODES[report.consistency],
         "min_replicas": f"{report.min_replicas} (disks that must hold each acknowledged write)",

@@ -206,6 +206,7 @@ class VolumeContents(msgspec.Struct, frozen=True):
         plain_bytes: The further space of plain files, on a node that cannot mount.
         damaged_position: None unless the node has lost a part of its newest state. It is then the position
             that the node had reached, or `NO_POSITION` if that is lost too, and `position` is `NO_POSITION`.
+        used_bytes: What counts toward the size limit, which includes names and a primary's excluded files.
     """
 
     position: VolumePosition = NO_POSITION
@@ -218,6 +219,7 @@ class VolumeContents(msgspec.Struct, frozen=True):
     space: SpaceState = "ample"
     damaged_position: VolumePosition | None = None
     faults: DiskFaultCounts = DiskFaultCounts()
+    used_bytes: Count = 0
 
     @property
     def is_damaged(self) -> bool:
@@ -440,3 +442,9 @@ class VolumeStatus(msgspec.Struct, frozen=True):
         """The size of the newest contents that an online node has, or 0."""
         contents = [volume_replica.contents for volume_replica in self.replicas if volume_replica.contents]
         return max(contents, key=lambda stored: stored.position).size_bytes if contents else 0
+
+    @property
+    def used_bytes(self) -> int:
+        """What counts toward the size limit on the primary, and at least `size_bytes`."""
+        contents = (replica.contents for replica in self.replicas if replica.node == self.primary)
+        return max([self.size_bytes, *(stored.used_bytes for stored in contents if stored)])

@@ -23,6 +23,7 @@ import struct
 import zlib
 from typing import Final, NamedTuple
 
+from colla.volume_format.costs import measure_inode_parts
 from colla.volume_format.limits import DENSE_BYTES, FILE_BYTES_MAX
 from colla.volume_format.pages import BLOCK_BYTES, HASH_BYTES, PAGE_BYTES, hash_bytes
 
@@ -228,12 +229,12 @@ class MountState(NamedTuple):
 
 
 class StoreUsage(NamedTuple):
-    """The totals of the newest rows, by `measure_inode`.
+    """The totals of the newest rows, by `measure_inode` and `measure_name`.
 
     Attributes:
-        size_bytes: The size of the shared inodes.
+        size_bytes: The size of the shared inodes and names.
         entries: The number of shared names.
-        local_bytes: The size of the local inodes.
+        local_bytes: The size of the local ones.
         local_entries: The number of local names.
         last_inode: The highest inode number so far. `StoreReader.find_next_inode` allocates new ones.
     """
@@ -245,12 +246,16 @@ class StoreUsage(NamedTuple):
     last_inode: int = ROOT
 
 
+def measure_content(record: InodeRecord) -> int:
+    """Return the bytes of a file's content. Holes count up to `DENSE_BYTES`."""
+    return min(record.size, max(DENSE_BYTES, record.blocks * BLOCK_BYTES))
+
+
 def measure_inode(record: InodeRecord) -> int:
-    """Return the bytes that an inode counts toward a volume's size. Holes count up to `DENSE_BYTES`."""
-    size_bytes = min(record.size, max(DENSE_BYTES, record.blocks * BLOCK_BYTES))
-    for name, value in record.xattrs:
-        size_bytes += len(name) + len(value)
-    return size_bytes
+    """Return the bytes that an inode counts toward a volume's size, without its names."""
+    return measure_inode_parts(
+        measure_content(record), record.target, record.xattrs, is_directory=stat.S_ISDIR(record.mode)
+    )
 
 
 def weigh_block(block: int, block_hash: bytes) -> int:

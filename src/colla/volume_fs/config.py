@@ -13,7 +13,6 @@ class VolumeServerConfig(TypedDict):
         local_folders: Further directories to create then. They stay local outside the persistent ones.
         ignore: The patterns of files that are not replicated.
         bytes_max: The size limit with its reserve, until the node sends another.
-        spare_bytes: How far all files, including local ones, may exceed the size limit.
         owners: Whether the files belong to several users, as in a container. Otherwise, new files are stored
             with the IDs 0, and all files appear to belong to the IDs to which 0 is mapped.
         uid_map: Ranges as in /proc/self/uid_map: the first stored ID, the first ID in the user namespace of
@@ -25,7 +24,6 @@ class VolumeServerConfig(TypedDict):
     local_folders: list[str]
     ignore: list[str]
     bytes_max: int
-    spare_bytes: int
     owners: bool
     uid_map: list[list[int]]
     gid_map: list[list[int]]

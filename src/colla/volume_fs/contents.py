@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from colla.capture.file_tree import SQLITE_MAGIC
+from colla.volume_format.costs import round_up_to_pages
 from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES, count_blocks
 from colla.volume_format.rows import BLOCK_PAGES, END_BLOCK
 from colla.volume_fs.epochs import Inode
@@ -62,11 +63,12 @@ class FileContents:
                 raise VolumeQuotaError(VolumeLimit.LENGTH)
             charge = inode.measure(size, blocks)
             more_bytes = charge.disk_bytes - inode.charged.disk_bytes
-            quota.check_growth(charge.size_bytes - inode.charged.size_bytes, more_bytes)
+            is_index = inode.excluded_links > 0 and self._tree.buffer.get_link(inode)[1].endswith(b"-shm")
+            quota.check_growth(charge.size_bytes - inode.charged.size_bytes, more_bytes, has_grace=is_index)
         if (needed_bytes := max(count, more_bytes)) > quota.allowed_bytes:
             is_database = self._may_delete_rows(inode, grows=size > inode.size)
             quota.check_allowance(needed_bytes, is_database=is_database)
-        return needed_bytes - count
+        return max(0, more_bytes - round_up_to_pages(count))
 
     def _may_delete_rows(self, inode: Inode, *, grows: bool) -> bool:
         """Return whether SQLite could need a write to this file for a deletion."""

@@ -92,7 +92,8 @@ class Inode:
 
     def measure(self, size: int, blocks: int) -> InodeCharge:
         """Return what it would be charged with this content."""
-        used_bytes = measure_inode(InodeRecord(self.mode, size=size, blocks=blocks, xattrs=self.xattrs))
+        record = InodeRecord(self.mode, size=size, blocks=blocks, target=self.target, xattrs=self.xattrs)
+        used_bytes = measure_inode(record)
         return InodeCharge(used_bytes if self.links else 0, used_bytes)
 
     def to_change(self) -> InodeChange:

@@ -1,7 +1,7 @@
 """Counts what a volume holds, so that the server can refuse a system call that would exceed a limit.
 
 The node enforces its own limits too, because it does not trust the server and a write to a mapping cannot
-fail. The number of entries has no limit of its own: each one counts toward the `WriteAllowance`.
+fail. The number of entries has no limit of its own: each one counts toward the size.
 """
 
 from __future__ import annotations
@@ -19,9 +19,11 @@ DEPTH_MAX: Final = 256
 LENGTH_BYTES_MAX: Final = 512 << 30
 """The longest file. On a node that cannot mount, its block hashes take half of an inventory."""
 ENTRY_BYTES: Final = 512
-"""What a new or deleted name counts toward the `WriteAllowance`."""
+"""About what an empty file costs, and the least that a changed name counts toward the `WriteAllowance`."""
 MARGIN_DIVISOR: Final = 64
 """This part of the size limit is left for colla's own files, so that a full volume can still be deployed."""
+GRACE_DIVISOR: Final = 8
+"""By this part of the limit, all files may exceed it for what reads and deletions need."""
 RESERVE_BYTES: Final = 256 << 20
 """Equal to `VOLUME_RESERVE_BYTES` in `colla.model.volume`, which this process cannot import."""
 NOTABLE_BYTES_MIN: Final = 256 << 10
@@ -56,8 +58,8 @@ class FileSystemSpace(NamedTuple):
 
     Attributes:
         size_bytes: The size that the volume's owner has set. It does not include the reserve.
-        free_bytes: What the replicated files leave of that size.
-        available_bytes: The part of the free space that the nodes and the limit on disk use have room for.
+        free_bytes: What all files leave of that size.
+        available_bytes: The part of the free space that the nodes have room for.
     """
 
     size_bytes: int
@@ -76,11 +78,10 @@ class VolumeQuota:
         is_refused: Whether the node has no room for the oldest epoch.
     """
 
-    def __init__(self, buffer: WriteBuffer, bytes_max: int = NO_LIMIT, spare_bytes: int = 0) -> None:
-        """The limits are as in `VolumeServerConfig`."""
+    def __init__(self, buffer: WriteBuffer, bytes_max: int = NO_LIMIT) -> None:
+        """The limit is as in `VolumeServerConfig`."""
         usage = buffer.read_store().read_usage()
         self._buffer = buffer
-        self._spare_bytes = spare_bytes
         self.bytes_max = bytes_max
         self.size_bytes = usage.size_bytes
         self.disk_bytes = usage.size_bytes + usage.local_bytes
@@ -106,17 +107,29 @@ class VolumeQuota:
 
     @property
     def _disk_room_bytes(self) -> int:
-        return NO_LIMIT if self.is_seeding else max(0, self.bytes_max + self._spare_bytes - self.disk_bytes)
+        # Excluded files must not prevent a deployment. The node allows twice the limit too.
+        return max(0, (2 * self.bytes_max if self.is_seeding else self.bytes_max) - self.disk_bytes)
 
     def is_worth_freeing(self, size_bytes: int) -> bool:
         """Return whether the nodes have so little room that the next write may need these deleted bytes."""
         return size_bytes > max(NOTABLE_BYTES_MIN, self.allowed_bytes // NOTABLE_DIVISOR)
 
-    def check_growth(self, size_bytes: int, disk_bytes: int) -> None:
-        """Raise `VolumeQuotaError` unless the two totals may grow by this much."""
-        if size_bytes > self.room_bytes:
+    def check_growth(self, size_bytes: int, disk_bytes: int, *, has_grace: bool = False) -> None:
+        """Raise `VolumeQuotaError` unless the two totals may grow by this much.
+
+        Args:
+            has_grace: Whether a full volume needs this, as for a move to a trash or for SQLite's WAL index.
+                It may take half of the margin.
+        """
+        room_bytes = self.room_bytes
+        disk_room_bytes = self._disk_room_bytes
+        if has_grace:
+            bytes_max = self.bytes_max
+            room_bytes = max(room_bytes, bytes_max - bytes_max // MARGIN_DIVISOR // 2 - self.size_bytes)
+            disk_room_bytes = max(disk_room_bytes, bytes_max + bytes_max // GRACE_DIVISOR - self.disk_bytes)
+        if size_bytes > room_bytes:
             raise VolumeQuotaError(VolumeLimit.SIZE)
-        if disk_bytes > self._disk_room_bytes:
+        if disk_bytes > disk_room_bytes:
             raise VolumeQuotaError(VolumeLimit.DISK_USE)
 
     def check_allowance(self, more_bytes: int, *, is_database: bool = False) -> None:
@@ -134,8 +147,8 @@ class VolumeQuota:
     def measure_space(self) -> FileSystemSpace:
         """Return the volume's size and free space."""
         size_bytes = remove_reserve(self.bytes_max)
-        free_bytes = max(0, size_bytes - self.size_bytes)
-        available_bytes = min(free_bytes, self._disk_room_bytes, self.allowed_bytes)
+        free_bytes = max(0, size_bytes - self.disk_bytes)
+        available_bytes = min(free_bytes, self.allowed_bytes)
         return FileSystemSpace(size_bytes, free_bytes, available_bytes)
 
 

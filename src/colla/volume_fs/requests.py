@@ -13,6 +13,7 @@ Source: include/uapi/linux/fuse.h, fuse(4).
 
 from __future__ import annotations
 
+import dataclasses
 import errno
 import math
 import os
@@ -161,16 +162,18 @@ class FileRequests:
             raise OSError(errno.EEXIST, "the attribute exists")
         if flags & os.XATTR_REPLACE:
             _get_xattr(inode, name)
-        more_bytes = len(value) - len(xattrs[name]) if name in xattrs else len(name + value)
+        is_longer = name not in xattrs or len(value) > len(xattrs[name])
         xattrs[name] = value
-        if more_bytes > 0:
+        changed = dataclasses.replace(inode, xattrs=tuple(sorted(xattrs.items())))
+        more_bytes = changed.measure(inode.size, inode.blocks).disk_bytes - inode.charged.disk_bytes
+        if is_longer:
             if sum(len(key + text) + XATTR_HEADER_BYTES for key, text in xattrs.items()) > XATTR_BYTES_MAX:
                 raise OSError(errno.ENOSPC, "the file's attributes are too large")
             self._tree.quota.check_growth(more_bytes if inode.links else 0, more_bytes)
             self._tree.quota.check_allowance(more_bytes)
             self._tree.buffer.written_bytes += more_bytes
             self._tree.buffer.note_change(more_bytes)
-        inode.xattrs = tuple(sorted(xattrs.items()))
+        inode.xattrs = changed.xattrs
         self._inodes.touch(inode)
         self.transients.share(inode)
 

@@ -44,7 +44,7 @@ def open_tree(reader: StoreReader, config: VolumeServerConfig) -> VolumeTree:
 
 
 def _prepare_tree(buffer: WriteBuffer, config: VolumeServerConfig) -> VolumeTree:
-    quota = VolumeQuota(buffer, config["bytes_max"], config["spare_bytes"])
+    quota = VolumeQuota(buffer, config["bytes_max"])
     root_zone = make_root_zone(config["folders"], config["ignore"])
     tree = VolumeTree(InodeTable(buffer, quota), root_zone)
     rules = hash_rules(config["folders"], config["ignore"])

@@ -19,7 +19,7 @@ REFUSALS: Final = {
     ),
     VolumeLimit.DISK_USE: (
         "The service could not write, because its volume, with its excluded files and the deleted ones that "
-        "are still open, takes far more disk space than its limit of {bytes_max:,} bytes."
+        "are still open, is full: the limit with its reserve is {bytes_max:,} bytes."
     ),
     VolumeLimit.PATH: (
         f"The service could not create a file, because a path in a volume has at most {PATH_BYTES_MAX:,} "

@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 from colla.capture.file_tree import KINDS
 from colla.capture.protocol import METADATA_DIR, PATH_BYTES_MAX
 from colla.volume_format.changes import LINKS_MAX
+from colla.volume_format.costs import measure_inode_parts, measure_name
 from colla.volume_format.limits import NAME_BYTES_MAX
 from colla.volume_format.reader import CorruptRowError
 from colla.volume_format.rows import ROOT, NameState
@@ -210,7 +211,7 @@ class VolumeTree:
         is_shared = any(target.state == NameState.SHARED for target in (old, new) if target)
         if old != new:
             self.buffer.put_name(link, new, is_shared=is_shared)
-            self.buffer.written_bytes += ENTRY_BYTES
+            self.buffer.written_bytes += max(ENTRY_BYTES, measure_name(link[1]) if new else 0)
             if old:
                 self._count_name(link, old, -1)
             if new:
@@ -224,6 +225,9 @@ class VolumeTree:
         else:
             inode.excluded_links += step
         self.quota.entries += step
+        self.quota.disk_bytes += step * measure_name(link[1])
+        if target.state == NameState.SHARED:
+            self.quota.size_bytes += step * measure_name(link[1])
         if step > 0:
             inode.link = link
             inode.parent = link[0] if inode.is_directory else 0
@@ -270,14 +274,19 @@ class VolumeTree:
     def create(self, link: Link | None, mode: int, target: bytes = b"", *, is_local: bool = False) -> Inode:
         """Create an inode at a vacant name, or without one. If it `is_local`, the rules do not apply."""
         is_database = link is not None and link[1].endswith(SQLITE_SUFFIXES)
-        self.quota.check_allowance(ENTRY_BYTES + len(target), is_database=is_database)
+        inode_bytes = measure_inode_parts(0, target, (), is_directory=stat.S_ISDIR(mode))
+        cost_bytes = inode_bytes + (measure_name(link[1]) if link else 0)
         if link is not None:
             self.index.get_place(link[0]).check_path(link[1])
+        is_shared = link and not is_local and not self.index.is_excluded(link)
+        self.quota.check_growth(cost_bytes if is_shared else 0, cost_bytes, has_grace=is_database)
+        self.quota.check_allowance(cost_bytes, is_database=is_database)
         inode = self.inodes.create(mode)
         inode.target = target
         self.buffer.note_change(len(target))
-        self.buffer.written_bytes += len(target)
+        self.buffer.written_bytes += inode_bytes
         if link is None:
+            self.inodes.save(inode)
             self.inodes.deleted.add(inode.number)
         else:
             state = NameState.EXCLUDED if is_local else self._choose_state(link, inode)
@@ -290,7 +299,9 @@ class VolumeTree:
         if inode.name_count >= LINKS_MAX:
             raise OSError(errno.EMLINK, "the file has too many names")
         self.quota.check_allowance(ENTRY_BYTES)
-        self._admit(self._measure_move(inode, link))
+        shared_bytes = self._measure_move(inode, link)
+        self.quota.check_growth(shared_bytes + self._measure_sharing(link), measure_name(link[1]))
+        self._admit(shared_bytes)
         first = self.buffer.get_link(inode) if inode.name_count == 1 else None
         self._set_name(link, inode, self._choose_state(link, inode))
         if first is not None:  # A transient file of SQLite becomes an ordinary one.
@@ -338,7 +349,13 @@ class VolumeTree:
         }
         if old_zones and (self.walks or self.are_moves_paused):
             raise WalkInProgressError
-        self._admit(sum(self._measure_move(*move) for move in moves), freed_bytes)
+        shared_bytes = sum(self._measure_move(*move) for move in moves)
+        size_bytes = shared_bytes - freed_bytes + sum(self._measure_sharing(link) for _, link in moves)
+        if len(moves) == 1 and self._is_shared(source):
+            size_bytes -= measure_name(source[1])
+        disk_bytes = 0 if other else measure_name(target[1]) - measure_name(source[1])
+        self.quota.check_growth(size_bytes, disk_bytes, has_grace=not shared_bytes)
+        self._admit(shared_bytes)
         for moved, link in moves:
             self._set_name(link, moved, self._choose_state(link, moved))
         if len(moves) == 1:
@@ -350,9 +367,17 @@ class VolumeTree:
             if self.index.get_place(number).zone != old_zone:
                 self.walks.append(self.apply_rules_below(number, old_zone))
 
-    def _admit(self, shared_bytes: int, freed_bytes: int = 0) -> None:
-        """Check and count local content that other nodes will get."""
-        self.quota.check_growth(shared_bytes - freed_bytes, 0)
+    def _is_shared(self, link: Link) -> bool:
+        target = self.buffer.find_name(*link)
+        return target is not None and target.state == NameState.SHARED
+
+    def _measure_sharing(self, link: Link) -> int:
+        """Return the bytes that setting a name adds to the size of the shared names."""
+        is_free = self._is_shared(link) or self.index.is_excluded(link)
+        return 0 if is_free else measure_name(link[1])
+
+    def _admit(self, shared_bytes: int) -> None:
+        """Check and count the nodes' room for local content that they will get."""
         self.quota.check_allowance(shared_bytes)
         self.buffer.written_bytes += max(0, shared_bytes)
 
@@ -373,10 +398,11 @@ class VolumeTree:
         local_bytes = self.quota.disk_bytes - self.quota.size_bytes
         if is_excluded or local_bytes <= min(self.quota.room_bytes, self.quota.allowed_bytes):
             return 0  # Even all local files would fit, so the walk is not worth its time.
-        shared_bytes = 0
-        for (_, name), below, place in self.index.walk(inode.number, new, old.zone):
+        shared_bytes = inode.charged.local_bytes
+        for (parent, name), below, place in self.index.walk(inode.number, new, old.zone):
             if not place.zone.is_excluded(name):
                 shared_bytes += below.charged.local_bytes
+                shared_bytes += 0 if self._is_shared((parent, name)) else measure_name(name)
             if below.name_count == 1:  # The caller may hold a file that has a further name.
                 self.buffer.evict(below.number)
         return shared_bytes

@@ -335,11 +335,8 @@ async def test_kill_for_disk_use_drops_the_excluded_ones_of_plain_files(
 
 
 @pytest.mark.nightly
-async def test_full_volume_fails_a_write_also_of_excluded_files(
-    bench: ContainerHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_full_volume_fails_a_write_also_of_excluded_files(bench: ContainerHarness) -> None:
     await bench.driver.probe()
-    monkeypatch.setattr("colla.environments.container.driver.WRITTEN_BYTES_MAX", 8 << 20)
     live = bench.directory / "full/live"
     node = StoreNode(live.parent)
     program = ContainerSpec("db", command=("sleep", "infinity"), mounts=(SHARED,))

@@ -456,7 +456,8 @@ def test_full_volume_refuses_growth_and_acknowledges_everything_else(program):
     assert program.node.status.code == "no_room" and "1,000,000 bytes" in program.node.status.error
     program.reconnect()
     program.confirm("""
-        (data / "cache").mkdir(); (data / "cache/big").write_bytes(bytes(300_000))
+        (data / "cache").mkdir(); (data / "cache/big").write_bytes(bytes(4096))
+        assert refused((data / "cache/bigger").write_bytes, bytes(300_000))
         assert refused(os.ftruncate, file, 700_000) and refused(os.posix_fallocate, file, 0, 700_000)
         assert refused(os.rename, data / "cache/big", data / "big")
         assert refused(os.rename, data / "cache", data / "shown")
@@ -601,10 +602,9 @@ def test_crashing_server_runs_no_code_from_the_volume(program):
         program.wait_for_exit()
 
 
-def test_excluded_and_deleted_files_count_toward_the_disk_quota(program, monkeypatch):
-    monkeypatch.setattr("colla.environments.process.SCRATCH_BYTES_MAX", 9 << 20)
+def test_excluded_and_deleted_files_count_toward_the_disk_quota(program):
     program.stop()
-    program.start(max_size_bytes=1 << 20, exclude=("cache",))
+    program.start(max_size_bytes=5 << 20, exclude=("cache",))
     program.confirm('(data / "cache").mkdir(); (data / "cache/earlier").write_bytes(b"a" * (4 << 20))')
     program.confirm(f"""{REFUSED}
         first, second = (os.open(data / name, os.O_RDWR | os.O_CREAT) for name in ("a", "cache/b"))

@@ -188,11 +188,13 @@ def test_directory_crosses_the_boundary_of_an_excluded_one_in_both_directions(no
 def test_quota_refuses_growth_and_statfs_reports_it(node, data):
     node.send(SizeLimit(4 * MIB))  # Half of this is the reserve.
     node.receive_until(SizeLimit)
+    (data / "file").touch()
+    free_pages = os.statvfs(data).f_bavail
     (data / "file").write_bytes(bytes(MIB))
     disk = os.statvfs(data)
-    assert (disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize) == (2 * MIB, MIB)
+    assert (disk.f_blocks * disk.f_frsize, (free_pages - disk.f_bavail) * disk.f_frsize) == (2 * MIB, MIB)
     (data / "cache/new").mkdir(parents=True)
-    (data / "cache/new/file").write_bytes(bytes(3 * MIB))
+    (data / "cache/new/file").write_bytes(bytes(3 * MIB - 40_000))
     for attempt in (
         lambda: (data / "cache/new").rename(data / "new"),
         lambda: os.link(data / "cache/new/file", data / "link"),
@@ -224,8 +226,8 @@ async def test_deleted_file_returns_its_space_although_a_point_has_opened_it(nod
         node.flush()
         (data / "file").unlink()
         node.flush()
-        assert node.store.local_bytes == MIB
-    await eventually(lambda: not node.store.local_bytes, "the file is freed")
+        assert node.store.metadata.local.unlinked_bytes // MIB == 1
+    await eventually(lambda: not node.store.metadata.local.unlinked_bytes, "the file is freed")
 
 
 @pytest.mark.parametrize("mode", ["wb", "w+b"])
@@ -237,9 +239,9 @@ def test_barriers_return_the_space_of_a_deleted_file_while_room_is_short(node, d
         node.flush()
         (data / "file").unlink()
         node.flush()
-        assert node.store.local_bytes == 2 * MIB
+        assert node.store.metadata.local.unlinked_bytes // MIB == 2
     # The kernel forgets the file a moment later.
-    assert any(node.flush() == "" and not node.store.local_bytes for _ in range(20))
+    assert any(node.flush() == "" and not node.store.metadata.local.unlinked_bytes for _ in range(20))
 
 
 def test_deletion_makes_refused_epochs_fit(node, data):

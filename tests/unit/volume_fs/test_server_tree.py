@@ -64,7 +64,7 @@ class ServedStore:
         self.store.discard()
         self.store.begin_mount()
         rules = {"folders": ["data"], "local_folders": [], "ignore": IGNORE}
-        limits = {"bytes_max": 1 << 40, "spare_bytes": 0}
+        limits = {"bytes_max": 1 << 40}
         self.tree = open_tree(self.reader, {"owners": False} | limits | rules | settings)
         self.buffer = self.tree.buffer
         self.contents = FileContents(self.tree)
@@ -262,21 +262,23 @@ def test_moving_a_directory_under_a_pattern_for_suffixes_changes_nothing_below_i
 def test_paths_that_are_no_longer_persisted_are_hidden_and_kept(served):
     served.write("data/file", b"stored")
     served.commit()
+    local_bytes = served.store.local_bytes
     served.restart(folders=["data/media"])
     assert served.list_names("data") == ["media"]
     served.write("data/file", b"deployed")
     assert served.commit() == {"data/file": b"stored"}
     served.restart()
-    assert served.read("data/file") == b"stored" and served.tree.quota.disk_bytes == len(b"stored")
+    assert served.read("data/file") == b"stored"
+    assert served.tree.quota.disk_bytes == served.tree.quota.size_bytes + local_bytes
 
 
 def test_restart_frees_a_deleted_file_that_a_killed_program_had_open(served):
     served.write("data/kept", b"text")
     served.write("data/deleted", b"text")
     served.tree.unlink(served.locate("data/deleted"))
-    assert served.commit() == {"data/kept": b"text"} and served.store.local_bytes
+    assert served.commit() == {"data/kept": b"text"} and served.store.metadata.local.unlinked_bytes
     served.restart()
-    assert served.commit() == {"data/kept": b"text"} and not served.store.local_bytes
+    assert served.commit() == {"data/kept": b"text"} and not served.store.metadata.local.unlinked_bytes
 
 
 def test_server_reads_nothing_once_its_generation_has_ended(served):

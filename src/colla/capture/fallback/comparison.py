@@ -46,7 +46,6 @@ from .inventory import (
     locate_hash,
     measure_inode_bytes,
     measure_listed_bytes,
-    measure_xattrs,
     resize_hashes,
 )
 from .ledger import CaptureLedger, LedgerEntry, is_racy
@@ -316,19 +315,17 @@ class PathComparison:
         if (
             (known is None and len(ledger.entries) >= ENTRIES_MAX)
             or (more_listed_bytes > 0 and ledger.listed_bytes + more_listed_bytes > LISTED_BYTES_MAX)
-            or (not entry.link and self._exceeds_size(entry, known))
+            or self._exceeds_size(entry, known)
         ):
             self.over_quota.add(entry.path if len(self.over_quota) < PATHS_MAX else b"")
             return False
         return True
 
     def _exceeds_size(self, entry: FileEntry, known: LedgerEntry | None) -> bool:
-        more_bytes = entry.size + measure_xattrs(entry)
-        if known:
-            more_bytes -= known.entry.size + measure_xattrs(known.entry)
+        more_bytes = entry.inode_cost_bytes - known.entry.inode_cost_bytes if known else entry.cost_bytes
         if (excess_bytes := self._ledger.size_bytes + more_bytes - self._host.bytes_max) <= 0:
             return False
-        hole_bytes = self._measure_holes(entry.path, entry.size)
+        hole_bytes = self._measure_holes(entry.path, entry.content_bytes)
         if more_bytes <= 0 and not hole_bytes:  # A sparse file can grow without getting longer.
             return False
         others = self._ledger.long_files - {known}

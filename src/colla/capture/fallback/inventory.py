@@ -65,7 +65,7 @@ def measure_inode_bytes(entry: FileEntry) -> int:
 
 
 def measure_xattrs(entry: FileEntry) -> int:
-    """Return the length of an entry's extended attributes, which also count toward the volume's size."""
+    """Return the length of an entry's extended attributes."""
     return sum(len(name) + len(value) for name, value in entry.xattrs)
 
 

@@ -16,11 +16,12 @@ import time
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from colla.volume_format.costs import measure_name
 from colla.volume_format.limits import DENSE_BYTES
 
 from ..file_tree import FileStamp, parent_path
 from ..protocol import DIRECTORY, FILE, FileEntry
-from .inventory import VolumeInventory, measure_inode_bytes, measure_xattrs
+from .inventory import VolumeInventory, measure_inode_bytes
 
 RACY_WINDOW_NS: Final = 100_000_000
 """File timestamps are coarse, so a file modified this recently may change again without a new timestamp."""
@@ -123,6 +124,7 @@ class CaptureLedger:
             self.entries[path] = known
             self.children.setdefault(parent_path(path), set()).add(path)
             self.listed_bytes += len(path)
+            self.size_bytes += measure_name(path.rpartition(b"/")[2])
             known.names.append(path)
         return known
 
@@ -140,6 +142,7 @@ class CaptureLedger:
             known = self.entries.pop(path := pending.pop())
             pending += self.children.pop(path, ())
             self.listed_bytes -= len(path)
+            self.size_bytes -= measure_name(path.rpartition(b"/")[2])
             known.names.remove(path)
             if known.names:
                 # That name may be its `verified_path`, or have had the only event for a write.
@@ -180,7 +183,7 @@ class CaptureLedger:
         known.racy = False
 
     def _count(self, known: LedgerEntry, sign: int) -> None:
-        self.size_bytes += sign * (known.entry.size + measure_xattrs(known.entry))
+        self.size_bytes += sign * known.entry.inode_cost_bytes
         self.listed_bytes += sign * measure_inode_bytes(known.entry)
         if known.entry.size > DENSE_BYTES:
             self.long_files ^= {known}

@@ -603,7 +603,7 @@ class VolumeStatusCollector:
             findings += warn.about_voters(configuration, nodes_with_data)
         for replica in volume_replicas:
             findings += warn.about_halt(self._context.node_name(replica.node), replica.blocker)
-        findings += warn.about_size(status.size_bytes / max(1, service.specification.volume.max_size_bytes))
+        findings += warn.about_size(status.used_bytes / max(1, service.specification.volume.max_size_bytes))
         if configuration is not None and not in_force:
             findings += warn.about_mode(configuration, primary_response, len(status.stable_nodes))
         elif configuration is not None and min_replicas < service.desired_min_replicas:

@@ -1125,7 +1125,7 @@ class Pod:
         from colla.volume_fs.mount import CURRENT
 
         ids = range(self.root_host_id, self.root_host_id + id_count)
-        server = build_server_config(sidecar_config, self.plan.written_bytes_max, ids)
+        server = build_server_config(sidecar_config, ids)
         ours, theirs = socket.socketpair()
         with ours, theirs:
             command = build_mount_command(

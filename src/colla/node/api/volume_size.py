@@ -80,7 +80,7 @@ async def _check_shrink(call: ApiCall[VolumeResizeRequest], service: Service, st
         text = f"The volume of {service.name} cannot shrink, because some of its nodes are offline."
         raise CollaError("unreachable", text, f"`colla volume inspect {service.name}` shows which.")
     report = await fetch_capture_report(call.node.snapshot_service, service.id, status.primary)
-    if call.body.size_bytes < status.size_bytes or report.problem_code == "over_limit":
+    if call.body.size_bytes < status.used_bytes or report.problem_code == "over_limit":
         text = f"The volume of {service.name} holds more than {call.body.size_bytes:,} bytes."
         hint = f"Delete some data first. `colla volume inspect {service.name}` shows its size."
         raise CollaError("bad_volume", text, hint)

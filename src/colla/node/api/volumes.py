@@ -246,6 +246,7 @@ async def _get_volume(call: ApiCall[None]) -> VolumeStatusResponse:
         paths=tuple(VolumeLayout(service.specification).directories),
         primary=core.node_name(volume_status.primary) if volume_status.primary else "",
         size_bytes=newest.size_bytes,
+        used_bytes=volume_status.used_bytes,
         max_size_bytes=volume.max_size_bytes,
         replicas=tuple(
             _describe_volume_replica(call, volume_status, volume_replica)

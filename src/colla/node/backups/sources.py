@@ -25,7 +25,7 @@ from colla.node.backups.committed_state import CommittedStateReader
 from colla.node.backups.length_limit import limit_length
 from colla.node.storage.durable_files import translate_disk_errors
 from colla.node.volumes.fallback.listing import LISTED_PER_STEP, take_in_steps
-from colla.node.volumes.replica.budget import PlainCopy, estimate_plain_bytes
+from colla.node.volumes.replica.budget import PlainCopy
 from colla.node.volumes.replica.read_view import ReadView
 from colla.node.volumes.storage.path_reader import LongPaths, PathReader
 from colla.node.volumes.transfer.tree_stream import tolerate_omissions
@@ -135,7 +135,7 @@ class BackupSources:
         size_bytes_max: int,
         omissions: list[CollaError],
     ) -> None:
-        if view is not None and (growth := estimate_plain_bytes(view.version.totals) - copy.size_bytes) > 0:
+        if view is not None and (growth := view.version.totals.size_bytes - copy.size_bytes) > 0:
             if not await self._reader.budget.free_space(status.service, growth):
                 text = "The disk space that this node contributes has no room for a backup's files."
                 raise CollaError("disk_full", text, SPACE_HINT)

@@ -123,7 +123,7 @@ async def _start_server(
     stack: contextlib.AsyncExitStack, method: str, view: ReadView, mount_point: Path
 ) -> VersionMount | None:
     store = (view.volume_replica.directory / STORE_FILE).absolute()
-    settings = build_server_config(SidecarConfig(root="", folders=[], ignore=[], bytes_max=0), 0)
+    settings = build_server_config(SidecarConfig(root="", folders=[], ignore=[], bytes_max=0))
     control, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
     stack.enter_context(control).setblocking(False)
     with theirs:

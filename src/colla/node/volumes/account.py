@@ -17,7 +17,8 @@ from pathlib import Path
 
 from colla.environments.runtime import ABANDONED_PREFIX, measure_disk_usage
 from colla.model.ids import MemberId
-from colla.node.volumes.replica.budget import NO_SPACE, PlainCopy, VolumeSpace, estimate_plain_bytes
+from colla.model.volume import add_reserve
+from colla.node.volumes.replica.budget import NO_SPACE, PlainCopy, VolumeSpace
 from colla.node.volumes.replica.volume_replica import (
     LIVE_DIRECTORY,
     StorageRole,
@@ -89,7 +90,7 @@ class VolumeAccount:
     @property
     def running_bytes(self) -> int:
         """The plain files that the program needs to run here."""
-        return 0 if self._can_mount else estimate_plain_bytes(self._totals)
+        return 0 if self._can_mount else self._totals.size_bytes
 
     @property
     def _totals(self) -> VolumeTotals:
@@ -109,7 +110,7 @@ class VolumeAccount:
         if not self._is_idle():
             return 0
         # The estimate is an upper bound, which must not make complete files look incomplete.
-        if self._live_bytes >= self._totals.size_bytes:
+        if self._live_bytes >= self._totals.content_bytes:
             return 0
         return max(0, self.running_bytes - self._live_bytes)
 
@@ -211,13 +212,16 @@ class VolumeAccount:
             return
         before_bytes = self.running_bytes
         live = directory / LIVE_DIRECTORY
-        listed_bytes = await asyncio.to_thread(_measure_live_directory, live, self._totals.size_bytes)
+        listed_bytes = await asyncio.to_thread(_measure_live_directory, live, self._totals.content_bytes)
         if listed_bytes is None:
             self.forget_live_directory()
             return
         replicated_bytes = max(before_bytes, self.running_bytes)
         if not 0 < listed_bytes <= sys.maxsize:  # A pod's user may own the directory, or a path is too long.
             listed_bytes = replicated_bytes
+        # Nothing of a neighbor may give way to files beyond the limit. They are like temporary files.
+        if bytes_max := add_reserve(self._volume_replica.context.bytes_max(self._volume_replica.service)):
+            listed_bytes = min(listed_bytes, max(replicated_bytes, bytes_max))
         self._live_bytes = listed_bytes
         if self._is_running_on_plain_files:
             self._excluded_bytes = max(0, listed_bytes - replicated_bytes)

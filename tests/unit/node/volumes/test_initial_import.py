@@ -193,4 +193,4 @@ async def test_data_beyond_the_size_limit_is_refused_before_it_is_sent(group: Im
     group.primary.bytes_max = 4 * FILE_BYTES
     with pytest.raises(CollaError, match="do not fit"):
         await group.run()
-    assert group.primary.volume_replica.head.totals.size_bytes == 0
+    assert group.primary.volume_replica.head.totals.content_bytes == 0

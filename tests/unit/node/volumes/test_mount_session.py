@@ -205,9 +205,9 @@ async def test_branch_can_be_saved_after_a_failed_sync(pair: Pair) -> None:
 async def test_local_files_are_bounded(pair: Pair) -> None:
     a, _, server = pair
     a.bytes_max = 1_000_000
-    record = InodeRecord(stat.S_IFREG, size=64 << 20)
+    record = InodeRecord(stat.S_IFREG, size=1_900_000)
     assert await server.store(InodeChange(20, record, LocalState(1)))
-    assert not await server.store(*(InodeChange(inode, record, LocalState(1)) for inode in range(21, 99)))
+    assert not await server.store(*(InodeChange(inode, record, LocalState(1)) for inode in range(21, 23)))
 
 
 @pytest.mark.parametrize("has_copy", [True, False])

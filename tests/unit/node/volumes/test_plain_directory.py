@@ -41,8 +41,8 @@ def volume(tmp_path: Path, method: str) -> Iterator[CapturedVolume]:
 def measure_kept_bytes(volume: CapturedVolume) -> int:
     """Reach a consistency point, and return how much the store keeps beside the replicated files."""
     visible_bytes = sum(map(len, volume.commit().values()))
-    store = volume.node.store
-    return volume.node.call(lambda: store.local_bytes + store.metadata.head.totals.size_bytes) - visible_bytes
+    metadata = volume.node.call(lambda: volume.node.store.metadata)
+    return metadata.local.unlinked_bytes + metadata.head.totals.content_bytes - visible_bytes
 
 
 # -- deleted files ------------------------------------------------------------------------------------------

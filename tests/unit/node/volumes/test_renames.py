@@ -175,7 +175,7 @@ async def test_rename_moves_no_content(hosts, monkeypatch, method, source, targe
         (album := data / source.removesuffix("/video")).mkdir(parents=True)
         for name, size in sizes.items():
             await asyncio.to_thread((album / name).write_bytes, randbytes(size))
-        await eventually(lambda: standby.volume_replica.head.totals.size_bytes >= sum(sizes.values()))
+        await eventually(lambda: standby.volume_replica.head.totals.content_bytes >= sum(sizes.values()))
         await replicate()
         await primary.wait_replicated_to(*hosts)
         # Writing leaves dead rows, whose periodic collection would count toward the rename.

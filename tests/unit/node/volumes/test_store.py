@@ -48,6 +48,7 @@ from colla.volume_format.changes import (
     decode_changes,
     encode_changes,
 )
+from colla.volume_format.costs import INODE_ROW_BYTES, measure_name, round_up_to_pages
 from colla.volume_format.limits import DENSE_BYTES, MalformedMessageError
 from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES, count_blocks, hash_block, hash_page
 from colla.volume_format.reader import FREE_INODES_MIN, ServerStoreReader, StoreReader, connect_read_only
@@ -67,6 +68,7 @@ from colla.volume_format.rows import (
 )
 
 CAPACITY_BYTES = 1 << 30
+EMPTY_FILE_BYTES = INODE_ROW_BYTES + measure_name(b"2")
 NOISE = Random(0).randbytes(BLOCK_BYTES)
 BLOCKS = [bytes(BLOCK_BYTES), b"\1" * BLOCK_BYTES, NOISE, NOISE[:9000].ljust(BLOCK_BYTES, b"\0")]
 FILE = InodeRecord(stat.S_IFREG | 0o644, links=1)
@@ -221,7 +223,8 @@ def test_retained_versions_match_a_model_whatever_the_form_of_their_rows(
                 inode: model for inode, model in head.items() if model.is_shared
             }
         compare_content(store, NEWEST, head)
-        assert store.local_bytes == sum(len(model.data) for model in head.values() if not model.is_shared)
+        local = [round_up_to_pages(len(model.data)) for model in head.values() if not model.is_shared]
+        assert store.local_bytes == sum(local) + len(local) * EMPTY_FILE_BYTES
         version = rng.choice(list(retained))
         compare_content(store, version.number, retained[version])
         list(verify_version(store, version))
@@ -407,7 +410,8 @@ def test_snapshot_retains_no_local_content(store: VolumeStore) -> None:
     write_epoch(store, exclude(3, BLOCKS[1] + b"y"))
     assert not store.has_shared_changes
     collect(store, snapshot := store.commit(NO_POSITION))
-    assert snapshot.totals == EMPTY_VERSION.totals and store.local_bytes == 2 * BLOCK_BYTES + 2
+    assert snapshot.totals == EMPTY_VERSION.totals
+    assert store.local_bytes == 2 * (BLOCK_BYTES + PAGE_BYTES + EMPTY_FILE_BYTES)
     commit(store, file(4))
     assert list(store.begin_measurement([snapshot.number]).step()) == [frozenset()]
     collect(store, snapshot)
@@ -481,9 +485,10 @@ def test_full_store_takes_a_bounded_amount_of_data_along_with_deletions(store: V
 
 
 def test_sparse_file_counts_by_its_blocks(store: VolumeStore) -> None:
-    assert commit(store, file(2, size=16 << 30)).totals.size_bytes == DENSE_BYTES
+    assert commit(store, file(2, size=16 << 30)).totals.size_bytes == DENSE_BYTES + EMPTY_FILE_BYTES
     pages = [PageChange(2, 32 * block, b"x") for block in range(1025)]
-    assert commit(store, file(2, size=16 << 30, blocks=1025) + pages).totals.size_bytes == 1025 * BLOCK_BYTES
+    totals = commit(store, file(2, size=16 << 30, blocks=1025) + pages).totals
+    assert totals.size_bytes == 1025 * BLOCK_BYTES + EMPTY_FILE_BYTES
     assert commit(store, delete(2)).totals == EMPTY_VERSION.totals
 
 

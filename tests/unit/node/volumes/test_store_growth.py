@@ -242,7 +242,7 @@ def test_new_rules_load_only_the_files_that_they_exclude(store, monkeypatch):
     path_writer.write_paths(store, [*directories, *files, *logs], ROOM_BYTES)
     store.commit(NO_POSITION)
     rules = {"folders": ["data"], "local_folders": [], "ignore": ["*.log"]}
-    tree = open_tree(store.reader, {**rules, "bytes_max": ROOM_BYTES, "spare_bytes": 0, "owners": False})
+    tree = open_tree(store.reader, {**rules, "bytes_max": ROOM_BYTES, "owners": False})
     monkeypatch.setattr(store.reader, "find_inode", find_inode := Mock(wraps=store.reader.find_inode))
     steps = len(list(tree.walks[0]))
     tree.buffer.settle()

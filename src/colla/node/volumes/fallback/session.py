@@ -153,7 +153,7 @@ class FallbackSession(CaptureSession):
             await asyncio.sleep(REPAIR_RETRY_S)
 
     def _estimate_listed_bytes(self) -> int:
-        blocks = count_blocks(self.volume_replica.store.open_version.totals.size_bytes)
+        blocks = count_blocks(self.volume_replica.store.open_version.totals.content_bytes)
         return max(self._listed_bytes, blocks * HASH_BYTES) + sum(self._long_files.values())
 
     async def _send(self, portions: AsyncIterator[bytes]) -> None:

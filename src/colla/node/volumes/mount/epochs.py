@@ -25,8 +25,6 @@ from colla.volume_format.limits import MalformedMessageError
 from colla.volume_format.rows import MARKER_INODE, MountState
 from colla.volume_fs.protocol import Epoch, ServerHello
 
-LOCAL_SPARE_BYTES = 4 << 30
-"""No environment lets its server keep more local files than this beyond the size limit."""
 OPEN_VERSION_FACTOR = 2
 """Before a point, a new file may arrive earlier than the deletion of the file that it replaces."""
 
@@ -134,7 +132,7 @@ def _count_all_bytes(store: VolumeStore) -> int:
 
 def _check_size(store: VolumeStore, bytes_max: int, total_before_bytes: int, *, is_point: bool) -> None:
     shared_bytes_max = max(bytes_max, store.metadata.head.totals.size_bytes)
-    total_bytes_max = max(OPEN_VERSION_FACTOR * shared_bytes_max + LOCAL_SPARE_BYTES, total_before_bytes)
+    total_bytes_max = max(OPEN_VERSION_FACTOR * shared_bytes_max, total_before_bytes)
     is_shared_over = is_point and store.open_version.totals.size_bytes > shared_bytes_max
     if is_shared_over or _count_all_bytes(store) > total_bytes_max:
         raise EpochOverLimitError

@@ -28,9 +28,8 @@ from typing import Final, NamedTuple, Protocol
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, ServiceId, short_id
 from colla.model.volume import STORE_SLACK_BYTES
-from colla.node.volumes.storage.store import RESERVE_BYTES, VolumeTotals
+from colla.node.volumes.storage.store import RESERVE_BYTES
 from colla.ticks import sleep_until_tick
-from colla.volume_format.pages import PAGE_BYTES
 
 log = logging.getLogger(__name__)
 
@@ -47,11 +46,6 @@ MEASURE_INTERVAL_S = 1.0
 RECENT_USAGE_S: Final = 0.1
 REFUSAL_MEMORY_S: Final = 600.0
 RELEASE_ROUNDS_MAX: Final = 8
-
-
-def estimate_plain_bytes(totals: VolumeTotals) -> int:
-    """Return the disk space of a version's plain files. Each one may leave nearly a page unused."""
-    return totals.size_bytes + totals.entries * PAGE_BYTES
 
 
 class VolumeSpace(NamedTuple):

@@ -47,6 +47,10 @@ class StoredVolume(Protocol):
         """The disk space of the store's rows."""
 
     @property
+    def excluded_bytes(self) -> int:
+        """What a mount's files that are not replicated count toward the size."""
+
+    @property
     def contents(self) -> VolumeContents:
         """The summary for elections and status reports."""
 

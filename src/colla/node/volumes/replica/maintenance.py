@@ -86,7 +86,7 @@ class ReplicaMaintenance:
         if volume_replica.role is StorageRole.PRIMARY and (
             bytes_max := volume_replica.context.bytes_max(volume_replica.service)
         ):
-            share = volume_replica.head.totals.size_bytes / bytes_max
+            share = (volume_replica.head.totals.size_bytes + volume_replica.excluded_bytes) / bytes_max
             if share >= NEARLY_FULL and not self._warned:
                 volume_replica.context.notify(
                     LocalEvent("volume_nearly_full", describe_fullness(share), volume_replica.service)

@@ -26,7 +26,7 @@ class ReadView:
         self._store = volume_replica.store
         self._reader = PathReader(self._store, version)
         self.position = version.position
-        self.size_bytes = version.totals.size_bytes
+        self.size_bytes = version.totals.content_bytes
         self.version = version
 
     def changes(self, *, withdraws_lost: bool = False) -> AsyncIterator[FileChange]:

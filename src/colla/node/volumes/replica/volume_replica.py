@@ -185,6 +185,14 @@ class VolumeReplica(RetainedVersions):
         """
         return self.describe_contents(self.budget.settle_usage(self.service))
 
+    @property
+    def excluded_bytes(self) -> int:
+        """What a mount's files that are not replicated count toward the volume's size."""
+        if self.role is not StorageRole.PRIMARY or not self.exists:
+            return 0
+        local = self.store.metadata.local
+        return local.size_bytes - local.unlinked_bytes
+
     def describe_contents(self, usage: NodeSpace) -> VolumeContents:
         """Return `contents` for this use of the node's space."""
         reported = self.branches[-BRANCHES_REPORTED_MAX:]
@@ -192,12 +200,13 @@ class VolumeReplica(RetainedVersions):
         space = usage.volumes.get(self.service, NO_SPACE)
         return VolumeContents(
             synced.position,
-            synced.totals.size_bytes,
+            synced.totals.content_bytes,
             self.disk_bytes,
             synced.written_ms,
             reported,
             reclaimable_bytes=space.reclaimable_bytes + space.staged_bytes,
             plain_bytes=space.plain_bytes,
+            used_bytes=synced.totals.size_bytes + self.excluded_bytes,
             space=self.room.classify_space(usage),
             faults=self.faults.counts,
             damaged_position=synced.damaged_position if self.exists else self.recovery.damaged_position,

@@ -96,7 +96,7 @@ async def receive_difference(
     # No digest is offered, because the result of a diff could not be compared before it is written.
     restore_id = secrets.token_bytes(HASH_BYTES)  # The peer's version has another, so it uses a salt.
     await channel.send(
-        wire.ReceiverState((), base.totals.size_bytes, inline_first=True, restore_id=restore_id)
+        wire.ReceiverState((), base.totals.content_bytes, inline_first=True, restore_id=restore_id)
     )
     await channel.receive(wire.TransferStart)
     while True:
@@ -143,7 +143,7 @@ async def free_local_files(volume_replica: VolumeReplica) -> None:
 def _prepare_store(store: VolumeStore) -> int | None:
     """Discard what is not worth resuming. Return the oldest version to offer, or None to compare."""
     head = store.metadata.head
-    rows_max = (head.totals.entries + head.totals.size_bytes // BLOCK_BYTES) // COMPARED_ROWS_PER_CHANGE
+    rows_max = (head.totals.entries + head.totals.content_bytes // BLOCK_BYTES) // COMPARED_ROWS_PER_CHANGE
     rows_max = min(rows_max, REWIND_ROWS_MAX)
     is_resumable = store.metadata.changes.author in (None, "node")
     if not is_resumable or find_oldest_within(store, rows_max) <= head.number:
@@ -234,7 +234,7 @@ class SegmentReceiver:
         state = wire.ReceiverState(
             tuple(bases),
             # A half-received file already has its full size.
-            size_bytes=min(volume_replica.store.open_version.totals.size_bytes, volume_replica.disk_bytes),
+            size_bytes=min(volume_replica.store.open_version.totals.content_bytes, volume_replica.disk_bytes),
             inline_first=self._transfer.fetch_failed,
             is_full=volume_replica.room.has_refused and not volume_replica.room.has_gained_room,
             restore_id=restore_id,

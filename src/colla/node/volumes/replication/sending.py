@@ -159,7 +159,7 @@ class SegmentSender:
 
     async def _estimate_data_bytes(self, receiver: wire.ReceiverState, base: VolumeVersion | None) -> int:
         if base is None or not base.totals.entries:
-            return max(0, self.version.totals.size_bytes - receiver.size_bytes)
+            return max(0, self.version.totals.content_bytes - receiver.size_bytes)
         plan = diff_versions(self.volume_replica.store, base.number, self.version.number, name_no_chunk)
         return await measure_plan(self.volume_replica, plan, _count_data_bytes, self.on_progress)
 

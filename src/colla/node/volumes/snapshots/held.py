@@ -536,7 +536,7 @@ def _summarize_entry(local: HeldHistory, index: int, at_s: float) -> SnapshotSum
         written_at_s=entry.version.written_ms / 1000,
         protected_for_s=remaining_s,
         version=specification.version,
-        size_bytes=entry.version.totals.size_bytes,
+        size_bytes=entry.version.totals.content_bytes,
         position=entry.version.position,
         acknowledged_writes=entry.branch.answers if entry.branch else 0,
         has_volume=specification.volume is not None,

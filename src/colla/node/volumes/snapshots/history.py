@@ -504,7 +504,9 @@ class VolumeHistory(SnapshotHistory):
         """Take a snapshot of the newest state if the committed version `successor` calls for one."""
         # This also applies without data, or returning data would get the definition from before the removal.
         self._follow_definition()
-        is_emptied = successor.totals.size_bytes * retention.EMPTIED_FACTOR < self.head.totals.size_bytes
+        is_emptied = (
+            successor.totals.content_bytes * retention.EMPTIED_FACTOR < self.head.totals.content_bytes
+        )
         if is_emptied and successor.position != NO_POSITION:  # A removal has a snapshot of its own.
             self._append("emptied")
 
@@ -519,7 +521,7 @@ class VolumeHistory(SnapshotHistory):
             head = self.head
             old_content = await self._measure_old_content()
             # What has been deleted meanwhile would be neither in the new head nor in the measurement.
-            has_shrunk = self.head.totals.size_bytes < head.totals.size_bytes
+            has_shrunk = self.head.totals.content_bytes < head.totals.content_bytes
             if entries is self.entries and (undecided.reason == "removal" or not has_shrunk):
                 self.update(old_content)
                 self._decided = undecided if undecided.reason == "hourly" else None
@@ -578,7 +580,13 @@ class VolumeHistory(SnapshotHistory):
         entry = self._build_entry("diverged", head, definition or self._require_definition())
         made_ms = int(entry.at_s * 1000)
         branch = VolumeBranch(
-            entry.id, head.position, made_ms, why[:600], acknowledged_writes, head.totals.size_bytes, until_ms
+            entry.id,
+            head.position,
+            made_ms,
+            why[:600],
+            acknowledged_writes,
+            head.totals.content_bytes,
+            until_ms,
         )
         await self._add_durably(replace(entry, branch=branch))
 

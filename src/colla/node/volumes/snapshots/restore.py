@@ -38,7 +38,6 @@ from colla.node.volumes.replica.budget import (
     STORE_COST,
     compute_room,
     count_storable_bytes,
-    estimate_plain_bytes,
 )
 from colla.node.volumes.replica.context import StorageRole
 from colla.node.volumes.replica.fencing import make_fenced_error, run_fenceable
@@ -59,7 +58,7 @@ from colla.node.volumes.storage.diff import (
     name_no_chunk,
 )
 from colla.node.volumes.storage.path_writer import TreeReplacement
-from colla.node.volumes.storage.store import VolumeTotals, VolumeVersion
+from colla.node.volumes.storage.store import VolumeVersion
 from colla.node.volumes.transfer.access import IDLE_TIMEOUT_S
 from colla.node.volumes.transfer.tree_stream import TreeStream, bad_data_error, validated_batches
 from colla.volume_format.changes import PageChange, RowChange, decode_changes, encode_changes
@@ -101,22 +100,22 @@ class VolumeRestore:
         with self._history.read_version(version), volume_replica.pinned(volume_replica.head) as head:
             plan = diff_versions(volume_replica.store, head.number, version.number)
             content_bytes = await measure_plan(volume_replica, plan, _measure_changes)
-        await self._check_room(content_bytes, self._count_plain_growth(version.totals))
+        await self._check_room(content_bytes, self._count_plain_growth(version.totals.size_bytes))
 
     async def check_room_for_difference(self, size_bytes: int) -> None:
         """Raise `disk_full` if another node's snapshot of `size_bytes` cannot fit, whatever it shares."""
         grown_bytes = max(0, size_bytes - self._volume_replica.head.totals.size_bytes)
-        await self._check_room(grown_bytes, self._count_plain_growth(VolumeTotals(size_bytes=size_bytes)))
+        await self._check_room(grown_bytes, self._count_plain_growth(size_bytes))
 
     async def check_room_for_tree(self, size_bytes: int, spooled_bytes: int = 0) -> None:
         """Raise `disk_full` unless a tree of `size_bytes` fits, even if all of it is new."""
-        plain_bytes = self._count_plain_growth(VolumeTotals(size_bytes=size_bytes))
+        plain_bytes = self._count_plain_growth(size_bytes)
         await self._check_room(size_bytes, plain_bytes + size_bytes // PART_DIVISOR - spooled_bytes)
 
-    def _count_plain_growth(self, totals: VolumeTotals) -> int:
+    def _count_plain_growth(self, size_bytes: int) -> int:
         if self._volume_replica.context.can_mount(self._service):
             return 0
-        return max(0, estimate_plain_bytes(totals) - estimate_plain_bytes(self._volume_replica.head.totals))
+        return max(0, size_bytes - self._volume_replica.head.totals.size_bytes)
 
     async def _check_room(self, content_bytes: int, further_bytes: int) -> None:
         """Check the room for new content, and for `further_bytes` here. A repair may use the reserve."""
@@ -170,7 +169,7 @@ class VolumeRestore:
             with volume_replica.pinned(volume_replica.head) as base:
                 async with asyncio.timeout(2 * IDLE_TIMEOUT_S + size_bytes / TRANSFER_BYTES_PER_S_MIN):
                     content_bytes = await self._spool_difference(stream, base, spool, proof)
-                plain_bytes = self._count_plain_growth(VolumeTotals(size_bytes=size_bytes))
+                plain_bytes = self._count_plain_growth(size_bytes)
                 freed_bytes = spool.size_bytes - spool.size_bytes // PART_DIVISOR
                 await self._check_room(content_bytes, plain_bytes - freed_bytes)
                 return await self._replace(partial(self._write_spooled_difference, base, spool, proof))
@@ -220,16 +219,18 @@ class VolumeRestore:
             # Large holes do not count toward a volume's size, so these two are only lower bounds.
             dense_bytes = 0
             written_bytes = 0
+            overhead_bytes = 0
             async for batch in validated_batches(tree):
                 for change in batch:
                     if isinstance(change, FileEntry):
                         dense_bytes += min(change.content_bytes, DENSE_BYTES)
+                        overhead_bytes += change.cost_bytes - change.content_bytes
                     else:
                         written_bytes += len(change.data)
-                self._check_size_limit(max(dense_bytes, written_bytes))
+                self._check_size_limit(overhead_bytes + max(dense_bytes, written_bytes))
                 await spool.append(b"".join(map(protocol.encode, batch)))
             # Other writes may have taken the room meanwhile, and the announced size was only a claim.
-            await self.check_room_for_tree(spool.size_bytes, spool.size_bytes)
+            await self.check_room_for_tree(overhead_bytes + spool.size_bytes, spool.size_bytes)
             return await self._replace(partial(self._write_tree, spool))
 
     async def _write_tree(self, spool: TreeSpool) -> None:

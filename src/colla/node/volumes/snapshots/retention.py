@@ -229,9 +229,8 @@ def _fits_in_volume(old_content: OldContent, entries: Sequence[SnapshotEntry], h
     # The earlier sizes count too, so that nobody can prevent protection by lowering the size.
     volumes = [entry.definition.specification.volume for entry in (*entries, head)]
     limits = [volume.max_size_bytes for volume in volumes if volume]
-    return not limits or head.version.totals.size_bytes + count_needed_bytes(old_content, entries) <= max(
-        limits
-    )
+    content_bytes = head.version.totals.content_bytes + count_needed_bytes(old_content, entries)
+    return not limits or content_bytes <= max(limits)
 
 
 def _list_milestones(entries: Sequence[SnapshotEntry]) -> list[SnapshotEntry]:

@@ -111,7 +111,8 @@ class StatelessHistory(SnapshotHistory):
             self._follow_definition()
             fingerprint = current.fingerprint[:HASH_BYTES]
             if fingerprint != self._head.totals.digest:
-                totals = VolumeTotals(fingerprint, current.specification.object_bytes, entries=1)
+                size_bytes = current.specification.object_bytes
+                totals = VolumeTotals(fingerprint, size_bytes, entries=1, content_bytes=size_bytes)
                 self._head = VolumeVersion(1, VolumePosition(number=1), totals, int(time.time() * 1000))
         if self.poll():
             self.update(old_content={})

@@ -12,7 +12,7 @@ from typing import Final, assert_never
 
 from msgspec.structs import replace
 
-from colla.node.volumes.storage.block_writer import ROW_BYTES, BlockWriter, OpenInode, build_ending
+from colla.node.volumes.storage.block_writer import BlockWriter, OpenInode, build_ending
 from colla.node.volumes.storage.chunks import ChunkTable
 from colla.node.volumes.storage.database import StoreDatabase
 from colla.node.volumes.storage.errors import CorruptStoreError
@@ -28,6 +28,7 @@ from colla.volume_format.changes import (
     RowChange,
     validate_change,
 )
+from colla.volume_format.costs import measure_name
 from colla.volume_format.limits import MalformedMessageError
 from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES
 from colla.volume_format.reader import BATCH_ROWS, StoreReader
@@ -43,6 +44,7 @@ from colla.volume_format.rows import (
     encode_inode_row,
     encode_record,
     encode_sum,
+    measure_content,
     measure_inode,
     weigh_inode,
     weigh_name,
@@ -79,6 +81,8 @@ class RowWriter:
         self._sum = int.from_bytes(totals.digest)
         self._size_bytes = totals.size_bytes
         self._entries = totals.entries
+        self._content_bytes = totals.content_bytes
+        self._unlinked_bytes = metadata.local.unlinked_bytes
         self._local_bytes = metadata.local.size_bytes
         self._local_entries = metadata.local.entries
         self._local_inodes = metadata.local.inodes
@@ -135,14 +139,18 @@ class RowWriter:
             return self._before
         return replace(
             self._before,
-            uncommitted=VolumeTotals(encode_sum(self._sum), self._size_bytes, self._entries),
+            uncommitted=VolumeTotals(
+                encode_sum(self._sum), self._size_bytes, self._entries, self._content_bytes
+            ),
             changes=OpenChanges(
                 self._before.changes.author,
                 self._has_new_shape,
                 self._miscounted_files,
                 self._has_shared_rows,
             ),
-            local=LocalTotals(self._local_bytes, self._local_entries, self._local_inodes),
+            local=LocalTotals(
+                self._local_bytes, self._local_entries, self._local_inodes, self._unlinked_bytes
+            ),
             last_inode=self._last_inode,
         )
 
@@ -243,7 +251,10 @@ class RowWriter:
         size_bytes = sign * measure_inode(record)
         if record.links:
             self._size_bytes += size_bytes
+            self._content_bytes += sign * measure_content(record)
         else:
+            if row.local is None:
+                self._unlinked_bytes += size_bytes
             self._local_bytes += size_bytes
         if row.has_local:
             self._local_inodes += sign
@@ -261,17 +272,19 @@ class RowWriter:
             new = NameRow(change.parent, change.name, change.inode, int(change.state), self._version)
             self._count_name(new, 1)
             insert_name(self._connection, new)
-            self.count_growth(ROW_BYTES, is_data=False)
+            self.count_growth(measure_name(new.name), is_data=False)
 
     def _count_name(self, row: NameRow, sign: int) -> None:
         self._has_changed = True
         self._added_rows += sign
         if row.state:
             self._local_entries += sign
+            self._local_bytes += sign * measure_name(row.name)
         else:
             self._has_new_shape = True
             self._has_shared_rows = True
             self._entries += sign
+            self._size_bytes += sign * measure_name(row.name)
             self._sum += sign * weigh_name(row)
 
 

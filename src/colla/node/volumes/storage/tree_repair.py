@@ -19,6 +19,7 @@ from colla.node.volumes.storage.row_writer import insert_inode, insert_name
 from colla.node.volumes.storage.salvage import find_last_inode
 from colla.node.volumes.storage.scratch import ScratchTable
 from colla.node.volumes.storage.versions import VolumeTotals
+from colla.volume_format.costs import measure_name
 from colla.volume_format.pages import (
     BLOCK_BYTES,
     PAGE_BYTES,
@@ -44,6 +45,7 @@ from colla.volume_format.rows import (
     NameRow,
     encode_overlays,
     encode_sum,
+    measure_content,
     measure_inode,
     weigh_block,
     weigh_inode,
@@ -197,18 +199,24 @@ class TreeRepair:
     def _recount(self) -> VolumeTotals:
         total = 0
         size_bytes = 0
+        content_bytes = 0
         entries = 0
         for (inode,) in self._list("SELECT inode FROM inodes WHERE died IS NULL"):
             row = self._reader.read_inode(inode)
             if inode not in ANNOTATION_INODES:
                 row = self._correct_inode(inode, row)
                 size_bytes += measure_inode(row.record)
+                content_bytes += measure_content(row.record)
+            if inode == ROOT:
+                size_bytes -= measure_inode(ROOT_RECORD)
             total += weigh_inode(inode, row)
         query = "SELECT parent, name, inode, state FROM names WHERE died IS NULL"
         for columns in self._connection.execute(query):
-            total += weigh_name(NameRow(*columns))
+            name = NameRow(*columns)
+            total += weigh_name(name)
+            size_bytes += measure_name(name.name)
             entries += 1
-        return VolumeTotals(encode_sum(total), size_bytes, entries)
+        return VolumeTotals(encode_sum(total), size_bytes, entries, content_bytes)
 
     def _correct_inode(self, inode: int, old: InodeRow) -> InodeRow:
         """Make an inode agree with its names and blocks, and return its row."""

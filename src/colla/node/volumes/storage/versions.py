@@ -17,21 +17,29 @@ class VolumeTotals(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         digest: An order-independent checksum of the inodes, their content and their names. It detects
             accidents, but a writer can give different trees the same one.
-        size_bytes: The sum of `measure_inode`, so a file with several names counts once.
+        size_bytes: The sum of `measure_inode` and `measure_name`, less that of an empty volume's root.
         entries: The number of names.
+        content_bytes: The part of the size that is the content of files.
     """
 
     digest: bytes = bytes(HASH_BYTES)
     size_bytes: int = 0
     entries: int = 0
+    content_bytes: int = 0
 
 
 class LocalTotals(msgspec.Struct, frozen=True, array_like=True):
-    """The totals of the local rows, as in `StoreUsage`. `inodes` includes shared ones with local state."""
+    """The totals of the local rows, as in `StoreUsage`.
+
+    Attributes:
+        inodes: This includes shared ones with local state.
+        unlinked_bytes: The part of `size_bytes` that has no name, and is free once the program closes it.
+    """
 
     size_bytes: int = 0
     entries: int = 0
     inodes: int = 0
+    unlinked_bytes: int = 0
 
 
 class VolumeVersion(msgspec.Struct, frozen=True, array_like=True):

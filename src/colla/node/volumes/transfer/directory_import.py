@@ -86,14 +86,13 @@ class ImportSender:
         read: Callable[[FileEntry], Iterator[FileChange]],
     ) -> AsyncIterator[DirectoryImportProgress]:
         """Compare `listing` with the volume, and send what `read` yields for each entry that it lacks."""
-        added_bytes = added_entries = 0
+        added_bytes = 0
         async for entry, verdict in self._send(perform, COMPARE, listing):
             if entry is None:
                 yield self._report("comparing")
             elif self._plan(entry, verdict) == ADDED:
-                added_bytes = added_bytes + entry.content_bytes
-                added_entries = added_entries + 1
-        await perform(ImportCall(added_bytes=added_bytes, added_entries=added_entries))
+                added_bytes += entry.cost_bytes
+        await perform(ImportCall(added_bytes=added_bytes))
         yield self._report("estimate")
         changes = itertools.chain.from_iterable(map(read, self._wanted.values()))
         async for entry, verdict in self._send(perform, WRITE, changes):

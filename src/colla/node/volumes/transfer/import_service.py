@@ -33,7 +33,6 @@ from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
 from colla.node.volumes.transfer.access import IDLE_TIMEOUT_S, RPCS_MAX, VolumeRequest, authorize_request
 from colla.node.volumes.transfer.store_import import StoreImporter
 from colla.volume_format.limits import MalformedMessageError
-from colla.volume_format.pages import PAGE_BYTES
 
 FRAME_BYTES_MAX: Final = protocol.DATA_BYTES_MAX + 1024
 BACKLOG_S: Final = 0.5
@@ -55,14 +54,13 @@ class ImportVolumes(Protocol):
 class ImportCall(msgspec.Struct, frozen=True):
     """One step of an import (see `protocol.ImportRequest`).
 
-    The primary first checks that `added_bytes` and `added_entries` would fit.
+    The primary first checks that `added_bytes`, a sum of `FileEntry.cost_bytes`, would fit.
     """
 
     step: Annotated[int, msgspec.Meta(ge=COMPARE, le=SETTLE)] = COMPARE
     overwrite: bool = False
     frames: Annotated[bytes, msgspec.Meta(max_length=protocol.DATA_BYTES_MAX)] = b""
     added_bytes: Count = 0
-    added_entries: Count = 0
 
 
 class ImportOpening(VolumeRequest, frozen=True):
@@ -115,7 +113,7 @@ async def open_local_import(volumes: ImportVolumes, service: ServiceId) -> Async
             changes = protocol.CaptureFrameDecoder().feed(call.frames)
         except MalformedMessageError as error:
             raise import_error(str(error)) from error
-        if call.step == WRITE or call.added_bytes or call.added_entries:
+        if call.step == WRITE or call.added_bytes:
             _check_limits(ingest.volume_replica, call, is_over_limit=ingest.is_over_limit)
             await _make_room(ingest.volume_replica, call)
         if runs := [change.data for change in changes if isinstance(change, protocol.PageWrite)]:
@@ -146,9 +144,9 @@ async def open_initial_import(
     importer = StoreImporter(volume_replica, volume, targets)
 
     async def perform(call: ImportCall) -> bytes:
-        if call.added_bytes or call.added_entries:
+        if call.added_bytes:
             _check_limits(volume_replica, call)
-        if call.step == WRITE or call.added_bytes or call.added_entries:
+        if call.step == WRITE or call.added_bytes:
             await _make_room(volume_replica, call)
         try:
             return await importer.perform(call.step, call.frames)
@@ -161,11 +159,11 @@ async def open_initial_import(
 
 
 def _check_limits(volume_replica: VolumeReplica, call: ImportCall, *, is_over_limit: bool = False) -> None:
-    totals = volume_replica.head.totals
+    size_bytes = volume_replica.head.totals.size_bytes + volume_replica.excluded_bytes + call.added_bytes
     bytes_max = volume_replica.context.bytes_max(volume_replica.service)
-    if is_over_limit or totals.size_bytes + call.added_bytes > bytes_max:
+    if is_over_limit or size_bytes > bytes_max:
         text = (
-            f"The files do not fit into the volume: it would hold {totals.size_bytes + call.added_bytes:,} "
+            f"The files do not fit into the volume: it would hold {size_bytes:,} "
             f"bytes or more, and its limit is {bytes_max:,} bytes."
         )
         raise CollaError(
@@ -175,7 +173,7 @@ def _check_limits(volume_replica: VolumeReplica, call: ImportCall, *, is_over_li
 
 async def _make_room(volume_replica: VolumeReplica, call: ImportCall) -> None:
     """Check that all announced files fit, and free the space for those in this call."""
-    content_bytes = call.added_bytes + call.added_entries * PAGE_BYTES + len(call.frames)
+    content_bytes = call.added_bytes + len(call.frames)
     has_room = await volume_replica.room.has_room(content_bytes)
     if not (has_room and await volume_replica.budget.make_room(volume_replica.service, len(call.frames))):
         hint = "Free disk space on them, or run `colla node contribute --disk SIZE` there."

@@ -100,7 +100,7 @@ def _describe_store(path: Path) -> StoreSummary:
         definition.specification.name if definition else service,
         str(path),
         volume.paths if volume else (),
-        metadata.head.totals.size_bytes if metadata else None,
+        metadata.head.totals.content_bytes if metadata else None,
         metadata.head.written_ms / 1000 if metadata else 0,
     )
 

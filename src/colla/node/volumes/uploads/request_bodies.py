@@ -56,6 +56,7 @@ from colla.node.volumes.uploads.relaxed_reads import RelaxedRead
 from colla.tasks import spawn
 from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES
 from colla.volume_format.reader import BATCH_ROWS
+from colla.volume_format.rows import measure_inode
 
 log = logging.getLogger(__name__)
 
@@ -348,7 +349,7 @@ def _count_free_bytes(ingest: ChangeIngest) -> float:
     """Return how much the volume may still grow, which is infinite if it has no limit."""
     volume_replica = ingest.volume_replica
     bytes_max = volume_replica.context.bytes_max(volume_replica.service) or math.inf
-    return bytes_max - volume_replica.head.totals.size_bytes
+    return bytes_max - volume_replica.head.totals.size_bytes - volume_replica.excluded_bytes
 
 
 def _has_room(ingest: ChangeIngest, body_bytes: int, replaced_bytes: int = 0) -> bool:
@@ -373,7 +374,7 @@ async def _measure_largest_file(ingest: ChangeIngest, names: set[bytes]) -> int:
         reader = volume_replica.store.reader
         rows = reader.list_all_names(after, BATCH_ROWS)
         inodes = [reader.find_inode(row.inode) for row in rows if row.name in names and not row.state]
-        sizes = [inode.record.size for inode in inodes if inode]
+        sizes = [measure_inode(inode.record) for inode in inodes if inode]
         return sizes, (rows[-1].parent, rows[-1].name) if rows else None
 
     largest_bytes = 0
