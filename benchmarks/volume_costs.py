@@ -6,7 +6,10 @@ Method. Each part starts three real nodes in network namespaces, with a `consist
 commits, run this file in a checkout of each, in turn.
 
 *Requests*: one client reads the demo's SQLite wiki through the primary's gateway, and then writes to it.
-Processor time covers all of colla's processes on the three nodes, without the program.
+Processor time covers all of colla's processes on the three nodes, without the program. Written bytes are what
+the kernel charges to the three nodes' processes, so they lack the file system's own journal.
+
+*Log*: a program appends a line to a file four times a second for a minute, and no response waits for that.
 
 *Library*: the outages of an empty volume are measured first. Then files of 20 kB are imported in two halves,
 a backup is scheduled and made, and the outages are measured again. An outage lasts until the next
@@ -20,6 +23,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import inspect
 import os
 import sys
 import tempfile
@@ -35,6 +39,7 @@ import psutil
 sys.path.insert(0, str(Path(__file__).parent.parent))
 sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "support"))
 
+import file_program
 import large_volumes
 from databases import list_processes, measure_cpu_s
 from large_volumes import ResourceMeter, measure_disk_bytes, run_cli, wait_until_idle
@@ -44,9 +49,20 @@ from wiki_cluster import WikiCluster, wiki_cluster
 
 from colla.model.service import VolumeSpec
 
-PARTS = ("requests", "library")
+PARTS = ("requests", "log", "library")
 REQUESTS = 1000
 OUTAGES = 3
+LOG_LINES = 240
+LOG_PROGRAM = """
+import os, threading, time
+def write_lines():
+    with open(os.environ["COLLA_DATA"] + "/app.log", "a", buffering=1) as file:
+        while True:
+            print(time.ctime(), "INFO the worker has found nothing to do", file=file)
+            time.sleep(0.25)
+threading.Thread(target=write_lines, daemon=True).start()
+exec({source!r})
+"""
 
 
 def sum_by_part(cluster: WikiCluster, primary: RealNode) -> Counter[str]:
@@ -61,6 +77,24 @@ def sum_by_part(cluster: WikiCluster, primary: RealNode) -> Counter[str]:
     return used_s
 
 
+def count_written_bytes(nodes: list[RealNode]) -> int:
+    return sum(
+        process.io_counters().write_bytes for role, process in list_processes(nodes) if role == "nodes"
+    )
+
+
+async def measure_log(cluster: WikiCluster) -> None:
+    program = cluster.base / "logger.py"
+    program.write_text(LOG_PROGRAM.format(source=inspect.getsource(file_program)))
+    await cluster.deploy_wiki(VolumeSpec(consistency="consistent"), program=str(program))
+    primary = await cluster.wait_for_primary(3)
+    await asyncio.sleep(10)  # The start has writes of its own.
+    before_bytes = count_written_bytes([primary])
+    await asyncio.sleep(LOG_LINES / 4)
+    line_kb = (count_written_bytes([primary]) - before_bytes) / LOG_LINES / 1000
+    print(f"log line: {line_kb:.1f} kB written on the primary", flush=True)
+
+
 async def measure_requests(cluster: WikiCluster) -> None:
     await cluster.deploy_wiki(VolumeSpec(consistency="consistent"))
     primary = await cluster.wait_for_primary(3)
@@ -72,12 +106,17 @@ async def measure_requests(cluster: WikiCluster) -> None:
 
     async def measure(label: str, send: Callable[[], Awaitable[object]]) -> None:
         before_s = sum_by_part(cluster, primary)
+        before_bytes = count_written_bytes(cluster.nodes)
+        began_s = time.monotonic()
         for _ in range(REQUESTS):
             if not await send():
                 raise RuntimeError(f"A {label} has failed.")
+        latency_ms = 1000 * (time.monotonic() - began_s) / REQUESTS
+        written_kb = (count_written_bytes(cluster.nodes) - before_bytes) / REQUESTS / 1000
         used_s = sum_by_part(cluster, primary) - before_s
         parts = ", ".join(f"{part} {1000 * used_s[part] / REQUESTS:.2f}" for part in sorted(used_s))
-        print(f"{label}: {1000 * used_s.total() / REQUESTS:.2f} CPU ms ({parts})", flush=True)
+        print(f"{label}: {1000 * used_s.total() / REQUESTS:.2f} CPU ms ({parts})")
+        print(f"{label}: {latency_ms:.2f} ms mean latency, {written_kb:.0f} kB written", flush=True)
 
     await measure("read", read)
     await measure("write", partial(cluster.write, primary))
@@ -154,6 +193,8 @@ async def measure(base: Path, part: str, files: int, outages: int) -> None:
             await node.ask(lambda client: client.contribute(large_volumes.CONTRIBUTION))
         if part == "requests":
             await measure_requests(cluster)
+        elif part == "log":
+            await measure_log(cluster)
         else:
             await measure_library(cluster, files, outages)
 

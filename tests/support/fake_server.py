@@ -17,7 +17,7 @@ from colla.node.volumes.mount.server_socket import ServerSocket
 from colla.volume_format.changes import InodeChange, NameChange, PageChange, RowChange, encode_changes
 from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES, count_blocks
 from colla.volume_format.rows import ROOT, InodeRecord, LocalState, NameState
-from colla.volume_fs.protocol import Epoch, EpochRefused, EpochStored, MountAccepted, ServerHello
+from colla.volume_fs.protocol import Epoch, EpochLogged, EpochRefused, EpochStored, MountAccepted, ServerHello
 
 
 def file_rows(inode: int, name: bytes, data: bytes, *, is_excluded: bool = False) -> list[RowChange]:
@@ -82,15 +82,17 @@ class FakeServer:
         self.line.send(Epoch(self.epoch, encode_changes(changes), is_point, barrier))
 
     async def store(self, *changes: RowChange, is_point: bool = False) -> bool:
-        """Send an epoch, and return whether the node has stored it."""
+        """Send an epoch, and return whether the node has stored it. A logged one gets a checkpoint."""
         self.send(*changes, is_point=is_point)
-        while (reply := await self.expect(EpochStored | EpochRefused)).number != self.epoch:
+        while (reply := await self.expect(EpochStored | EpochLogged | EpochRefused)).number != self.epoch:
             pass
-        return isinstance(reply, EpochStored)
+        await self.host.volume_replica.checkpoint()
+        return not isinstance(reply, EpochRefused)
 
     async def rename(self, source: bytes, target: bytes) -> None:
         """Move a path, and wait until the node has committed that."""
         volume_replica = self.host.volume_replica
+        await volume_replica.checkpoint()
         changes = await volume_replica.run(lambda: plan_rename(volume_replica.store, source, target))
         assert await self.store(*changes, is_point=True)
 

@@ -191,9 +191,16 @@ class VolumeHost:
         )
 
     async def wait_replicated_to(self, *hosts: VolumeHost) -> None:
-        await eventually(
-            lambda: all(self.acked.get(host.node) == self.volume_replica.head.position for host in hosts)
-        )
+        """Wait until the hosts have acknowledged all writes, and have followed a checkpoint of them."""
+
+        async def have_all_writes() -> bool:
+            await self.volume_replica.checkpoint()
+            position = self.volume_replica.latest.position
+            return all(
+                self.acked.get(host.node) == position == host.volume_replica.head.position for host in hosts
+            )
+
+        await eventually(have_all_writes)
 
     async def tree(self, snapshot_id: str = "") -> Tree:
         if snapshot_id:

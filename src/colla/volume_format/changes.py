@@ -7,9 +7,10 @@ validates it against the tree.
 
 from __future__ import annotations
 
+import itertools
 import stat
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple, assert_never
 
 from colla.volume_format.limits import (
@@ -21,6 +22,7 @@ from colla.volume_format.limits import (
 )
 from colla.volume_format.pages import HASH_BYTES, PAGE_BYTES, count_blocks
 from colla.volume_format.rows import (
+    BLOCK_PAGES,
     END_BLOCK,
     INODE_MAX,
     LOCAL_FORMAT,
@@ -122,6 +124,22 @@ def annotate(inode: int, value: bytes) -> InodeChange:
     if not value:
         return InodeChange(inode, None)
     return InodeChange(inode, InodeRecord(stat.S_IFREG, links=1, xattrs=((b"value", value),)))
+
+
+def list_page_runs(inode: int, blocks: Mapping[int, Mapping[int, bytes]], size: int) -> Iterator[PageChange]:
+    """Yield the runs of pages of a file of `size` bytes, ascending. None crosses the end of a block.
+
+    Args:
+        blocks: Whole pages by the number of their block, and then by their index in it.
+    """
+    for block, pages in sorted(blocks.items()):
+        # A truncation leaves pages of zeros beyond the end, which the store clears by itself.
+        within = [index for index in sorted(pages) if (block * BLOCK_PAGES + index) * PAGE_BYTES < size]
+        # Consecutive pages have the same difference between their index and their rank.
+        for _, run in itertools.groupby(enumerate(within), lambda pair: pair[1] - pair[0]):
+            indexes = [index for _, index in run]
+            data = b"".join([pages[index] for index in indexes])
+            yield PageChange(inode, block * BLOCK_PAGES + indexes[0], data)
 
 
 def is_valid_name(name: bytes) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import itertools
 import stat
 from collections import Counter
 from collections.abc import Iterator
@@ -13,8 +12,8 @@ from colla.volume_format.changes import (
     HoleChange,
     InodeChange,
     NameChange,
-    PageChange,
     RowChange,
+    list_page_runs,
 )
 from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES
 from colla.volume_format.rows import BLOCK_PAGES, END_BLOCK, InodeRecord, LocalState, Xattrs, measure_inode
@@ -156,17 +155,6 @@ class ContentChanges:
             for index, data in pages.items():
                 self.put_page(block * BLOCK_PAGES + index, data)
 
-    def list_page_changes(self, number: int, size: int) -> Iterator[PageChange]:
-        """Yield the runs of pages of a file of `size` bytes, ascending. None crosses the end of a block."""
-        for block, pages in sorted(self.blocks.items()):
-            # A truncation leaves pages of zeros beyond the end, which the store clears by itself.
-            within = [index for index in sorted(pages) if (block * BLOCK_PAGES + index) * PAGE_BYTES < size]
-            # Consecutive pages have the same difference between their index and their rank.
-            for _, run in itertools.groupby(enumerate(within), lambda pair: pair[1] - pair[0]):
-                indexes = [index for _, index in run]
-                data = b"".join([pages[index] for index in indexes])
-                yield PageChange(number, block * BLOCK_PAGES + indexes[0], data)
-
 
 @dataclasses.dataclass(slots=True)
 class BufferedEpoch:
@@ -201,6 +189,9 @@ class BufferedEpoch:
             self.names.setdefault(parent, {}).update(names)
         self.is_point = later.is_point
         self.written_bytes = later.written_bytes
+
+    def reweigh(self) -> None:
+        """Correct `weight_bytes` after `merge`."""
         self.weight_bytes = (
             sum(weigh_record(change.record) for change in self.inodes.values())
             + sum(map(len, self.names.values())) * ROW_WEIGHT_BYTES
@@ -224,7 +215,7 @@ class BufferedEpoch:
                 yield HoleChange(number, 0, END_BLOCK)
             yield from (HoleChange(number, hole.start, hole.stop) for hole in changes.holes)
             if record := self.inodes[number].record:
-                yield from changes.list_page_changes(number, record.size)
+                yield from list_page_runs(number, changes.blocks, record.size)
 
 
 def weigh_record(record: InodeRecord | Inode | None) -> int:

@@ -5,7 +5,7 @@ The node passes one end of a socket pair to the server through the sidecar (see 
 | The server sends | The node answers |
 | --- | --- |
 | `ServerHello`, first | `MountAccepted`, or it restarts the replica |
-| `Epoch`, numbered without gaps | `EpochStored` or `EpochRefused` |
+| `Epoch`, numbered without gaps | `EpochStored`, perhaps after `EpochLogged`; or `EpochRefused` |
 | `BarrierReached`, if a barrier needs no epoch | |
 | `RepairRequest` | `RepairResult` |
 | `CaptureStatus`, at first and when it changes | |
@@ -92,6 +92,13 @@ class EpochStored:
 
 
 @dataclass(frozen=True, slots=True)
+class EpochLogged:
+    """Says that all epochs up to `number` are durable, although readers of the store may not see them yet."""
+
+    number: int
+
+
+@dataclass(frozen=True, slots=True)
 class EpochRefused:
     """Says that the node has no room for an epoch, and has stored nothing of it.
 
@@ -141,6 +148,7 @@ MountMessage = (
     | Epoch
     | BarrierReached
     | EpochStored
+    | EpochLogged
     | EpochRefused
     | RepairRequest
     | RepairResult
@@ -152,7 +160,7 @@ MountMessage = (
 
 _FIELDS: Final[dict[type[MountMessage], str]] = {
     ServerHello: "Qqqq", MountAccepted: "q", Epoch: "qy?QqQ", BarrierReached: "Qq", EpochStored: "q",
-    EpochRefused: "q", RepairRequest: "qIy", RepairResult: "qI?",
+    EpochLogged: "q", EpochRefused: "q", RepairRequest: "qIy", RepairResult: "qI?",
     CaptureStatus: "tttt", SizeLimit: "Q", WriteAllowance: "qq", WorkloadExited: "",
 }  # fmt: skip
 """Each message's field formats: `struct` codes, `y` for bytes and `t` for text."""

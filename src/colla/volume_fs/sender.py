@@ -70,7 +70,7 @@ class EpochSender:
 
     def on_refused(self, number: int) -> None:
         """Keep the epochs from `number` on until `retry`."""
-        self._buffer.drop_stored(number - 1)
+        self._buffer.merge_logged(number - 1)
         self._sent_epoch = number - 1
         self._quota.is_refused = True
         self.retry_s = time.monotonic() + RETRY_S

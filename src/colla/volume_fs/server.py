@@ -37,6 +37,7 @@ from colla.volume_fs.device import DAMAGED_ROW, DELETION_BYTES_MAX, FULL_BYTES, 
 from colla.volume_fs.owners import FileOwners
 from colla.volume_fs.points import PointScheduler
 from colla.volume_fs.protocol import (
+    EpochLogged,
     EpochRefused,
     EpochStored,
     MountAccepted,
@@ -234,6 +235,8 @@ class VolumeServer:
         match message:
             case EpochStored(number):
                 self._sender.on_stored(number)
+            case EpochLogged(number):
+                self._buffer.merge_logged(number)
             case EpochRefused(number):
                 self._sender.on_refused(number)
             case MountAccepted(stored_epoch):

@@ -3,7 +3,8 @@
 As with the memtables of an LSM tree, requests change only the *active* epoch. Sealing it takes no I/O.
 
 Invariants:
-- A sealed epoch stays in the buffer until it is stored.
+- A sealed epoch stays in the buffer until it is stored. Those that the node has only in its write log are
+  merged into one layer. Changes set absolute values, so it does no harm if the store has some of them.
 - The store is read only in a transaction that began by reading its `MountState`, and by dropping the epochs
   that it has. The remaining epochs thus lie on exactly the rows that they follow.
 """
@@ -63,6 +64,9 @@ class WriteBuffer:
             first_inode = reader.find_next_inode()
         self.own_inodes = range(first_inode, first_inode)
         self.epochs = [BufferedEpoch(stored_epoch + 1)]
+        self._logged = BufferedEpoch(stored_epoch)
+        self._base_epoch = stored_epoch
+        """The last epoch that the store's rows must have, because no layer does."""
         self.written_bytes = 0
         self.stored_written_bytes = 0
         self.has_changes = False
@@ -83,7 +87,7 @@ class WriteBuffer:
             self._transaction.enter_context(self._reader.transaction())
             if self.version == NEWEST:
                 generation, stored_epoch = self._reader.read_mount_state()
-                if generation != self.generation or stored_epoch < self.stored_epoch:
+                if generation != self.generation or stored_epoch < self._base_epoch:
                     raise StateReplacedError
                 self.drop_stored(stored_epoch)
         return self._reader
@@ -111,8 +115,13 @@ class WriteBuffer:
     # --- epochs ---
 
     @property
+    def layers(self) -> list[BufferedEpoch]:
+        """All changes that lie over the store's rows, oldest first."""
+        return [self._logged, *self.epochs]
+
+    @property
     def stored_epoch(self) -> int:
-        """The number of the last epoch that has been dropped."""
+        """The number of the last epoch that the node has stored or logged, and that cannot be sent again."""
         return self.epochs[0].number - 1
 
     @property
@@ -145,11 +154,21 @@ class WriteBuffer:
         """Forget the sealed epochs up to `number`."""
         while self.stored_epoch < min(number, self.sealed_epoch):
             self.stored_written_bytes = self.epochs.pop(0).written_bytes
+        if self._base_epoch < self.stored_epoch <= number:
+            self._base_epoch = self.stored_epoch
+            self._logged = BufferedEpoch(self.stored_epoch)
+
+    def merge_logged(self, number: int) -> None:
+        """Keep the sealed epochs up to `number` only for reads, until the node's next checkpoint."""
+        while self.stored_epoch < min(number, self.sealed_epoch):
+            self._logged.merge(self.epochs.pop(0))
+            self.stored_written_bytes = self._logged.written_bytes
 
     def merge_sealed(self) -> None:
         """Make one epoch of all sealed ones, none of which the node may still store."""
         while len(self.epochs) > 2:
             self.epochs[0].merge(self.epochs.pop(1))
+            self.epochs[0].reweigh()
             self.epochs[-1].number -= 1
 
     def note_change(self, weight_bytes: int, *, is_shared: bool = False) -> None:
@@ -175,7 +194,7 @@ class WriteBuffer:
         return inode
 
     def _find_row(self, number: int) -> InodeChange:
-        for epoch in reversed(self.epochs):
+        for epoch in reversed(self.layers):
             if number in epoch.inodes:
                 return epoch.inodes[number]
         row = self.read_store().find_inode(number, self.version)
@@ -222,7 +241,7 @@ class WriteBuffer:
 
     def find_name(self, parent: int, name: bytes) -> NameTarget | None:
         """Return what a name refers to, if it exists."""
-        for epoch in reversed(self.epochs):
+        for epoch in reversed(self.layers):
             if (names := epoch.names.get(parent)) and name in names:
                 return names[name]
             if parent in epoch.created:
@@ -249,7 +268,7 @@ class WriteBuffer:
             stored = self.read_store().list_names(parent, after, batch, self.version)
             last = stored[-1].name if len(stored) == batch else None
             merged = {row.name: self._to_target(row) for row in stored}
-            for epoch in self.epochs:
+            for epoch in self.layers:
                 for name, target in epoch.names.get(parent, {}).items():
                     if name > after and (last is None or name <= last):
                         merged[name] = target
@@ -283,7 +302,7 @@ class WriteBuffer:
         reader = self.read_store()
         yield from ((row.parent, row.name) for row in reader.list_links(number, 1, self.version))
         changed_count = 0
-        for epoch in self.epochs:
+        for epoch in self.layers:
             for parent, names in epoch.names.items():
                 changed_count += len(names)
                 yield from ((parent, name) for name, to in names.items() if to and to.inode == number)
@@ -300,7 +319,7 @@ class BufferedPages:
     def _list_layers(self, number: int) -> tuple[list[ContentChanges], int]:
         """Return a file's changes, newest first, and the stored inode beneath them or `NO_CONTENT`."""
         layers = []
-        for epoch in reversed(self._buffer.epochs):
+        for epoch in reversed(self._buffer.layers):
             if changes := epoch.files.get(number):
                 layers.append(changes)
                 number = changes.base

@@ -33,7 +33,7 @@ from colla.node.volumes.local_volume import LocalVolume
 from colla.node.volumes.mount.session import MountSession
 from colla.node.volumes.replica.budget import NodeBudget
 from colla.node.volumes.replica.read_view import ReadView
-from colla.node.volumes.replica.store_recovery import StoreHealth, list_store_directories
+from colla.node.volumes.replica.store_recovery import list_store_directories
 from colla.node.volumes.replica.trash import DirectoryTrash
 from colla.node.volumes.replica.volume_replica import (
     LIVE_DIRECTORY,
@@ -400,7 +400,7 @@ class VolumeManager:
         if not volume_replica.exists:
             async with self._volumes[service].lock:
                 await volume_replica.open(create=False)
-                if volume_replica.recovery.health is StoreHealth.INCOMPLETE:
+                if volume_replica.contents.damaged_position is not None:
                     # The core does not ask for the contents while the service is stopped.
                     self._context.post(VolumeContentsChanged(service, volume_replica.contents))
         return volume_replica
@@ -416,6 +416,7 @@ class VolumeManager:
             CollaError: `no_data` if this node does not store the volume.
         """
         volume_replica = await self.open_existing(service)
+        await volume_replica.checkpoint()
         with volume_replica.pinned(volume_replica.head) as version:
             is_committed = await volume_replica.wait_until(
                 lambda: (

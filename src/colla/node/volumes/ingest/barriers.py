@@ -94,7 +94,7 @@ class FlushBarriers:
         """
         self._note_answer(number)
         self.completed = max(self.completed, number)
-        self.segment = self._volume_replica.head.position.number
+        self.segment = self._volume_replica.latest.position.number
         self.ledger.on_flushed(number, self.segment)
 
     def fail(self, number: int, problem: str) -> None:
@@ -113,7 +113,7 @@ class FlushBarriers:
     def on_exited(self) -> None:
         """Note that the newest version has the last writes of the program."""
         self.has_exited = True
-        self.segment = self._volume_replica.head.position.number
+        self.segment = self._volume_replica.latest.position.number
         self.ledger.on_exited(self.segment)
         self._volume_replica.notify_waiters()
 

@@ -86,7 +86,7 @@ class ChangeIngest:
         """When the program last received an HTTP request that may write, in seconds of `time.monotonic()`."""
         self._generation = volume_replica.generation
         self._startup_barrier = 0
-        self._acknowledged_segment = volume_replica.head.position.number
+        self._acknowledged_segment = volume_replica.latest.position.number
         self._last_notice_s = float("-inf")
 
     @property
@@ -106,7 +106,7 @@ class ChangeIngest:
 
     def on_resumed(self) -> None:
         """Note that this node has become primary. The writes that it found are not this replica's."""
-        self._acknowledged_segment = self._acknowledged_segment or self.volume_replica.head.position.number
+        self._acknowledged_segment = self._acknowledged_segment or self.volume_replica.latest.position.number
 
     def on_replica_ready(self) -> None:
         """Note that the program has finished starting, and ask for its writes so far to be captured.
@@ -363,7 +363,7 @@ async def wait_at_gate(
         return bool(reason) or predicate()
 
     while not reason and not await volume_replica.wait_until(decided, GATE_POLL_S):
-        size_bytes = volume_replica.head.totals.size_bytes
+        size_bytes = volume_replica.latest.size_bytes
         is_refused = volume_replica.room.quorum_room.is_refusing(volume_replica.authorized_peers, size_bytes)
         if needs_quorum and is_refused and volume_replica.room.is_quorum_full and not predicate():
             raise VolumeOverLimitError("volume_unavailable", NO_ROOM)

@@ -89,9 +89,7 @@ class AllowanceSender:
         added_bytes = max(0, min(written_bytes, COUNT_MAX) - self._stored_bytes)
         self._stored_bytes += added_bytes
         self.is_batch_open = False
-        self._volume_replica.room.quorum_room.note_batch(
-            added_bytes, self._volume_replica.head.totals.size_bytes
-        )
+        self._volume_replica.room.quorum_room.note_batch(added_bytes, self._volume_replica.latest.size_bytes)
         if self.is_short_of(0):
             self._exhausted_until_s = time.monotonic() + REFUSAL_MEMORY_S
         if self._own_room_bytes and self.is_short_of(0):

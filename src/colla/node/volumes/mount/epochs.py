@@ -1,5 +1,7 @@
 """Stores the epochs of a volume's server, and commits those that end at a consistency point.
 
+A small one that is a whole step from one point to the next only becomes a record in the write log.
+
 Invariants:
 - An epoch and its commit are one transaction, so a stored epoch needs no further work after a crash.
 - An epoch is stored only directly after its predecessor, and only under the server's own generation.
@@ -9,12 +11,15 @@ Invariants:
 from __future__ import annotations
 
 import enum
+from collections.abc import Callable
 from functools import partial
+from typing import NamedTuple
 
 from colla.model.volume import VolumeBallot, VolumePosition, add_reserve
 from colla.node.volumes.ingest.change_ingest import NO_ROOM, ChangeIngest
 from colla.node.volumes.replica.fencing import make_fenced_error
 from colla.node.volumes.storage.store import (
+    LoggedWrite,
     NoRoomError,
     StaleEpochError,
     VolumeStore,
@@ -23,7 +28,7 @@ from colla.node.volumes.storage.store import (
 from colla.volume_format.changes import PageChange, iterate_changes
 from colla.volume_format.limits import MalformedMessageError
 from colla.volume_format.rows import MARKER_INODE, MountState
-from colla.volume_fs.protocol import Epoch, ServerHello
+from colla.volume_fs.protocol import Epoch, EpochLogged, EpochStored, MountMessage, ServerHello
 
 OPEN_VERSION_FACTOR = 2
 """Before a point, a new file may arrive earlier than the deletion of the file that it replaces."""
@@ -34,6 +39,13 @@ class EpochRefusal(enum.Enum):
 
     OVER_LIMIT = "the data exceeds the `size` limit in [volume]"
     NODES_FULL = NO_ROOM
+
+
+class EpochProgress(NamedTuple):
+    """The last epoch that a server need not send again, and the last one that it can read in the store."""
+
+    logged: int = 0
+    stored: int = 0
 
 
 class EpochOverLimitError(Exception):
@@ -48,12 +60,18 @@ class EpochWriter:
         refusal: Why the epoch after that was refused, or None if it was not.
     """
 
-    def __init__(self, ingest: ChangeIngest, ballot: VolumeBallot) -> None:
+    def __init__(
+        self, ingest: ChangeIngest, ballot: VolumeBallot, send: Callable[[MountMessage], None]
+    ) -> None:
+        self._send = send
         self._ingest = ingest
         self._volume_replica = ingest.volume_replica
         self._ballot = ballot
         self.state = MountState()
         self.refusal: EpochRefusal | None = None
+        self._reported = EpochProgress()
+        self._last_number = 0
+        """The number of the position after the epoch in `state`."""
 
     async def accept(self, hello: ServerHello) -> None:
         """Raise `MalformedMessageError` unless the store has exactly the state that a server builds on."""
@@ -61,6 +79,7 @@ class EpochWriter:
         self.state = await self._volume_replica.run(lambda: store.mount_state)
         if hello.generation != self.state.generation or hello.stored_epoch > self.state.epoch:
             raise MalformedMessageError("the volume has changed since it was mounted")
+        self._reported = EpochProgress(self.state.epoch, self.state.epoch)
 
     async def write(self, epoch: Epoch) -> bool:
         """Store the next epoch, or set `refusal` and return False.
@@ -75,7 +94,12 @@ class EpochWriter:
         state = MountState(self.state.generation, epoch.number)
         bytes_max = add_reserve(volume_replica.context.bytes_max(volume_replica.service))
         try:
-            head = await volume_replica.write(partial(self._store, state, epoch, bytes_max))
+            if not await self._try_log(state, epoch, bytes_max):
+                await volume_replica.checkpoint()
+                volume_replica.advance(
+                    await volume_replica.write(partial(self._store, state, epoch, bytes_max))
+                )
+                self._report(EpochProgress(epoch.number, epoch.number))
         except StaleEpochError:
             raise MalformedMessageError("the volume has changed since it was mounted") from None
         except EpochOverLimitError:
@@ -88,8 +112,42 @@ class EpochWriter:
         self.state = state
         self.refusal = None
         volume_replica.room.end_refusal()
-        volume_replica.advance(head)
+        self._last_number = volume_replica.latest.position.number
         return True
+
+    async def _try_log(self, state: MountState, epoch: Epoch, bytes_max: int) -> bool:
+        volume_replica = self._volume_replica
+        position = VolumePosition(self._ballot, volume_replica.latest.position.number + 1)
+
+        def log(capacity_bytes: int) -> list[LoggedWrite]:
+            if volume_replica.ballot != self._ballot:
+                raise make_fenced_error()
+            write = volume_replica.store.try_log(position, epoch.changes, capacity_bytes, state, bytes_max)
+            return [write] if write else []
+
+        is_ordinary = epoch.is_point and self._ingest.trial is None and self.refusal is None
+        return is_ordinary and await volume_replica.log(log) > 0
+
+    async def report_progress(self) -> None:
+        """Tell the server when logged epochs are durable, and when a checkpoint has them. Never returns."""
+        while await self._volume_replica.wait_until(lambda: self._measure_progress() != self._reported):
+            self._report(self._measure_progress())
+
+    def _measure_progress(self) -> EpochProgress:
+        def find_epoch(position: VolumePosition) -> int:
+            # Each epoch that has not been reported as stored is one log record, and so one position.
+            return self.state.epoch - max(0, self._last_number - position.number)
+
+        stored = max(self._reported.stored, find_epoch(self._volume_replica.head.position))
+        logged = max(self._reported.logged, stored, find_epoch(self._volume_replica.synced.position))
+        return EpochProgress(logged, stored)
+
+    def _report(self, progress: EpochProgress) -> None:
+        if progress.stored > self._reported.stored:
+            self._send(EpochStored(progress.stored))
+        if progress.logged > max(progress.stored, self._reported.logged):
+            self._send(EpochLogged(progress.logged))
+        self._reported = progress
 
     def _store(self, state: MountState, epoch: Epoch, bytes_max: int, capacity_bytes: int) -> VolumeVersion:
         """Apply and commit an epoch, and prepare its segment, in one visit of the store's thread."""

@@ -29,7 +29,6 @@ from colla.volume_fs.protocol import (
     BarrierReached,
     Epoch,
     EpochRefused,
-    EpochStored,
     MountAccepted,
     RepairRequest,
     ServerHello,
@@ -44,7 +43,7 @@ class MountSession(CaptureSession):
     def __init__(self, ingest: ChangeIngest, connection: SidecarSocket, ballot: VolumeBallot) -> None:
         super().__init__(ingest, connection, ballot)
         self._server = ServerSocket()
-        self._epochs = EpochWriter(ingest, ballot)
+        self._epochs = EpochWriter(ingest, ballot, self._server.send)
         self._requests = ServerRequests(ingest, self._server)
         self._server_bytes_max = 0
         self._server_status = CaptureStatus("")
@@ -86,6 +85,7 @@ class MountSession(CaptureSession):
         activities: list[Awaitable[object]] = [
             self._listen_to_sidecar(),
             self._send_limits(),
+            self._epochs.report_progress(),
             self._requests.run_repairs(),
         ]
         if self.ingest.is_withholding and (trial := self.ingest.trial):
@@ -134,11 +134,10 @@ class MountSession(CaptureSession):
             ingest.allowance.is_batch_open = False
             self._server.send(EpochRefused(epoch.number))
             return
-        self._server.send(EpochStored(epoch.number))
         if self._sidecar_status is None:
             ingest.launch_meter.advance()
         if epoch.is_point:
-            ingest.lag.on_committed(self.volume_replica.head.position.number)
+            ingest.lag.on_committed(self.volume_replica.latest.position.number)
             await ingest.allowance.on_point(epoch.written_bytes)
 
     def _answer_barrier(self, barrier: int, epoch: int) -> None:

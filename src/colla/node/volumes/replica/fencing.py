@@ -20,13 +20,15 @@ async def run_fenceable(
 ) -> T:
     """Run `work` as a task that fencing cancels. Raises `CollaError` (`no_primary`) if that happens.
 
-    With `writes`, the task has the store's open version to itself.
+    With `writes`, the task has the store's open version to itself, and begins after a checkpoint.
     """
     outcome: list[T | Exception] = []
 
     async def fenceable() -> None:
         try:
             async with volume_replica.write_lock if writes else contextlib.nullcontext():
+                if writes and volume_replica.exists:
+                    volume_replica.advance(await volume_replica.run(volume_replica.store.checkpoint))
                 outcome.append(await work)
         except Exception as error:
             outcome.append(error)

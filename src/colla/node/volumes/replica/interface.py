@@ -12,8 +12,10 @@ from colla.model.volume import GateState, VolumeContents
 from colla.node.volumes.replica.budget import NodeBudget, NodeSpace
 from colla.node.volumes.replica.context import StorageRole, VolumeContext
 from colla.node.volumes.replica.disk_faults import DiskFaults
+from colla.node.volumes.replica.retained_versions import LogTail
 from colla.node.volumes.replica.snapshot_entries import HistoryRecord
 from colla.node.volumes.storage.store import PageKey, VolumeStore, VolumeVersion
+from colla.node.volumes.storage.versions import LogEnd
 
 T = TypeVar("T")
 
@@ -30,7 +32,10 @@ class StoredVolume(Protocol):
     gate: GateState
     authorized_peers: tuple[NodeId, ...]
     head: VolumeVersion
-    synced: VolumeVersion
+    tail: LogTail
+    latest: LogEnd
+    synced: LogEnd
+    needs_checkpoint: Callable[[], bool]
     history: HistoryRecord
     repair_page: Callable[[PageKey], Awaitable[bool]]
 
@@ -65,7 +70,10 @@ class StoredVolume(Protocol):
         """Run `work` on the store's thread."""
 
     async def sync(self) -> None:
-        """Make the head durable."""
+        """Make the latest state durable."""
+
+    async def checkpoint(self) -> None:
+        """Make the log records a version."""
 
     async def wait_for_disk(self) -> None:
         """Wait until the disk has answered a new sync."""

@@ -1,4 +1,4 @@
-"""The background work on an open store: syncing, garbage collection, reports and probes of the disk."""
+"""The background work on an open store: syncs, checkpoints, garbage collection, reports and disk probes."""
 
 from __future__ import annotations
 
@@ -20,6 +20,8 @@ from colla.ticks import sleep_until_tick
 log = logging.getLogger(__name__)
 
 MAINTENANCE_INTERVAL_S = 1.0
+CHECKPOINT_DELAY_S = 10.0
+"""How long a log record waits for a checkpoint. Standbys follow their primary's, or wait twice as long."""
 EXPIRE_INTERVAL_S = 600.0
 """How often a volume without writes deletes its expired staged chunks."""
 DISK_PROBE_INTERVAL_S = 30.0
@@ -53,7 +55,7 @@ class ReplicaMaintenance:
         volume_replica = self._volume_replica
         try:
             while True:
-                await volume_replica.wait_until(lambda: volume_replica.head != volume_replica.synced)
+                await volume_replica.wait_until(lambda: volume_replica.latest != volume_replica.synced)
                 await volume_replica.sync()
         except CollaError as error:
             log.warning("volume of %s: a sync failed: %s", short_id(volume_replica.service), error)
@@ -65,6 +67,8 @@ class ReplicaMaintenance:
         collected_s = time.monotonic()
         while volume_replica.exists:
             try:
+                if self._is_checkpoint_due():
+                    await volume_replica.checkpoint()
                 volume_replica.expire_recent_versions()
                 if (
                     collected != volume_replica.versions_in_use
@@ -81,12 +85,17 @@ class ReplicaMaintenance:
             self._warn_if_nearly_full()
             await sleep_until_tick(MAINTENANCE_INTERVAL_S)
 
+    def _is_checkpoint_due(self) -> bool:
+        volume_replica = self._volume_replica
+        delay_s = 2 * CHECKPOINT_DELAY_S if volume_replica.role is StorageRole.STANDBY else CHECKPOINT_DELAY_S
+        return time.monotonic() - volume_replica.tail.first_s >= delay_s or volume_replica.needs_checkpoint()
+
     def _warn_if_nearly_full(self) -> None:
         volume_replica = self._volume_replica
         if volume_replica.role is StorageRole.PRIMARY and (
             bytes_max := volume_replica.context.bytes_max(volume_replica.service)
         ):
-            share = (volume_replica.head.totals.size_bytes + volume_replica.excluded_bytes) / bytes_max
+            share = (volume_replica.latest.size_bytes + volume_replica.excluded_bytes) / bytes_max
             if share >= NEARLY_FULL and not self._warned:
                 volume_replica.context.notify(
                     LocalEvent("volume_nearly_full", describe_fullness(share), volume_replica.service)

@@ -22,11 +22,12 @@ from typing import Final, NamedTuple, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from colla.model.errors import DECODE_ERRORS, CollaError
+from colla.model.errors import DECODE_ERRORS
 from colla.model.volume import NO_POSITION, VolumePosition
 from colla.node.volumes.replica.snapshot_entries import HistoryRecord, SnapshotEntry
 from colla.node.volumes.storage import salvage
 from colla.node.volumes.storage.database import SPACE_FORMAT, decode_space, get_file_size, save_record
+from colla.node.volumes.storage.errors import UnreadableStoreError
 from colla.node.volumes.storage.salvage import StoreFile
 from colla.node.volumes.storage.sqlite_file import LogUse
 from colla.node.volumes.storage.store import encode_mount_record
@@ -34,6 +35,7 @@ from colla.node.volumes.storage.sync_mark import MARK_SUFFIX, SyncMark, read_mar
 from colla.node.volumes.storage.tree_repair import TreeRepair
 from colla.node.volumes.storage.validation import validate_open_version
 from colla.node.volumes.storage.versions import LocalTotals, OpenChanges, StoreMetadata, VolumeVersion
+from colla.node.volumes.storage.write_log import LogContents, read_log
 from colla.platforms.files import rename_over, sync_directory, sync_path
 from colla.volume_format.pages import PAGE_BYTES
 from colla.volume_format.reader import StoreConnection, StoreReader, connect_store
@@ -108,6 +110,7 @@ class SalvagedStore:
         is_head_whole: Whether the head has its local rows too.
         has_damaged_log: Whether the log has commits that SQLite would not use, as after a power cut too.
         has_unread_log: As in `SqliteFile`. The mark cannot rule such commits out, because it may be behind.
+        write_log: What follows the rows. The rebuilt store replays it when it is opened.
     """
 
     connection: StoreConnection
@@ -121,6 +124,7 @@ class SalvagedStore:
     has_read_errors: bool
     has_damaged_log: bool
     has_unread_log: bool
+    write_log: LogContents
 
     @property
     def transactions(self) -> int:
@@ -155,6 +159,7 @@ class SalvagedStore:
         reached = self.mark.position if self.has_lost_commits or not self.metadata else self.head.position
         if self.is_head_whole and reached == self.head.position:
             return None
+        reached = max(reached, self.write_log.reached)
         return reached if reached != NO_POSITION else self.head.damaged_position or NO_POSITION
 
 
@@ -231,6 +236,7 @@ def _try_salvage(path: Path, target: Path, attempt: _Attempt) -> Iterator[Salvag
             file.has_read_errors,
             file.has_lost_commits,
             file.has_unread_log,
+            read_log(path, metadata.revision if metadata else 0),
         )
 
 
@@ -241,7 +247,7 @@ def rebuild_store(path: Path, decision: LossDecision, *, are_errors_lasting: boo
         are_errors_lasting: Whether reads have failed for so long that the data behind them count as lost.
 
     Raises:
-        CollaError: `disk_failed` if failed reads, which may succeed later, would cost data.
+        UnreadableStoreError: Failed reads, which may succeed later, would cost data.
         OSError, sqlite3.Error: The new database could not be written.
     """
     building = Path(f"{path}{BUILDING_SUFFIX}")
@@ -252,9 +258,7 @@ def rebuild_store(path: Path, decision: LossDecision, *, are_errors_lasting: boo
                 and not found.is_lossless
                 and not (are_errors_lasting and found.metadata)
             ):
-                text = "This node's disk fails to read the volume. Nothing has been discarded."
-                hint = "Check the disk and its cable. The node keeps trying."
-                raise CollaError("disk_failed", text, hint)
+                raise UnreadableStoreError
             result = RebuildResult(
                 found.damaged_position, found.is_lossless, found.has_lost_commits or found.has_unread_log
             )
@@ -286,7 +290,7 @@ def _complete_database(found: SalvagedStore, path: Path, *, is_held: bool) -> No
         head = replace(head, position=NO_POSITION, damaged_position=found.damaged_position)
     last_inode = max(old.last_inode, salvage.find_last_inode(connection))
     mount = MountState(1 + secrets.randbits(62))
-    metadata = StoreMetadata(head, None, OpenChanges(), local, local, last_inode, mount)
+    metadata = StoreMetadata(head, None, OpenChanges(), local, local, last_inode, mount, old.revision)
     history = replace(found.history or HistoryRecord(), entries=found.snapshots)
     retained = {head.number, *(entry.version.number for entry in history.entries)}
     file_pages = -(-get_file_size(path.with_name(CONTENT_FILE)) // PAGE_BYTES)

@@ -53,12 +53,12 @@ class ReplicaRoom:
     @property
     def is_quorum_full(self) -> bool:
         """Whether this primary's latest writes cannot be committed, because standbys have refused them."""
-        is_pending = self._volume_replica.gate.confirmed < self._volume_replica.head.position.number
+        is_pending = self._volume_replica.gate.confirmed < self._volume_replica.latest.position.number
         return is_pending and self.quorum_room.is_refusing(self._volume_replica.authorized_peers)
 
     async def measure_room(self) -> None:
         """Find out what the latest writes have freed, here and on the standbys that answer in time."""
-        number = self._volume_replica.head.position.number
+        number = self._volume_replica.latest.position.number
         with contextlib.suppress(TimeoutError):  # The earlier figures then stay in force.
             async with asyncio.timeout(MEASURE_TIMEOUT_S):
                 await self._volume_replica.wait_until(

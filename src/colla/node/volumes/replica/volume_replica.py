@@ -7,6 +7,7 @@ Invariants:
 - Everything that changes the volume on behalf of a peer or a replica runs in `fenceable_tasks`, and `fence`
   cancels these before anything else happens.
 - A version is read only while it is `pinned`.
+- `head` lacks the latest small writes until `checkpoint`, which any task may call.
 - A position is reported only after it is `synced`.
 """
 
@@ -59,6 +60,7 @@ from colla.node.volumes.storage.store import (
     EMPTY_VERSION,
     CorruptPageError,
     CorruptStoreError,
+    LoggedWrite,
     NoRoomError,
     OldContent,
     PageKey,
@@ -120,6 +122,9 @@ class VolumeReplica(RetainedVersions):
         """Held by the one task that may use the store's open version."""
         self.before_advance: Callable[[VolumeVersion], None] = lambda successor: None
         """Is called with each committed version, while `head` is still the one before."""
+        self.after_checkpoint: Callable[[], None] = lambda: None
+        self.needs_checkpoint: Callable[[], bool] = lambda: False
+        """Returns whether a snapshot must have all log records so far, but no later one."""
         self.on_commit: Callable[[VolumeVersion, VolumeVersion], None] = lambda before, head: None
         """Is called on the store's thread when the program's writes have become a version."""
         self.on_write_lost: Callable[[], None] = lambda: None
@@ -148,7 +153,7 @@ class VolumeReplica(RetainedVersions):
     async def give_way_to_writes(self, node: NodeId) -> None:
         """If the transfer to `node` has low priority, wait briefly until all writes are replicated."""
         if node == self.low_priority and self.role is StorageRole.PRIMARY:
-            await self.wait_until(lambda: self.gate.confirmed >= self.head.position.number, GIVE_WAY_S)
+            await self.wait_until(lambda: self.gate.confirmed >= self.latest.position.number, GIVE_WAY_S)
 
     # -- the disk -------------------------------------------------------------------------------------------
 
@@ -200,16 +205,16 @@ class VolumeReplica(RetainedVersions):
         space = usage.volumes.get(self.service, NO_SPACE)
         return VolumeContents(
             synced.position,
-            synced.totals.content_bytes,
+            synced.content_bytes,
             self.disk_bytes,
             synced.written_ms,
             reported,
             reclaimable_bytes=space.reclaimable_bytes + space.staged_bytes,
             plain_bytes=space.plain_bytes,
-            used_bytes=synced.totals.size_bytes + self.excluded_bytes,
+            used_bytes=synced.size_bytes + self.excluded_bytes,
             space=self.room.classify_space(usage),
             faults=self.faults.counts,
-            damaged_position=synced.damaged_position if self.exists else self.recovery.damaged_position,
+            damaged_position=synced.head.damaged_position if self.exists else self.recovery.damaged_position,
         )
 
     async def run(self, work: Callable[[], T]) -> T:
@@ -237,7 +242,7 @@ class VolumeReplica(RetainedVersions):
                 raise
 
     def _stop_using_store(self, error: CorruptStoreError) -> None:
-        position = self.synced.damaged_position or self.synced.position
+        position = self.synced.head.damaged_position or self.synced.position
         self.recovery.note_damage(error, position, self.disk_bytes)
         self.is_unsound.set()
         self._maintenance.stop()
@@ -320,6 +325,10 @@ class VolumeReplica(RetainedVersions):
             )
             self.context.notify(LocalEvent("volume_corrupt", text, self.service))
             self.faults.count_repair()
+        elif self.store.has_lost_records:
+            text = "This node's disk has damaged the log with the volume's latest writes. Check that disk."
+            self.context.notify(LocalEvent("volume_corrupt", text, self.service))
+            self.faults.count_repair()
         elif result or self.is_unsound.is_set():
             self.faults.note_repaired("the database")
         if result or self.store.is_content_truncated:
@@ -378,14 +387,19 @@ class VolumeReplica(RetainedVersions):
                 self.context.post(self.violation)
             raise CollaError("volume_unavailable", HALTED.describe()) from error
 
+    async def checkpoint(self) -> None:
+        """Make the log records a version, so that `head` has all writes so far."""
+        if self.tail.records:
+            self.advance(await self.run(self.store.checkpoint))
+
     async def refresh_and_sync(self) -> None:
-        """Reload `head`, the newest version, from the volume's database, and flush that version to disk.
+        """Reload `head` from the volume's database after a checkpoint, and flush that version to disk.
 
         `head` can be out of date if a task was canceled while the database thread was committing for it. This
         does nothing if the database is not open.
         """
         if self.exists:
-            self.advance(await self.run(lambda: self.store.metadata.head))
+            self.advance(await self.run(self.store.checkpoint))
             await self.sync()
 
     def on_session_failed(self, error: Exception) -> None:
@@ -416,17 +430,16 @@ class VolumeReplica(RetainedVersions):
 
     # -- versions -------------------------------------------------------------------------------------------
 
-    def advance(self, head: VolumeVersion, *, is_synced: bool = False) -> None:
+    def advance(self, head: VolumeVersion) -> None:
         """Record that the volume's database has committed `head` as its newest version, and wake waiters.
 
         The previous version stays readable for a short time, for peers that lag behind. If the contents
         changed and were not written here as primary, `generation` is incremented, which marks a program that
-        runs here as out of date. Nothing happens if `head` is already the newest version. `is_synced` says
-        that the store has been synced since that commit.
+        runs here as out of date. Nothing happens if `head` is already the newest version.
         """
         if head.position != self.head.position and self.role is not StorageRole.FENCED:
             with self.halt_on_violation():
-                invariants.check_new_head(self.head.position, head.position, self.ballot)
+                invariants.check_new_head(self.latest.position, head.position, self.ballot)
         if head != self.head:
             self.before_advance(head)
             ballot = self.head.position.ballot
@@ -434,25 +447,36 @@ class VolumeReplica(RetainedVersions):
             has_changed = (head.totals, head.restore_id) != (self.head.totals, self.head.restore_id)
             if has_changed and not written_here:
                 self.generation += 1
-            self._recent.append((time.monotonic(), self.head))
-            self.head = head
-            if is_synced:
-                self.synced = head
+            had_records = bool(self.tail.records)
+            self._add_version(head)
+            if had_records:
+                self.after_checkpoint()
             self.notify_waiters()
 
+    async def log(self, work: Callable[[int], list[LoggedWrite]]) -> int:
+        """Run `work`, which calls the store's `try_log`, like `write`. Return the number of records."""
+        if self.needs_checkpoint():
+            await self.checkpoint()
+        writes = await self.write(work)
+        for write in writes:
+            self.advance(write.end.head)  # The task that asked for a checkpoint may have been canceled.
+            self._add_record(write)
+        self.notify_waiters()
+        return len(writes)
+
     async def sync(self) -> None:
-        """Flush the volume's newest version to disk, unless that has already happened.
+        """Flush the volume's latest state to disk, unless that has already happened.
 
         If this node wrote it as the current primary, the node's state machine is told, so that this copy
         counts toward the quorum.
         """
-        head = self.head
-        if head != self.synced:
+        latest = self.latest
+        if latest != self.synced:
             await self._sync_store()
-            self.synced = head if self.exists else EMPTY_VERSION
-            if self.role is StorageRole.PRIMARY and head.position.ballot == self.ballot:
-                self.context.post(SegmentStored(self.service, self.context.node, head.position))
-            self.notify_waiters()
+            if self.exists:
+                self.note_synced(latest)
+            if self.role is StorageRole.PRIMARY and latest.position.ballot == self.ballot:
+                self.context.post(SegmentStored(self.service, self.context.node, latest.position))
 
     async def _sync_store(self) -> None:
         sync = self.store.sync

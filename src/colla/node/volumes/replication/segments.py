@@ -1,7 +1,7 @@
 """Replicates a volume between nodes: the primary streams to standbys, and a candidate fetches a state.
 
-This resembles log shipping, but a segment is the difference between any two states. `wire.py` defines the
-messages.
+A standby that keeps up gets the records of the write log, and makes its checkpoints where the primary does.
+Everything else travels as a *segment*, the difference between two versions. `wire.py` defines the messages.
 
 Every session starts from what the receiver actually has (see `receiving.py`), and never from a remembered
 position. Each standby is served at its own pace, so a slow standby gets fewer, larger segments and does not
@@ -28,10 +28,12 @@ from colla.model.volume import VolumeBallot, VolumePosition
 from colla.node.volumes.replica import invariants
 from colla.node.volumes.replica.budget import MEASURE_INTERVAL_S, Room, compute_room
 from colla.node.volumes.replica.progress_meter import ByteCounter, ProgressMeter
+from colla.node.volumes.replica.retained_versions import LogTail
 from colla.node.volumes.replica.standby_room import StandbyRoom
 from colla.node.volumes.replica.volume_replica import SESSION_ERRORS, VolumeReplica
 from colla.node.volumes.replication import wire
 from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
+from colla.node.volumes.replication.log_stream import LogStreamCodec, iterate_record_changes
 from colla.node.volumes.replication.receiving import SegmentReceiver, free_local_files
 from colla.node.volumes.replication.sending import (
     SegmentSender,
@@ -42,6 +44,7 @@ from colla.node.volumes.replication.sending import (
 )
 from colla.node.volumes.replication.wire import ReplicationChannel
 from colla.node.volumes.storage.store import (
+    LoggedWrite,
     NoRoomError,
     VolumeStore,
     VolumeVersion,
@@ -97,6 +100,10 @@ class ReplicationSender:
         self._ballot = volume_replica.ballot
         self._sent: deque[VolumeVersion] = deque()
         """The last acknowledged version and all versions sent since. They are pinned."""
+        self._tail = LogTail()
+        """The log records after the last of those."""
+        self._sent_number = 0
+        self._acknowledged_number = -1
         self._meter = _make_meter(volume_replica, node)
         self._catch_up = ByteCounter(self._report_catch_up)
         self._pause_s = RETRY_FIRST_S
@@ -153,17 +160,26 @@ class ReplicationSender:
         finally:
             if self._transfer.on_served.get(self._node) == self._on_chunks_served:
                 del self._transfer.on_served[self._node]
-            self._unpin(len(self._sent))
+            self._unpin_all()
             self._room.reports.pop(self._node, None)
             self._room.refused_bytes.pop(self._node, None)
 
     def _pin_head(self) -> VolumeVersion:
         head = self._volume_replica.head
+        self._note_sending(head.position.number)
+        self._follow(self._volume_replica.tail)
+        return self._pin(head)
+
+    def _note_sending(self, number: int) -> None:
+        self._sent_number = number
         self._sent_added_bytes = self._room.added_bytes
         self._is_room_outdated = True
-        self._attempted_bytes = max(self._attempted_bytes or 0, head.totals.size_bytes)
+        self._attempted_bytes = max(self._attempted_bytes or 0, self._volume_replica.latest.size_bytes)
         self._attempted_s = time.monotonic()
-        return self._pin(head)
+
+    def _follow(self, tail: LogTail) -> None:
+        self._tail = tail
+        self._volume_replica.followed_tails[self] = tail
 
     def _pin(self, version: VolumeVersion) -> VolumeVersion:
         self._volume_replica.pins[version.number] += 1
@@ -176,12 +192,20 @@ class ReplicationSender:
             self._volume_replica.pins[self._sent.popleft().number] -= 1
             self._pinned_added_bytes.popleft()
 
+    def _unpin_all(self) -> None:
+        self._unpin(len(self._sent))
+        self._volume_replica.followed_tails.pop(self, None)
+
+    def _unpin_acknowledged(self) -> None:
+        while len(self._sent) > 1 and self._sent[1].position.number <= self._acknowledged_number:
+            self._unpin(1)
+
     def _note_refusal(self, size_bytes: int) -> None:
         now_s = time.monotonic()
         self._retry_s = now_s + REFUSAL_PAUSE_FACTOR * (now_s - self._attempted_s)
         self._room.refused_bytes[self._node] = size_bytes
         self._room.reports.pop(self._node, None)
-        self._unpin(len(self._sent))
+        self._unpin_all()
         self._volume_replica.notify_waiters()
 
     def _is_worth_sending(self, receiver: wire.ReceiverState) -> bool:
@@ -191,7 +215,7 @@ class ReplicationSender:
         overdue_s = time.monotonic() - self._retry_s
         if overdue_s < 0 and not self._volume_replica.room.is_quorum_full:
             return False
-        has_shrunk = self._volume_replica.head.totals.size_bytes < refused_bytes
+        has_shrunk = self._volume_replica.latest.size_bytes < refused_bytes
         return has_shrunk or not receiver.is_full or overdue_s > REFUSAL_EXPIRY_S
 
     async def _replicate(self, channel: ReplicationChannel) -> None:
@@ -203,6 +227,7 @@ class ReplicationSender:
         if not self._is_worth_sending(receiver):
             return
         caught_up = asyncio.Event()
+        await self._volume_replica.checkpoint()  # The standby may have records that the head lacks.
         base = find_base(self._volume_replica, receiver, *self._sent)
         self._unpin(len(self._sent))
         self._meter.begin_attempt()
@@ -210,6 +235,7 @@ class ReplicationSender:
         if base is not None:
             self._pin(base)
         head = self._pin_head()
+        self._acknowledged_number = head.position.number - 1
         sender = SegmentSender(self._volume_replica, channel, head, self._meter.advance, self._catch_up)
         await sender.send_first(receiver, base, may_lose_pages=True)
 
@@ -227,6 +253,7 @@ class ReplicationSender:
         measurement = self._room.measurement
         query_due_s = 0.0
         room_bytes = 0
+        codec = LogStreamCodec()
 
         def must_query() -> bool:
             is_due = self._is_room_outdated and time.monotonic() >= query_due_s
@@ -236,9 +263,13 @@ class ReplicationSender:
             return can_send() or must_query()
 
         def can_send() -> bool:
-            in_flight_bytes = self._sent_added_bytes - self._pinned_added_bytes[0]
+            in_flight_bytes = self._pinned_added_bytes[-1] - self._pinned_added_bytes[0]
             has_window = len(sent) <= IN_FLIGHT_MAX and in_flight_bytes <= room_bytes // IN_FLIGHT_DIVISOR
-            return volume_replica.head.position != sent[-1].position and has_window
+            has_news = (
+                volume_replica.latest.position.number != self._sent_number
+                or self._tail.checkpoint is not None
+            )
+            return has_news and has_window
 
         while True:
             await volume_replica.wait_until(has_work, COMMIT_NOTICE_DELAY_S)
@@ -253,10 +284,10 @@ class ReplicationSender:
                     await channel.send(wire.CommitNotice(announced := get_committed_segment(volume_replica)))
                 await channel.send(query)
             elif can_send():
-                if volume_replica.head.restore_id != sent[-1].restore_id:
-                    return  # Only the first segment of a stream can have a comparison.
+                if self._needs_new_stream:
+                    return
                 announced = get_committed_segment(volume_replica)
-                await self._send_segment(channel)
+                await self._send_next(channel, codec)
             elif announced != get_committed_segment(volume_replica):
                 await channel.send(wire.CommitNotice(announced := get_committed_segment(volume_replica)))
             else:
@@ -268,9 +299,37 @@ class ReplicationSender:
                     pause_s if pause_s > 0 else None,
                 )
 
-    async def _send_segment(self, channel: ReplicationChannel) -> None:
+    @property
+    def _needs_new_stream(self) -> bool:
+        """Whether the next step may need a comparison, which only the first segment of a stream can have."""
+        if self._volume_replica.head.restore_id != self._sent[-1].restore_id:
+            return True
+        # A canceled task may have logged a record that no tail has.
+        is_abandoned = self._tail is not self._volume_replica.tail and self._tail.checkpoint is None
+        return is_abandoned and bool(self._tail.records)
+
+    async def _send_next(self, channel: ReplicationChannel, codec: LogStreamCodec) -> None:
+        """Send the next log records, or else their checkpoint, or else a segment up to the head."""
+        is_alone = self._acknowledged_number == self._sent_number
+        if unsent := self._tail.records[self._sent_number - self._sent[-1].position.number :]:
+            committed = get_committed_segment(self._volume_replica)
+            message = codec.encode(self._sent_number + 1, unsent, committed, is_alone=is_alone)
+            self._note_sending(self._sent_number + len(message.sizes))
+            await channel.send(message)
+        elif self._tail.checkpoint is not None:
+            await self._send_checkpoint(channel, self._tail.checkpoint)
+        else:
+            await self._send_segment(channel, is_alone=is_alone)
+
+    async def _send_checkpoint(self, channel: ReplicationChannel, version: VolumeVersion) -> None:
         volume_replica = self._volume_replica
-        is_alone = len(self._sent) == 1
+        self._pin(version)
+        self._unpin_acknowledged()
+        self._follow(volume_replica.tail if volume_replica.head.position == version.position else LogTail())
+        await SegmentSender(volume_replica, channel, version).send_end()
+
+    async def _send_segment(self, channel: ReplicationChannel, *, is_alone: bool) -> None:
+        volume_replica = self._volume_replica
         with volume_replica.pinned(self._sent[-1]) as base:
             head = self._pin_head()
             sender = SegmentSender(volume_replica, channel, head, self._meter.advance, is_alone=is_alone)
@@ -297,10 +356,10 @@ class ReplicationSender:
             if not isinstance(message, wire.SegmentAck):
                 raise MalformedMessageError(f"unexpected {type(message).__name__} message from a standby")
             position = VolumePosition(self._ballot, message.number)
-            indexes = [index for index, version in enumerate(self._sent) if version.position == position]
-            if not indexes:
+            if not self._acknowledged_number < message.number <= self._sent_number:
                 raise MalformedMessageError("the standby acknowledged a segment that was not sent")
-            self._unpin(indexes[-1])
+            self._acknowledged_number = message.number
+            self._unpin_acknowledged()
             self._room.refused_bytes.pop(self._node, None)
             caught_up.set()
             self._meter.reset()
@@ -319,7 +378,7 @@ async def serve_fetch(volume_replica: VolumeReplica, channel: ReplicationChannel
 
 
 class StandbySession:
-    """Applies the segments that a primary sends on one stream, and acknowledges each once it is on disk."""
+    """Stores the writes that a primary sends on one stream, and acknowledges each once it is on disk."""
 
     def __init__(self, transfer: ChunkTransfer, channel: ReplicationChannel) -> None:
         self._volume_replica = transfer.volume_replica
@@ -328,6 +387,7 @@ class StandbySession:
         meter = _make_meter(self._volume_replica, self._ballot.node)
         self._receiver = SegmentReceiver(transfer, channel, self._ballot.node, meter.advance)
         self._send_lock = asyncio.Lock()
+        self._codec = LogStreamCodec()
         self._reported_room: Room | None = None
         """The room in the last `RoomReply`, or None if the primary is going to ask anyway."""
 
@@ -348,15 +408,24 @@ class StandbySession:
 
     def _advance(self, *, is_synced: bool) -> None:
         volume_replica = self._volume_replica
-        volume_replica.advance(volume_replica.store.metadata.head, is_synced=is_synced)
+        volume_replica.advance(volume_replica.store.metadata.head)
+        self._note_stored(self._receiver.committed, is_synced=is_synced)
+
+    def _note_stored(self, committed: int, *, is_synced: bool) -> None:
+        volume_replica = self._volume_replica
+        if is_synced:
+            volume_replica.note_synced(volume_replica.latest)
         volume_replica.room.end_refusal()
-        volume_replica.mark_committed(VolumePosition(self._ballot, self._receiver.committed))
+        volume_replica.mark_committed(VolumePosition(self._ballot, committed))
 
     async def _receive(self) -> None:
         volume_replica = self._volume_replica
         while True:
             message = await self._channel.receive(wire.ReplicationMessage, None)
-            if isinstance(message, wire.SegmentPart):
+            if isinstance(message, wire.LogRecords):
+                await self._log(message)
+            elif isinstance(message, wire.SegmentPart):
+                await volume_replica.checkpoint()
                 await self._apply(message)
             elif isinstance(message, wire.CommitNotice):
                 volume_replica.mark_committed(VolumePosition(self._ballot, message.number))
@@ -383,19 +452,66 @@ class StandbySession:
             async with self._send_lock:
                 await self._channel.send(wire.RoomChanged())
 
+    def _try_sync(self) -> bool:
+        """Sync on the store's thread, which saves a lone write the visit to another one."""
+        # The store raises the error again in the usual sync, which takes it out of service.
+        with contextlib.suppress(OSError):
+            self._volume_replica.store.sync()
+            return True
+        return False
+
+    async def _log(self, message: wire.LogRecords) -> None:
+        """Add records to the write log, and commit those that it does not take."""
+        volume_replica = self._volume_replica
+        if message.first != volume_replica.latest.position.number + 1:
+            raise MalformedMessageError("a log record is out of order")
+        records = self._codec.decode(message)
+        writes: list[LoggedWrite] = []
+        is_synced = False
+
+        def log(capacity_bytes: int) -> list[LoggedWrite]:
+            nonlocal is_synced
+            for number, changes in enumerate(records, message.first):
+                write = volume_replica.store.try_log(
+                    VolumePosition(self._ballot, number), changes, capacity_bytes
+                )
+                if write is None:
+                    return writes
+                writes.append(write)
+            is_synced = message.is_alone and self._try_sync()
+            return writes
+
+        if rest := records[await volume_replica.log(log) :]:
+            await self._commit_records(rest, message.first + len(records) - 1)
+        self._note_stored(message.committed, is_synced=is_synced)
+
+    async def _commit_records(self, records: list[bytes], number: int) -> None:
+        volume_replica = self._volume_replica
+        store = volume_replica.store
+
+        def commit(capacity_bytes: int) -> VolumeVersion | None:
+            with store.transaction():
+                if store.drop_some_local():
+                    return None
+                store.write(iterate_record_changes(records), capacity_bytes)
+                return store.commit(VolumePosition(self._ballot, number))
+
+        await volume_replica.checkpoint()
+        while (head := await volume_replica.write(commit)) is None:
+            pass
+        volume_replica.advance(head)
+
     async def _apply(self, part: wire.SegmentPart) -> None:
         """Apply a part. A lone segment is synced in the same visit, and the others share a later sync."""
         volume_replica = self._volume_replica
-        is_alone = part.end is not None and part.end.is_alone and volume_replica.synced == volume_replica.head
+        is_alone = (
+            part.end is not None and part.end.is_alone and volume_replica.synced == volume_replica.latest
+        )
         is_synced = False
 
         def sync() -> None:
             nonlocal is_synced
-            if is_alone:
-                # The store raises the error again in the usual sync, which takes it out of service.
-                with contextlib.suppress(OSError):
-                    volume_replica.store.sync()
-                    is_synced = True
+            is_synced = is_alone and self._try_sync()
 
         await self._receiver.apply(part, volume_replica.head, self._commit, sync)
         if part.end is not None:

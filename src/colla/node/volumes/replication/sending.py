@@ -170,7 +170,11 @@ class SegmentSender:
             while not (answers := (await self.channel.receive(wire.RangeReply, None)).answers):
                 self.on_progress()
             await self._send_plan(0, comparison.plan_round(answers), lost, ends_segment=False)
-        await self._send_plan(0, iter(()))
+        await self.send_end()
+
+    async def send_end(self) -> None:
+        """End a segment without further changes. The receiver then verifies that it has `version`."""
+        await self._send_part(encode_part(self.volume_replica.store, 0, 0, ()), is_last=True)
 
     async def _send_plan(
         self,

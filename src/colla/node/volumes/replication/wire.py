@@ -7,7 +7,8 @@
    common, or one of them has missed a restore, the parts of the first segment alternate with `RangeQuery`
    and `RangeReply`.
 3. The sender streams `SegmentPart`s and `CommitNotice`s. The last part of a segment has a `SegmentEnd`.
-4. The receiver sends `SegmentAck` once a segment is synced, and answers each `RoomQuery`. If it has no room
+   Small writes travel as `LogRecords`. An empty segment then marks their checkpoint, and has its digest.
+4. The receiver sends `SegmentAck` once a write is synced, and answers each `RoomQuery`. If it has no room
    for a segment, it closes the stream and says so in its next `ReceiverState`. After each answer, it may
    send one `RoomChanged`.
 
@@ -43,6 +44,7 @@ PART_BYTES = BATCH_BYTES
 """The target size of a segment part before compression."""
 PART_BYTES_MAX = 2 * PART_BYTES
 BASES_MAX = 128
+RECORDS_PER_MESSAGE_MAX = 64
 FRAME_BYTES_MAX = 2 << 20
 REQUEST_BYTES_MAX = 4096
 READ_AHEAD_BYTES = 16384
@@ -262,6 +264,26 @@ class RoomChanged(ReplicationMessage, frozen=True, tag=19):
     """Tells the primary that the last `RoomReply` is out of date, so that an idle volume needs no queries."""
 
 
+class LogRecords(ReplicationMessage, frozen=True, tag=20):
+    """Consecutive records of the primary's write log, between two segments. See `log_stream.py`.
+
+    Attributes:
+        first: The number of the position after the first record.
+        sizes: The length of each record in bytes.
+        data: Their compressed concatenation.
+        checksum: The hash of that concatenation.
+        committed: As in `SegmentPart`.
+        is_alone: As in `SegmentEnd`.
+    """
+
+    first: Count
+    sizes: Annotated[tuple[Count, ...], Meta(min_length=1, max_length=RECORDS_PER_MESSAGE_MAX)]
+    data: bytes
+    checksum: HashBytes
+    committed: int
+    is_alone: bool
+
+
 StreamRequest = StartReplication | FetchStateRequest | PageRequest | VolumeChunkRequest | StartPrecopy
 """The messages that may start a stream."""
 
@@ -286,6 +308,7 @@ _MESSAGE_DECODER: msgspec.msgpack.Decoder[ReplicationMessage] = msgspec.msgpack.
     | RoomQuery
     | RoomReply
     | RoomChanged
+    | LogRecords
 )
 W = TypeVar("W", bound=ReplicationMessage)
 

@@ -500,6 +500,22 @@ class VolumeHistory(SnapshotHistory):
 
     # -- taking snapshots -----------------------------------------------------------------------------------
 
+    def _follow_definition(self) -> None:
+        # The snapshot with the old definition must have the log records, so it waits for their checkpoint.
+        if not self.volume_replica.tail.records:
+            super()._follow_definition()
+
+    def needs_checkpoint(self) -> bool:
+        """Return whether the service has changed since the log records were written."""
+        if self.head.position != NO_POSITION:
+            self._follow_definition()
+        current = self._describe() if self.volume_replica.tail.records else None
+        return current is not None and current is not self._described
+
+    def after_checkpoint(self) -> None:
+        """Take the snapshot that has waited for the log records, if any."""
+        self._follow_definition()
+
     def before_advance(self, successor: VolumeVersion) -> None:
         """Take a snapshot of the newest state if the committed version `successor` calls for one."""
         # This also applies without data, or returning data would get the definition from before the removal.
@@ -512,6 +528,8 @@ class VolumeHistory(SnapshotHistory):
 
     async def update_and_measure(self) -> None:
         """Call `update`, and again with the measured space if the plan depends on that."""
+        if self.volume_replica.tail.records and retention.plan_retention([self.build_state(None)])[0].due:
+            await self.volume_replica.checkpoint()
         plan = self.update()
         if plan.due == "hourly":
             plan = self.update()

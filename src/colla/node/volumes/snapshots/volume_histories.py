@@ -43,6 +43,8 @@ class VolumeHistories:
         service = volume_replica.service
         history = VolumeHistory(volume_replica, lambda entry: self.on_snapshot_taken(service, entry))
         volume_replica.before_advance = history.before_advance
+        volume_replica.needs_checkpoint = history.needs_checkpoint
+        volume_replica.after_checkpoint = history.after_checkpoint
         self._histories[service] = history
         return history
 

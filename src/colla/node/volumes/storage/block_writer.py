@@ -98,10 +98,9 @@ class BlockWriter:
 
     def write_pages(self, file: OpenInode, first_page: int, data: bytes) -> None:
         """Apply a `PageChange`."""
-        room_bytes = file.size - first_page * PAGE_BYTES
-        last_page_at = (len(data) - 1) // PAGE_BYTES * PAGE_BYTES
-        if last_page_at >= room_bytes or data.count(0, room_bytes) < len(data) - room_bytes:
+        if not are_pages_within(file.size, first_page, data):
             raise MalformedMessageError("the pages do not lie within a file")
+        room_bytes = file.size - first_page * PAGE_BYTES
         at = 0
         while at < len(data):
             block, index = divmod(first_page + at // PAGE_BYTES, BLOCK_PAGES)
@@ -306,6 +305,13 @@ class BlockWriter:
         file.content_sum -= weigh_block(row.block, row.hash)
         file.stored_blocks -= 1
         file.has_changed_blocks = True
+
+
+def are_pages_within(size: int, first_page: int, data: bytes) -> bool:
+    """Return whether each page begins within a file of `size` bytes, and has only zeros beyond it."""
+    room_bytes = size - first_page * PAGE_BYTES
+    last_page_at = (len(data) - 1) // PAGE_BYTES * PAGE_BYTES
+    return last_page_at < room_bytes and data.count(0, room_bytes) >= len(data) - room_bytes
 
 
 def insert_block(connection: sqlite3.Connection, inode: int, row: BlockRow) -> None:

@@ -18,6 +18,7 @@ import sqlite3
 import struct
 import sys
 import threading
+from collections import deque
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -32,6 +33,7 @@ from colla.node.volumes.storage.errors import CorruptStoreError, NoRoomError
 from colla.node.volumes.storage.sqlite_file import LogUse, SqliteFile, read_log_salt
 from colla.node.volumes.storage.sync_mark import MARK_SUFFIX, SyncMark, encode_mark, read_mark
 from colla.node.volumes.storage.versions import StoreMetadata
+from colla.node.volumes.storage.write_log import LogRecord, WriteLog
 from colla.platforms.files import open_descriptor, rewrite_file, sync_directory, sync_file, write_at
 from colla.volume_format.pages import PAGE_BYTES, hash_bytes
 from colla.volume_format.reader import StoreReader, connect_store
@@ -77,7 +79,8 @@ class StoreDatabase:
     Attributes:
         reader: Raises `CorruptStoreError` for all damage.
         used_bytes: The disk space of the rows and their content after the last transaction.
-        overhead_bytes: The further space of free pages, of freed content and of the log.
+        overhead_bytes: The further space of free pages, of freed content and of SQLite's log.
+        unwritten: The records that the next `sync` appends to `write_log`.
     """
 
     def __init__(self, path: Path) -> None:
@@ -85,6 +88,9 @@ class StoreDatabase:
         self._path = path
         self._sync_lock = threading.Lock()
         self._sync_error: OSError | None = None
+        self._synced_mark: SyncMark | None = None
+        self.write_log = WriteLog(path)
+        self.unwritten: deque[LogRecord] = deque()
         self._pinned_bytes = 0
         self._grace_end_bytes = sys.maxsize
         self._changes_at_begin = 0
@@ -113,6 +119,7 @@ class StoreDatabase:
             stack.callback(os.close, self._wal_fd)
             self._mark_fd = open_descriptor(f"{path}{MARK_SUFFIX}", os.O_RDWR | os.O_CREAT)
             stack.callback(os.close, self._mark_fd)
+            stack.callback(self.write_log.close)
             self.sync()
             for directory in path.parents[:3]:
                 sync_directory(directory)
@@ -152,18 +159,30 @@ class StoreDatabase:
         self._closing.close()
 
     def sync(self) -> None:
-        """Make all completed transactions durable. Any thread may call this. A failure is permanent."""
+        """Make all transactions and log records durable. Any thread may call this. A failure is permanent."""
         # The kernel reports a lost write only once, so a later or concurrent sync would prove nothing.
         with self._sync_lock:
             if self._sync_error is not None:
                 raise self._sync_error
-            mark = self._mark
+            records = [self.unwritten.popleft() for _ in range(len(self.unwritten))]
+            mark = self._mark  # It is read after the records, so it covers the revision that they follow.
             try:
-                sync_file(self._wal_fd, data_only=True)
-                write_at(self._mark_fd, encode_mark(mark), 0)
+                if mark != self._synced_mark or not records:
+                    sync_file(self._wal_fd, data_only=True)
+                    write_at(self._mark_fd, encode_mark(mark), 0)
+                    self._synced_mark = mark
+                if records:
+                    revision = records[-1].revision  # A checkpoint has the records of any earlier one.
+                    self.write_log.append([record for record in records if record.revision == revision])
             except OSError as error:
                 self._sync_error = error
                 raise
+
+    def delete_write_log(self) -> None:
+        """Sync the checkpoint that has all records of the write log, and then delete its files."""
+        self.sync()
+        with self._sync_lock:
+            self.write_log.delete()
 
     def save_record(self, record: int, value: bytes) -> None:
         """Write a row to both `METADATA_TABLES`."""
@@ -224,12 +243,15 @@ class StoreDatabase:
             self.roll_back()
             raise
 
-    def check_capacity(self, capacity_bytes: int, deleted_bytes: int = 0) -> None:
+    def check_capacity(self, capacity_bytes: int | None, deleted_bytes: int = 0) -> None:
         """Raise `NoRoomError` if the transaction grows beyond `capacity_bytes` or the disk's reserve.
 
         Args:
+            capacity_bytes: None for a checkpoint, whose records have been admitted and acknowledged.
             deleted_bytes: How much smaller it makes the files. Their space is free only after the commit.
         """
+        if capacity_bytes is None:
+            return
         self.content.record_freed()
         used_bytes = self._measure_pages()[0]
         if self._pinned_bytes:
@@ -242,6 +264,12 @@ class StoreDatabase:
         self._grace_end_bytes = min(self._grace_end_bytes, self.used_bytes + DELETION_GRACE_BYTES)
         if used_bytes > min(self._grace_end_bytes, self.used_bytes + deleted_bytes):
             raise NoRoomError(used_bytes - self.used_bytes, is_disk_short=used_bytes <= capacity_bytes)
+
+    def has_room(self, size_bytes: int, capacity_bytes: int) -> bool:
+        """Return whether `check_capacity` would let the store grow by `size_bytes`."""
+        if self.is_log_pinned or self.used_bytes + size_bytes > capacity_bytes:
+            return False
+        return shutil.disk_usage(self._path).free >= RESERVE_BYTES + size_bytes
 
     @property
     def is_log_pinned(self) -> bool:

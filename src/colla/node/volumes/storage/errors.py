@@ -61,6 +61,19 @@ class CorruptStoreError(CollaError):
         return isinstance(self.__cause__, sqlite3.Error)
 
 
+class UnreadableStoreError(CollaError):
+    """Reads have failed that may succeed later, and going on without them could cost data."""
+
+    may_pass = True
+
+    def __init__(self) -> None:
+        super().__init__(
+            "disk_failed",
+            "This node's disk fails to read the volume. Nothing has been discarded.",
+            "Check the disk and its cable. The node keeps trying.",
+        )
+
+
 class NoRoomError(CollaError):
     """This node has refused a write that needs at least `needed_bytes` on disk. Nothing has failed."""
 

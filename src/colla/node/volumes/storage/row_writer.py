@@ -66,7 +66,7 @@ class RowWriter:
         reader: StoreReader,
         chunks: ChunkTable,
         metadata: StoreMetadata,
-        capacity_bytes: int,
+        capacity_bytes: int | None,
     ) -> None:
         self._database = database
         self._connection = database.connection

@@ -1,9 +1,12 @@
 """The on-disk store of one volume replica: a multi-version (MVCC) file tree.
 
-Nothing is overwritten, so versions share unchanged rows and a state is identified by a number. The
-replication log is the newest versions, and a snapshot is a retained one. Changes of any size accumulate in
+Nothing is overwritten, so versions share unchanged rows and a state is identified by a number. A snapshot
+is a retained version. Changes of any size accumulate in
 the *open* version, until one small write commits it. Rows that no retained version can see are garbage
 collected. File names, links, modes and owners are only database values here.
+
+A small write does not become a version at once. It is a *record* in the write log (`write_log.py`) and the
+memtable (`memtable.py`), until a *checkpoint* commits all records as one version. Opening a store does that.
 
 A mount's server reads the newest rows, and sends its changes as *epochs*. The *generation* is its fencing
 token (Kleppmann, "How to do distributed locking", 2016).
@@ -12,12 +15,14 @@ Invariants:
 - The shared rows of every committed version are a valid tree.
 - A transaction that changes the newest rows is an epoch, sets an annotation, or changes the generation.
 - The open version never has both epochs and other writes.
+- While the write log has records, the open version is empty, and only a checkpoint changes the metadata.
 - No metadata are stored that could not be decoded again, because that would lose all versions.
 """
 
 from __future__ import annotations
 
 import contextlib
+import logging
 import secrets
 import sys
 import time
@@ -25,7 +30,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -35,32 +40,38 @@ from colla.model.volume import NO_POSITION, VolumePosition
 from colla.node.volumes.storage.bulk_changes import end_rows, revert_rows
 from colla.node.volumes.storage.chunks import ChunkTable, VolumeChunk
 from colla.node.volumes.storage.collection import OldContent, OldContentMeter, RowCollector
-from colla.node.volumes.storage.database import RESERVE_BYTES, StoreDatabase
+from colla.node.volumes.storage.database import RESERVE_BYTES, StoreDatabase, get_file_size
 from colla.node.volumes.storage.errors import (
     CorruptPageError,
     CorruptStoreError,
     NoRoomError,
     PageFault,
     StaleEpochError,
+    UnreadableStoreError,
     translate_store_errors,
 )
+from colla.node.volumes.storage.memtable import LOG_WEIGHT_BYTES_MAX, Memtable, NotLoggableError, RecordCheck
 from colla.node.volumes.storage.page_repair import find_intact_page, overwrite_page
 from colla.node.volumes.storage.row_writer import RowWriter
 from colla.node.volumes.storage.validation import validate_open_version
 from colla.node.volumes.storage.versions import (
     EMPTY_VERSION,
     LocalTotals,
+    LogEnd,
     OpenChanges,
     StoreMetadata,
     VolumeTotals,
     VolumeVersion,
 )
+from colla.node.volumes.storage.write_log import DAMAGED_LOG_SUFFIX, LOG_SUFFIX, LogRecord, read_log
+from colla.platforms.files import rename_over
 from colla.volume_format.changes import (
     ChunkChange,
     LostPageChange,
     PageChange,
     RowChange,
     annotate,
+    encode_changes,
     is_local_change,
 )
 from colla.volume_format.limits import MalformedMessageError
@@ -89,6 +100,7 @@ __all__ = [
     "STORE_VERSION",
     "CorruptPageError",
     "CorruptStoreError",
+    "LoggedWrite",
     "NoRoomError",
     "OldContent",
     "PageKey",
@@ -100,6 +112,10 @@ __all__ = [
     "translate_store_errors",
 ]
 
+log = logging.getLogger(__name__)
+
+LOG_ROOM_BYTES = 6 * LOG_WEIGHT_BYTES_MAX
+"""The room for a full log and its checkpoint, in which five pages can turn a chunk into sixteen."""
 CORRUPT_PAGES_MAX = 4096
 STAGED_S = 86400
 """How long a staged chunk is kept if no version comes to need it."""
@@ -107,6 +123,13 @@ ANONYMOUS_STAGED_S = 6 * 3600
 """The same for a chunk of an anonymous upload. Its earlier expiry also makes it the first to be deleted."""
 
 RecordT = TypeVar("RecordT", bound=msgspec.Struct | float)
+
+
+class LoggedWrite(NamedTuple):
+    """The state after a log record, and that record's encoded changes of shared rows."""
+
+    end: LogEnd
+    shared_changes: bytes
 
 
 class VolumeStore:
@@ -120,10 +143,17 @@ class VolumeStore:
         corrupt_pages: The latest pages that have failed a read, and have not been repaired since.
         has_unlisted_corruption: Whether earlier ones have had to make room, so that a scrub must find them.
         clock_s: The volume's clock when its history was last stored.
+        has_lost_records: Whether the write log could not be replayed to its end, so that the head is damaged.
     """
 
-    def __init__(self, path: Path) -> None:
-        """Open or create the one store of a directory, and sync it to disk. The open version is kept."""
+    def __init__(self, path: Path, *, are_errors_lasting: bool = False) -> None:
+        """Open or create the one store of a directory, and sync it to disk. The open version is kept.
+
+        Raises:
+            UnreadableStoreError: The disk fails to read the write log, and not `are_errors_lasting`.
+        """
+        self.has_lost_records = False
+        self._last_record: LogRecord | None = None
         self.path = path
         self.corrupt_pages: dict[PageKey, PageFault] = {}
         self.has_unlisted_corruption = False
@@ -133,6 +163,7 @@ class VolumeStore:
             self._db = self._database.connection
             self._collector = RowCollector(self._db)
             self.reader = StoreReader(self._db, self._report_corruption)
+            self._memtable = Memtable(self.reader)
             self.chunks = ChunkTable(self._database)
             self.metadata = self._load_record(HEAD_RECORD, StoreMetadata())
             self.clock_s = self._load_record(CLOCK_RECORD, 0.0)
@@ -143,6 +174,8 @@ class VolumeStore:
                     self.metadata = StoreMetadata(mount=MountState(1 + secrets.randbits(62)))
                     self._database.save_record(HISTORY_RECORD, b"")  # Its absence then shows damage.
                 self._database.sync()  # So does content without any transaction.
+            self._replay_log(are_errors_lasting=are_errors_lasting)
+            self._damaged_log_bytes = get_file_size(Path(f"{path}{DAMAGED_LOG_SUFFIX}"))
             stack.pop_all()
 
     @property
@@ -163,7 +196,7 @@ class VolumeStore:
         self._database.abandon()
 
     def sync(self) -> None:
-        """Make all completed transactions durable. Any thread may call this, while writes continue."""
+        """Make all transactions and log records durable. Any thread may call this, while writes continue."""
         self._database.sync()
 
     @property
@@ -190,13 +223,13 @@ class VolumeStore:
 
     @property
     def used_bytes(self) -> int:
-        """The disk space of all rows, including local ones."""
-        return self._database.used_bytes
+        """The disk space of all rows, including local ones, and an estimate for those in the write log."""
+        return self._database.used_bytes + self._memtable.weight_bytes + self._damaged_log_bytes
 
     @property
     def overhead_bytes(self) -> int:
         """The further disk space that `shrink` can free."""
-        return self._database.overhead_bytes
+        return self._database.overhead_bytes + self._database.write_log.size_bytes
 
     def transaction(self) -> contextlib.AbstractContextManager[None]:
         """Make all writes inside the context atomic. A nested call joins it, so its errors must end both."""
@@ -210,6 +243,8 @@ class VolumeStore:
         try:
             yield
             if self.metadata != before:
+                assert self._last_record is None, "a checkpoint must precede any other change"
+                self.metadata = replace(self.metadata, revision=before.revision + 1)
                 self._database.save_record(HEAD_RECORD, _encode_record(self.metadata))
                 self._database.save_record(MOUNT_RECORD, encode_mount_record(self.metadata))
             self._database.commit(self.metadata.head.position)
@@ -302,7 +337,7 @@ class VolumeStore:
             writer.apply(annotate(inode, value))
             self.metadata = writer.finish()
 
-    def _start_write(self, capacity_bytes: int) -> RowWriter:
+    def _start_write(self, capacity_bytes: int | None) -> RowWriter:
         return RowWriter(self._database, self.reader, self.chunks, self.metadata, capacity_bytes)
 
     def _apply(self, writer: RowWriter, change: RowChange) -> None:
@@ -401,7 +436,153 @@ class VolumeStore:
                 self.metadata = replace(self.metadata, uncommitted=totals, changes=OpenChanges("abandoned"))
 
     def _set_head(self, head: VolumeVersion, local: LocalTotals, last_inode: int) -> None:
-        self.metadata = StoreMetadata(head, None, OpenChanges(), local, local, last_inode, self.mount_state)
+        self.metadata = StoreMetadata(
+            head, None, OpenChanges(), local, local, last_inode, self.mount_state, self.metadata.revision
+        )
+
+    # -- the write log --------------------------------------------------------------------------------------
+
+    @property
+    def log_end(self) -> LogEnd:
+        """The state after the head and all log records."""
+        head = self.metadata.head
+        record = self._last_record
+        if record is None:
+            return LogEnd.from_version(head)
+        size_bytes = head.totals.size_bytes + self._memtable.shared_growth_bytes
+        content_bytes = head.totals.content_bytes + self._memtable.content_growth_bytes
+        return LogEnd(head, record.position, size_bytes, content_bytes, record.written_ms)
+
+    def try_log(
+        self,
+        position: VolumePosition,
+        changes: bytes,
+        capacity_bytes: int,
+        mount: MountState | None = None,
+        bytes_max: int = 0,
+    ) -> LoggedWrite | None:
+        """Add a record to the write log if it is sure to apply later. It is durable only after `sync`.
+
+        Args:
+            position: The position after the encoded `changes`.
+            mount: The state after them if they are a mount's, which alone may have local rows.
+            bytes_max: A size that all rows together must not exceed, or 0.
+
+        Returns:
+            None if the caller must instead call `checkpoint`, and then write and commit the changes.
+
+        Raises:
+            MalformedMessageError: A change could not be valid in any tree.
+        """
+        if not self._can_log(position, mount) or not self._database.has_room(LOG_ROOM_BYTES, capacity_bytes):
+            return None
+        try:
+            check = RecordCheck(self._memtable, changes)
+        except NotLoggableError:
+            return None
+        if check.has_local_rows and mount is None:
+            raise MalformedMessageError("only a mount may have local rows")
+        if not self._is_ordinary_growth(check, bytes_max):
+            return None
+        epoch = (mount or self.mount_state).epoch
+        record = LogRecord(self.metadata.revision, position, epoch, int(time.time() * 1000), changes)
+        self._memtable.add(check)
+        self._last_record = record
+        self._database.unwritten.append(record)
+        return LoggedWrite(self.log_end, encode_changes(check.shared_changes) if mount else changes)
+
+    def _can_log(self, position: VolumePosition, mount: MountState | None) -> bool:
+        before = self.log_end.position
+        if position != VolumePosition(before.ballot, before.number + 1):
+            return False
+        if self.metadata.uncommitted is not None or self._memtable.weight_bytes >= LOG_WEIGHT_BYTES_MAX:
+            return False
+        if mount is None:
+            return self.metadata.local == LocalTotals()
+        last_epoch = (self._last_record or self.mount_state).epoch
+        return mount == (self.mount_state.generation, last_epoch + 1)
+
+    def _is_ordinary_growth(self, check: RecordCheck, bytes_max: int) -> bool:
+        before = self.log_end
+        if -check.content_growth_bytes > before.content_bytes / 2:
+            return False  # The state before a large deletion must be a version, which a snapshot can keep.
+        size_bytes = before.size_bytes + check.shared_growth_bytes
+        local_bytes = self.local_bytes + self._memtable.local_growth_bytes + check.local_growth_bytes
+        return not bytes_max or size_bytes + local_bytes <= bytes_max
+
+    def checkpoint(self) -> VolumeVersion:
+        """Commit the log records, if there are any, as one version, and return the head."""
+        try:
+            self._apply_memtable()
+        except MalformedMessageError as error:
+            raise CorruptStoreError(f"its write log does not fit its rows: {error}") from error
+        return self.metadata.head
+
+    def _apply_memtable(self) -> None:
+        record = self._last_record
+        if record is None:
+            return
+        self._last_record = None
+        try:
+            with self.transaction():
+                self._commit_memtable(record)
+        except BaseException:
+            self._last_record = record
+            raise
+        self._memtable = Memtable(self.reader)
+
+    def _commit_memtable(self, record: LogRecord) -> None:
+        damaged_position = self.metadata.head.damaged_position
+        writer = self._start_write(None)
+        for change in self._memtable.list_changes():
+            self._apply(writer, change)
+        self.metadata = writer.finish()
+        if record.epoch == self.mount_state.epoch:
+            self._advance_generation()  # The records are a peer's.
+        else:
+            self.metadata = replace(self.metadata, mount=self.mount_state._replace(epoch=record.epoch))
+        head = self.commit(record.position)
+        self.metadata = replace(self.metadata, head=replace(head, written_ms=record.written_ms))
+        if damaged_position is not None:
+            self._mark_damaged(max(damaged_position, record.position))
+
+    def _replay_log(self, *, are_errors_lasting: bool) -> None:
+        contents = read_log(self.path, self.metadata.revision)
+        if contents.has_read_errors and not are_errors_lasting:
+            raise UnreadableStoreError
+        self._last_record = self._memtable.replay(contents.records)
+        self.has_lost_records = contents.has_lost_records or self.log_end.position < contents.reached
+        try:
+            # The loss is recorded in the transaction that makes the log outdated.
+            with self.transaction():
+                self._apply_memtable()
+                if self.has_lost_records:
+                    self._mark_damaged(contents.reached)
+        except MalformedMessageError as error:
+            log.error("the write log of %s cannot be applied: %s", self.path, error)
+            self._last_record = None
+            self._memtable = Memtable(self.reader)
+            self.has_lost_records = True
+            self._mark_damaged(contents.reached)
+        if self.has_lost_records:
+            self.sync()
+            with contextlib.suppress(FileNotFoundError):
+                rename_over(Path(f"{self.path}{LOG_SUFFIX}"), Path(f"{self.path}{DAMAGED_LOG_SUFFIX}"))
+        if contents.records:
+            self.sync()
+        self._database.write_log.delete()
+
+    def _mark_damaged(self, reached: VolumePosition) -> None:
+        """Record that the head is only what is left of the state at `reached`, and fence the mount."""
+        head = self.metadata.head
+        head = replace(
+            head, position=NO_POSITION, damaged_position=max(reached, head.damaged_position or reached)
+        )
+        with self.transaction():
+            self.metadata = replace(self.metadata, head=head)
+            self._advance_generation()
+
+    # -- history, space and repairs -------------------------------------------------------------------------
 
     def load_history(self, default: RecordT) -> RecordT:
         """Return what `set_history` has stored, with the type of `default`, or else `default` itself."""
@@ -457,7 +638,9 @@ class VolumeStore:
         self._db.execute("PRAGMA shrink_memory")
 
     def shrink(self) -> None:
-        """Return freed content, free pages and the write-ahead log to the file system."""
+        """Return freed content, free pages and the logs to the file system."""
+        if self._last_record is None and self._database.write_log.size_bytes:
+            self._database.delete_write_log()
         self._database.shrink()
 
     def _report_corruption(self, error: CorruptRowError) -> CollaError:

@@ -75,6 +75,21 @@ class VolumeVersion(msgspec.Struct, frozen=True, array_like=True):
 EMPTY_VERSION = VolumeVersion()
 
 
+class LogEnd(msgspec.Struct, frozen=True):
+    """The state after the version `head` and the records in the write log. Only a version can be read."""
+
+    head: VolumeVersion
+    position: VolumePosition
+    size_bytes: int
+    content_bytes: int
+    written_ms: int
+
+    @classmethod
+    def from_version(cls, head: VolumeVersion) -> LogEnd:
+        """Return the state of a version that no record follows."""
+        return cls(head, head.position, head.totals.size_bytes, head.totals.content_bytes, head.written_ms)
+
+
 class OpenChanges(msgspec.Struct, frozen=True, array_like=True):
     """What is known about the changes in the open version.
 
@@ -101,6 +116,7 @@ class StoreMetadata(msgspec.Struct, frozen=True, array_like=True):
         head_local: The local rows of `head`.
         local: The local rows of the open version.
         last_inode: The highest inode number that this store has seen. It never decreases.
+        revision: How often this record has changed. The write log names the revision on which it builds.
     """
 
     head: VolumeVersion = EMPTY_VERSION
@@ -110,3 +126,4 @@ class StoreMetadata(msgspec.Struct, frozen=True, array_like=True):
     local: LocalTotals = LocalTotals()
     last_inode: int = ROOT
     mount: MountState = MountState()
+    revision: int = 0

@@ -159,7 +159,7 @@ async def open_initial_import(
 
 
 def _check_limits(volume_replica: VolumeReplica, call: ImportCall, *, is_over_limit: bool = False) -> None:
-    size_bytes = volume_replica.head.totals.size_bytes + volume_replica.excluded_bytes + call.added_bytes
+    size_bytes = volume_replica.latest.size_bytes + volume_replica.excluded_bytes + call.added_bytes
     bytes_max = volume_replica.context.bytes_max(volume_replica.service)
     if is_over_limit or size_bytes > bytes_max:
         text = (

@@ -9,6 +9,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import heapq
+import itertools
 import re
 import tempfile
 from collections.abc import Callable, Iterator
@@ -23,16 +25,18 @@ from colla.model.formats import check_format_version
 from colla.node.storage.durable_files import translate_disk_errors
 from colla.node.volumes.replica.rebuild import SalvagedStore, decode_record, salvage_store
 from colla.node.volumes.replica.snapshot_entries import HistoryRecord
+from colla.node.volumes.storage.memtable import LoggedContent, Memtable, is_shared_name
 from colla.node.volumes.storage.path_reader import iterate_shared_names, join_path, make_entry
 from colla.node.volumes.storage.salvage import StoreFile, undo_versions_after
 from colla.node.volumes.storage.scratch import ScratchTable
 from colla.node.volumes.storage.store import StoreMetadata, translate_store_errors
 from colla.node.volumes.storage.tree_repair import LOST_AND_FOUND, TreeRepair, choose_unused_name
+from colla.node.volumes.storage.write_log import LOG_SUFFIX
 from colla.node.volumes.transfer.tar import write_archive
 from colla.node.volumes.transfer.tar_listing import PATH_ENCODING
 from colla.node.volumes.transfer.tree_stream import read_in_thread
-from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES
-from colla.volume_format.reader import CorruptRowError, StoreReader
+from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES, count_blocks
+from colla.volume_format.reader import ZERO_PAGE, CorruptRowError, StoreReader
 from colla.volume_format.rows import (
     BLOCK_PAGES,
     DAMAGED_FILES,
@@ -176,7 +180,17 @@ def _open_tree(
         for inode, name, text in repair.losses.values():
             own_path = reader.find_path(inode) or b""
             report(join_path(own_path, name) if name else own_path, text)
-    return _SalvagedTree(reader, report)
+    memtable = Memtable(reader)
+    if not snapshot:
+        logged = found.write_log
+        last = memtable.replay(logged.records)
+        if (
+            logged.has_lost_records
+            or logged.has_read_errors
+            or (logged.records and last is not logged.records[-1])
+        ):
+            report(b"", f"The store's log ({LOG_SUFFIX}) is damaged, so the latest writes may be missing.")
+    return _SalvagedTree(reader, memtable, report)
 
 
 def _find_snapshot(found: SalvagedStore, wanted: str) -> int:
@@ -195,14 +209,15 @@ def _find_snapshot(found: SalvagedStore, wanted: str) -> int:
 
 
 class _SalvagedTree:
-    """One pass over the newest rows, which are a valid tree. It blocks, and reports damaged content.
+    """One pass over the newest rows and the log records over them. It blocks, and reports damaged content.
 
     Attributes:
         top_names: The names in the root.
         lost_and_found: Those for what has lost its path, and an unused one for what has too long a path.
     """
 
-    def __init__(self, reader: StoreReader, report: LossReporter) -> None:
+    def __init__(self, reader: StoreReader, memtable: Memtable, report: LossReporter) -> None:
+        self._memtable = memtable
         self._reader = reader
         self._report = report
         self._paths = ScratchTable(bytes)
@@ -214,7 +229,10 @@ class _SalvagedTree:
         self.lost_and_found.append(self._unused_name)
 
     def _list_names(self, directory: int) -> Iterator[NameRow]:
-        return iterate_shared_names(self._reader, directory, NEWEST)
+        changes = self._memtable.names.get(directory, {})
+        stored = iterate_shared_names(self._reader, directory, NEWEST)
+        logged = sorted(NameRow(*change) for change in changes.values() if is_shared_name(change))
+        return heapq.merge((row for row in stored if row.name not in changes), logged)
 
     def read(self) -> Iterator[FileEntry | PageWrite]:
         """Yield the tree as a valid stream."""
@@ -242,16 +260,20 @@ class _SalvagedTree:
             self._report(path, f"The path is too long for an archive. Look for it at {place}.")
             self._too_deep[inode] = inode
             return None
-        entry = make_entry(path, self._reader.read_inode(inode).record)
+        entry = make_entry(path, self._memtable.read_inode(inode))
         first = self._paths.setdefault(inode, path)
         return entry if first == path else dataclasses.replace(entry, link=first)
 
     def _read_content(self, entry: FileEntry, inode: int) -> Iterator[PageWrite]:
         lost_bytes = 0
         first_lost = entry.size
-        for block in self._reader.iterate_blocks(inode):
-            start = block.block * BLOCK_BYTES
-            pages = self._read_pages(inode, block)
+        content = self._memtable.contents.get(inode, LoggedContent(entry.size))
+        stored = (
+            row.block for row in self._reader.iterate_blocks(inode, 0, count_blocks(content.kept_bytes))
+        )
+        for block, _ in itertools.groupby(heapq.merge(stored, sorted(content.blocks))):
+            start = block * BLOCK_BYTES
+            pages = self._read_block(inode, block, content)
             for offset, page in zip(range(start, entry.size, PAGE_BYTES), pages, strict=False):
                 if page is None:
                     lost_bytes += min(PAGE_BYTES, entry.size - offset)
@@ -262,6 +284,18 @@ class _SalvagedTree:
             self._report(
                 entry.path, f"Zeros replace {lost_bytes:,} damaged bytes, the first at {first_lost:,}."
             )
+
+    def _read_block(self, inode: int, block: int, content: LoggedContent) -> list[bytes | None]:
+        row = self._reader.find_block(inode, block)
+        pages: list[bytes | None] = self._read_pages(inode, row) if row else [ZERO_PAGE] * BLOCK_PAGES
+        logged = content.blocks.get(block, {})
+        for index, page in enumerate(pages):
+            kept_bytes = content.kept_bytes - block * BLOCK_BYTES - index * PAGE_BYTES
+            if index in logged or kept_bytes <= 0:
+                pages[index] = logged.get(index, ZERO_PAGE)
+            elif page is not None:
+                pages[index] = page[:kept_bytes].ljust(PAGE_BYTES, b"\0")
+        return pages
 
     def _read_pages(
         self, inode: int, block: BlockRow, first: int = 0, end: int = BLOCK_PAGES
@@ -277,7 +311,7 @@ class _SalvagedTree:
 
 def _read_times_ns(store: Path) -> list[int]:
     times_ns = []
-    for path in (store, Path(f"{store}-wal")):
+    for path in (store, Path(f"{store}-wal"), Path(f"{store}{LOG_SUFFIX}")):
         with contextlib.suppress(FileNotFoundError):
             times_ns.append(path.stat().st_mtime_ns)
     return times_ns

@@ -244,7 +244,7 @@ class VolumeRequestPolicy:
             raise self._over_limit_error("The request was refused")
         if request.length is None:
             return StreamedUpload(request, self._ingest, self._transfer, self.connect, is_anonymous)
-        if not _has_room(self._ingest, request.length, self._ingest.volume_replica.head.totals.size_bytes):
+        if not _has_room(self._ingest, request.length, self._ingest.volume_replica.latest.size_bytes):
             raise _volume_full_error()
         is_small = request.length < UPLOAD_BYTES_MIN and _has_room(self._ingest, request.length)
         if is_small and _is_room_ready(self._ingest, request.length):
@@ -349,7 +349,7 @@ def _count_free_bytes(ingest: ChangeIngest) -> float:
     """Return how much the volume may still grow, which is infinite if it has no limit."""
     volume_replica = ingest.volume_replica
     bytes_max = volume_replica.context.bytes_max(volume_replica.service) or math.inf
-    return bytes_max - volume_replica.head.totals.size_bytes - volume_replica.excluded_bytes
+    return bytes_max - volume_replica.latest.size_bytes - volume_replica.excluded_bytes
 
 
 def _has_room(ingest: ChangeIngest, body_bytes: int, replaced_bytes: int = 0) -> bool:

@@ -1,0 +1,323 @@
+"""A write that is only in the write log is as safe as one in a version, and damage to it is never silent."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import stat
+import sys
+import tarfile
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from random import Random
+
+import pytest
+from bad_sectors import (
+    UNAVAILABLE_REASON,
+    SectorFault,
+    count_sectors,
+    damage_sector,
+    fail_reads,
+    run_preloaded,
+)
+from fake_server import FakeServer, file_rows
+from msgspec.structs import replace
+from volume_replicas import DEFINITION, SERVICE, SPECIFICATION, VolumeHost, three_hosts
+from waiting import eventually
+
+from colla.core.contract.effects import FenceVolume
+from colla.model.volume import NO_POSITION, VolumeBallot, VolumePosition
+from colla.node.volumes.replica import maintenance
+from colla.node.volumes.storage.errors import UnreadableStoreError
+from colla.node.volumes.storage.memtable import Memtable
+from colla.node.volumes.storage.path_reader import PathReader
+from colla.node.volumes.storage.store import LOG_ROOM_BYTES, VolumeStore
+from colla.node.volumes.transfer.offline_export import export_store, find_volumes
+from colla.volume_format.changes import (
+    HoleChange,
+    InodeChange,
+    NameChange,
+    PageChange,
+    RowChange,
+    decode_changes,
+    encode_changes,
+)
+from colla.volume_format.limits import MalformedMessageError
+from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES, count_blocks
+from colla.volume_format.rows import (
+    BLOCK_PAGES,
+    END_BLOCK,
+    ROOT,
+    InodeRecord,
+    LocalState,
+    MountState,
+    NameState,
+)
+
+BALLOT = VolumeBallot(0, 1, b"a" * 32)
+ROOM = sys.maxsize
+DATA = 2
+DIRECTORY = [
+    InodeChange(DATA, InodeRecord(stat.S_IFDIR | 0o755, links=1, parent=ROOT)),
+    NameChange(ROOT, b"data", DATA),
+]
+NOTES = 3
+SECTORS_PER_NOTE = 2
+
+
+def at(number: int) -> VolumePosition:
+    return VolumePosition(BALLOT, number)
+
+
+@contextlib.contextmanager
+def open_store(directory: Path, **options: bool) -> Iterator[VolumeStore]:
+    with contextlib.closing(VolumeStore(directory / "store.db", **options)) as store:
+        if not store.metadata.head.number:
+            store.write(DIRECTORY, ROOM)
+            store.commit(at(0))
+        yield store
+
+
+def read_files(store: VolumeStore) -> dict[str, bytes]:
+    reader = PathReader(store, store.metadata.head)
+    entries = [found.entry for found in reader.walk() if found.entry.path != b"data"]
+    return {entry.path.decode(): bytes(reader.read(entry.path, 0, entry.size)) for entry in entries}
+
+
+def log_notes(store: VolumeStore, numbers: range) -> None:
+    for number in numbers:
+        rows = file_rows(DATA + number, b"%d" % number, Random(number).randbytes(5000))
+        assert store.try_log(at(number), encode_changes(rows), ROOM)
+        store.sync()
+
+
+@pytest.fixture
+def log_file(tmp_path: Path) -> Path:
+    """The log of a closed store, with one append for each note."""
+    with open_store(tmp_path) as store:
+        log_notes(store, range(1, NOTES + 1))
+    path = tmp_path / "store.db-log"
+    assert count_sectors(path) == NOTES * SECTORS_PER_NOTE
+    return path
+
+
+# -- the memtable -------------------------------------------------------------------------------------------
+
+
+def choose_changes(store: VolumeStore, chance: Random) -> list[RowChange]:
+    """Return a random change of one file in `store`. About one in ten is invalid."""
+    inode = chance.randrange(3, 7)
+    old_names = [NameChange(row.parent, row.name, 0) for row in store.reader.list_links(inode, 2)]
+    if chance.random() < 0.1:
+        return [*old_names, InodeChange(inode, None)]
+    size = chance.choice([0, PAGE_BYTES, BLOCK_BYTES, *chance.sample(range(3 * BLOCK_BYTES), 4)])
+    hole = chance.choice([0, 1, END_BLOCK, END_BLOCK, END_BLOCK])
+    pages = {chance.randrange(size) // PAGE_BYTES for _ in range(3 if size else 0)}
+    blocks = {row.block for row in store.reader.iterate_blocks(inode, 0, min(hole, count_blocks(size)))}
+    blocks |= {page // BLOCK_PAGES for page in pages}
+    is_shared = chance.random() < 0.85
+    record = InodeRecord(stat.S_IFREG | 0o644, size=size, blocks=len(blocks), links=int(is_shared))
+    name = NameChange(
+        DATA,
+        b"%d-%d" % (inode, chance.randrange(2)),
+        inode,
+        NameState.SHARED if is_shared else NameState.EXCLUDED,
+    )
+    if is_shared and chance.random() < 0.05:
+        record = record._replace(**chance.choice([{"links": 2}, {"blocks": 0}, {"size": size // 2}]))
+    if is_shared and chance.random() < 0.05:
+        name = name._replace(**chance.choice([{"parent": 3}, {"inode": DATA}, {"inode": 99}]))
+    return [
+        InodeChange(inode, record, None if is_shared else LocalState(1)),
+        *(old for old in old_names if old.name != name.name),
+        name,
+        HoleChange(inode, hole, END_BLOCK),
+        *(
+            PageChange(inode, page, chance.randbytes(min(PAGE_BYTES, size - page * PAGE_BYTES)))
+            for page in pages
+        ),
+    ]
+
+
+def commit_directly(store: VolumeStore, changes: list[RowChange], number: int) -> None:
+    store.checkpoint()
+    with store.transaction():
+        store.write_epoch(MountState(store.mount_state.generation, number), changes, ROOM)
+        store.commit(at(number))
+
+
+async def export_files(directory: Path) -> dict[str, bytes]:
+    archive = directory / "export.tar"
+    await export_store(find_volumes(directory)[0], "", archive, lambda *loss: pytest.fail(str(loss)))
+    with tarfile.open(archive) as tar:
+        return {item.name: tar.extractfile(item).read() for item in tar if item.isfile()}
+
+
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(1, 40))]
+)
+async def test_records_give_the_same_tree_as_direct_commits(tmp_path: Path, seed: int) -> None:
+    chance = Random(seed)
+    logged_count = 0
+    with open_store(tmp_path / "direct") as direct, open_store(tmp_path / "logged") as logged:
+        while logged_count < 100 or logged.log_end.position == logged.metadata.head.position:
+            changes = choose_changes(direct, chance)
+            number = direct.metadata.head.position.number + 1
+            mount = MountState(logged.mount_state.generation, number)
+            write = None
+            try:
+                write = logged.try_log(at(number), encode_changes(changes), ROOM, mount)
+                commit_directly(direct, changes, number)
+            except MalformedMessageError:
+                assert write is None, "an invalid record was logged"
+                continue
+            if write is None:
+                commit_directly(logged, changes, number)
+                assert logged.metadata.head.totals == direct.metadata.head.totals
+                assert logged.metadata.local == direct.metadata.local
+            else:
+                logged_count += 1
+                assert write.end.size_bytes == direct.metadata.head.totals.size_bytes
+        logged.sync()
+        expected = read_files(direct)
+    assert await export_files(tmp_path / "logged") == expected
+    with open_store(tmp_path / "logged") as replayed:
+        assert read_files(replayed) == expected
+        assert replayed.mount_state == mount
+
+
+def test_standbys_get_nothing_of_a_local_file(tmp_path: Path) -> None:
+    shared = file_rows(3, b"note", b"for all")
+    with open_store(tmp_path) as store:
+        changes = encode_changes([*shared, *file_rows(4, b"cache", b"only here", is_excluded=True)])
+        with pytest.raises(MalformedMessageError, match="only a mount"):
+            store.try_log(at(1), changes, ROOM)
+        write = store.try_log(at(1), changes, ROOM, MountState(store.mount_state.generation, 1))
+    assert decode_changes(write.shared_changes) == shared
+
+
+def test_record_needs_room_for_its_checkpoint_and_keeps_the_size_limit(tmp_path: Path) -> None:
+    changes = encode_changes(file_rows(3, b"note", bytes(50_000)))
+    with open_store(tmp_path) as store:
+        assert not store.try_log(at(1), changes, LOG_ROOM_BYTES)
+        assert not store.try_log(at(1), changes, ROOM, bytes_max=50_000)
+        assert not store.try_log(at(2), changes, ROOM)
+        assert store.try_log(at(1), changes, ROOM)
+
+
+# -- damage -------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("has_mark", [True, False], ids=["crash", "power cut"])
+@pytest.mark.parametrize("sector", range(NOTES * SECTORS_PER_NOTE))
+def test_only_a_last_append_without_a_mark_counts_as_torn(
+    log_file: Path, sector: int, has_mark: bool
+) -> None:
+    if not has_mark:
+        Path(f"{log_file}-synced").write_bytes(b"")
+    intact = sector // SECTORS_PER_NOTE
+    is_torn = intact == NOTES - 1 and not has_mark
+    with damage_sector(log_file, sector, SectorFault.ZEROS, Random(0)):
+        for _ in range(2):  # The verdict outlasts a restart.
+            with open_store(log_file.parent) as store:
+                head = store.metadata.head
+                assert len(read_files(store)) == intact
+            assert (head.position, head.damaged_position) == (
+                (at(intact), None) if is_torn else (NO_POSITION, at(NOTES))
+            )
+    assert Path(f"{log_file}-damaged").exists() != is_torn
+
+
+def test_records_from_before_a_checkpoint_are_neither_replayed_nor_damage(tmp_path: Path) -> None:
+    with open_store(tmp_path) as store:
+        log_notes(store, range(1, 4))
+        store.checkpoint()
+        log_notes(store, range(4, 5))
+    with (
+        damage_sector(tmp_path / "store.db-log", 3, SectorFault.JUNK, Random(0)),
+        open_store(tmp_path) as store,
+    ):
+        assert store.metadata.head.position == at(4) and len(read_files(store)) == 4
+
+
+def test_log_shows_that_the_database_has_gone_back(log_file: Path) -> None:
+    directory = log_file.parent
+    old = shutil.copytree(directory, directory / "old")
+    with open_store(directory) as store:
+        log_notes(store, range(4, 5))
+    shutil.copy(log_file, old)
+    Path(old, "store.db-log-synced").unlink()
+    with open_store(old) as store:
+        assert store.metadata.head.damaged_position == at(4)
+
+
+def test_record_that_fails_to_apply_is_kept(log_file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    before = log_file.read_bytes()
+    monkeypatch.setattr(Memtable, "list_changes", lambda _: [NameChange(ROOT, b"nowhere", 99)])
+    with open_store(log_file.parent) as store:
+        assert store.metadata.head.damaged_position == at(NOTES)
+    assert Path(f"{log_file}-damaged").read_bytes() == before
+
+
+async def open_unreadable_log(directory: Path) -> None:
+    with fail_reads(directory / "store.db-log", SECTORS_PER_NOTE):
+        with pytest.raises(UnreadableStoreError):
+            VolumeStore(directory / "store.db")
+        with open_store(directory, are_errors_lasting=True) as store:
+            assert store.metadata.head.damaged_position == at(NOTES) and len(read_files(store)) == 1
+
+
+@pytest.mark.extended
+@pytest.mark.skipif(bool(UNAVAILABLE_REASON), reason=UNAVAILABLE_REASON)
+def test_failed_read_costs_records_only_if_it_lasts(log_file: Path) -> None:
+    run_preloaded(open_unreadable_log, log_file.parent)
+
+
+# -- replication and snapshots ------------------------------------------------------------------------------
+
+
+@pytest.fixture
+async def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[VolumeHost]]:
+    monkeypatch.setattr(maintenance, "CHECKPOINT_DELAY_S", float("inf"))
+    async with three_hosts(tmp_path) as started:
+        await started[0].become_primary(*started[1:])
+        await started[0].wait_replicated_to(*started)
+        started[0].quorum_size = 3
+        yield started
+
+
+async def test_acknowledged_record_counts_in_an_election_after_a_restart(hosts: list[VolumeHost]) -> None:
+    server = await FakeServer.launch(hosts[0])
+    await server.commit(*file_rows(2, b"note", b"milk"))
+    position = hosts[0].volume_replica.latest.position
+    assert all(host.volume_replica.head.position < position for host in hosts)
+    for host in hosts[:2]:
+        await host.data.close()
+        host.start()
+    for host in hosts:
+        assert (await host.do(FenceVolume, None)).contents.position == position
+        assert (await host.tree())[b"note"][1] == b"milk"
+
+
+async def test_standby_without_room_for_a_log_commits_each_record(hosts: list[VolumeHost]) -> None:
+    hosts[1].contributed_bytes = LOG_ROOM_BYTES
+    server = await FakeServer.launch(hosts[0])
+    await server.commit(*file_rows(2, b"note", b"milk"))
+    assert [len(host.volume_replica.tail.records) for host in hosts] == [1, 0, 1]
+    await hosts[0].wait_replicated_to(*hosts)
+    assert len({host.volume_replica.head.totals for host in hosts}) == 1
+
+
+async def test_snapshot_before_an_update_has_exactly_the_earlier_records(hosts: list[VolumeHost]) -> None:
+    for host in hosts:
+        host.definition = DEFINITION
+    await eventually(lambda: all(host.data.get_history(SERVICE).entries for host in hosts))
+    server = await FakeServer.launch(hosts[0])
+    await server.commit(*file_rows(2, b"note", b"before"))
+    for host in hosts:
+        host.definition = replace(DEFINITION, specification=replace(SPECIFICATION, version=2))
+        host.data.get_history(SERVICE).poll()
+    await server.commit(*file_rows(2, b"note", b"after"))
+    for host in hosts:
+        (entry,) = [entry for entry in host.data.get_history(SERVICE).entries if entry.reason == "update"]
+        assert (await host.tree(entry.id))[b"note"][1] == b"before"
