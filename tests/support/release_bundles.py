@@ -28,7 +28,7 @@ CRASHES_ON_IMPORT = (
 HANGS = (("node/daemon.py", "    raise_open_file_limit()\n", "    time.sleep(10**6)\n"),)
 CONVERTS_FORMATS = (
     ("model/formats.py", "if found < supported:", "if False:"),
-    ("volume_format/rows.py", "\nSTORE_VERSION: Final = 8", "\nSTORE_VERSION: Final = 99"),
+    ("volume_format/rows.py", "\nSTORE_VERSION: Final = 9", "\nSTORE_VERSION: Final = 99"),
     (
         "node/volumes/storage/database.py",
         "executescript(_PRAGMAS)",

@@ -54,7 +54,7 @@ def directory(tmp_path: Path) -> Path:
 
 @other_versions
 async def test_data_directory_of_another_version_is_refused(directory: Path, version: int) -> None:
-    assert (directory / "format-version").read_text() == "5\n"
+    assert (directory / "format-version").read_text() == "6\n"
     (directory / "format-version").write_text(f"{version}\n")
     (directory / "node.key").write_text("a key in another format")
     with refused(directory, version, "move the directory away"):
@@ -85,7 +85,7 @@ async def test_settings_of_another_version_are_refused(directory: Path, version:
 def test_volume_replica_of_another_version_is_refused(tmp_path: Path, version: int) -> None:
     VolumeStore(tmp_path / "store.db").close()
     with contextlib.closing(sqlite3.connect(tmp_path / "store.db")) as database:
-        assert database.execute("PRAGMA user_version").fetchone() == (8,)
+        assert database.execute("PRAGMA user_version").fetchone() == (9,)
         database.executescript(f"PRAGMA user_version = {version}; UPDATE metadata SET value = 'other'")
     with refused(tmp_path, version):
         VolumeStore(tmp_path / "store.db")
