@@ -23,7 +23,6 @@ from bad_sectors import (
 from fake_server import FakeServer, file_rows
 from msgspec.structs import replace
 from volume_replicas import DEFINITION, SERVICE, SPECIFICATION, VolumeHost, three_hosts
-from waiting import eventually
 
 from colla.core.contract.effects import FenceVolume
 from colla.model.volume import NO_POSITION, VolumeBallot, VolumePosition
@@ -311,7 +310,6 @@ async def test_standby_without_room_for_a_log_commits_each_record(hosts: list[Vo
 async def test_snapshot_before_an_update_has_exactly_the_earlier_records(hosts: list[VolumeHost]) -> None:
     for host in hosts:
         host.definition = DEFINITION
-    await eventually(lambda: all(host.data.get_history(SERVICE).entries for host in hosts))
     server = await FakeServer.launch(hosts[0])
     await server.commit(*file_rows(2, b"note", b"before"))
     for host in hosts:
