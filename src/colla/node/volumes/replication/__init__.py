@@ -8,5 +8,6 @@
 | `chunk_transfer.py` | bulk content outside the log: fetching, pre-copy and cascading |
 | `repair.py` | a peer's copy of a corrupt page |
 | `encoding.py` | the delta compression of a segment's parts |
+| `log_stream.py` | the compression of log records |
 | `wire.py` | the messages and the channel |
 """

@@ -2,6 +2,7 @@
 
 - `store`: `VolumeStore`, through which all else writes. `versions` and `errors` have its types.
 - `database`, `content_file`, `sync_mark`: its files, their order of syncs and their disk space.
+- `write_log`, `memtable`: the small writes since the last checkpoint, on disk and in memory.
 - `row_writer`, `block_writer`: apply changes to the open version. `validation` checks it before a commit.
 - `bulk_changes`: discards or empties the open version in many short transactions.
 - `chunks`: the blocks that files and versions share.
