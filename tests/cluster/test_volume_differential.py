@@ -105,7 +105,7 @@ class DifferentialRun:
         await self.apply([("set_xattr", ".", "user.commit", str(self.rng.random()))])
 
     async def close_files(self) -> None:
-        """Close all files, and check that the primary's store has them."""
+        """Close all files, and wait until a checkpoint on the primary has them."""
 
         def is_stored(path: str) -> bool:
             with read_store(self.primary) as reader:
@@ -123,7 +123,7 @@ class DifferentialRun:
         await self.commit()
         for path, entry in self.plain.tree.items():
             if stat.S_ISREG(entry.mode) and not is_excluded(path):
-                assert is_stored(path), f"{path} is not stored as {entry}"
+                await eventually(lambda path=path: is_stored(path), f"{path} is stored as {entry}")
 
     async def _describe(self) -> tuple[str, Tree]:
         response = await self.cluster.get_until_ok(self.cluster.running_nodes[0], "/", json=[["describe"]])

@@ -120,10 +120,10 @@ def test_interrupted_freeze_is_not_a_consistency_point(captured):
     (captured.data / "note").touch()
     captured.stands_still = False
     assert not any(captured.capture.capture_batch() for _ in range(FAILED_BATCHES_MAX))
-    assert "cannot be copied" in captured.capture.error and not captured.node.entries
+    assert captured.capture.failure.code == "freeze_failed" and not captured.node.entries
     captured.stands_still = True
     assert captured.capture.capture_batch()
-    assert not captured.capture.error and captured.files == {b"data/note": b""}
+    assert not captured.capture.failure and captured.files == {b"data/note": b""}
 
 
 class FakeWorkload(queue.SimpleQueue):
