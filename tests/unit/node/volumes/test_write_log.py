@@ -23,10 +23,12 @@ from bad_sectors import (
 from fake_server import FakeServer, file_rows
 from msgspec.structs import replace
 from volume_replicas import DEFINITION, SERVICE, SPECIFICATION, VolumeHost, three_hosts
+from waiting import eventually
 
 from colla.core.contract.effects import FenceVolume
 from colla.model.volume import NO_POSITION, VolumeBallot, VolumePosition
 from colla.node.volumes.replica import maintenance
+from colla.node.volumes.replication.log_stream import LogStreamCodec
 from colla.node.volumes.storage.errors import UnreadableStoreError
 from colla.node.volumes.storage.memtable import Memtable
 from colla.node.volumes.storage.path_reader import PathReader
@@ -275,6 +277,20 @@ def test_failed_read_costs_records_only_if_it_lasts(log_file: Path) -> None:
 # -- replication and snapshots ------------------------------------------------------------------------------
 
 
+def test_stream_sends_repeated_pages_once_and_bounds_what_it_expands() -> None:
+    chance = Random(0)
+    sender = LogStreamCodec()
+    receiver = LogStreamCodec()
+    for size_bytes in [*chance.sample(range(PAGE_BYTES, 250_000), 30), 128 << 10]:
+        record = chance.randbytes(size_bytes)
+        for records in [record, record], [record[-PAGE_BYTES:]] * 2:
+            message = sender.encode(1, records, 0, is_alone=True)
+            assert receiver.decode(message) == records
+        assert len(message.data) < 1.1 * PAGE_BYTES
+    with pytest.raises(MalformedMessageError, match="size limit"):
+        receiver.decode(sender.encode(1, [bytes(10**7)], 0, is_alone=True))
+
+
 @pytest.fixture
 async def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[VolumeHost]]:
     monkeypatch.setattr(maintenance, "CHECKPOINT_DELAY_S", float("inf"))
@@ -300,6 +316,7 @@ async def test_acknowledged_record_counts_in_an_election_after_a_restart(hosts: 
 
 async def test_standby_without_room_for_a_log_commits_each_record(hosts: list[VolumeHost]) -> None:
     hosts[1].contributed_bytes = LOG_ROOM_BYTES
+    await eventually(lambda: hosts[1].volume_replica.room.estimate_capacity() < LOG_ROOM_BYTES)
     server = await FakeServer.launch(hosts[0])
     await server.commit(*file_rows(2, b"note", b"milk"))
     assert [len(host.volume_replica.tail.records) for host in hosts] == [1, 0, 1]

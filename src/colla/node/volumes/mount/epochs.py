@@ -130,7 +130,14 @@ class EpochWriter:
 
     async def report_progress(self) -> None:
         """Tell the server when logged epochs are durable, and when a checkpoint has them. Never returns."""
-        while await self._volume_replica.wait_until(lambda: self._measure_progress() != self._reported):
+        volume_replica = self._volume_replica
+        seen = volume_replica.synced
+
+        def has_synced() -> bool:
+            return volume_replica.synced is not seen
+
+        while await volume_replica.wait_until(has_synced):
+            seen = volume_replica.synced
             self._report(self._measure_progress())
 
     def _measure_progress(self) -> EpochProgress:

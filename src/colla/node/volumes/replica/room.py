@@ -43,8 +43,19 @@ class ReplicaRoom:
         self._budget = volume_replica.budget
         self._service = volume_replica.service
         self.quorum_room = QuorumRoom(partial(volume_replica.context.can_commit, self._service))
+        self._estimated_usage: NodeSpace | None = None
+        self._capacity_bytes = 0
         self._refused_at_bytes: int | None = None
         """What the store could still take when it refused its latest batch, or None if that was stored."""
+
+    def estimate_capacity(self) -> int:
+        """Return the size to which the store could grow a moment ago. Only the log has a margin for that."""
+        usage = self._budget.recent_usage
+        if usage is not self._estimated_usage:
+            self._estimated_usage = usage
+            growth_bytes = min(count_storable_bytes(usage, self._service), usage.free_bytes)
+            self._capacity_bytes = self._volume_replica.disk_bytes + growth_bytes
+        return self._capacity_bytes
 
     def get_quorum_room(self) -> float:
         """Return the `Room.write_bytes` of the standbys that a commit needs."""

@@ -457,7 +457,7 @@ class VolumeReplica(RetainedVersions):
         """Run `work`, which calls the store's `try_log`, like `write`. Return the number of records."""
         if self.needs_checkpoint():
             await self.checkpoint()
-        writes = await self.write(work)
+        writes = await self.run(partial(work, self.room.estimate_capacity()))
         for write in writes:
             self.advance(write.end.head)  # The task that asked for a checkpoint may have been canceled.
             self._add_record(write)

@@ -1,14 +1,17 @@
 """Compresses the log records of one replication stream, and decodes those of an untrusted peer.
 
-A database rewrites the same few pages, so the records before a message serve as its zstd dictionary. Both
-ends of the stream remember the same ones.
+A database rewrites the same few pages, so all records form one zstd frame, in which each can refer to
+those before it.
 """
 
 from __future__ import annotations
 
+import io
 from collections.abc import Iterator, Sequence
 from itertools import accumulate, pairwise
-from typing import Final
+from typing import Any, Final
+
+import zstandard
 
 from colla.node.volumes.replication import wire
 from colla.node.volumes.storage.memtable import CHANGE_WEIGHT_BYTES, RECORD_WEIGHT_BYTES_MAX
@@ -23,22 +26,30 @@ from colla.volume_format.changes import (
 from colla.volume_format.limits import MalformedMessageError
 from colla.volume_format.pages import hash_bytes
 
-DICTIONARY_FACTOR: Final = 3
-"""A dictionary is this many times as long as the data, so that its cost is in proportion."""
+MESSAGE_BYTES_MAX: Final = 2 * RECORD_WEIGHT_BYTES_MAX
+WINDOW_LOG: Final = 18
+"""Both ends remember the last 256 KiB, which hold even the largest record."""
+
+
+class _BoundedBuffer(io.BytesIO):
+    """Takes the records of one message, and stops a decompression that yields more."""
+
+    def write(self, data: Any) -> int:
+        if self.tell() + len(data) > MESSAGE_BYTES_MAX:
+            raise MalformedMessageError("the log records exceed the size limit")
+        return super().write(data)
 
 
 class LogStreamCodec:
     """One end of a stream. It must see each `LogRecords` message once, and in order."""
 
     def __init__(self) -> None:
-        self._recent = bytearray()
-
-    def _get_dictionary(self, size_bytes: int) -> bytes:
-        return bytes(self._recent[-DICTIONARY_FACTOR * size_bytes :])
-
-    def _remember(self, data: bytes) -> None:
-        self._recent += data
-        del self._recent[:-RECORD_WEIGHT_BYTES_MAX]
+        parameters = zstandard.ZstdCompressionParameters.from_level(1, window_log=WINDOW_LOG)
+        self._compressor = zstandard.ZstdCompressor(compression_params=parameters).compressobj()
+        self._output = _BoundedBuffer()
+        decompressor = zstandard.ZstdDecompressor(max_window_size=1 << WINDOW_LOG)
+        # The library holds back what does not fit into one piece of its output, once the input is used up.
+        self._decompressor = decompressor.stream_writer(self._output, write_size=MESSAGE_BYTES_MAX + 1)
 
     def encode(
         self, first: int, records: Sequence[bytes], committed: int, *, is_alone: bool
@@ -50,19 +61,21 @@ class LogStreamCodec:
                 break
             sizes.append(len(record))
         data = b"".join(records[: len(sizes)])
-        compressed = wire.compress(data, self._get_dictionary(len(data)))
-        self._remember(data)
+        compressed = self._compressor.compress(data)
+        compressed += self._compressor.flush(zstandard.COMPRESSOBJ_FLUSH_BLOCK)
         return wire.LogRecords(first, tuple(sizes), compressed, hash_bytes(data), committed, is_alone)
 
     def decode(self, message: wire.LogRecords) -> list[bytes]:
         """Return the encoded changes of each record. Raises `MalformedMessageError`."""
-        size_bytes = sum(message.sizes)
-        if size_bytes > 2 * RECORD_WEIGHT_BYTES_MAX:
-            raise MalformedMessageError("the log records exceed the size limit")
-        data = wire.decompress(message.data, self._get_dictionary(size_bytes))
-        if len(data) != size_bytes or hash_bytes(data) != message.checksum:
+        self._output.seek(0)
+        self._output.truncate()
+        try:
+            self._decompressor.write(message.data)
+        except zstandard.ZstdError as error:
+            raise MalformedMessageError("the log records cannot be decompressed") from error
+        data = self._output.getvalue()
+        if len(data) != sum(message.sizes) or hash_bytes(data) != message.checksum:
             raise MalformedMessageError("the log records do not match their checksum")
-        self._remember(data)
         return [data[start:end] for start, end in pairwise(accumulate(message.sizes, initial=0))]
 
 
