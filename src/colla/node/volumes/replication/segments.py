@@ -63,6 +63,11 @@ RETRY_FIRST_S = 0.05
 RETRY_MAX_S = 2.0
 COMMIT_NOTICE_DELAY_S = 0.2
 """The commit position is sent with the next segment, or on its own after this delay."""
+SPARE_STANDBY_DELAY_S = 0.02
+"""The pause after a message to a standby that the last commit did not wait for, so that records share a sync.
+
+If a faster standby stalls, one write waits this much longer, and the next commit then counts on this one.
+"""
 ROOM_QUERY_INTERVAL_S = 2.0
 """The least time between two queries that no write waits for."""
 ROOM_TOLERANCE = 1 / 256
@@ -104,6 +109,8 @@ class ReplicationSender:
         """The log records after the last of those."""
         self._sent_number = 0
         self._acknowledged_number = -1
+        self._is_spare = False
+        """Whether its last acknowledgment came after the commit of a write that it covers."""
         self._meter = _make_meter(volume_replica, node)
         self._catch_up = ByteCounter(self._report_catch_up)
         self._pause_s = RETRY_FIRST_S
@@ -316,6 +323,8 @@ class ReplicationSender:
             message = codec.encode(self._sent_number + 1, unsent, committed, is_alone=is_alone)
             self._note_sending(self._sent_number + len(message.sizes))
             await channel.send(message)
+            if self._is_spare and len(message.sizes) == len(unsent):
+                await asyncio.sleep(SPARE_STANDBY_DELAY_S)
         elif self._tail.checkpoint is not None:
             await self._send_checkpoint(channel, self._tail.checkpoint)
         else:
@@ -358,6 +367,8 @@ class ReplicationSender:
             position = VolumePosition(self._ballot, message.number)
             if not self._acknowledged_number < message.number <= self._sent_number:
                 raise MalformedMessageError("the standby acknowledged a segment that was not sent")
+            # Of several records, the first is the one that has waited.
+            self._is_spare = get_committed_segment(volume_replica) > self._acknowledged_number
             self._acknowledged_number = message.number
             self._unpin_acknowledged()
             self._room.refused_bytes.pop(self._node, None)
