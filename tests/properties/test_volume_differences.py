@@ -15,7 +15,7 @@ import pytest
 from colla.model.volume import NO_POSITION
 from colla.node.volumes.replication import wire
 from colla.node.volumes.replication.encoding import DeltaPolicy, decode_part, encode_part
-from colla.node.volumes.storage import comparison, diff
+from colla.node.volumes.storage import block_writer, collection, comparison, diff
 from colla.node.volumes.storage.comparison import RangeComparison, RangeSum, sum_ranges
 from colla.node.volumes.storage.diff import (
     PlanBatches,
@@ -215,6 +215,47 @@ def test_comparison_reconciles_divergent_and_half_received_stores(
         wanted = program.random.choice([version, later])
         compare(source, wanted, target)
         assert read_shared(target, target.metadata.head) == read_shared(source, wanted)
+
+
+@pytest.mark.parametrize("seed", SEEDS[:8])
+@pytest.mark.usefixtures("small_limits")
+def test_tombstones_change_no_version_at_any_stage_of_their_collection(
+    make_store: StoreFactory, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    plain = RandomProgram(make_store(), seed)
+    expected = [read_shared(plain.store, plain.commit()) for _ in range(30)]
+    monkeypatch.setattr(block_writer, "ENDED_BLOCKS_MAX", 0)
+    monkeypatch.setattr(collection, "COLLECTED_ROWS_MAX", 16)
+    source = make_store()
+    target = make_store()
+    program = RandomProgram(source, seed)
+    versions = [(program.commit(), rows) for rows in expected]
+    assert source.reader.query("SELECT 1 FROM tombstones")
+    program.write(*(InodeChange(inode, None) for inode in range(10, 18)))
+    source.discard()
+    assert read_shared(source, source.open_version) == expected[-1]
+
+    def collect_during(plan: Iterator[PlannedChange | None]) -> Iterator[PlannedChange | None]:
+        for change in plan:
+            yield change
+            if program.random.random() < 0.05:
+                source.collect_garbage(range(99))
+
+    base = 0
+    copies = []
+    for version, rows in program.random.sample(versions, 15):
+        plan = diff_versions(source, base, version.number)
+        send(source, base, version.number, collect_during(plan), target)
+        copies.append((target.commit(NO_POSITION), rows))
+        base = version.number
+    for store, kept in (source, versions), (target, copies):
+        head = store.clear().number
+        while store.collect_garbage(range(99)):
+            pass
+        assert all(read_shared(store, version) == rows for version, rows in kept)
+        while store.collect_garbage([head]):
+            pass
+        assert not store._database.content.used_bytes
 
 
 def fill(store: VolumeStore, size: int) -> VolumeVersion:

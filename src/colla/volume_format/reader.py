@@ -37,6 +37,7 @@ from colla.volume_format.rows import (
     RULES_INODE,
     STORE_VERSION,
     SUM_MODULUS,
+    TOMBSTONE_VERSION,
     VISIBLE,
     BlockRow,
     InodeRow,
@@ -67,13 +68,15 @@ BLOCK_COLUMNS: Final = "block, hash, chunk, overlays, born, checksum"
 JOINED_TRANSACTION: Final = contextlib.nullcontext()
 
 _IS_ALIVE: Final = "died IS NULL OR died > ?1"
+_HAS_NO_TOMBSTONE: Final = f"coalesce({TOMBSTONE_VERSION} > ?1, 1)"
 _LATEST: Final = "born <= ?1 ORDER BY born DESC LIMIT 1"
 _FIND_INODE: Final = f"SELECT {INODE_COLUMNS}, {_IS_ALIVE} FROM inodes WHERE inode = ?2 AND {_LATEST}"
 _FIND_NAME: Final = (
     f"SELECT {NAME_COLUMNS}, {_IS_ALIVE} FROM names WHERE parent = ?2 AND name = ?3 AND {_LATEST}"
 )
 _FIND_BLOCK: Final = (
-    f"SELECT {BLOCK_COLUMNS}, {_IS_ALIVE} FROM blocks WHERE inode = ?2 AND block = ?3 AND {_LATEST}"
+    f"SELECT {BLOCK_COLUMNS}, ({_IS_ALIVE}) AND {_HAS_NO_TOMBSTONE} "
+    f"FROM blocks WHERE inode = ?2 AND block = ?3 AND {_LATEST}"
 )
 ZERO_PAGE: Final = bytes(PAGE_BYTES)
 _SHORTAGES: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
@@ -365,7 +368,7 @@ class StoreReader:
     ) -> list[BlockRow]:
         """Return the first `count` blocks from `first` to before `end` that are not holes."""
         query = (
-            f"SELECT {BLOCK_COLUMNS} {_select_visible('blocks', version)} "
+            f"SELECT {BLOCK_COLUMNS} {_select_visible('blocks', version)} AND {_HAS_NO_TOMBSTONE} "
             "AND inode = ?2 AND block >= ?3 AND block < ?4 ORDER BY block LIMIT ?5"
         )
         rows = [self.verify_block(inode, row) for row in self.query(query, version, inode, first, end, count)]

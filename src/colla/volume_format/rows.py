@@ -4,6 +4,9 @@ Each row has the version that created it (`born`) and possibly the one that repl
 block of a file has one row, or is a hole. That row names a chunk, which files share, and the single pages
 that lie over the chunk. This form is each node's own choice, because the block's hash depends only on data.
 
+A large deletion or truncation only adds a range tombstone, which ends a file's earlier blocks from some block
+on. The collector later writes that death into their rows.
+
 Chunks and pages are in the content file, at *places* that the rows name. Each row that cannot be derived from
 others is in two B-trees, like the ditto blocks of ZFS, so that one bad sector of the database loses nothing.
 
@@ -70,6 +73,11 @@ TABLE_KEYS: Final = {
 """The primary keys of the versioned tables. Each has the indexes `TABLE_born` and `TABLE_died`."""
 VISIBLE: Final = "+born <= ?1 AND (+died IS NULL OR +died > ?1)"
 """Matches the rows of version `?1`. The signs keep SQLite from using the indexes of `born` and `died`."""
+TOMBSTONE_VERSION: Final = """(
+    SELECT min(tombstones.born) FROM tombstones
+    WHERE tombstones.inode = blocks.inode AND tombstones.born > blocks.born AND first_block <= block
+)"""
+"""The version in which a tombstone has ended a row of `blocks`, or NULL."""
 
 ROW_COLUMNS: Final = {
     "inodes": "died, local_since, links, parent, has_local, value",
@@ -100,6 +108,8 @@ CREATE TABLE names (parent INT, name BLOB, {_LIFETIME}, inode INT, state INT, ch
     PRIMARY KEY (parent, name, born)) WITHOUT ROWID;
 CREATE TABLE blocks (inode INT, block INT, {_LIFETIME}, hash BLOB, chunk INT, overlays BLOB, checksum INT,
     PRIMARY KEY (inode, block, born)) WITHOUT ROWID;
+CREATE TABLE tombstones (inode INT, born INT, first_block INT, local_since INT, checksum INT,
+    PRIMARY KEY (inode, born)) WITHOUT ROWID;
 CREATE TABLE chunks (content INTEGER PRIMARY KEY, hash BLOB UNIQUE, page_hashes BLOB, refs INT,
     expires_s INT);
 CREATE TABLE pages (content INTEGER PRIMARY KEY, {_LIFETIME});
@@ -117,6 +127,7 @@ CREATE INDEX local_names ON names (state) WHERE state AND died IS NULL;
 CREATE INDEX local_inodes ON inodes (inode) WHERE has_local AND died IS NULL;
 CREATE INDEX unreferenced ON chunks (expires_s) WHERE refs = 0;
 {_COPIES}
+CREATE INDEX tombstones_born ON tombstones (born, inode, first_block, local_since, checksum);
 CREATE INDEX chunks_copy ON chunks (content, page_hashes);
 CREATE TABLE metadata_copy (id INTEGER PRIMARY KEY, value BLOB, hash BLOB);
 CREATE TRIGGER release_chunk AFTER DELETE ON blocks WHEN old.chunk BEGIN

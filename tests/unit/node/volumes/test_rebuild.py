@@ -22,7 +22,8 @@ from colla.core.contract.events import VolumeContentsChanged, VolumeOperationFai
 from colla.model.volume import NO_POSITION, VolumeBallot, VolumeContents, VolumePosition
 from colla.node.volumes import local_volume
 from colla.node.volumes.replica import rebuild, store_recovery
-from colla.node.volumes.storage import database
+from colla.node.volumes.storage import block_writer, database
+from colla.node.volumes.storage.path_writer import write_paths
 from colla.node.volumes.storage.salvage import StoreFile
 from colla.node.volumes.storage.scrub import verify_indexes, verify_version
 from colla.node.volumes.storage.sqlite_file import SqliteFile
@@ -422,3 +423,25 @@ async def test_damaged_node_catches_up_as_a_standby(volume, loss) -> None:
     assert volume.primary.volume_replica.contents.damaged_position is None
     assert (volume.standby.sent_bytes < 20_000) == (loss == "rows")
     await volume.check_bookkeeping()
+
+
+@pytest.mark.parametrize(
+    "trees",
+    [("tombstones",), ("tombstones_born",), ("tombstones", "tombstones_born"), ("names", "names_born")],
+    ids="+".join,
+)
+def test_deleted_file_that_awaits_the_collector_is_neither_revived_nor_lost(tmp_path, monkeypatch, trees):
+    monkeypatch.setattr(block_writer, "ENDED_BLOCKS_MAX", 0)
+    path = tmp_path / STORE_FILE
+    with contextlib.closing(VolumeStore(path)) as store:
+        for changes in [*file(b"kept", b"text"), *file(b"deleted", DATABASE)], [PathDeletion(b"deleted")]:
+            write_paths(store, changes, 1 << 30)
+            store.commit(NO_POSITION)
+        assert store.reader.query("SELECT 1 FROM tombstones")
+    destroy_rows(path, *trees)
+    result = rebuild.rebuild_store(path, rebuild.LossDecision.ACCEPTED, are_errors_lasting=True)
+    assert result.is_lossless == ("names" not in trees)
+    with contextlib.closing(VolumeStore(path)) as store:
+        check_store(store)
+        assert store.metadata.head.totals.content_bytes == len(b"text")
+        assert store.reader.query("SELECT count(*) FROM blocks") == [(1,)]

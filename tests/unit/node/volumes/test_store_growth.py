@@ -26,11 +26,27 @@ from colla.node.volumes.storage import (
     path_writer,
     row_writer,
 )
+from colla.node.volumes.storage.corrupt_pages import has_page
 from colla.node.volumes.storage.scrub import verify_version
 from colla.node.volumes.storage.store import NoRoomError, VolumeStore
-from colla.volume_format.changes import ChunkChange, InodeChange, NameChange, PageChange, RowChange
-from colla.volume_format.pages import BLOCK_BYTES, ZERO_BLOCK_HASH
-from colla.volume_format.rows import MARKER_INODE, ROOT, InodeRecord, LocalState, MountState, NameState
+from colla.volume_format.changes import (
+    ChunkChange,
+    HoleChange,
+    InodeChange,
+    NameChange,
+    PageChange,
+    RowChange,
+)
+from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES, ZERO_BLOCK_HASH, hash_page
+from colla.volume_format.rows import (
+    END_BLOCK,
+    MARKER_INODE,
+    ROOT,
+    InodeRecord,
+    LocalState,
+    MountState,
+    NameState,
+)
 from colla.volume_fs.startup import open_tree
 
 ROOM_BYTES = 1 << 40
@@ -161,7 +177,7 @@ def test_diff_pauses_among_local_rows(store):
 
 
 def test_deleting_a_file_takes_no_statement_per_block(store, monkeypatch):
-    monkeypatch.setattr(block_writer, "ENDED_BLOCKS_MAX", 64, raising=False)
+    monkeypatch.setattr(block_writer, "ENDED_BLOCKS_MAX", 64)
     old = commit(store, [*create([2], 500), PageChange(2, 99, b"page")])
     store.write([ChunkChange(2, 6, ZERO_BLOCK_HASH), PageChange(2, 999, b"open")], ROOM_BYTES)
     statements = []
@@ -172,6 +188,51 @@ def test_deleting_a_file_takes_no_statement_per_block(store, monkeypatch):
     assert len(list(store.reader.iterate_blocks(2, version=old))) == 500
     count_steps(store, partial(store.collect_garbage, [head]))
     assert not store.reader.query("SELECT 1 FROM blocks") and not store._database.content.used_bytes
+
+
+def create_in_pieces(inodes: range, blocks: int) -> Iterator[RowChange]:
+    yield from create(inodes, blocks)
+    yield from (PageChange(inode, 16 * block, b"old") for inode in inodes for block in range(blocks))
+
+
+def plan_removal(kind: str, inodes: range, blocks: int) -> Iterator[RowChange]:
+    """Yield what a mount sends for files that are deleted, or emptied and perhaps written again."""
+    if kind == "delete":
+        yield from delete(inodes)
+        return
+    size = {"truncate": 0, "rewrite": 3, "extend": blocks * BLOCK_BYTES}[kind]
+    for inode in inodes:
+        yield InodeChange(inode, RECORD._replace(size=size, blocks=min(1, size)))
+        yield HoleChange(inode, 0, END_BLOCK)
+        if size:
+            yield PageChange(inode, 0, b"new")
+
+
+@pytest.mark.parametrize("kind", ["delete", "truncate", "rewrite", "extend"])
+@pytest.mark.parametrize(("files", "blocks"), [(1, 600), (10, 60)])
+def test_removing_content_leaves_its_rows_to_the_collector(store, tmp_path, monkeypatch, kind, files, blocks):
+    monkeypatch.setattr(block_writer, "ENDED_BLOCKS_MAX", 64)
+    inodes = range(2, 2 + files)
+    with closing(VolumeStore(tmp_path / "standby/store.db")) as standby:
+        changes = plan_removal(kind, inodes, blocks)
+        for replica in store, standby:
+            old = commit(replica, create_in_pieces(inodes, blocks))
+            changed_rows = replica._db.total_changes
+            head = commit(replica, changes)
+            assert replica._db.total_changes - changed_rows < files * blocks
+            changes = diff.load_changes(replica, head, filter(None, diff.diff_versions(replica, old, head)))
+            assert replica.reader.read(inodes[-1], 16, 3) == bytes(3)
+        assert standby.metadata.head.totals == store.metadata.head.totals
+        meter = standby.begin_measurement([old])
+        while (sizes := meter.step()) is None:
+            pass
+        assert sizes[frozenset([old])] > 600 * PAGE_BYTES
+    assert not has_page(store, (inodes[-1], 16, hash_page(b"old")), head)
+    count_steps(store, partial(store.collect_garbage, [old, head]))
+    assert store.reader.read(inodes[-1], 16, 3, old) == b"old"
+    count_steps(store, partial(store.collect_garbage, [head]))
+    assert store._database.content.used_bytes <= files * PAGE_BYTES
+    assert all(verify_version(store, store.metadata.head))
 
 
 def test_a_restore_deletes_a_large_directory_in_steps(store, monkeypatch):

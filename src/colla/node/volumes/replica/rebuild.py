@@ -281,7 +281,9 @@ def _complete_database(found: SalvagedStore, path: Path, *, is_held: bool) -> No
     old = found.metadata or StoreMetadata()
     head = found.head
     local = old.head_local
-    if not found.is_head_whole:
+    if found.is_head_whole:
+        salvage.end_orphaned_blocks(connection, head.number)
+    else:
         head = replace(head, number=head.number + 1)
         head = replace(head, totals=TreeRepair(connection, head.number, old.last_inode).run())
         validate_open_version(StoreReader(connection), head.number, OpenChanges(has_new_shape=True))

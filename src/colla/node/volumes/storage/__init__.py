@@ -6,7 +6,7 @@
 - `row_writer`, `block_writer`: apply changes to the open version. `validation` checks it before a commit.
 - `bulk_changes`: discards or empties the open version in many short transactions.
 - `chunks`: the blocks that files and versions share.
-- `collection`: measures and frees what only old versions have.
+- `collection`: measures and frees what only old versions have. `tombstones` defers large deletions to it.
 - `scrub`, `scrub_schedule`, `page_repair`, `corrupt_pages`: find and repair corruption.
 - `sqlite_file`, `salvage`, `tree_repair`: read what is left of a damaged database, and make a tree of it.
 - `diff`, `comparison`: the changes between two versions of one store, and of two stores.

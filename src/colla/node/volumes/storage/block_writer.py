@@ -20,6 +20,7 @@ from typing import Final
 from colla.node.volumes.storage.chunks import ChunkTable, VolumeChunk
 from colla.node.volumes.storage.database import StoreDatabase
 from colla.node.volumes.storage.errors import CorruptPageError, check_ascending
+from colla.node.volumes.storage.tombstones import RangeTombstone, add_tombstone
 from colla.volume_format.limits import MalformedMessageError
 from colla.volume_format.pages import (
     BLOCK_BYTES,
@@ -31,7 +32,7 @@ from colla.volume_format.pages import (
     count_blocks,
     hash_page,
 )
-from colla.volume_format.reader import StoreReader
+from colla.volume_format.reader import BATCH_ROWS, BLOCK_COLUMNS, StoreReader
 from colla.volume_format.rows import (
     BLOCK_PAGES,
     END_BLOCK,
@@ -50,10 +51,13 @@ OVERLAYS_MAX: Final = 4
 """How many pages may lie over a chunk. This bounds the space of the pages that they hide."""
 ROW_BYTES: Final = 128
 """About what a row takes with its indexes."""
-ENDED_BLOCKS_MAX = 4096
-"""How many rows one statement changes. SQLite keeps what it needs to undo a statement in memory."""
+ENDED_BLOCKS_MAX = 256
+"""How many blocks the deletions and truncations of one write end themselves. The others get tombstones."""
 
-_LIVE_BLOCKS: Final = "died IS NULL AND inode = ?1 AND block >= ?2"
+_LIST_OPEN_BLOCKS: Final = f"""
+SELECT {BLOCK_COLUMNS} FROM blocks INDEXED BY blocks_born
+WHERE born = ? AND inode = ? AND block >= ? ORDER BY block LIMIT {BATCH_ROWS}
+"""
 
 
 class OpenInode:
@@ -67,6 +71,8 @@ class OpenInode:
         self.content_sum = stored.content_sum if stored else 0
         self.stored_blocks = stored.stored_blocks if stored else 0
         self.has_changed_blocks = False
+        self.end_block = count_blocks(self.size)
+        """It has no block from here on, where a search might pass many rows under a tombstone."""
         self.local_since = 0
         if stored and (stored.born == version or not stored.record.links):
             self.local_since = stored.local_since
@@ -95,6 +101,7 @@ class BlockWriter:
         self._chunks = chunks
         self._version = version
         self._on_growth = on_growth
+        self._endable_blocks = ENDED_BLOCKS_MAX
 
     def write_pages(self, file: OpenInode, first_page: int, data: bytes) -> None:
         """Apply a `PageChange`."""
@@ -184,30 +191,42 @@ class BlockWriter:
 
     def punch_hole(self, file: OpenInode, first: int, end: int) -> None:
         """Apply a `HoleChange`."""
-        is_in_bulk = (first, end) == (0, END_BLOCK) and file.stored_blocks > 2
-        if is_in_bulk:
-            self._end_plain_blocks(file)
-        if file.stored_blocks and first < end:
-            for row in self._reader.iterate_blocks(file.number, first, end):
+        if end == END_BLOCK and file.stored_blocks - first > max(0, self._endable_blocks):
+            self._cut_with_tombstone(file, first)
+        elif file.stored_blocks and first < end:
+            for row in self._reader.iterate_blocks(file.number, first, min(end, file.end_block)):
                 self._end_block(file, row, {})
-        if is_in_bulk:
-            file.content_sum = 0
+                self._endable_blocks -= 1
 
-    def _end_plain_blocks(self, file: OpenInode) -> None:
-        """End a file's committed blocks without overlays. That needs no hash, if its sum will be 0 anyway."""
-        source = "blocks INDEXED BY blocks_died"
-        first = 0
-        while first < END_BLOCK:
-            query = f"SELECT block FROM {source} WHERE {_LIVE_BLOCKS} ORDER BY block LIMIT ?3, 1"
-            (end,) = self._execute(query, (file.number, first, ENDED_BLOCKS_MAX)).fetchone() or (END_BLOCK,)
-            check_ascending((first,), (end,))
-            file.stored_blocks -= self._execute(
-                f"UPDATE {source} SET died = ?4, local_since = ?5 "
-                f"WHERE {_LIVE_BLOCKS} AND block < ?3 AND born < ?4 AND overlays = x''",
-                (file.number, first, end, self._version, file.local_since or None),
-            ).rowcount
-            first = end
+    def _cut_with_tombstone(self, file: OpenInode, first: int) -> None:
+        """End the blocks from `first` on. Only those of the open version have their rows changed."""
+        after = first
+        while listed := self._reader.query(_LIST_OPEN_BLOCKS, self._version, file.number, after):
+            for columns in listed:
+                self._end_block(file, self._reader.verify_block(file.number, columns), {})
+            check_ascending((after - 1,), listed[-1][:1])
+            after = listed[-1][0] + 1
+        file.stored_blocks, file.content_sum = self._weigh_start(file, first)
         file.has_changed_blocks = True
+        tombstone = RangeTombstone(file.number, self._version, first, file.local_since or None)
+        add_tombstone(self._connection, tombstone)
+
+    def _weigh_start(self, file: OpenInode, end: int) -> tuple[int, int]:
+        """Return the number and the sum of a file's blocks before `end`, from the shorter side."""
+        if 2 * end <= file.stored_blocks:
+            count, total = self._weigh_range(file, 0, end)
+            if count == end:  # A hole might be a lost row, which a new sum would hide.
+                return count, total
+        count, total = self._weigh_range(file, end, file.end_block)
+        return file.stored_blocks - count, file.content_sum - total
+
+    def _weigh_range(self, file: OpenInode, first: int, end: int) -> tuple[int, int]:
+        count = 0
+        total = 0
+        for row in self._reader.iterate_blocks(file.number, first, end):
+            count += 1
+            total += weigh_block(row.block, row.hash)
+        return count, total
 
     def truncate(self, file: OpenInode) -> None:
         """Cut off the content beyond a file's size. If it then ends in a corrupt page, that page is lost.
@@ -289,6 +308,7 @@ class BlockWriter:
         insert_block(self._connection, file.number, row)
         file.content_sum += weigh_block(block, name)
         file.stored_blocks += 1
+        file.end_block = max(file.end_block, block + 1)
         file.has_changed_blocks = True
         self._on_growth(ROW_BYTES)
 

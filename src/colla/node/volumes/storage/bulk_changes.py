@@ -18,6 +18,7 @@ STEP_ROWS = 1024
 
 def revert_rows(connection: sqlite3.Connection, version: int) -> Iterator[bool]:
     """Undo all changes of the open version, whose number is `version`."""
+    connection.execute("DELETE FROM tombstones WHERE born = ?", (version,))
     for table in TABLE_KEYS:
         yield from _change_rows(connection, f"DELETE FROM {table}", table, "born", version)
         revival = f"UPDATE {table} SET died = NULL, local_since = NULL"
@@ -25,7 +26,7 @@ def revert_rows(connection: sqlite3.Connection, version: int) -> Iterator[bool]:
 
 
 def end_rows(connection: sqlite3.Connection, version: int) -> Iterator[bool]:
-    """Remove all rows from the open version, whose number is `version`."""
+    """Remove all rows from the open version, whose number is `version`. No tombstone may be left."""
     for table, key in TABLE_KEYS.items():
         yield from _change_rows(connection, f"DELETE FROM {table}", table, "born", version)
         after = (0,) * len(key.split(", "))

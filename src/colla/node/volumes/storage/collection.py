@@ -9,14 +9,16 @@ from __future__ import annotations
 import sqlite3
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import groupby, pairwise
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from colla.node.volumes.storage.errors import check_ascending
+from colla.node.volumes.storage.tombstones import apply_some_tombstones
 from colla.volume_format.pages import HASH_BYTES, PAGE_BYTES
-from colla.volume_format.rows import TABLE_KEYS
+from colla.volume_format.reader import StoreReader
+from colla.volume_format.rows import BLOCK_PAGES, TABLE_KEYS
 
 COLLECTED_ROWS_MAX = 2048
 """One step looks at about this many rows, so that writes can run in between."""
@@ -66,10 +68,18 @@ def _iterate_dead_rows(
 class OldContentMeter:
     """Estimates the disk space of what version `head` lacks, by the versions among `numbers` that have it.
 
-    Writes may run between its steps, but garbage collection may not.
+    Writes may run between its steps, but garbage collection may not. It counts only dead rows, so it first
+    calls `apply_tombstones(head)` until that returns False.
     """
 
-    def __init__(self, connection: sqlite3.Connection, head: int, numbers: Collection[int]) -> None:
+    def __init__(
+        self,
+        connection: sqlite3.Connection,
+        head: int,
+        numbers: Collection[int],
+        apply_tombstones: Callable[[int], bool],
+    ) -> None:
+        self._apply_tombstones = apply_tombstones
         self._ordered = sorted(numbers)
         self._sizes: Counter[int] = Counter()
         """The bytes for each set of holders, which has one bit for each of `_ordered`."""
@@ -90,6 +100,8 @@ class OldContentMeter:
         }
 
     def _count_rows(self, connection: sqlite3.Connection, deaths: range) -> Iterator[int]:
+        while self._apply_tombstones(deaths.stop - 1):
+            yield MEASURED_ROWS_MAX
         for table, row_bytes in _ROW_BYTES.items():
             columns = f"born, {_END}, {row_bytes}, {_CHUNK_COLUMNS if table == 'blocks' else '0, 0, 0'}"
             for rows in _iterate_dead_rows(connection, table, columns, deaths, MEASURED_ROWS_MAX):
@@ -119,8 +131,9 @@ class _GarbageSweep(NamedTuple):
 class RowCollector:
     """Deletes dead rows in steps, and remembers where none are left."""
 
-    def __init__(self, connection: sqlite3.Connection) -> None:
+    def __init__(self, connection: sqlite3.Connection, reader: StoreReader) -> None:
         self._connection = connection
+        self._reader = reader
         self._collected: dict[int, int] = {}
         """Maps each retained version to the version up to which the garbage after it has been collected."""
         self._sweeps: dict[int, _GarbageSweep] = {}
@@ -136,7 +149,7 @@ class RowCollector:
         gaps = dict(pairwise(retained))
         self._collected = {low: self._collected.get(low, low + 1) for low in retained}
         self._sweeps = {low: sweep for low, sweep in self._sweeps.items() if sweep.high <= gaps.get(low, 0)}
-        if any(self._collect_local(table, head) for table in TABLE_KEYS):
+        if any(self._collect_local(table, head) for table in TABLE_KEYS) or self.apply_tombstones(head):
             return True
         remaining = COLLECTED_ROWS_MAX
         for low, high in gaps.items():
@@ -148,6 +161,14 @@ class RowCollector:
                         return True
                 self._collected[low] = self._sweeps.pop(low).high
         return False
+
+    def apply_tombstones(self, version: int) -> bool:
+        """End some blocks under the tombstones up to `version`, and return whether there was a tombstone."""
+        blocks_max = max(1, COLLECTED_ROWS_MAX // BLOCK_PAGES)
+        earliest_death = apply_some_tombstones(self._connection, self._reader, version, blocks_max)
+        if earliest_death is not None:
+            self._rewind(earliest_death)
+        return earliest_death is not None
 
     def _sweep(self, low: int, high: int) -> Iterator[int]:
         deaths = range(self._collected[low] + 1, high + 1)
@@ -177,7 +198,11 @@ class RowCollector:
                     key,
                 )
                 earliest_death = min(earliest_death, local_since)
+        self._rewind(earliest_death)
+        return len(rows) == COLLECTED_ROWS_MAX
+
+    def _rewind(self, earliest_death: int) -> None:
+        """Sweep again from a version on, because further rows now have their death there."""
         for low, collected in self._collected.items():
             self._collected[low] = max(low + 1, min(collected, earliest_death - 1))
         self._sweeps = {low: sweep for low, sweep in self._sweeps.items() if sweep.high < earliest_death}
-        return len(rows) == COLLECTED_ROWS_MAX

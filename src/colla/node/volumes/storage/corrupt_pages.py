@@ -14,7 +14,15 @@ from colla.node.volumes.storage.store import VolumeStore
 from colla.volume_format.changes import LostPageChange, RowChange
 from colla.volume_format.pages import hash_page
 from colla.volume_format.reader import BLOCK_COLUMNS
-from colla.volume_format.rows import BLOCK_PAGES, END_BLOCK, INODE_MAX, NEWEST, BlockRow, PageKey
+from colla.volume_format.rows import (
+    BLOCK_PAGES,
+    END_BLOCK,
+    INODE_MAX,
+    NEWEST,
+    TOMBSTONE_VERSION,
+    BlockRow,
+    PageKey,
+)
 
 
 class PageState(enum.Enum):
@@ -48,7 +56,8 @@ def _list_uses(store: VolumeStore, key: PageKey) -> list[_PageUse]:
     if not (0 < inode <= INODE_MAX and 0 <= block < END_BLOCK):
         return []
     reader = store.reader
-    query = f"SELECT {BLOCK_COLUMNS}, died FROM blocks WHERE inode = ? AND block = ? ORDER BY born DESC"
+    died = f"coalesce(died, {TOMBSTONE_VERSION})"
+    query = f"SELECT {BLOCK_COLUMNS}, {died} FROM blocks WHERE inode = ? AND block = ? ORDER BY born DESC"
     rows = reader.query(query, inode, block)
     uses = (_PageUse(reader.verify_block(inode, columns), columns[-1]) for columns in rows)
     return [use for use in uses if reader.read_page_hashes(use.row)[index] == page_hash]

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from colla.node.volumes.storage.errors import check_ascending
 from colla.node.volumes.storage.store import CorruptPageError, CorruptStoreError, VolumeStore
+from colla.node.volumes.storage.tombstones import verify_tombstone
 from colla.volume_format.changes import (
     ChunkChange,
     HoleChange,
@@ -25,7 +26,7 @@ from colla.volume_format.changes import (
     PageChange,
     RowChange,
 )
-from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES, ZERO_BLOCK_HASH, hash_page
+from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES, ZERO_BLOCK_HASH, count_blocks, hash_page
 from colla.volume_format.reader import BATCH_ROWS, StoreReader
 from colla.volume_format.rows import BLOCK_PAGES, END_BLOCK, BlockRow, InodeRow
 
@@ -159,7 +160,8 @@ def diff_versions(
 
 def find_oldest_within(store: VolumeStore, rows_max: int) -> int:
     """Return the lowest version number since which no table has gained or lost more than `rows_max` rows."""
-    oldest = 0
+    # Any number of rows may lie under a tombstone.
+    oldest: int = store.reader.query("SELECT CAST(max(born) AS INT) FROM tombstones")[0][0] or 0
     for table, event in product(("inodes", "names", "blocks"), ("born", "died")):
         query = f"SELECT CAST({event} AS INT) FROM {table} WHERE {event} > 0 ORDER BY {event} DESC LIMIT ?, 1"
         for (version,) in store.reader.query(query, rows_max):
@@ -254,9 +256,26 @@ class _VersionDiff:
                 yield InodeChange(inode, new.record)
             if old is None:
                 yield from self._plan_content(inode, new)
-            elif new.record.size and len(self._patched_sizes) < PATCHED_FILES_MAX:
+            elif new.record.size:
                 # An equal `content_sum` may be forged, so the rows of the blocks decide.
-                self._patched_sizes[inode] = new.record.size
+                cut = self._find_cut(inode)
+                yield from self._plan_tail(inode, new.record.size, cut)
+                if len(self._patched_sizes) < PATCHED_FILES_MAX:
+                    self._patched_sizes[inode] = min(new.record.size, cut * BLOCK_BYTES)
+
+    def _find_cut(self, inode: int) -> int:
+        """Return the first block under a tombstone between the versions. No index has the deaths there."""
+        query = "SELECT * FROM tombstones WHERE inode = ? AND born > ? AND born <= ?"
+        rows = self._reader.query(query, inode, *sorted((self._base, self._version)))
+        return min((verify_tombstone(row).first_block for row in rows), default=END_BLOCK)
+
+    def _plan_tail(self, inode: int, file_bytes: int, first: int) -> Iterator[PlannedChange]:
+        """Yield the changes that replace all blocks of a file from `first` on."""
+        end = count_blocks(file_bytes)
+        if first < end:
+            yield HoleChange(inode, first, END_BLOCK)
+            for block in self._reader.iterate_blocks(inode, first, end, self._version):
+                yield plan_block(inode, file_bytes, self._prefer_chunk(block), self._names_chunk, inode)
 
     def _plan_content(self, inode: int, row: InodeRow) -> Iterator[PlannedChange]:
         """Yield all blocks of a file. Their rows may be older than both versions, if it was local."""
@@ -276,7 +295,7 @@ class _VersionDiff:
         return row
 
     def _find_patched_size(self, inode: int) -> int:
-        """Return the new size of a patched file, or 0 if the blocks of this inode need no changes."""
+        """Return up to which byte a file is patched, or 0 if the blocks of this inode need no changes."""
         if len(self._patched_sizes) < PATCHED_FILES_MAX:
             return self._patched_sizes.get(inode, 0)
         old = self._find_inode(inode, self._base)
@@ -284,7 +303,8 @@ class _VersionDiff:
         return new.record.size if old and new else 0
 
     def _skip_unpatched(self, key: _Key) -> _Key:
-        return key if self._find_patched_size(key[0]) else (key[0], END_BLOCK)
+        check_ascending((-1,), key[1:])
+        return key if key[1] < count_blocks(self._find_patched_size(key[0])) else (key[0], END_BLOCK)
 
     def _plan_patches(self, keys: list[_Key]) -> Iterator[PlannedChange]:
         for inode, group in groupby(keys, lambda key: key[0]):

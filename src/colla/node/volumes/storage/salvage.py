@@ -13,11 +13,14 @@ from collections.abc import Collection, Iterator
 from itertools import accumulate, groupby
 from operator import itemgetter
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from colla.node.volumes.storage.content_file import ContentSpace, encode_extent
 from colla.node.volumes.storage.database import decode_space
+from colla.node.volumes.storage.errors import CorruptStoreError
+from colla.node.volumes.storage.scrub import INDEXED_TABLES
 from colla.node.volumes.storage.sqlite_file import LogUse, SqliteFile
+from colla.node.volumes.storage.tombstones import verify_tombstone
 from colla.node.volumes.storage.versions import LocalTotals, VolumeVersion
 from colla.volume_format.pages import PAGE_BYTES, hash_bytes
 from colla.volume_format.reader import NAME_COLUMNS, CorruptRowError, StoreConnection, StoreReader
@@ -37,6 +40,11 @@ from colla.volume_format.rows import (
     weigh_inode,
     weigh_name,
 )
+
+_APPLY_TOMBSTONE: Final = """
+UPDATE blocks SET died = ?2, local_since = ?4
+WHERE inode = ?1 AND +born < ?2 AND block >= ?3 AND (+died IS NULL OR +died >= ?2)
+"""
 
 
 class StoreFile(SqliteFile):
@@ -74,6 +82,8 @@ class StoreFile(SqliteFile):
 def copy_surviving_rows(file: StoreFile, target: StoreConnection, *, prefers_copies: bool) -> None:
     """Fill the chunks, inodes, names and blocks of an empty database from both of their B-trees.
 
+    Tombstones are applied instead of copied.
+
     Args:
         prefers_copies: Which of the two has precedence. No checksum covers the version at which a row died.
     """
@@ -89,6 +99,10 @@ def copy_surviving_rows(file: StoreFile, target: StoreConnection, *, prefers_cop
                 with contextlib.suppress(CorruptRowError):  # The other copy may be intact.
                     target.execute(statement, _verify_row(reader, table, row))
         _end_replaced_rows(target, table)
+    for is_copy in order:
+        for row in _list_versioned_rows(file, "tombstones", is_copy):
+            with contextlib.suppress(CorruptStoreError):  # The other copy may be intact.
+                target.execute(_APPLY_TOMBSTONE, verify_tombstone(row))
 
 
 def _list_chunks(file: StoreFile, is_copy: bool) -> Iterator[tuple[int, bytes, bytes]]:
@@ -104,7 +118,7 @@ def _list_chunks(file: StoreFile, is_copy: bool) -> Iterator[tuple[int, bytes, b
 
 def _list_versioned_rows(file: StoreFile, table: str, is_copy: bool) -> Iterator[list[Any]]:
     """Yield rows with their key first, as the table has them. The copy begins with `born` instead."""
-    key_length = len(TABLE_KEYS[table].split())
+    key_length = len(INDEXED_TABLES[table].split())
     for _, row in file.list_rows(f"{table}_born" if is_copy else table):
         yield [*row[1:key_length], row[0], *row[key_length:]] if is_copy else row
 
@@ -215,6 +229,12 @@ def has_all_local_rows(connection: StoreConnection, head: int, expected: LocalTo
             return False
     (entries,) = connection.execute("SELECT count(*) FROM names WHERE state AND died IS NULL").fetchone()
     return (inodes, entries) == (expected.inodes, expected.entries)
+
+
+def end_orphaned_blocks(connection: sqlite3.Connection, head: int) -> None:
+    """End the blocks that a whole newest version has no file for, because their tombstone is lost."""
+    has_file = "EXISTS (SELECT 1 FROM inodes WHERE inode = blocks.inode AND +died IS NULL)"
+    connection.execute(f"UPDATE blocks SET died = ? WHERE died IS NULL AND NOT {has_file}", (head,))
 
 
 def derive_space(

@@ -23,7 +23,12 @@ from colla.volume_format.rows import (
 )
 
 STEP_BLOCKS: Final = 32
-INDEXED_TABLES: Final = {**TABLE_KEYS, "chunks": "content", "free_extents": "first"}
+INDEXED_TABLES: Final = {
+    **TABLE_KEYS,
+    "chunks": "content",
+    "free_extents": "first",
+    "tombstones": "inode, born",
+}
 PARTIAL_CHECK_SINCE: Final = (3, 33)
 """An older SQLite can check only the whole file."""
 

@@ -161,9 +161,9 @@ class VolumeStore:
             self._database = StoreDatabase(path)
             stack.callback(self._database.abandon)
             self._db = self._database.connection
-            self._collector = RowCollector(self._db)
             self.reader = StoreReader(self._db, self._report_corruption)
             self._memtable = Memtable(self.reader)
+            self._collector = RowCollector(self._db, self.reader)
             self.chunks = ChunkTable(self._database)
             self.metadata = self._load_record(HEAD_RECORD, StoreMetadata())
             self.clock_s = self._load_record(CLOCK_RECORD, 0.0)
@@ -420,6 +420,8 @@ class VolumeStore:
         number = self.open_version.number
         self.discard()
         self.drop_local()
+        while self._apply_tombstones(number):
+            pass
         self._change_in_bulk(end_rows(self._db, number), VolumeVersion(number), LocalTotals())
         return self.metadata.head
 
@@ -598,7 +600,13 @@ class VolumeStore:
 
     def begin_measurement(self, numbers: Collection[int]) -> OldContentMeter:
         """Return a meter for the space of what the head lacks, by its holders among `numbers`."""
-        return OldContentMeter(self._db, self.metadata.head.number, numbers)
+        return OldContentMeter(self._db, self.metadata.head.number, numbers, self._apply_tombstones)
+
+    def _apply_tombstones(self, version: int) -> bool:
+        if not self.reader.query("SELECT 1 FROM tombstones LIMIT 1"):
+            return False
+        with self.transaction():
+            return self._collector.apply_tombstones(version)
 
     def collect_garbage(self, wanted: Collection[int], *, expiring_within_s: float = 0.0) -> bool:
         """Do one step of freeing the disk space of old versions, and return whether to call this again.
