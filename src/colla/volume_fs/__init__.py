@@ -7,7 +7,7 @@ The server reads the store, and lays the program's changes over it until the nod
 - `epochs`, `write_buffer`: those changes, and the rows that result.
 - `quota`, `zones`, `owners`: the limits, the rules for local names, and the translation of IDs.
 - `inodes`, `tree`, `contents`, `sqlite_files`: the operations on files. `startup` opens a tree.
-- `requests`, `device`: the kernel's requests, and when they wait.
+- `requests`, `device`: the kernel's requests, and when they wait. `listings`: open directories.
 - `protocol`, `connections`, `sender`, `status`: what the server and the node tell each other.
 - `point_states`, `points`, `flush_list`: consistency points, and when one may answer a barrier.
 - `fixed_version`: the loop that serves one version to a backup instead.

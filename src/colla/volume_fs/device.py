@@ -4,6 +4,9 @@ Back-pressure: as the write buffer fills, first those who fill it wait, and then
 on. The kernel can neither freeze nor kill a process whose request the server has read, so a request uses the
 buffer's reserve once its process has a signal, and fails with EINTR if even that stays full.
 
+A single page costs the nodes about as much time as a whole block. So a writer of scattered pages is paused
+long before that, as in Linux's `balance_dirty_pages`. For a mapping, only its page faults can be paused.
+
 Invariant: an error after the first changed row of a request ends the process, so that no version has half
 of a change.
 """
@@ -26,6 +29,7 @@ from colla.volume_format.rows import NEWEST, ROOT, PageKey
 from colla.volume_fs.quota import VolumeLimit, VolumeQuotaError
 from colla.volume_fs.requests import (
     NUMBER,
+    READ,
     RMDIR,
     TRANSFER_IN,
     UNLINK,
@@ -42,6 +46,9 @@ BULK_FILE_BYTES: Final = 512 << 10
 """Writes to a file that has more than this in the buffer are bulk."""
 BULK_REQUESTS: Final = 64
 """So are the other changes of a thread that has more than this many of them in the buffer."""
+SCATTERED_BLOCKS: Final = 256
+"""Writers pause if their file has changes in more blocks of the buffer. Sequential ones wait before that."""
+PAUSE_S_MAX: Final = 0.05
 COUNTED_THREADS_MAX: Final = 1024
 FULL_BYTES: Final = 12 << 20
 """Above this weight, all changes wait."""
@@ -77,6 +84,7 @@ class KernelRequest:
 
     Attributes:
         deadline_s: When it stops waiting for space or a repair.
+        pause_end_s: When its pause ends at the latest, if it is paused.
         interrupt_s: When it `may_use_reserve` because its process has a signal, and after that when it fails.
         corrupt_page: The last page whose repair it has asked for.
     """
@@ -89,6 +97,7 @@ class KernelRequest:
     thread: int
     body: memoryview
     deadline_s: float = math.inf
+    pause_end_s: float = math.inf
     interrupt_s: float = math.inf
     may_use_reserve: bool = False
     corrupt_page: PageKey | None = None
@@ -139,7 +148,10 @@ class FuseDevice:
         """When `retry_parked` must be called at the latest."""
         if not self._parked:
             return math.inf
-        return min(min(request.deadline_s, request.interrupt_s) for request in self._parked.values())
+        return min(
+            min(request.deadline_s, request.pause_end_s, request.interrupt_s)
+            for request in self._parked.values()
+        )
 
     def read_request(self) -> bool:
         """Answer or park one request. Return False if the file system has been unmounted."""
@@ -161,16 +173,39 @@ class FuseDevice:
             for forgotten, _ in [(inode, 0)] if code == FORGET else struct.iter_unpack("<QQ", body[8:]):
                 self._file_system.forget(forgotten)
                 self._buffer.settle()
-        elif not self._try(request := KernelRequest(code, number, inode or ROOT, uid, gid, thread, body)):
-            request.body = memoryview(bytes(body))
-            self._parked[number] = request
-            self._parked_bytes += PAGE_BYTES + len(body)
+        else:
+            self._answer_or_park(KernelRequest(code, number, inode or ROOT, uid, gid, thread, body))
         return True
+
+    def _answer_or_park(self, request: KernelRequest) -> None:
+        if self._must_pause(request):
+            request.pause_end_s = time.monotonic() + PAUSE_S_MAX
+        elif self._try(request):
+            return
+        request.body = memoryview(bytes(request.body))
+        self._parked[request.number] = request
+        self._parked_bytes += PAGE_BYTES + len(request.body)
+
+    def _must_pause(self, request: KernelRequest) -> bool:
+        """Return whether a request would add to a backlog of scattered pages."""
+        number = request.inode
+        is_page_fault = request.code == READ and number in self._file_system.files.mapped
+        if request.code != WRITE and not is_page_fault:
+            return False
+        blocks = sum(
+            [len(epoch.files[number].blocks) for epoch in self._buffer.epochs if number in epoch.files]
+        )
+        if blocks <= SCATTERED_BLOCKS:
+            return False
+        return not (request.is_mapped_write or self.is_freezing or self._tree.quota.is_refused)
 
     def retry_parked(self) -> None:
         """Answer the parked requests that need not wait any longer, the oldest first."""
         now_s = time.monotonic()
         for request in list(self._parked.values()):
+            if now_s < request.pause_end_s < math.inf and self._must_pause(request):
+                continue
+            request.pause_end_s = math.inf
             if now_s >= request.interrupt_s and not request.may_use_reserve:
                 request.may_use_reserve = True
                 request.interrupt_s = now_s + INTERRUPTED_S_MAX

@@ -52,6 +52,7 @@ class PointScheduler:
     def __init__(self, file_system: StoreFileSystem, sender: EpochSender, sidecar: PolledConnection) -> None:
         self._tree = file_system.tree
         self._buffer = file_system.tree.buffer
+        self._files = file_system.files
         self._status = file_system.status
         self._list = FlushList(file_system)
         self._sender = sender
@@ -204,6 +205,7 @@ class PointScheduler:
             buffer.seal(is_point=True, pause_us=pause_us)
             self._tree.inodes.freed_bytes = 0
         self._needs_first_point = False
+        self._files.has_page_faults = False
         self._walk_pause_end_s = 0.0
         # Barriers must not put off forever the flush that frees a pinned file.
         if not buffer.has_changes and not self._list.list_pinned():
@@ -223,7 +225,7 @@ class PointScheduler:
     def _set_deadline(self, now_s: float) -> None:
         if self._has_freed_needed_space:
             self._deadline_s = now_s
-        elif self._buffer.has_shared_changes or self._list.list_stale():
+        elif self._buffer.has_shared_changes or self._files.has_page_faults or self._list.list_stale():
             self._deadline_s = min(self._deadline_s, now_s + SHARED_DELAY_S)
         elif self._buffer.has_changes:
             self._deadline_s = min(self._deadline_s, now_s + LOCAL_DELAY_S)

@@ -28,10 +28,11 @@ from colla.capture.server_protocol import ALIAS_PREFIX, UNSEEDED_XATTR
 from colla.volume_format.changes import TIME_NS_MAX
 from colla.volume_format.limits import NAME_BYTES_MAX
 from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES
-from colla.volume_format.reader import BATCH_ROWS, CorruptRowError
+from colla.volume_format.reader import CorruptRowError
 from colla.volume_format.rows import ROOT
 from colla.volume_fs.contents import FileContents
 from colla.volume_fs.epochs import Inode, Link
+from colla.volume_fs.listings import DirectoryListings, compute_cookie
 from colla.volume_fs.owners import FileOwners
 from colla.volume_fs.quota import ENTRY_BYTES
 from colla.volume_fs.sqlite_files import TransientFiles
@@ -42,8 +43,6 @@ WRITE_BYTES_MAX: Final = 1 << 20
 XATTR_BYTES_MAX: Final = 4000
 """The size of all extended attributes of one inode. ext4 has about the same limit."""
 XATTR_HEADER_BYTES: Final = 16
-LISTINGS_MAX: Final = 1024
-"""How many open directories remember their position. Another one finds it by counting its names again."""
 LISTED_NAMES_MAX: Final = 128
 FOREVER_S: Final = 10**9
 MINOR_VERSION: Final = 33
@@ -54,12 +53,14 @@ Without the last one, the kernel asks for `security.capability` before each writ
 """
 UNLINK: Final = 10
 RMDIR: Final = 11
+READ: Final = 15
 WRITE: Final = 16
 SET_MODE, SET_UID, SET_GID, SET_SIZE, SET_ATIME, SET_MTIME = (1 << bit for bit in range(6))
 SET_KILL_SUID: Final = 1 << 11
 WRITE_FROM_MAPPING: Final = 1
 WRITE_KILL_SUID: Final = 4
 KEEP_CACHE: Final = 2
+CACHE_DIR: Final = 8
 RENAME_NOREPLACE: Final = 1
 RENAME_EXCHANGE: Final = 2
 KEEP_SIZE: Final = 1
@@ -87,6 +88,8 @@ class FileRequests:
     Attributes:
         mapped: The open inodes that have been written through a mapping.
         mapped_s: When any shared file was last written through a mapping (monotonic).
+        has_page_faults: Whether a shared file that may be mapped has been read since the last point. An early
+            flush then keeps its dirty pages few.
         stale: The inodes with a failed write, whose data a recent kernel caches until an open drops it. A
             notification would drop it sooner, but can deadlock with a request that has locked a page.
     """
@@ -100,6 +103,7 @@ class FileRequests:
         self.transients = TransientFiles(tree, self._contents)
         self.mapped: set[int] = set()
         self.mapped_s = -math.inf
+        self.has_page_faults = False
         self.stale: set[int] = set()
 
     def pack_attributes(self, inode: Inode) -> bytes:
@@ -217,6 +221,8 @@ class FileRequests:
     def read(self, inode: Inode, body: memoryview) -> bytes:
         """Read a part of a file."""
         _, offset, count, _ = TRANSFER_IN.unpack_from(body)
+        if inode.links and inode.number in self._inodes.opens[os.O_RDWR]:
+            self.has_page_faults = True
         return self._contents.read(inode, offset, count)
 
     def write(self, inode: Inode, body: memoryview) -> bytes:
@@ -289,9 +295,7 @@ class NameRequests:
         self._index = tree.index
         self._owners = owners
         self._files = files
-        self._listings: dict[int, tuple[int, list[bytes]]] = {}
-        """The offset and the names of the last reply, for each open directory."""
-        self._last_handle = 0
+        self.listings = DirectoryListings(tree.index)
         self.caller = (0, 0)
         self.listed: set[int] = set()
         self.aliased: set[int] = set()
@@ -375,7 +379,9 @@ class NameRequests:
 
     def unlink(self, parent: Inode, body: memoryview) -> None:
         """Remove a name. The kernel has checked that its type suits the system call."""
-        self._tree.unlink(self._locate(parent, body))
+        _, name = link = self._locate(parent, body)
+        self._tree.unlink(link)
+        self.listings.note_removal(parent.number, name)
 
     def rename(self, parent: Inode, body: memoryview) -> None:
         """Move an entry, and replace what has the new name."""
@@ -390,30 +396,34 @@ class NameRequests:
         source = self._index.locate(parent.number, name)
         target = self._index.locate(new_parent, new_name)
         self._tree.rename(source, target, is_exchange=bool(flags & RENAME_EXCHANGE))
+        self.listings.note_removal(parent.number, name)
+        for link in (source, target) if new_parent != parent.number else ():
+            if (moved := self._index.find(link)) and moved.is_directory:
+                self.listings.uncacheable.add(moved.number)
 
-    def opendir(self, *_: object) -> bytes:
+    def opendir(self, inode: Inode, _: memoryview) -> bytes:
         """Open a directory for listing."""
-        self._last_handle += 1
-        return OPEN_OUT.pack(self._last_handle, 0)
+        handle = self.listings.open(inode.number)
+        may_cache = self.listings.may_cache(inode.number, handle)
+        return OPEN_OUT.pack(handle, KEEP_CACHE | CACHE_DIR if may_cache else KEEP_CACHE)
 
     def readdir(self, inode: Inode, body: memoryview) -> bytes:
         """Return the next entries of a directory, in the order of their names."""
         handle, offset, size, _ = TRANSFER_IN.unpack_from(body)
         dots = [(b".", inode.number), (b"..", self._index.get_visible(inode.parent))]
-        after = self._find_position(inode, handle, offset)
+        after = self.listings.find_position(inode.number, handle, offset)
         found = self._index.list_visible(inode.number, after, LISTED_NAMES_MAX)
         entries = dots[offset:] + [(name, target.inode) for name, target in found]
         reply = bytearray()
-        names = [after]
-        for at, (name, number) in enumerate(entries, offset + 1):
+        names = {offset: after}
+        for name, number in entries:
             padded = name + bytes(-len(name) % 8)
             if len(reply) + DIRECTORY_ENTRY.size + len(padded) > size:
                 break
-            reply += DIRECTORY_ENTRY.pack(number, at, len(name), self._find_type(number)) + padded
-            names.append(name if at > len(dots) else b"")
-        self._listings[handle] = (offset, names)
-        if len(self._listings) > LISTINGS_MAX:
-            del self._listings[next(iter(self._listings))]
+            cookie = compute_cookie(name)
+            reply += DIRECTORY_ENTRY.pack(number, cookie, len(name), self._find_type(number)) + padded
+            names[cookie] = name
+        self.listings.note_reply(inode.number, handle, names, is_end=not reply)
         return bytes(reply)
 
     def _find_type(self, number: int) -> int:
@@ -424,23 +434,9 @@ class NameRequests:
             return 0
         return inode.mode >> 12 if inode else 0
 
-    def _find_position(self, inode: Inode, handle: int, offset: int) -> bytes:
-        """Return the name after which a listing continues at `offset`."""
-        start, names = self._listings.pop(handle, (0, []))
-        if start <= offset < start + len(names):
-            return names[offset - start]
-        after = b""
-        remaining = offset - 2
-        while remaining > 0:
-            if not (found := self._index.list_visible(inode.number, after, min(remaining, BATCH_ROWS))):
-                break
-            after = found[-1][0]
-            remaining -= len(found)
-        return after
-
-    def releasedir(self, _: Inode, body: memoryview) -> None:
+    def releasedir(self, inode: Inode, body: memoryview) -> None:
         """Close a directory."""
-        self._listings.pop(NUMBER.unpack_from(body)[0], None)
+        self.listings.close(inode.number, NUMBER.unpack_from(body)[0])
 
 
 class StoreFileSystem:
@@ -457,7 +453,7 @@ class StoreFileSystem:
         self.files = files = FileRequests(tree, owners, self.status)
         self.names = names = NameRequests(tree, owners, files)
         self.reading: dict[int, RequestHandler] = {
-            1: names.lookup, 3: files.getattr, 5: files.readlink, 14: files.open, 15: files.read,
+            1: names.lookup, 3: files.getattr, 5: files.readlink, 14: files.open, READ: files.read,
             17: self.statfs, 18: files.release, 22: files.getxattr, 23: files.listxattr, 26: self.init,
             27: names.opendir, 28: names.readdir, 29: names.releasedir, 46: files.lseek,
         }  # fmt: skip
@@ -472,6 +468,7 @@ class StoreFileSystem:
         """Note that the kernel has dropped an inode."""
         if not self.tree.inodes.is_open_for_writing(number):
             self.files.stale.discard(number)
+        self.names.listings.uncacheable.discard(number)
         self.tree.inodes.forget(number)
 
     def init(self, _: Inode, body: memoryview) -> bytes:

@@ -10,6 +10,7 @@ import os
 import random
 import sqlite3
 import stat
+import struct
 import subprocess
 from pathlib import Path
 
@@ -328,3 +329,64 @@ def test_listing_misses_no_entry_while_others_are_deleted(node, data):
     for entry in os.scandir(data):
         Path(entry).unlink()
     assert list_copy(node) == {}
+
+
+def read_entries(directory: int, cookie: int = 0) -> dict[str, int]:
+    """Return the names after a cookie in an open directory, each with the cookie that follows it."""
+    os.lseek(directory, cookie, os.SEEK_SET)
+    buffer = ctypes.create_string_buffer(2048)
+    entries = {}
+    while size := libc.getdents64(directory, buffer, len(buffer)):
+        assert size > 0, os.strerror(ctypes.get_errno())
+        at = 0
+        while at < size:
+            _, cookie, length = struct.unpack_from("<QqH", buffer, at)
+            name = ctypes.string_at(ctypes.byref(buffer, at + 19)).decode()
+            assert name not in entries
+            entries[name] = cookie
+            at += length
+    return entries
+
+
+@pytest.mark.parametrize("earlier_listing", ["none", "partial", "whole"])
+def test_listing_resumes_at_any_cookie_after_deletions(data, earlier_listing):
+    # Half of these and the dots fill two pages of the cache.
+    names = [f"{number:03}" for number in range(508)]
+    for name in names[:5] + names[6:]:
+        (data / name).touch()
+    if earlier_listing == "partial":
+        with os.scandir(data) as listing:
+            next(listing)
+    (data / names[5]).touch()
+    if earlier_listing == "whole":
+        list(data.iterdir())
+    directory = os.open(data, os.O_RDONLY)
+    try:
+        cookies = read_entries(directory)
+        for name in names[::4]:
+            (data / name).unlink()
+        for name in names[2::4]:
+            (data / name).rename(data / names[-1])
+        assert sorted(path.name for path in data.iterdir()) == names[1::2]
+        for last in names[300], names[2], names[151]:
+            kept = [name for name in read_entries(directory, cookies[last]) if int(name) % 2]
+            assert kept == [name for name in names[1::2] if name > last]
+    finally:
+        os.close(directory)
+
+
+def test_repeated_listing_comes_from_the_kernel(node, data):
+    for number in range(1000):
+        (data / str(number)).touch()
+    (server,) = (
+        process
+        for process in psutil.process_iter(["cmdline"])
+        if str(node.path) in " ".join(process.info["cmdline"] or ())
+    )
+    assert node.flush() == ""
+    sent_bytes = []
+    for _ in range(2):
+        before = server.io_counters().write_chars
+        assert len(list(data.iterdir())) == 1000
+        sent_bytes.append(server.io_counters().write_chars - before)
+    assert sent_bytes[1] < sent_bytes[0] / 10

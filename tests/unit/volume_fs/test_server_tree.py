@@ -473,3 +473,37 @@ def test_signal_fails_no_request_while_a_node_restarts_but_frees_it_in_the_end(s
             requests.retry_parked()
         assert REPAIR_WAIT_S <= now_s < LAST_BATCH_S_MAX
         assert OUT_HEADER.unpack(kernel.recv(4096))[1] == -errno.EINTR
+
+
+@pytest.mark.parametrize("code", [WRITE, READ])
+@pytest.mark.parametrize("is_node_away", [False, True])
+def test_only_the_writer_of_scattered_pages_is_paused_and_not_for_long(
+    served, monkeypatch, code, is_node_away
+):
+    other = served.write("data/other", b"text").number
+    file = served.write("data/file", b"text").number
+    now_s = 0
+    monkeypatch.setattr("colla.volume_fs.device.time", SimpleNamespace(monotonic=lambda: now_s))
+    kernel, device = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    with kernel, device:
+        requests = FuseDevice(StoreFileSystem(served.tree, OWNERS), device.fileno())
+
+        def is_answered(code: int, inode: int, offset: int = 0, flags: int = 0) -> bool:
+            kernel.send(
+                IN_HEADER.pack(code, 1, inode, 0, 0, 1) + TRANSFER_IN.pack(0, offset, 1, flags) + b"x"
+            )
+            requests.read_request()
+            requests.retry_parked()
+            return not requests.has_parked and OUT_HEADER.unpack_from(kernel.recv(4096))[1] == 0
+
+        assert all(is_answered(WRITE, file, block << 16, WRITE_FROM_MAPPING) for block in range(300))
+        assert is_answered(code, other)
+        assert not is_answered(code, file)
+        if is_node_away:
+            now_s = requests.due_s
+            assert now_s < 1
+        else:
+            served.commit()
+            served.buffer.drop_stored(served.buffer.sealed_epoch)
+        requests.retry_parked()
+        assert not requests.has_parked

@@ -24,10 +24,12 @@ from colla.model.errors import CollaError
 from colla.node.replicas.hangs import wait_for_hung_replica
 from colla.node.volumes.ingest.change_ingest import VolumeOverLimitError
 from colla.node.volumes.ingest.trial import ReleaseMarker, VolumeTrial, read_marker
+from colla.node.volumes.mount import flow_control
+from colla.node.volumes.mount.epochs import EpochWriter
 from colla.node.volumes.replica import scrubber
 from colla.node.volumes.replica.budget import count_storable_bytes
 from colla.node.volumes.storage import database, scrub
-from colla.volume_format.changes import InodeChange, NameChange
+from colla.volume_format.changes import InodeChange, NameChange, PageChange
 from colla.volume_format.pages import PAGE_BYTES, hash_page
 from colla.volume_format.rows import ROOT, InodeRecord, LocalState
 from colla.volume_fs.protocol import BarrierReached, RepairRequest, RepairResult
@@ -304,3 +306,23 @@ async def test_trial_commits_the_writes_of_both_programs_or_none(pair: Pair, eve
             await FakeServer.launch(a, trial)
     await (await FakeServer.launch(a)).commit()
     assert list(await b.tree()) == [b"photo"] and await read_marker(b.volume_replica) == (0, 0)
+
+
+async def test_scattered_writes_do_not_run_ahead_of_the_quorum(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    a, _, server = pair
+    monkeypatch.setattr(flow_control, "WAIT_S_MAX", None)
+    replica = a.volume_replica
+    for _ in range(6):
+        server.send(*(PageChange(10, page, randbytes(PAGE_BYTES)) for page in range(1, 70, 2)), is_point=True)
+    unconfirmed = []
+    write = EpochWriter.write
+
+    def note_lag(writer, epoch):
+        unconfirmed.append(replica.latest.position.number - replica.gate.confirmed)
+        return write(writer, epoch)
+
+    monkeypatch.setattr(EpochWriter, "write", note_lag)
+    await server.commit()
+    assert unconfirmed[:6] == [0] * 6

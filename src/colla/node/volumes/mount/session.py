@@ -20,6 +20,7 @@ from colla.node.volumes.ingest.change_ingest import ChangeIngest
 from colla.node.volumes.ingest.session import CaptureSession
 from colla.node.volumes.ingest.sidecar_socket import SidecarSocket
 from colla.node.volumes.mount.epochs import EpochRefusal, EpochWriter
+from colla.node.volumes.mount.flow_control import FlowControl
 from colla.node.volumes.mount.server_requests import ServerRequests
 from colla.node.volumes.mount.server_socket import ServerSocket
 from colla.node.volumes.storage.store import CorruptPageError
@@ -44,6 +45,7 @@ class MountSession(CaptureSession):
         super().__init__(ingest, connection, ballot)
         self._server = ServerSocket()
         self._epochs = EpochWriter(ingest, ballot, self._server.send)
+        self._flow = FlowControl(self.volume_replica)
         self._requests = ServerRequests(ingest, self._server)
         self._server_bytes_max = 0
         self._server_status = CaptureStatus("")
@@ -128,6 +130,7 @@ class MountSession(CaptureSession):
     async def _store_or_refuse(self, epoch: Epoch) -> None:
         ingest = self.ingest
         ingest.lag.on_content(len(epoch.changes))
+        await self._flow.admit(epoch.changes)
         ingest.allowance.is_batch_open = True
         if not await self._epochs.write(epoch):
             ingest.lag.forget_batch()
