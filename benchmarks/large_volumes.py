@@ -9,6 +9,7 @@ their last response. The *line time* is the upload's size divided by the rate, w
 *library* has 100,000 files of 20 kB. `--scale` multiplies the sizes of the library, the large files and the
 database, but not those of the uploads. CPU time and memory cover all processes of the three nodes. The
 baseline of the import is `rsync -a` to three directories and one `sync`, in the same run.
+The *deletion* is that of 2 GB, written in pieces of 16 KiB. *fio* writes 40 MiB in random pages.
 """
 
 from __future__ import annotations
@@ -48,6 +49,7 @@ from wiki_cluster import WikiCluster, fail_power, wiki_cluster
 
 from colla.model.contribution import full_contribution
 from colla.model.service import ResourceLimits, VolumeSpec
+from colla.node.volumes.replica.volume_replica import RECENT_S
 
 UPLOAD_BYTES = 30_000_000
 PHOTO_BYTES = 20_000
@@ -64,6 +66,16 @@ rm -f "$PGDATA/postmaster.pid"
 pg_ctl start -o "-k /tmp -c max_wal_size=128MB"
 exec python3 wiki.py
 """
+DELETED_BYTES = 2_000_000_000
+WRITE_IN_PIECES = """python3 -c '
+import os
+file = os.open("files/{name}", os.O_WRONLY | os.O_CREAT)
+for parity in 0, 1:
+    for offset in range(parity * 16384, {size_bytes}, 2 * 16384):
+        os.pwrite(file, os.urandom(16384), offset)
+'"""
+"""Like a download from many peers, this never writes a whole block, so that each page gets its own row."""
+FIO_OPTIONS = "--bs=4k --randrepeat=0 --refill_buffers"
 
 
 async def run_in_program(cluster: WikiCluster, at: RealNode, script: str) -> float:
@@ -329,12 +341,40 @@ async def measure_full_volume(cluster: WikiCluster, scale: float) -> None:
     print(f"full volume: an upload got {upload.status}, and {reads.count(200)} of 100 reads succeeded")
 
 
+async def measure_deletion(cluster: WikiCluster, scale: float) -> None:
+    primary = await deploy_library(cluster, max_size_bytes=VOLUME_BYTES)
+    size_bytes = round(DELETED_BYTES * scale)
+    for name in "a", "b":
+        await run_in_program(cluster, primary, WRITE_IN_PIECES.format(name=name, size_bytes=size_bytes))
+    await wait_for_standbys(cluster, primary)
+    # The second command removes most of the volume, so a snapshot keeps that file.
+    for command in "rm files/a", "truncate -s 0 files/b":
+        disk_bytes = measure_disk_bytes(primary.directory)
+        async with beside_clients(cluster, primary, f"`{command}` of {size_bytes / 1e6:.0f} MB") as remarks:
+            remarks.append(f"{await run_in_program(cluster, primary, command):.2f} s")
+            await asyncio.sleep(RECENT_S)
+            await wait_until_idle(cluster)
+            remarks.append(f"{(disk_bytes - measure_disk_bytes(primary.directory)) / 1e6:.0f} MB freed")
+
+
+async def measure_fio(cluster: WikiCluster, scale: float) -> None:
+    assert shutil.which("fio"), "fio is not installed"
+    primary = await deploy_library(cluster, max_size_bytes=VOLUME_BYTES)
+    for engine, file in ("psync", "a"), ("mmap", "b"), ("mmap", "b"):
+        script = f"fio --name={file} --size=40m --rw=randwrite --ioengine={engine} {FIO_OPTIONS}"
+        async with beside_clients(cluster, primary, f"fio with {engine} in the file {file}") as remarks:
+            remarks.append(f"{await run_in_program(cluster, primary, script):.1f} s")
+        await wait_for_standbys(cluster, primary)
+
+
 PARTS = {
     "uploads": measure_uploads,
     "files": measure_large_files,
     "postgresql": measure_postgresql,
     "library": measure_library,
     "full": measure_full_volume,
+    "deletion": measure_deletion,
+    "fio": measure_fio,
 }
 
 
