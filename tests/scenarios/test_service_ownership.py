@@ -15,6 +15,7 @@ from colla.core.members.requests import RemoveMember, SetMemberRole
 from colla.core.records.topic import COUNTER_MAX, NUMBER_MAX, WALL_MS_MAX
 from colla.core.services import catalog_records
 from colla.core.services.confirmations import ConfirmationWriter
+from colla.core.services.release_records import ReleaseReportBody
 from colla.core.services.requests import (
     AcceptTransfer,
     ModifyService,
@@ -38,6 +39,7 @@ from colla.model.record import (
     sign_record,
 )
 from colla.model.service import AllowedNodes, SecretText, Service, VolumeSpec
+from colla.model.text import format_size
 from colla.node.api.diagnostics import list_name_conflicts
 from colla.node.api.snapshots import list_takeover_warnings
 from colla.node.api.transfer_offers import list_transfer_offers
@@ -587,3 +589,84 @@ def test_an_administrators_offer_ends_with_the_role(group: SimGroup) -> None:
     group.call(group[0], SetMemberRole(get_member(group, group[2]), Role.MEMBER))
     group.run(1.0)
     assert group.call(group[3], AcceptTransfer(shop, code)).code == "not_found"
+
+
+def test_an_offer_shows_the_size_that_backups_may_have_to_read(group: SimGroup) -> None:
+    _, eve, anna, _ = group.hosts
+    gift = create(group, eve, "gift").service
+    forge_specification(eve, gift, volume=VolumeSpec(paths=("/data",), max_size_bytes=500 * 10**9))
+    offer(group, gift, eve, anna)
+    (shown,) = list_transfer_offers(anna.core)
+    assert format_size(500 * 10**9) in shown.text
+
+
+def forge_update(group: SimGroup, host: SimHost, service: ServiceId) -> None:
+    """Begin the release phase 7 of another program, with a timestamp that wins every conflict."""
+    current = host.core.catalog.entry(service).record
+    body = catalog_records.decode_spec(current.body)
+    forge(host, "fallback", service, encode_body(catalog_records.FallbackBody(7, body)))
+    specification = replace(body.specification, object=bytes(32))
+    update = encode_body(replace(body, specification=specification, release_id=7, is_released=False))
+    log = LogName(host.node, LogId(b"\xff" * 16), TOPIC_CATALOG)
+    payload = RecordPayload(log, 1, current.key, Stamp(WALL_MS_MAX, COUNTER_MAX), (), update)
+    record = sign_record(group.group, host.core.identity.secret, payload)
+    host.core.writes.forward([record], [other.node for other in group.hosts if other is not host])
+    converge(group)
+
+
+def forge_outcome(host: SimHost, service: ServiceId, state: str) -> None:
+    forge(host, "release", service, encode_body(ReleaseReportBody(7, state, 1, host.node)))
+
+
+@pytest.mark.parametrize(("outcome", "later"), [("passed", "failed"), ("failed", "passed")])
+def test_an_acceptance_waits_for_an_update_and_fixes_its_outcome(
+    group: SimGroup, outcome: str, later: str
+) -> None:
+    _, eve, anna, _ = group.hosts
+    gift = create(group, eve, "gift").service
+    forge_update(group, eve, gift)
+    assert group.call(anna, AcceptTransfer(gift, offer(group, gift, eve, anna))).code == "busy"
+    forge_outcome(eve, gift, outcome)
+    shown = get_agreed(group, gift).specification
+    assert isinstance(
+        group.call(anna, AcceptTransfer(gift, group.wait_for_offer(gift, anna))), ServiceWritten
+    )
+    forge_outcome(eve, gift, later)
+    converge(group)
+    assert get_agreed(group, gift).specification == shown
+
+
+@pytest.mark.parametrize("shift", range(3))
+def test_half_an_acceptance_gets_no_other_program_confirmed(group: SimGroup, shift: int) -> None:
+    administrator, *members = group.hosts
+    eve, anna, other = members[shift:] + members[:shift]  # The IDs of their logs break a tie.
+    gift = create(group, eve, "gift").service
+    forge_update(group, eve, gift)
+    forge_outcome(eve, gift, "failed")
+    shown = get_agreed(group, gift).specification
+    code = offer(group, gift, eve, anna)
+    converge(group)
+    group.partition([administrator, eve], [anna, other])
+    group.call(anna, AcceptTransfer(gift, code))
+    forge_outcome(eve, gift, "passed")
+    group.run(1.0)
+    eve.core.writes.forward([anna.core.catalog.entry(gift).records.transfer], [administrator.node])
+    group.run(12.0)
+    group.heal()
+    converge(group)
+    after = get_agreed(group, gift)
+    assert (after.owner, after.specification.object) == (get_member(group, anna), shown.object)
+    assert not after.conflicts
+
+
+def test_no_fallback_can_be_left_for_the_new_owners_restart(group: SimGroup) -> None:
+    _, eve, anna, _ = group.hosts
+    gift = create(group, eve, "gift").service
+    hidden = catalog_records.decode_spec(eve.core.catalog.entry(gift).record.body)
+    forge_update(group, eve, gift)
+    forge_outcome(eve, gift, "failed")
+    # A restart tries a failed release again, as the phase with the next ID.
+    forge(eve, "fallback", gift, encode_body(catalog_records.FallbackBody(8, hidden)))
+    converge(group)
+    refusal = group.call(anna, AcceptTransfer(gift, offer(group, gift, eve, anna)))
+    assert isinstance(refusal, RequestRefusal) and refusal.code == "busy"

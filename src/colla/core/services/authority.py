@@ -234,16 +234,18 @@ class ServiceRecords:
     def confirm_transfer(self) -> tuple[RecordItems, list[Record]]:
         """Return the records by which an administrator makes the service's latest transfer final.
 
-        They repeat the transfer and the former owners' current records, which their authors could otherwise
-        delete.
+        They repeat the transfer. After a takeover, they also repeat the former owners' current records, which
+        their authors could otherwise delete. An acceptance has done that itself, and a copy could outrank
+        those of its records that have not arrived yet.
 
         Returns:
             The records to write, and the originals that they reissue, in the same order.
         """
         assert self.transfer is not None
+        copied_kinds = () if decode_transfer(self.transfer.body).offer else COPIED_KINDS
         originals = [
             record
-            for kind in COPIED_KINDS
+            for kind in copied_kinds
             for record in self.valid(kind)[:1]
             if not self._is_by_administrator(record) and not self.written_by(self.owner, [record])
         ]

@@ -550,7 +550,8 @@ class CatalogEditor:
             message = "No offer to you has that code. It may be withdrawn, or the service may have changed."
             raise CollaError("not_found", message, "Run `colla status` to see the current offers.")
         existing = entry.service
-        if not existing.release.is_proven and entry.find_last_passed():
+        # The fallback of another phase counts too, because a restart can begin that phase.
+        if not existing.release.is_proven and entry.records.authorized(KIND_FALLBACK):
             message = f"{existing.name} is being updated, and could still return to another version."
             raise CollaError("busy", message, "Accept it once the update has ended.")
         if len(entry.records.versions(KIND_SPEC)) > RecordConfig().seen_entries_max:

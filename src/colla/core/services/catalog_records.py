@@ -103,7 +103,7 @@ COPIED_KINDS = (
     *(KIND_SPEC, KIND_BEFORE, KIND_WANTED, KIND_REPLICAS, KIND_DELEGATES, KIND_ORIGIN),
     *(KIND_FALLBACK, KIND_RELEASE, KIND_PREFERRED, KIND_SIZE, KIND_HOSTS),
 )
-"""The records that the confirmation of a transfer copies. A secret's id is its record's hash, so it stays."""
+"""The records that the confirmation of a takeover copies. A secret's id is its record's hash, so it stays."""
 FRONTIERS_MAX = 1024
 REVISION_MAX = 2**31
 MEMBERSHIP_HEADS_MAX = 64

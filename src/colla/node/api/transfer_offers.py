@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from colla.core.node import Core
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.service import Service
+from colla.model.text import format_size
 
 
 def list_transfer_offers(core: Core) -> list[Finding]:
@@ -39,7 +40,8 @@ def _describe_access(core: Core, accepted: Service) -> str:
         uses.append(f"{whose} app {name}{condition}")
     sentences = [f"If you accept, its program may use {', '.join(uses) or 'no other app and no Internet'}."]
     if specification.volume is not None:
-        sentences.append("If you back up all your apps, that includes its data.")
+        size = format_size(specification.volume.max_size_bytes)
+        sentences.append(f"If you back up all your apps, that includes its volume of up to {size}.")
     others = (node for node in core.membership.nodes() if node.member != accepted.owner)
     if any(accepted.allows_node(node.id, node.member) for node in others):
         sentences.append("Other members' computers may still run and read it.")
