@@ -261,13 +261,13 @@ async def _run_backup(call: ApiCall[None]) -> BackupRunResponse:
 
 
 async def _find_backups(
-    call: ApiCall[Any], query: BackupListRequest
+    call: ApiCall[Any], query: BackupListRequest, findings: list[Finding] | None = None
 ) -> tuple[ResticRepository, dict[BackupInfo, str]]:
     """Return the repository and the selected backups, newest first, each with the ID of its snapshot."""
     backups = call.node.backups
     if query.repository is not None:
         repository = await backups.unlock_repository(await _make_target(call, query.repository))
-        found = await repository.list_snapshots()
+        found = await repository.list_snapshots(findings)
         return repository, {
             snapshot.backup: snapshot.id
             for snapshot in found
@@ -287,7 +287,7 @@ async def _find_backups(
     repository = await backups.unlock_repository(plan.target)
     lineage = backups.list_lineage(service_id.hex())
     selected = {}
-    for snapshot in await repository.list_snapshots():
+    for snapshot in await repository.list_snapshots(findings):
         backup = snapshot.backup
         if backup.service_id in lineage:
             selected[backups.add_verification(service_id, backup)] = snapshot.id
@@ -306,14 +306,14 @@ async def _list_backups(call: ApiCall[BackupListRequest]) -> tuple[BackupInfo, .
 async def _search_backups(call: ApiCall[BackupSearchRequest]) -> BackupSearchResponse:
     """List the backups of each service, including the services that no longer exist."""
     backups = call.node.backups
+    findings: list[Finding] = []
     if (chosen := call.body.repository) is not None:
-        histories = await _list_histories(call, await _make_target(call, chosen))
-        return BackupSearchResponse(_sort_histories(call, histories))
+        histories = await _list_histories(call, await _make_target(call, chosen), findings)
+        return BackupSearchResponse(_sort_histories(call, histories), tuple(findings))
     histories = []
-    findings = []
     for address in backups.store.list_repositories():
         try:
-            histories += await _list_histories(call, BackupTarget(address, ""))
+            histories += await _list_histories(call, BackupTarget(address, ""), findings)
         except CollaError as error:
             text = f"The backups in {backups.format_address(address)} cannot be listed. {error.message}"
             findings.append(Finding("warning", error.code, text, error.hint))
@@ -332,10 +332,12 @@ def _sort_histories(call: ApiContext, histories: list[BackupHistory]) -> tuple[B
     return tuple(sorted(histories, key=order))
 
 
-async def _list_histories(call: ApiContext, target: BackupTarget) -> list[BackupHistory]:
+async def _list_histories(
+    call: ApiContext, target: BackupTarget, findings: list[Finding]
+) -> list[BackupHistory]:
     backups = call.node.backups
     grouped: dict[tuple[str, int], list[BackupInfo]] = {}
-    for snapshot in await (await backups.unlock_repository(target)).list_snapshots():
+    for snapshot in await (await backups.unlock_repository(target)).list_snapshots(findings):
         grouped.setdefault((snapshot.backup.service_id, snapshot.backup.epoch), []).append(snapshot.backup)
     address = backups.format_address(target.repository)
     return [
@@ -582,7 +584,8 @@ def adapt_specification(
 )
 async def _restore_backup(call: ApiCall[BackupRestoreRequest]) -> BackupRestoreResponse:
     """Create and start a service from a backup, with its program, settings, secrets and volume."""
-    repository, backups = await _find_backups(call, call.body.source)
+    unreadable: list[Finding] = []
+    repository, backups = await _find_backups(call, call.body.source, unreadable)
     if not call.body.id:
         _require_one_service(call, call.body.source, list(backups))
     backup, notes = _select_backup(list(backups), call.body.id, call.node.recovery.started_s)
@@ -622,7 +625,7 @@ async def _restore_backup(call: ApiCall[BackupRestoreRequest]) -> BackupRestoreR
         name,
         backup,
         written.copies,
-        (*notes, *moved, *warnings),
+        (*unreadable, *notes, *moved, *warnings),
         size_bytes=size_bytes,
         secrets=tuple(sorted(manifest.secrets)),
     )

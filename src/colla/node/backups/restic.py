@@ -33,6 +33,7 @@ import psutil
 
 from colla.api.backups import BACKUP_CREDENTIALS, BackupInfo
 from colla.model.errors import DECODE_ERRORS, CollaError
+from colla.model.findings import Finding
 from colla.model.ids import ServiceId
 from colla.model.text import SSH_LOGIN, SSH_PORT, escape_controls
 from colla.node.backups.host_client import HOSTED_ADDRESS, HostedRepository
@@ -401,19 +402,36 @@ class ResticRepository:
         """Delete the data that no backup needs. Without `repack`, it writes no pack, and frees less."""
         await self._run("prune", *(() if repack else ("--max-repack-size=0",)))
 
-    async def list_snapshots(self) -> list[ResticSnapshot]:
-        """Return the snapshots that colla made, of all services, newest first by sequence number."""
+    async def list_snapshots(self, findings: list[Finding] | None = None) -> list[ResticSnapshot]:
+        """Return the snapshots that colla made, of all services, newest first by sequence number.
+
+        Args:
+            findings: Gets a warning if restic has skipped a snapshot, as it does with a damaged one.
+        """
+        stored = set() if findings is None else await self._list_snapshot_ids()
         try:
             output = await self._run("snapshots", "--json", "--no-lock")
             snapshots = msgspec.json.decode(output, type=list[ResticSnapshot] | None) or []
         except DECODE_ERRORS:
             raise self._make_error("restic did not list its snapshots") from None
+        if skipped := stored - {snapshot.id for snapshot in snapshots}:
+            skipped &= await self._list_snapshot_ids()  # Another node may have removed some meanwhile.
+        if skipped and findings is not None:
+            text = (
+                f"{len(skipped)} of the backups in {self._address} cannot be read, including "
+                f"{min(skipped)[:8]}. The newest backup of a service may be among them."
+            )
+            findings.append(Finding("warning", "backup_damaged", text, f"Check {self.storage_name}."))
         found = [
             snapshot
             for snapshot in snapshots
             if snapshot.hostname.startswith(HOST_PREFIX) and snapshot.list_values(NAME_TAG)
         ]
         return sorted(found, key=lambda snapshot: (snapshot.backup.sequence, snapshot.time), reverse=True)
+
+    async def _list_snapshot_ids(self) -> set[str]:
+        output = await self._run("list", "snapshots", "--no-lock")
+        return set(filter(HEX_NAME.fullmatch, output.decode(errors="replace").splitlines()))
 
     async def read_file(self, backup: str, name: str) -> bytes:
         """Return the content of one top-level file of a backup."""

@@ -28,7 +28,13 @@ from restic_repositories import (
     run_restic,
 )
 
-from colla.api.backups import BackupInfo, BackupListRequest, BackupRepository, BackupRestoreRequest
+from colla.api.backups import (
+    BackupInfo,
+    BackupListRequest,
+    BackupRepository,
+    BackupRestoreRequest,
+    BackupSearchRequest,
+)
 from colla.capture.fallback.inventory import VolumeInventory
 from colla.capture.protocol import FILE, FileChange, FileEntry, PageWrite
 from colla.cli import backup as cli
@@ -455,3 +461,25 @@ async def test_a_primary_that_never_finishes_does_not_keep_the_repository(
         with pytest.raises(CollaError, match="took too long"):
             await node.backups.back_up_now(node.enable("slow", b"s"))
     assert not (await node.backups.back_up_now(node.enable())).findings
+
+
+async def test_a_backup_that_restic_skips_is_named_by_a_search_and_a_restore(
+    node: BackupNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    service = node.enable()
+    older, newer = [await node.backups.back_up_now(service) for _ in range(2)]
+    source = BackupRepository(node.target.repository, KEY)
+    call = Mock(core=node.core, node=Mock(backups=node.backups, recovery=Mock(started_s=0.0)))
+    call.body = BackupSearchRequest(source)
+    assert not (await api._search_backups(call)).findings
+    flip_bit(next(node.repository.glob(f"snapshots/{newer.id}*")))
+    assert newer.id[:8] in join_findings((await api._search_backups(call)).findings)
+
+    node.core.catalog.by_name.return_value = None
+    call.submit = call.node.files.put = AsyncMock()
+    call.operation.wait_unless_canceled = lambda work: work
+    monkeypatch.setattr(api, "adapt_specification", Mock(return_value=(service.specification, [])))
+    monkeypatch.setattr(api, "create_restored_service", AsyncMock())
+    call.body = BackupRestoreRequest(BackupListRequest("wiki", source))
+    restored = await api._restore_backup(call)
+    assert restored.backup.id.startswith(older.id) and newer.id[:8] in join_findings(restored.findings)
