@@ -18,8 +18,9 @@ REFUSALS: Final = {
         "{bytes_max:,} bytes."
     ),
     VolumeLimit.DISK_USE: (
-        "The service could not write, because its volume, with its excluded files and the deleted ones that "
-        "are still open, is full: the limit with its reserve is {bytes_max:,} bytes."
+        "The service could not write, because its volume, with its excluded files, any code around its "
+        "directories and the deleted files that are still open, is full: the limit with its reserve is "
+        "{bytes_max:,} bytes."
     ),
     VolumeLimit.PATH: (
         f"The service could not create a file, because a path in a volume has at most {PATH_BYTES_MAX:,} "

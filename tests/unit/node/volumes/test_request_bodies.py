@@ -651,3 +651,31 @@ async def test_program_can_refuse_an_anonymous_body_beyond_the_bound_at_its_head
     await program.sidecar.send(FlushBarrierAck((await program.sidecar.line.receive()).number))
     assert (await response).startswith(b"HTTP/1.1 401")
     await client.abort()
+
+
+async def test_anonymous_bodies_that_replace_each_other_do_not_use_up_the_bound(
+    group: Group, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    program, a, b = group
+    monkeypatch.setattr(chunk_transfer, "ANONYMOUS_BYTES_MAX", 24 * BLOCK_BYTES)
+    program.is_anonymous = True
+    for blocks in (5, 5, 5, 5, 20):
+        await upload(program, content := randbytes(blocks * BLOCK_BYTES))
+        assert await has_all(b, content)
+        await program.sidecar.commit(*file(b"film", content))
+        await a.wait_replicated_to(a, b)
+        await a.volume_replica.drop_recent_versions()
+        await a.volume_replica.collect_garbage()
+
+
+@pytest.mark.parametrize("is_anonymous", [False, True])
+async def test_length_that_a_stranger_claims_causes_no_advice(group: Group, is_anonymous: bool) -> None:
+    program, a, _ = group
+    program.is_anonymous = is_anonymous
+    a.contributed_bytes = 20_000_000
+    await a.data.budget.measure_usage()
+    client = await program.send(put(30_000_000))
+    response = await client.read(999)
+    assert b"disk_full" in response
+    assert bool(a.data.budget.get_refused_bytes(SERVICE)) == (b"colla status" in response) != is_anonymous
+    await client.abort()

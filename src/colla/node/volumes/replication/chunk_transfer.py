@@ -153,6 +153,8 @@ class ChunkTransfer:
         self._served_s = 0.0
         self._anonymous_chunks: list[tuple[bytes, float]] = []
         """What counts toward `ANONYMOUS_BYTES_MAX`, each chunk with the monotonic time of its pre-copy."""
+        self._anonymous_checked_number = 0
+        """The version at which the written chunks were last removed from that list."""
         # A standby's state.
         self._cascade = wire.CascadeNotice(NO_NODE, ())
         self._cascade_until_s = 0.0
@@ -211,7 +213,10 @@ class ChunkTransfer:
         """Return whether this much more fits into `ANONYMOUS_BYTES_MAX`. Raises the store's `CollaError`."""
         volume_replica = self.volume_replica
         chunks_max = (ANONYMOUS_BYTES_MAX - size_bytes) // BLOCK_BYTES
-        if len(self._anonymous_chunks) > chunks_max >= 0:
+        # Once the program has replaced a file, nothing shows that its chunks were written.
+        has_new_version = self._anonymous_checked_number != volume_replica.head.number
+        if has_new_version or len(self._anonymous_chunks) > chunks_max >= 0:
+            self._anonymous_checked_number = volume_replica.head.number
             names = [name for name, _ in self._anonymous_chunks]
             written = await volume_replica.run(lambda: volume_replica.store.chunks.find_referenced(names))
             oldest_s = time.monotonic() - ANONYMOUS_STAGED_S

@@ -332,6 +332,7 @@ async def _make_node_room(ingest: ChangeIngest, body_bytes: int, is_anonymous: b
     """Free this node's space for the content of a body, or return False if it or a quorum has no room.
 
     The program may refuse an anonymous body, so the space for that is freed only as the program writes.
+    Anybody can claim a length, so its refusal causes no advice either.
     """
     volume_replica = ingest.volume_replica
     if body_bytes <= SMALL_BODY_BYTES:
@@ -339,7 +340,9 @@ async def _make_node_room(ingest: ChangeIngest, body_bytes: int, is_anonymous: b
     budget = volume_replica.budget
     service = volume_replica.service
     has_room = await volume_replica.room.has_room(body_bytes)
-    if has_room and not is_anonymous:
+    if is_anonymous:
+        return has_room
+    if has_room:
         has_room = await budget.make_room(service, body_bytes)
     budget.note_upload(service, body_bytes, has_room=has_room)
     return has_room
@@ -395,12 +398,13 @@ def _volume_full_error() -> RequestRejectedError:
     )
 
 
-def _disk_full_error() -> RequestRejectedError:
+def _disk_full_error(is_anonymous: bool) -> RequestRejectedError:
+    remedy = "for more disk space on them" if is_anonymous else "to run `colla status`, which says what helps"
     return RequestRejectedError(
         507,
         "disk_full",
         "The upload was refused because the nodes that store the service's data have no room. Ask its "
-        "owner to run `colla status`, which says what helps.",
+        f"owner {remedy}.",
     )
 
 
@@ -460,7 +464,7 @@ class StreamedUpload:
         # The length is unknown, and the program may not keep a stream, so only a full volume refuses it.
         await self._check_room(min(self._received_bytes, STEP_BYTES), content)
         if not await _make_node_room(self._ingest, min(self._received_bytes, STEP_BYTES), self._is_anonymous):
-            raise _disk_full_error()
+            raise _disk_full_error(self._is_anonymous)
         if self._received_bytes >= BULK_BYTES:
             self._ingest.on_large_body()
         if self._received_bytes >= UPLOAD_BYTES_MIN or not self._chunks.done:
@@ -584,7 +588,7 @@ class SpooledUpload(StreamedUpload):
         try:
             self._file = tempfile.TemporaryFile(dir=ingest.volume_replica.directory)  # noqa: SIM115
         except OSError as error:
-            raise _disk_full_error() from error
+            raise _disk_full_error(self._is_anonymous) from error
         ingest.volume_replica.spools.append(self._spool)
 
     async def write(self, data: bytes) -> None:
@@ -688,14 +692,14 @@ class SpooledUpload(StreamedUpload):
         """Raise a 507 unless the nodes would have room for the body if it were the only one."""
         if self._is_anonymous:  # It can do without a spool.
             if not await _make_node_room(self._ingest, self._length, is_anonymous=True):
-                raise _disk_full_error()
+                raise _disk_full_error(self._is_anonymous)
             return
         volume_replica = self._ingest.volume_replica
         if min(self._count_spool_space_bytes(), volume_replica.room.get_quorum_room()) < self._length:
             await volume_replica.room.measure_room()
         if min(self._count_spool_space_bytes(), volume_replica.room.get_quorum_room()) < self._length:
             volume_replica.budget.note_upload(volume_replica.service, self._length, has_room=False)
-            raise _disk_full_error()
+            raise _disk_full_error(self._is_anonymous)
 
     async def _grow_spool(self, added_bytes: int) -> None:
         """Count more bytes as spooled, and evict other spools until all fit. May raise a 507."""
@@ -712,7 +716,7 @@ class SpooledUpload(StreamedUpload):
         await self._evict_others(total_bytes_max)
         # The added bytes are charged already.
         if not await volume_replica.budget.free_space(volume_replica.service, 0):
-            raise _disk_full_error()
+            raise _disk_full_error(self._is_anonymous)
 
     async def _evict_others(self, total_bytes_max: float) -> None:
         spools = self._ingest.volume_replica.spools
@@ -747,7 +751,7 @@ class SpooledUpload(StreamedUpload):
                 if self._count_reserved_bytes() <= earlier_bytes and self._fits_beside_unanswered():
                     break  # No other body has taken the room meanwhile.
             elif fits and not earlier_bytes:
-                raise _disk_full_error()
+                raise _disk_full_error(self._is_anonymous)
             await asyncio.sleep(GATE_POLL_S)
         self._spool.unanswered_bytes = self._length
         self._spool.advanced_s = time.monotonic()
@@ -799,7 +803,7 @@ class SpooledUpload(StreamedUpload):
         try:
             self._file.write(content)
         except OSError as error:
-            raise _disk_full_error() from error
+            raise _disk_full_error(self._is_anonymous) from error
         except ValueError:
             raise ConnectionResetError("the connection is closed") from None
 
