@@ -410,7 +410,8 @@ class VolumeManager:
         """Provide a read-only view of the local copy of a volume that is stable while the context is open.
 
         The view shows the newest local state, after waiting up to three seconds for a quorum to store it. If
-        that does not happen and this node is primary, it shows the newest state that a quorum has stored.
+        that does not happen and this node is primary, it shows the newest state that a quorum has stored,
+        unless that lies between two checkpoints.
 
         Raises:
             CollaError: `no_data` if this node does not store the volume.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import shutil
 import stat
 import sys
@@ -10,6 +11,7 @@ import tarfile
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 from bad_sectors import (
@@ -29,8 +31,9 @@ from colla.core.contract.effects import FenceVolume
 from colla.model.volume import NO_POSITION, VolumeBallot, VolumePosition
 from colla.node.volumes.replica import maintenance
 from colla.node.volumes.replication.log_stream import LogStreamCodec
+from colla.node.volumes.storage.block_writer import OVERLAYS_MAX
 from colla.node.volumes.storage.errors import UnreadableStoreError
-from colla.node.volumes.storage.memtable import Memtable
+from colla.node.volumes.storage.memtable import LOG_WEIGHT_BYTES_MAX, Memtable
 from colla.node.volumes.storage.path_reader import PathReader
 from colla.node.volumes.storage.store import LOG_ROOM_BYTES, VolumeStore
 from colla.node.volumes.transfer.offline_export import export_store, find_volumes
@@ -54,6 +57,7 @@ from colla.volume_format.rows import (
     MountState,
     NameState,
 )
+from colla.volume_fs.protocol import EpochRefused
 
 BALLOT = VolumeBallot(0, 1, b"a" * 32)
 ROOM = sys.maxsize
@@ -206,6 +210,27 @@ def test_record_needs_room_for_its_checkpoint_and_keeps_the_size_limit(tmp_path:
         assert store.try_log(at(1), changes, ROOM)
 
 
+@pytest.mark.parametrize("kind", ["truncation", "page"])
+def test_room_for_a_log_covers_its_costliest_checkpoint(tmp_path: Path, kind: str) -> None:
+    """Each change turns a chunk, which all files share, into single pages."""
+    content = Random(0).randbytes(BLOCK_BYTES)
+    changes = []
+    with open_store(tmp_path) as store:
+        for inode in range(3, 43):
+            rows = file_rows(inode, b"%d" % inode, content)
+            store.write([*rows, PageChange(inode, 0, content[-OVERLAYS_MAX * PAGE_BYTES :])], ROOM)
+            if kind == "truncation":
+                changes.append(InodeChange(inode, rows[0].record._replace(size=BLOCK_BYTES - 9)))
+            else:
+                changes += [rows[0], PageChange(inode, OVERLAYS_MAX, b"x")]
+        store.commit(at(1))
+        before_bytes = store.used_bytes
+        assert store.try_log(at(2), encode_changes(changes), ROOM)
+        share = (store.used_bytes - before_bytes) / LOG_WEIGHT_BYTES_MAX
+        store.checkpoint()
+        assert store.used_bytes - before_bytes <= share * (LOG_ROOM_BYTES - LOG_WEIGHT_BYTES_MAX)
+
+
 # -- damage -------------------------------------------------------------------------------------------------
 
 
@@ -336,3 +361,47 @@ async def test_snapshot_before_an_update_has_exactly_the_earlier_records(hosts: 
     for host in hosts:
         (entry,) = [entry for entry in host.data.get_history(SERVICE).entries if entry.reason == "update"]
         assert (await host.tree(entry.id))[b"note"][1] == b"before"
+
+
+async def test_standby_that_learns_of_an_update_late_retains_the_same_snapshot(
+    hosts: list[VolumeHost],
+) -> None:
+    hosts[0].definition = replace(DEFINITION, specification=replace(SPECIFICATION, version=2))
+    hosts[1].definition = DEFINITION
+    server = await FakeServer.launch(hosts[0])
+    await server.commit(*file_rows(2, b"note", b"before"))
+    await hosts[0].wait_replicated_to(*hosts)
+    taken = await hosts[0].data.get_history(SERVICE).retain("manual")
+    await server.commit(*file_rows(2, b"note", b"after"))
+    hosts[1].definition = hosts[0].definition
+    state = (taken.version.position, taken.version.totals.digest)
+    assert (await hosts[1].data.get_history(SERVICE).retain_recent("manual", *state)).id == taken.id
+
+
+async def test_logged_deletion_makes_room_at_once(hosts: list[VolumeHost]) -> None:
+    file_bytes = 1 << 20
+    for host in hosts:
+        host.contributed_bytes = 2 * LOG_ROOM_BYTES
+    server = await FakeServer.launch(hosts[0])
+    for inode in 2, 3, 4:
+        await server.commit(*file_rows(inode, b"%d" % inode, Random(inode).randbytes(file_bytes)))
+    primary = hosts[0].volume_replica
+    await primary.room.measure_room()
+    room_bytes = min(primary.budget.get_room(SERVICE).write_bytes, primary.room.get_quorum_room())
+    await server.commit(NameChange(ROOT, b"2", 0), InodeChange(2, None))
+    assert all(host.volume_replica.tail.records for host in hosts)
+    assert await primary.room.has_room(room_bytes + file_bytes // 2)
+
+
+async def test_checkpoint_on_a_full_disk_only_refuses_writes(hosts: list[VolumeHost]) -> None:
+    server = await FakeServer.launch(hosts[0])
+    await server.commit(*file_rows(2, b"note", b"milk"))
+    photo = file_rows(3, b"photo", bytes(1 << 19))
+    with pytest.MonkeyPatch.context() as patch:
+        content = hosts[0].volume_replica.store._database.content
+        patch.setattr(content, "add", Mock(side_effect=OSError(errno.ENOSPC, "the disk is full")))
+        server.send(*photo, is_point=True)
+        server.epoch = (await server.expect(EpochRefused)).number - 1
+        await hosts[0].volume_replica.room.measure_room()
+    await server.commit(*photo)
+    assert (await hosts[1].tree()).keys() == {b"note", b"photo"}

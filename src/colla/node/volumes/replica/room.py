@@ -69,6 +69,8 @@ class ReplicaRoom:
 
     async def measure_room(self) -> None:
         """Find out what the latest writes have freed, here and on the standbys that answer in time."""
+        with contextlib.suppress(NoRoomError):  # The measurement then finds the disk full.
+            await self._volume_replica.checkpoint()  # A deletion frees nothing while it is only logged.
         number = self._volume_replica.latest.position.number
         with contextlib.suppress(TimeoutError):  # The earlier figures then stay in force.
             async with asyncio.timeout(MEASURE_TIMEOUT_S):

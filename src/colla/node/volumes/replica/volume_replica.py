@@ -388,9 +388,9 @@ class VolumeReplica(RetainedVersions):
             raise CollaError("volume_unavailable", HALTED.describe()) from error
 
     async def checkpoint(self) -> None:
-        """Make the log records a version, so that `head` has all writes so far."""
+        """Make the log records a version, so that `head` has all writes so far. Raises like `write`."""
         if self.tail.records:
-            self.advance(await self.run(self.store.checkpoint))
+            self.advance(await self.write(lambda _: self.store.checkpoint()))
 
     async def refresh_and_sync(self) -> None:
         """Reload `head` from the volume's database after a checkpoint, and flush that version to disk.

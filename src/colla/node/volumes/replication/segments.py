@@ -442,6 +442,7 @@ class StandbySession:
                 volume_replica.mark_committed(VolumePosition(self._ballot, message.number))
             elif isinstance(message, wire.RoomQuery):
                 if message.must_measure:
+                    await volume_replica.checkpoint()
                     await volume_replica.budget.measure_usage()
                 room = volume_replica.budget.get_room(volume_replica.service)
                 self._reported_room = room

@@ -567,6 +567,8 @@ class VolumeHistory(SnapshotHistory):
         """Like `retain`, for a state that the primary names. Raises `not_found` unless it is a recent one."""
         volume_replica = self.volume_replica
         await volume_replica.wait_until(lambda: self.head.position >= position, CATCH_UP_WAIT_S)
+        if self.needs_checkpoint():
+            await volume_replica.checkpoint()  # Until then, the definition is an earlier one.
         for version in volume_replica.list_recent_versions():
             if version.position == position != NO_POSITION and version.totals.digest == digest:
                 return await self.retain(reason, name=name, version=version, service_version=service_version)

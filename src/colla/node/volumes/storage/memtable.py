@@ -234,6 +234,8 @@ class RecordCheck:
         _require(_get_shared_parent(old) == _get_shared_parent(new))
         if new.links and not old.links:
             _require(not old.blocks)  # The other nodes lack what the file has had so far.
+        if 0 < new.size < old.size:
+            self._weigh(PAGE_BYTES)  # The store rewrites the page in which the file now ends.
         self.before[inode] = old
         self.inodes[inode] = change
         self.contents[inode] = LoggedContent(min(old.size, new.size))

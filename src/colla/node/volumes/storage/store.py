@@ -114,8 +114,8 @@ __all__ = [
 
 log = logging.getLogger(__name__)
 
-LOG_ROOM_BYTES = 6 * LOG_WEIGHT_BYTES_MAX
-"""The room for a full log and its checkpoint, in which five pages can turn a chunk into sixteen."""
+LOG_ROOM_BYTES = 13 * LOG_WEIGHT_BYTES_MAX
+"""The room for a full log and its checkpoint, in which one page can turn a chunk into twelve more."""
 CORRUPT_PAGES_MAX = 4096
 STAGED_S = 86400
 """How long a staged chunk is kept if no version comes to need it."""
