@@ -2,6 +2,7 @@
 
 Random bytes would hardly get past the parser. So an input is a list of operations, most of which are valid
 for the tree that the store has then. The others have arbitrary fields, arbitrary bytes, or forged sums.
+Some arrive as log records, whose checkpoint must equal what direct commits give on another node.
 In between, the node takes snapshots, reuses freed places, repairs pages and rebuilds the database.
 """
 
@@ -20,7 +21,7 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple, TypeVar
 
-from colla.model.volume import NO_POSITION
+from colla.model.volume import NO_POSITION, VolumePosition
 from colla.node.volumes.replica.rebuild import LossDecision, rebuild_store
 from colla.node.volumes.replica.snapshot_entries import HistoryRecord, SnapshotEntry
 from colla.node.volumes.replication import wire
@@ -31,7 +32,13 @@ from colla.node.volumes.storage.corrupt_pages import note_lost_pages
 from colla.node.volumes.storage.diff import diff_versions, load_changes, name_no_chunk
 from colla.node.volumes.storage.path_reader import PathReader
 from colla.node.volumes.storage.scrub import scrub_content, verify_indexes, verify_version
-from colla.node.volumes.storage.store import CorruptPageError, NoRoomError, VolumeStore, VolumeVersion
+from colla.node.volumes.storage.store import (
+    CorruptPageError,
+    LoggedWrite,
+    NoRoomError,
+    VolumeStore,
+    VolumeVersion,
+)
 from colla.volume_format.changes import (
     ChunkChange,
     ContentCopy,
@@ -78,6 +85,7 @@ from volume_replicas import DEFINITION
 T = TypeVar("T")
 
 OPERATIONS_MAX = 64
+RECORDS_MAX = 8
 SEED_BYTES = 256
 MEMORY_DIRECTORY = Path("/dev/shm")
 """Syncs cost nothing there, and no input cuts the power."""
@@ -141,7 +149,7 @@ class HostileWriter:
         upkeep = (self._reuse_space, self._stage, self._rebuild)
         attacks = (self._invent_change, self._send_bytes, self._send_forged_rows, self._query_sums)
         losses = (self._lose_page, self._lose_page, self._repair)
-        commits = [self._commit] * 5
+        commits = [self._commit] * 4 + [self._send_records]
         operations = (*edits * 2, *commits, *steps, *upkeep, self._invent_change, *attacks, *losses)
         try:
             self._take_snapshot()
@@ -302,6 +310,64 @@ class HostileWriter:
                 self._receive(part, capacity_bytes)
             if is_point:
                 store.commit(NO_POSITION, self._choose((0, *INODES)))
+
+    def _send_records(self) -> None:
+        """Log some records, and commit the shared rows of each to a copy of the store."""
+        store = self._store
+        store.discard()
+        with (
+            tempfile.TemporaryDirectory(dir=self._directory.parent) as directory,
+            contextlib.ExitStack() as stack,
+        ):
+            shutil.copytree(self._directory, directory, dirs_exist_ok=True)
+            standby = stack.enter_context(contextlib.closing(VolumeStore(Path(directory, STORE_FILE))))
+            writes: list[LoggedWrite] = []
+            for _ in range(1 + self._choose(range(RECORDS_MAX))):
+                if write := self._try_log(self._choose_record(), len(writes)):
+                    writes.append(write)
+            end = store.log_end
+            self._choose((store.checkpoint, store.checkpoint, self._reopen))()
+            try:
+                for write in writes:
+                    standby.write(iterate_changes(write.shared_changes), sys.maxsize)
+                    standby.commit(write.end.position)
+            except MalformedMessageError as error:
+                raise AssertionError("an invalid record was logged") from error
+            head = self._store.metadata.head
+            assert (head.position, head.totals.size_bytes) == (end.position, end.size_bytes)
+            assert head.totals == standby.metadata.head.totals, "a checkpoint differs from its records"
+
+    def _choose_record(self) -> list[RowChange]:
+        edits = (self._create, self._rename, self._unlink, self._change_sharing, self._invent_change)
+        self._choose((*edits, *[self._resize] * 5))()
+        changes = self._unsent
+        self._unsent = []
+        for change in list(changes):
+            if isinstance(change, InodeChange) and change.record and change.record.size:
+                page = self._choose([page for page in PAGES if page * PAGE_BYTES < change.record.size])
+                content = self._choose(CONTENTS)[: change.record.size - page * PAGE_BYTES]
+                write = PageChange(change.inode, page, content)
+                hole = HoleChange(change.inode, self._choose(BLOCKS), END_BLOCK)
+                changes += self._choose(([], [write], [write], [hole, write], [write, hole]))
+        return changes
+
+    def _try_log(self, changes: list[RowChange], logged_count: int) -> LoggedWrite | None:
+        """Offer a record with each small count of blocks, until the store takes it."""
+        store = self._store
+        last = store.log_end.position
+        position = VolumePosition(last.ballot, last.number + 1)
+        mount = store.mount_state._replace(epoch=store.mount_state.epoch + logged_count + 1)
+        for blocks in range(5):
+            data = encode_changes(
+                change._replace(record=change.record._replace(blocks=blocks))
+                if isinstance(change, InodeChange) and change.record and change.record.size
+                else change
+                for change in changes
+            )
+            with contextlib.suppress(MalformedMessageError):
+                if write := store.try_log(position, data, sys.maxsize, mount if self._is_server else None):
+                    return write
+        return None
 
     def _receive(self, part: wire.SegmentPart, capacity_bytes: int) -> None:
         store = self._store
