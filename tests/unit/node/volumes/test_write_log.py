@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import os
 import shutil
 import stat
 import sys
 import tarfile
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from functools import partial
 from pathlib import Path
 from random import Random
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 from bad_sectors import (
@@ -29,8 +31,11 @@ from waiting import eventually
 
 from colla.core.contract.effects import FenceVolume
 from colla.model.volume import NO_POSITION, VolumeBallot, VolumePosition
-from colla.node.volumes.replica import maintenance
+from colla.node.volumes.replica import maintenance, store_recovery
+from colla.node.volumes.replica.rebuild import LossDecision
+from colla.node.volumes.replica.store_recovery import StoreRecovery
 from colla.node.volumes.replication.log_stream import LogStreamCodec
+from colla.node.volumes.storage import content_file, write_log
 from colla.node.volumes.storage.block_writer import OVERLAYS_MAX
 from colla.node.volumes.storage.errors import UnreadableStoreError
 from colla.node.volumes.storage.memtable import LOG_WEIGHT_BYTES_MAX, Memtable
@@ -75,8 +80,8 @@ def at(number: int) -> VolumePosition:
 
 
 @contextlib.contextmanager
-def open_store(directory: Path, **options: bool) -> Iterator[VolumeStore]:
-    with contextlib.closing(VolumeStore(directory / "store.db", **options)) as store:
+def open_store(directory: Path) -> Iterator[VolumeStore]:
+    with contextlib.closing(VolumeStore(directory / "store.db")) as store:
         if not store.metadata.head.number:
             store.write(DIRECTORY, ROOM)
             store.commit(at(0))
@@ -285,18 +290,117 @@ def test_record_that_fails_to_apply_is_kept(log_file: Path, monkeypatch: pytest.
     assert Path(f"{log_file}-damaged").read_bytes() == before
 
 
-async def open_unreadable_log(directory: Path) -> None:
+def test_crash_before_a_log_is_set_aside_does_not_replay_it_on_another_state(log_file: Path) -> None:
+    old = shutil.copytree(log_file.parent, log_file.parent / "old")
+    with open_store(log_file.parent) as store:
+        log_notes(store, range(4, 5))
+    for _ in range(2):
+        Path(old, "store.db-log-damaged").unlink(missing_ok=True)
+        shutil.copy(log_file, old)
+        with open_store(old) as store:
+            assert store.metadata.head.damaged_position == at(4) and not read_files(store)
+        assert Path(old, "store.db-log-damaged").exists()
+
+
+def test_old_log_does_not_say_how_far_a_lost_database_had_got(tmp_path: Path) -> None:
+    with open_store(tmp_path) as store:
+        log_notes(store, range(1, 3))
+        store.checkpoint()
+        store.write(file_rows(9, b"later", b"only in the database"), ROOM)
+        store.commit(at(3))
+    for name in "store.db", "store.db-synced":
+        (tmp_path / name).write_bytes(b"")
+    for decision in LossDecision.UNDECIDED, LossDecision.ACCEPTED:
+        assert recover(StoreRecovery(tmp_path), decision) == (NO_POSITION, NO_POSITION)
+
+
+@pytest.mark.parametrize("step", ["append", "checkpoint", "replay"])
+def test_full_disk_costs_no_synced_record(tmp_path: Path, step: str) -> None:
+    def write_half(descriptor: int, data: bytes, offset: int) -> None:
+        os.pwrite(descriptor, data[: len(data) // 2], offset)
+        raise OSError(errno.ENOSPC, "the disk is full")
+
+    with contextlib.ExitStack() as stack:
+        store = stack.enter_context(open_store(tmp_path))
+        log_notes(store, range(1, NOTES + 1))
+        if step == "replay":
+            stack.close()
+        work = {
+            "append": partial(log_notes, store, range(NOTES + 1, NOTES + 2)),
+            "checkpoint": store.checkpoint,
+            "replay": partial(VolumeStore, store.path),
+        }
+        with (
+            patch.object(write_log if step == "append" else content_file, "write_at", write_half),
+            pytest.raises(OSError, match="is full"),
+        ):
+            work[step]()
+        if step == "checkpoint":
+            store.shrink()
+    with open_store(tmp_path) as store:
+        assert store.metadata.head.position == at(NOTES) and len(read_files(store)) == NOTES
+
+
+def recover(
+    recovery: StoreRecovery, decision: LossDecision = LossDecision.UNDECIDED
+) -> tuple[VolumePosition, VolumePosition | None]:
+    """Return the position and the damaged position that the node would report."""
+    recovery.forget_result()
+    if not (opened := recovery.open(decision, create=False)):
+        return NO_POSITION, recovery.damaged_position
+    opened.store.close()
+    return opened.store.metadata.head.position, opened.store.metadata.head.damaged_position
+
+
+def wait_until_errors_last(directory: Path) -> StoreRecovery:
+    recovery = StoreRecovery(directory)
+    with pytest.raises(UnreadableStoreError):
+        recover(recovery)
+    store_recovery.LASTING_ERRORS_S = 0
+    return recovery
+
+
+async def accept_the_loss(directory: Path) -> None:
     with fail_reads(directory / "store.db-log", SECTORS_PER_NOTE):
-        with pytest.raises(UnreadableStoreError):
-            VolumeStore(directory / "store.db")
-        with open_store(directory, are_errors_lasting=True) as store:
-            assert store.metadata.head.damaged_position == at(NOTES) and len(read_files(store)) == 1
+        assert recover(wait_until_errors_last(directory), LossDecision.ACCEPTED) == (NO_POSITION, at(NOTES))
+        with open_store(directory) as store:
+            assert len(read_files(store)) == 1
+
+
+async def let_the_disk_recover_late(directory: Path) -> None:
+    with fail_reads(directory / "store.db-log", SECTORS_PER_NOTE):
+        recovery = wait_until_errors_last(directory)
+        assert recover(recovery) == (NO_POSITION, at(NOTES))
+    assert recover(recovery) == (at(NOTES), None)
+
+
+async def fail_the_log_and_its_mark(directory: Path) -> None:
+    with fail_reads(directory / "store.db-log"), fail_reads(directory / "store.db-log-synced"):
+        recovery = wait_until_errors_last(directory)
+        for decision in LossDecision.UNDECIDED, LossDecision.ACCEPTED:
+            assert recover(recovery, decision) == (NO_POSITION, NO_POSITION)
+
+
+async def fail_the_last_append_after_a_power_cut(directory: Path) -> None:
+    (directory / "store.db-log-synced").write_bytes(b"")
+    with fail_reads(directory / "store.db-log", NOTES * SECTORS_PER_NOTE - 1):
+        assert recover(wait_until_errors_last(directory)) == (at(NOTES - 1), None)
+    assert (directory / "store.db-log-damaged").exists()
 
 
 @pytest.mark.extended
 @pytest.mark.skipif(bool(UNAVAILABLE_REASON), reason=UNAVAILABLE_REASON)
-def test_failed_read_costs_records_only_if_it_lasts(log_file: Path) -> None:
-    run_preloaded(open_unreadable_log, log_file.parent)
+@pytest.mark.parametrize(
+    "scenario",
+    [
+        accept_the_loss,
+        let_the_disk_recover_late,
+        fail_the_log_and_its_mark,
+        fail_the_last_append_after_a_power_cut,
+    ],
+)
+def test_unreadable_log_is_never_discarded(log_file: Path, scenario: Callable[..., Awaitable[None]]) -> None:
+    run_preloaded(scenario, log_file.parent)
 
 
 # -- replication and snapshots ------------------------------------------------------------------------------

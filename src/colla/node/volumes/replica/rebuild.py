@@ -34,7 +34,13 @@ from colla.node.volumes.storage.store import encode_mount_record
 from colla.node.volumes.storage.sync_mark import MARK_SUFFIX, SyncMark, read_mark
 from colla.node.volumes.storage.tree_repair import TreeRepair
 from colla.node.volumes.storage.validation import validate_open_version
-from colla.node.volumes.storage.versions import LocalTotals, OpenChanges, StoreMetadata, VolumeVersion
+from colla.node.volumes.storage.versions import (
+    LocalTotals,
+    OpenChanges,
+    StoreMetadata,
+    VolumeVersion,
+    combine_reached,
+)
 from colla.node.volumes.storage.write_log import LogContents, read_log
 from colla.platforms.files import rename_over, sync_directory, sync_path
 from colla.volume_format.pages import PAGE_BYTES
@@ -157,10 +163,11 @@ class SalvagedStore:
     def damaged_position(self) -> VolumePosition | None:
         """The position that the store had reached if that state is not whole, and otherwise None."""
         reached = self.mark.position if self.has_lost_commits or not self.metadata else self.head.position
-        if self.is_head_whole and reached == self.head.position:
+        if self.is_head_whole and reached == self.head.position and not self.write_log.has_lost_records:
             return None
-        reached = max(reached, self.write_log.reached)
-        return reached if reached != NO_POSITION else self.head.damaged_position or NO_POSITION
+        if reached == NO_POSITION:
+            reached = self.head.damaged_position or NO_POSITION
+        return combine_reached(reached, self.write_log.reached)
 
 
 def decode_record(records: dict[int, bytes], record: int, default: RecordT) -> RecordT | None:
@@ -258,6 +265,8 @@ def rebuild_store(path: Path, decision: LossDecision, *, are_errors_lasting: boo
                 and not found.is_lossless
                 and not (are_errors_lasting and found.metadata)
             ):
+                raise UnreadableStoreError
+            if found.write_log.has_read_errors and not are_errors_lasting:
                 raise UnreadableStoreError
             result = RebuildResult(
                 found.damaged_position, found.is_lossless, found.has_lost_commits or found.has_unread_log

@@ -21,7 +21,7 @@ from colla.model.volume import VolumePosition
 from colla.node.storage.durable_files import path_exists
 from colla.node.volumes.replica.rebuild import LossDecision, RebuildResult, finish_switch, rebuild_store
 from colla.node.volumes.replica.snapshot_entries import HistoryRecord
-from colla.node.volumes.storage.errors import CorruptStoreError, UnreadableStoreError, translate_store_errors
+from colla.node.volumes.storage.errors import CorruptStoreError, translate_store_errors
 from colla.node.volumes.storage.store import VolumeStore
 from colla.node.volumes.storage.sync_mark import read_mark
 from colla.platforms.files import get_allocated_bytes, sync_directory
@@ -73,9 +73,7 @@ class StoreRecovery:
         self.unusable_bytes = 0
         self.rebuilt: RebuildResult | None = None
 
-    def note_damage(
-        self, error: CorruptStoreError | UnreadableStoreError, position: VolumePosition, size_bytes: int
-    ) -> None:
+    def note_damage(self, error: CorruptStoreError, position: VolumePosition, size_bytes: int) -> None:
         """Take a store of `size_bytes` that had synced `position` out of use. This does not block."""
         self.damaged_position = position
         self.unusable_bytes = size_bytes
@@ -128,13 +126,9 @@ class StoreRecovery:
         self._failing_since_s = math.inf
         self._set_health(StoreHealth.SOUND, reason)
 
-    def _note_damage_at_rest(self, error: CorruptStoreError | UnreadableStoreError) -> None:
+    def _note_damage_at_rest(self, error: CorruptStoreError) -> None:
         size_bytes = sum(get_allocated_bytes(path.stat()) for path in self._path.parent.glob(STORE_FILES))
         self.note_damage(error, read_mark(self._path).position, size_bytes)
-
-    @property
-    def _are_errors_lasting(self) -> bool:
-        return time.monotonic() - self._failing_since_s >= LASTING_ERRORS_S
 
     def _try_open(self) -> OpenedStore | None:
         try:
@@ -143,14 +137,10 @@ class StoreRecovery:
             if self.health is StoreHealth.SOUND:
                 self._note_damage_at_rest(error)
             return None
-        except UnreadableStoreError as error:
-            if self.health is StoreHealth.SOUND:
-                self._note_damage_at_rest(error)
-            raise
 
-    def _open(self, *, verifies: bool) -> OpenedStore:
+    def _open(self, *, verifies: bool, are_errors_lasting: bool = False) -> OpenedStore:
         with translate_store_errors(self._path), contextlib.ExitStack() as stack:
-            store = VolumeStore(self._path, are_errors_lasting=self._are_errors_lasting)
+            store = VolumeStore(self._path, are_errors_lasting=are_errors_lasting)
             stack.callback(store.abandon)
             if verifies:
                 store.verify_structure()
@@ -161,14 +151,15 @@ class StoreRecovery:
     def _rebuild(self, decision: LossDecision) -> OpenedStore | None:
         self._flag.touch()
         sync_directory(self._flag.parent)
-        result = rebuild_store(self._path, decision, are_errors_lasting=self._are_errors_lasting)
+        are_errors_lasting = time.monotonic() - self._failing_since_s >= LASTING_ERRORS_S
+        result = rebuild_store(self._path, decision, are_errors_lasting=are_errors_lasting)
         if result.damaged_position is not None and decision is LossDecision.UNDECIDED:
             self.damaged_position = result.damaged_position
             self._set_health(StoreHealth.INCOMPLETE, "Its newest state cannot be made whole.")
             return None
         self.rebuilt = result
         self._set_health(StoreHealth.SUSPECT, "Its database has been rebuilt.")
-        return self._open(verifies=False)
+        return self._open(verifies=False, are_errors_lasting=are_errors_lasting)
 
 
 def list_store_directories(volumes: Path) -> list[Path]:

@@ -325,7 +325,7 @@ class VolumeReplica(RetainedVersions):
             )
             self.context.notify(LocalEvent("volume_corrupt", text, self.service))
             self.faults.count_repair()
-        elif self.store.has_lost_records:
+        elif self.store.has_damaged_log:
             text = "This node's disk has damaged the log with the volume's latest writes. Check that disk."
             self.context.notify(LocalEvent("volume_corrupt", text, self.service))
             self.faults.count_repair()

@@ -64,8 +64,6 @@ class CorruptStoreError(CollaError):
 class UnreadableStoreError(CollaError):
     """Reads have failed that may succeed later, and going on without them could cost data."""
 
-    may_pass = True
-
     def __init__(self) -> None:
         super().__init__(
             "disk_failed",

@@ -47,7 +47,6 @@ from colla.node.volumes.storage.errors import (
     NoRoomError,
     PageFault,
     StaleEpochError,
-    UnreadableStoreError,
     translate_store_errors,
 )
 from colla.node.volumes.storage.memtable import LOG_WEIGHT_BYTES_MAX, Memtable, NotLoggableError, RecordCheck
@@ -62,8 +61,15 @@ from colla.node.volumes.storage.versions import (
     StoreMetadata,
     VolumeTotals,
     VolumeVersion,
+    combine_reached,
 )
-from colla.node.volumes.storage.write_log import DAMAGED_LOG_SUFFIX, LOG_SUFFIX, LogRecord, read_log
+from colla.node.volumes.storage.write_log import (
+    DAMAGED_LOG_SUFFIX,
+    LOG_SUFFIX,
+    LogContents,
+    LogRecord,
+    read_log,
+)
 from colla.platforms.files import rename_over
 from colla.volume_format.changes import (
     ChunkChange,
@@ -143,16 +149,16 @@ class VolumeStore:
         corrupt_pages: The latest pages that have failed a read, and have not been repaired since.
         has_unlisted_corruption: Whether earlier ones have had to make room, so that a scrub must find them.
         clock_s: The volume's clock when its history was last stored.
-        has_lost_records: Whether the write log could not be replayed to its end, so that the head is damaged.
+        has_damaged_log: Whether the write log could not be read or replayed to its end.
     """
 
     def __init__(self, path: Path, *, are_errors_lasting: bool = False) -> None:
         """Open or create the one store of a directory, and sync it to disk. The open version is kept.
 
         Raises:
-            UnreadableStoreError: The disk fails to read the write log, and not `are_errors_lasting`.
+            CorruptStoreError: Also if the disk fails to read the write log, unless `are_errors_lasting`.
         """
-        self.has_lost_records = False
+        self.has_damaged_log = False
         self._last_record: LogRecord | None = None
         self.path = path
         self.corrupt_pages: dict[PageKey, PageFault] = {}
@@ -244,7 +250,7 @@ class VolumeStore:
             yield
             if self.metadata != before:
                 assert self._last_record is None, "a checkpoint must precede any other change"
-                self.metadata = replace(self.metadata, revision=before.revision + 1)
+                self.metadata = replace(self.metadata, revision=self.metadata.revision + 1)
                 self._database.save_record(HEAD_RECORD, _encode_record(self.metadata))
                 self._database.save_record(MOUNT_RECORD, encode_mount_record(self.metadata))
             self._database.commit(self.metadata.head.position)
@@ -546,43 +552,45 @@ class VolumeStore:
         head = self.commit(record.position)
         self.metadata = replace(self.metadata, head=replace(head, written_ms=record.written_ms))
         if damaged_position is not None:
-            self._mark_damaged(max(damaged_position, record.position))
+            self._mark_damaged(combine_reached(damaged_position, record.position))
 
     def _replay_log(self, *, are_errors_lasting: bool) -> None:
         contents = read_log(self.path, self.metadata.revision)
         if contents.has_read_errors and not are_errors_lasting:
-            raise UnreadableStoreError
+            raise CorruptStoreError("its write log cannot be read")
+        self.has_damaged_log = contents.has_read_errors
         self._last_record = self._memtable.replay(contents.records)
-        self.has_lost_records = contents.has_lost_records or self.log_end.position < contents.reached
+        has_unfit_record = contents.records and self._last_record is not contents.records[-1]
         try:
             # The loss is recorded in the transaction that makes the log outdated.
             with self.transaction():
                 self._apply_memtable()
-                if self.has_lost_records:
-                    self._mark_damaged(contents.reached)
+                if contents.has_lost_records or has_unfit_record:
+                    self._record_loss(contents)
         except MalformedMessageError as error:
             log.error("the write log of %s cannot be applied: %s", self.path, error)
             self._last_record = None
             self._memtable = Memtable(self.reader)
-            self.has_lost_records = True
-            self._mark_damaged(contents.reached)
-        if self.has_lost_records:
+            self._record_loss(contents)
+        if contents.records or self.has_damaged_log:
             self.sync()
+        if self.has_damaged_log or self.metadata.head.damaged_position is not None:
             with contextlib.suppress(FileNotFoundError):
                 rename_over(Path(f"{self.path}{LOG_SUFFIX}"), Path(f"{self.path}{DAMAGED_LOG_SUFFIX}"))
-        if contents.records:
-            self.sync()
         self._database.write_log.delete()
+
+    def _record_loss(self, contents: LogContents) -> None:
+        self.has_damaged_log = True
+        with self.transaction():
+            self._mark_damaged(combine_reached(self.metadata.head.damaged_position, contents.reached))
+            # A crash may leave the log in place, and its revision must never name another state.
+            self.metadata = replace(self.metadata, revision=contents.last_revision)
 
     def _mark_damaged(self, reached: VolumePosition) -> None:
         """Record that the head is only what is left of the state at `reached`, and fence the mount."""
-        head = self.metadata.head
-        head = replace(
-            head, position=NO_POSITION, damaged_position=max(reached, head.damaged_position or reached)
-        )
-        with self.transaction():
-            self.metadata = replace(self.metadata, head=head)
-            self._advance_generation()
+        head = replace(self.metadata.head, position=NO_POSITION, damaged_position=reached)
+        self.metadata = replace(self.metadata, head=head)
+        self._advance_generation()
 
     # -- history, space and repairs -------------------------------------------------------------------------
 

@@ -75,6 +75,12 @@ class VolumeVersion(msgspec.Struct, frozen=True, array_like=True):
 EMPTY_VERSION = VolumeVersion()
 
 
+def combine_reached(*positions: VolumePosition | None) -> VolumePosition:
+    """Return the furthest position that a damaged store had reached. `NO_POSITION` means an unknown one."""
+    given = [position for position in positions if position is not None]
+    return NO_POSITION if NO_POSITION in given else max(given, default=NO_POSITION)
+
+
 class LogEnd(msgspec.Struct, frozen=True):
     """The state after the version `head` and the records in the write log. Only a version can be read."""
 

@@ -78,13 +78,16 @@ class LogContents(NamedTuple):
 
     Attributes:
         records: The records that follow the store's revision without a gap.
-        reached: The last position that it may have made durable, or `NO_POSITION`.
+        reached: The last position that it may have made durable. This is None if there is none, and
+            `NO_POSITION` if it is unknown.
+        last_revision: The highest revision of the store or of any sector.
         has_lost_records: Whether a durable record is missing, or follows a revision that the store has lost.
         has_read_errors: Whether a further record may be where the disk has failed a read.
     """
 
     records: list[LogRecord]
-    reached: VolumePosition
+    reached: VolumePosition | None
+    last_revision: int
     has_lost_records: bool
     has_read_errors: bool
 
@@ -178,7 +181,7 @@ def _read_sectors(path: Path) -> tuple[dict[int, LogSector], list[int]]:
 
 def read_log(store: Path, revision: int) -> LogContents:
     """Read the log of the store at a path, whose metadata have `revision`. Raises `OSError`."""
-    marks, _ = _read_sectors(Path(f"{store}{LOG_MARK_SUFFIX}"))
+    marks, unread_marks = _read_sectors(Path(f"{store}{LOG_MARK_SUFFIX}"))
     sectors, unread = _read_sectors(Path(f"{store}{LOG_SUFFIX}"))
     records: list[LogRecord] = []
     pieces = []
@@ -196,8 +199,13 @@ def read_log(store: Path, revision: int) -> LogContents:
     synced_ends = [(mark.append.revision, mark.append.end_sector) for mark in marks.values()]
     synced_ends += [(sector.append.revision, sector.append.first_sector) for sector in sectors.values()]
     has_lost_records = any(end > (revision, complete_end) for end in synced_ends)
-    reached = records[-1].position if records else NO_POSITION
-    if has_lost_records:
-        appends = [sector.append for sector in (*marks.values(), *sectors.values())]
+    has_read_errors = index in unread
+    appends = [sector.append for sector in (*marks.values(), *sectors.values())]
+    reached = records[-1].position if records else None
+    if has_read_errors and unread_marks:
+        has_lost_records = True
+        reached = NO_POSITION
+    elif has_lost_records:
         reached = max(append.position for append in appends if append.revision >= revision)
-    return LogContents(records, reached, has_lost_records, has_read_errors=index in unread)
+    last_revision = max([revision, *(append.revision for append in appends)])
+    return LogContents(records, reached, last_revision, has_lost_records, has_read_errors)
