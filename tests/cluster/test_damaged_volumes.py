@@ -28,7 +28,9 @@ from waiting import LIMIT_S, eventually
 from wiki_cluster import DEFAULT_CONTRIBUTION, WikiCluster, signal_all, wiki_cluster
 
 from colla.model.service import VolumeSpec
+from colla.node.volumes.replica.rebuild import salvage_store
 from colla.node.volumes.replica.store_recovery import LASTING_ERRORS_S
+from colla.node.volumes.storage.write_log import LOG_SUFFIX
 from colla.volume_format.rows import CONTENT_FILE, STORE_FILE
 
 pytestmark = [
@@ -90,9 +92,9 @@ class PhotoAlbum:
     async def read_status(self) -> str:
         return (await self.desktop.run_colla("status", code=None)).text
 
-    async def upload(self) -> None:
-        numbers = range(self._uploads + 1, self._uploads + 1 + PHOTOS_PER_UPLOAD)
-        self._uploads += PHOTOS_PER_UPLOAD
+    async def upload(self, count: int = PHOTOS_PER_UPLOAD) -> None:
+        numbers = range(self._uploads + 1, self._uploads + 1 + count)
+        self._uploads += count
         writes = [("write", f"photo-{number}.jpg", 0, PHOTO_BYTES, number) for number in numbers]
 
         async def write() -> bool:
@@ -143,6 +145,21 @@ class PhotoAlbum:
                 await node.ask(lambda client, node=node: client.move_service("wiki", node.name))
             assert await self.list_unreadable() == self.at_risk
             assert any("bad_sectors" in mapped.path for mapped in find_server(node).memory_maps())
+
+    async def crash_with_logged_photo(self) -> None:
+        """Cut the desktop's power while only its write log has the last photo."""
+
+        async def try_crash() -> bool:
+            await self.upload(1)
+            await asyncio.to_thread(self.desktop.cut_power)
+            with salvage_store(find_store(self.desktop), self.cluster.base / "rows.db") as found:
+                name = b"photo-%d.jpg" % self.photos[-1]
+                is_logged = any(name in record.changes for record in found.write_log.records)
+            if not is_logged:  # A checkpoint has come first.
+                await self.desktop.up()
+            return is_logged
+
+        await eventually(try_crash, "a photo is only in the write log")
 
     async def check_warning(self, photo: int) -> None:
         async def is_named() -> bool:
@@ -238,3 +255,31 @@ async def test_bad_sectors_cost_at_most_what_was_in_them(tmp_path: Path, layout:
             assert all(
                 "volume_repaired" in log or "volume_corrupt" in log for log in logs[: len(album.awake)]
             )
+
+
+async def test_lone_node_waits_for_its_owner_only_if_its_write_log_is_damaged(tmp_path: Path) -> None:
+    with FaultyDisk(tmp_path) as disk:
+        async with wiki_cluster(tmp_path, 0, track_unsynced=False) as cluster:
+            node = await cluster.add(DEFAULT_CONTRIBUTION)
+            await node.up()
+            await cluster.deploy_wiki(VolumeSpec(), program=file_program.__file__)
+            album = PhotoAlbum(cluster, disk, Layout.LONE, Random(0))
+            await album.crash_with_logged_photo()
+            await node.up()
+            assert not await album.list_unreadable()
+
+            await album.crash_with_logged_photo()
+            *earlier, _ = album.photos
+            disk.damage(Path(f"{find_store(node)}{LOG_SUFFIX}"), 0, SectorFault.ZEROS, album.chance)
+            album.may_lose_commits = True
+            await node.up()
+            # The album gives up a photo only after the status has named the disk and asked for the failover.
+            assert not await album.list_unreadable()
+            assert album.photos == earlier
+
+            album.may_lose_commits = False
+            await album.crash_with_logged_photo()
+            await node.up()
+            assert not await album.list_unreadable()
+            assert len(album.photos) > len(earlier)
+            assert "Traceback" not in node.log_tail(100_000)

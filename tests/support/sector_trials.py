@@ -5,7 +5,7 @@ checks these rules:
 
 - No read returns bytes that were not written there, and every node keeps its snapshot.
 - Only a page that was in a damaged sector is unreadable, and only while no node that is awake has it.
-- Only damage in the log costs commits, and a node that has lost any reports a `damaged_position`.
+- Only damage in a log costs commits, and a node that has lost any reports a `damaged_position`.
 - The owner is told of each loss and each repair, and a repair transfers little.
 - Afterward, the store takes writes, collects garbage and restarts without harm.
 """
@@ -16,6 +16,7 @@ import asyncio
 import contextlib
 import enum
 import itertools
+import math
 import shutil
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
@@ -28,6 +29,7 @@ from unittest.mock import patch
 
 import msgspec
 from bad_sectors import SECTOR_BYTES, SectorFault, damage_sector
+from fake_server import file_rows
 from volume_replicas import DEFINITION, SERVICE, Tree, VolumeHost, apply_changes, file, three_hosts
 from waiting import eventually
 
@@ -42,7 +44,7 @@ from colla.core.contract.effects import (
 from colla.core.contract.events import VolumeInvariantViolated, VolumeOperationFailed, VolumeReplicaFailed
 from colla.model.errors import CollaError
 from colla.model.volume import NO_POSITION, VolumeBallot, VolumeContents, VolumePosition
-from colla.node.volumes.replica import repairer, scrubber, store_recovery
+from colla.node.volumes.replica import maintenance, repairer, scrubber, store_recovery
 from colla.node.volumes.replica.disk_faults import REPAIRS_FILE
 from colla.node.volumes.replica.volume_replica import VolumeReplica
 from colla.node.volumes.replication import lost_pages, segments
@@ -50,17 +52,21 @@ from colla.node.volumes.storage.errors import CorruptPageError, PageFault
 from colla.node.volumes.storage.path_reader import PathReader
 from colla.node.volumes.storage.path_writer import write_paths
 from colla.node.volumes.storage.scrub import ScrubCursor
-from colla.node.volumes.storage.store import VolumeVersion
+from colla.node.volumes.storage.store import LoggedWrite, VolumeVersion
 from colla.node.volumes.storage.sync_mark import MARK_SUFFIX
+from colla.node.volumes.storage.write_log import LOG_MARK_SUFFIX, LOG_SUFFIX
+from colla.volume_format.changes import InodeChange, PageChange, encode_changes
 from colla.volume_format.pages import PAGE_BYTES, hash_page
-from colla.volume_format.rows import CONTENT_FILE, STORE_FILE
+from colla.volume_format.rows import CONTENT_FILE, ROOT, STORE_FILE
 
-LOG_FILES = (f"{STORE_FILE}-wal", f"{STORE_FILE}-shm")
+LOG_FILES = (f"{STORE_FILE}-wal", f"{STORE_FILE}-shm", STORE_FILE + LOG_SUFFIX)
 FILE_WEIGHTS = {
     STORE_FILE: 30,
     CONTENT_FILE: 30,
     LOG_FILES[0]: 20,
     LOG_FILES[1]: 8,
+    LOG_FILES[2]: 20,
+    STORE_FILE + LOG_MARK_SUFFIX: 5,
     STORE_FILE + MARK_SUFFIX: 3,
     repairer.LIST_FILE: 3,
     REPAIRS_FILE: 3,
@@ -68,6 +74,7 @@ FILE_WEIGHTS = {
 }
 SNAPSHOT_NAME = "before"
 ATTEMPTS_MAX = 10
+LOGGED_WRITES = 3
 REPAIR_BYTES_MAX = 4 * SECTOR_BYTES
 """What the nodes may send for each damaged sector outside a log, including their greetings."""
 CAPACITY_BYTES = 1 << 30
@@ -142,8 +149,41 @@ def _plan_commits(workload: Workload, chance: Random, era: bytes) -> Iterator[li
         yield [PageWrite(b"database", page, chance.randbytes(PAGE_BYTES)) for page in pages]
 
 
+async def _log_writes(hosts: list[VolumeHost], tree: Tree, chance: Random) -> Tree:
+    """Return `tree` after writes that the hosts have acknowledged, and have only in their write logs.
+
+    Each adds a small file, and changes another page of the largest one. The first host is the primary.
+    """
+    replica = hosts[0].volume_replica
+    reader = replica.store.reader
+    largest = max(tree, key=lambda path: len(tree[path][1]))
+
+    def log(page: PageWrite, name: bytes, data: bytes, capacity_bytes: int) -> list[LoggedWrite]:
+        inode = reader.find_name(ROOT, page.path).inode
+        rows = [
+            InodeChange(inode, reader.read_inode(inode).record),
+            PageChange(inode, page.first_page, page.data),
+            *file_rows(reader.find_next_inode() + len(replica.tail.records), name, data),
+        ]
+        position = VolumePosition(replica.ballot, replica.latest.position.number + 1)
+        return [replica.store.try_log(position, encode_changes(rows), capacity_bytes)]
+
+    for index in range(LOGGED_WRITES):
+        page = PageWrite(largest, index, chance.randbytes(PAGE_BYTES))
+        name = b"logged-%d" % len(tree)
+        data = chance.randbytes(chance.randrange(100, 6000))
+        tree = apply_changes(tree, [page, *file(name, data)])
+        await replica.log(partial(log, page, name, data))
+        await eventually(lambda: {hosts[0].acked[host.node] for host in hosts} == {replica.latest.position})
+    assert all(len(host.volume_replica.tail.records) == LOGGED_WRITES for host in hosts)
+    return tree
+
+
 async def build_template(directory: Path, workload: Workload) -> StoreTemplate:
-    """Write a volume with a snapshot. The commits after that are only in the log, until a stop."""
+    """Write a volume with a snapshot. Later commits are only in SQLite's log, until a stop.
+
+    The newest writes are only in the write log.
+    """
     chance = Random(workload)
     template = StoreTemplate(directory, {}, {}, set(), {})
 
@@ -155,6 +195,10 @@ async def build_template(directory: Path, workload: Workload) -> StoreTemplate:
             await program.commit(*batch)
             await hosts[0].wait_replicated_to(*hosts)
             template.written |= hash_pages(program.tree)
+        if era == b"new":
+            with patch.object(maintenance, "CHECKPOINT_DELAY_S", math.inf):
+                template.newest = await _log_writes(hosts, program.tree, chance)
+            template.written |= hash_pages(template.newest)
         for host in hosts:
             if era == b"old":
                 host.definition = DEFINITION
@@ -162,7 +206,7 @@ async def build_template(directory: Path, workload: Workload) -> StoreTemplate:
                 host.definition = None
                 await host.volume_replica.run(host.volume_replica.store.shrink)
             await host.volume_replica.run(partial(copy, state, host))
-        template.positions[state] = hosts[0].volume_replica.head.position
+        template.positions[state] = hosts[0].volume_replica.latest.position
 
     async with three_hosts(directory / "running") as hosts:
         await hosts[0].become_primary(*hosts[1:])
@@ -170,7 +214,6 @@ async def build_template(directory: Path, workload: Workload) -> StoreTemplate:
         await write(b"old", "asleep")
         template.snapshot = program.tree
         await write(b"new", "crashed")
-        template.newest = program.tree
         template.positions["stopped"] = template.positions["crashed"]
         for host in hosts:
             await host.data.close()
@@ -183,6 +226,7 @@ def shorten_pauses() -> Iterator[None]:
     """Let scrubs run unpaced and only when they are called, and repairs be retried at once."""
     with (
         patch.multiple(scrubber, VERIFY_AFTER_S=3600.0, VERIFY_SHARE=1.0),
+        patch.multiple(maintenance, CHECKPOINT_DELAY_S=math.inf),
         patch.multiple(repairer, POLL_S=0.02),
         patch.multiple(lost_pages, LOSS_WAIT_S=0.01),
         patch.multiple(segments, RETRY_MAX_S=0.05),
@@ -347,7 +391,7 @@ class SectorTrial:
 
     async def _wait_replicated(self) -> None:
         primary = self.primary
-        position = primary.volume_replica.head.position
+        position = primary.volume_replica.latest.position
 
         def list_stored() -> list[VolumeHost]:
             return [host for host in self.awake if primary.acked.get(host.node) == position]
@@ -369,7 +413,7 @@ class SectorTrial:
 
     async def _commit(self, batch: Sequence[FileChange]) -> None:
         replica = self.primary.volume_replica
-        position = VolumePosition(replica.ballot, replica.head.position.number + 1)
+        position = VolumePosition(replica.ballot, replica.latest.position.number + 1)
 
         def commit() -> VolumeVersion:
             with replica.store.transaction():
@@ -377,6 +421,7 @@ class SectorTrial:
                 return replica.store.commit(position)
 
         try:
+            await replica.checkpoint()
             replica.advance(await replica.run(commit))
             await replica.sync()
         except CollaError as error:
@@ -392,10 +437,20 @@ class SectorTrial:
         self._written |= hash_pages(self.tree)
         await self.persist(partial(self._commit, batch))
 
+    async def fill_write_logs(self) -> None:
+        """Give running nodes records again, because a start has replayed theirs."""
+        sent_bytes = self.primary.sent_bytes
+        self.tree = await _log_writes(self.awake, self.tree, self.chance)
+        self._written |= hash_pages(self.tree)
+        await self._wait_replicated()
+        self._acknowledged = self.reached[self.primary]
+        self.primary.sent_bytes = sent_bytes  # This was no repair.
+
     async def check_reads(self) -> None:
         """Read the newest state and the snapshot on every node that is awake."""
         for host in self.awake:
             replica = host.volume_replica
+            await replica.checkpoint()
             entries = [entry for entry in replica.history.entries if entry.name == SNAPSHOT_NAME]
             assert entries or self._has_failure(), "a snapshot is gone"
             if self._has_failure():
@@ -555,6 +610,6 @@ async def start_trial(
                 shutil.copytree(source, hosts[index].volume_replica.directory)
                 trial.reached[hosts[index]] = template.positions[source.parent.name]
             if moment is Moment.RUNNING:
-                await trial.persist(partial(asyncio.sleep, 0))
+                await trial.persist(trial.fill_write_logs)
             yield trial
     assert not defects

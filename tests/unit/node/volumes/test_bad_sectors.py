@@ -33,6 +33,7 @@ from colla.core.contract.effects import FenceVolume
 from colla.core.contract.events import VolumeOperationFailed, VolumeReplicaFailed
 from colla.model.errors import CollaError
 from colla.node.volumes import local_volume
+from colla.node.volumes.storage import store, write_log
 from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES
 from colla.volume_format.rows import CONTENT_FILE, DAMAGED_FILES, STORE_FILE
 
@@ -74,6 +75,17 @@ def test_random_bad_sectors_cost_at_most_what_was_in_them(tmp_path: Path) -> Non
     run_preloaded(run_campaign, tmp_path, os.environ.get("COLLA_SECTOR_SEEDS", "0:1000"))
 
 
+@pytest.mark.nightly
+async def test_trial_notices_a_write_log_that_an_election_ignores(tmp_path: Path) -> None:
+    template = await build_template(tmp_path / "template", Workload.DATABASE)
+    async with start_trial(tmp_path / "trial", template, Layout.THREE, Moment.CRASHED, Random(0)) as trial:
+        with (
+            patch.object(store, "read_log", return_value=write_log.read_log(tmp_path / "none", 0)),
+            pytest.raises(AssertionError, match="gone back in silence"),
+        ):
+            await trial.check_recovery()
+
+
 async def fail_all_reads_for_a_moment(directory: Path) -> None:
     template = await build_template(directory / "template", Workload.PHOTOS)
     with patch.object(local_volume, "RECOVERY_FIRST_S", 0.01):
@@ -93,7 +105,7 @@ async def fail_all_reads_for_a_moment(directory: Path) -> None:
                 assert "Nothing has been discarded" in outcome.why
                 host.events.clear()
             await eventually(lambda: host.events_of(VolumeReplicaFailed), "the node asks for an election")
-            assert await host.tree() == template.newest
+            assert await host.tree() == trial.tree
             await trial.check_recovery()
             assert host.notices == ["volume_repaired"] and not any(replica.directory.glob(DAMAGED_FILES))
 

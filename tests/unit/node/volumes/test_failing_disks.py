@@ -15,9 +15,10 @@ import power
 import pytest
 from fake_server import file_rows
 
-from colla.model.volume import NO_POSITION
+from colla.model.volume import NO_POSITION, VolumeBallot, VolumePosition
 from colla.node.volumes.storage import database
 from colla.node.volumes.storage.store import VolumeStore
+from colla.volume_format.changes import encode_changes
 from colla.volume_format.reader import connect_read_only
 from colla.volume_format.rows import CONTENT_FILE
 
@@ -87,6 +88,30 @@ def fail_log_and_evict_it(writer: Writer) -> None:
     writer.reopen()
 
 
+def fail_append(writer: Writer, *, evicts: bool = False) -> None:
+    positions = [VolumePosition(VolumeBallot(0, 1, b""), number) for number in range(4)]
+
+    def append(number: int) -> None:
+        changes = encode_changes(file_rows(2, b"note", b"%d" % number))
+        assert writer.store.try_log(positions[number], changes, 1 << 40)
+        writer.store.sync()
+
+    writer.store.commit(positions[0])
+    append(1)
+    power.fail_syncs(Path(f"{writer.path}-log"), 1)
+    for number in 2, 3:
+        with pytest.raises(OSError, match="Input/output"):
+            append(number)
+    if evicts:
+        assert power.lose_unsynced(writer.path.parent)
+    writer.reopen()
+    assert writer.store.metadata.head.position == positions[1 if evicts else 2]
+
+
+def fail_append_and_evict_it(writer: Writer) -> None:
+    fail_append(writer, evicts=True)
+
+
 def fail_content(writer: Writer) -> None:
     power.fail_syncs(writer.path.with_name(CONTENT_FILE), 1)
     writer.acknowledge()
@@ -100,7 +125,15 @@ def fail_after_partial_checkpoint(writer: Writer) -> None:
 
 
 @pytest.mark.parametrize(
-    "fault", ["fail_log", "fail_log_and_evict_it", "fail_content", "fail_after_partial_checkpoint"]
+    "fault",
+    [
+        "fail_log",
+        "fail_log_and_evict_it",
+        "fail_append",
+        "fail_append_and_evict_it",
+        "fail_content",
+        "fail_after_partial_checkpoint",
+    ],
 )
 def test_failed_sync_and_a_later_power_cut_lose_nothing(tmp_path: Path, fault: str) -> None:
     path = tmp_path / "store.db"

@@ -27,10 +27,12 @@ from colla.model.volume import NO_POSITION, VolumeBallot, VolumePosition
 from colla.node.volumes.replica.rebuild import LossDecision, salvage_store
 from colla.node.volumes.replica.snapshot_entries import HistoryRecord, SnapshotEntry
 from colla.node.volumes.replica.store_recovery import DAMAGE_FLAG, StoreRecovery
-from colla.node.volumes.storage import content_file, database
+from colla.node.volumes.storage import content_file, database, write_log
+from colla.node.volumes.storage import store as store_module
 from colla.node.volumes.storage.salvage import StoreFile
 from colla.node.volumes.storage.store import NoRoomError, VolumeStore
-from colla.volume_format.changes import InodeChange, NameChange, PageChange, RowChange
+from colla.platforms.files import write_at
+from colla.volume_format.changes import InodeChange, NameChange, PageChange, RowChange, encode_changes
 from colla.volume_format.pages import PAGE_BYTES, hash_bytes
 from colla.volume_format.reader import BLOCK_COLUMNS, StoreReader, connect_read_only
 from colla.volume_format.rows import DAMAGED_FILES, NEWEST, ROOT, STORE_FILE, MountState, list_place_pages
@@ -42,6 +44,7 @@ pytestmark = [
 BALLOT = VolumeBallot(0, 1, b"")
 UNLIMITED = 1 << 40
 STEPS_MAX = 60
+LOGGED_INODES = range(2, 5)
 
 Tree = dict[bytes, bytes]
 """Maps each name in the root to the hash of its content."""
@@ -55,12 +58,14 @@ class Record:
         trees: The state at each position's number. No number is used twice.
         synced: The newest number that has been synced.
         snapshots: The numbers of the snapshots that have been synced, and that nobody has begun to delete.
+        is_only_logged: Whether no checkpoint has begun since a log record was synced.
         expects_loss: Whether both copies of some rows have been destroyed since the last sync.
     """
 
     trees: dict[int, Tree] = field(default_factory=lambda: {0: {}})
     synced: int = 0
     snapshots: set[int] = field(default_factory=set)
+    is_only_logged: bool = False
     expects_loss: bool = False
     counts: Counter[str] = field(default_factory=Counter)
 
@@ -120,6 +125,8 @@ class Life:
         self.store, history = opened
         self.entries = list(history.entries)
         self.check()
+        record.counts["replayed after a rebuild" if recovery.rebuilt else "replayed"] += record.is_only_logged
+        record.is_only_logged = False
         if recovery.rebuilt:
             assert record.expects_loss or recovery.rebuilt.is_lossless
             record.counts["kept" if recovery.rebuilt.kept else "rebuilt"] += 1
@@ -151,7 +158,7 @@ class Life:
     def run(self) -> None:
         steps = [self.write] * 4 + [self.commit, self.commit, self.sync, self.collect, self.collect]
         steps += [self.fail_write, self.change_snapshots, self.store.shrink, self.store.discard]
-        for step in self.rng.choices([*steps, self.read_meanwhile], k=STEPS_MAX):
+        for step in self.rng.choices([*steps, self.read_meanwhile, self.use_log, self.use_log], k=STEPS_MAX):
             step()
 
     def plan(self) -> list[RowChange]:
@@ -167,7 +174,8 @@ class Life:
         if rng.random() < 0.8:
             source = rng if rng.random() < 0.8 else Random(0)  # Files share some chunks.
             data = source.randbytes(rng.choice([9, 9000, 70_000, 140_000]))
-            changes += file_rows(reader.find_next_inode(), name, data, is_excluded=rng.random() < 0.2)
+            inode = max(reader.find_next_inode(), LOGGED_INODES.stop)
+            changes += file_rows(inode, name, data, is_excluded=rng.random() < 0.2)
         return changes
 
     def write(self, capacity_bytes: int = UNLIMITED) -> None:
@@ -175,6 +183,37 @@ class Life:
         had_pages = self.store._database.content.space.free_pages
         self.store.write_epoch(MountState(generation, epoch + 1), self.plan(), capacity_bytes)
         self.record.counts["reused"] += self.store._database.content.space.free_pages < had_pages
+
+    def use_log(self) -> None:
+        """Log records, among the steps that need no checkpoint before them."""
+        metadata = self.store.metadata
+        if metadata.uncommitted or metadata.head.position != VolumePosition(
+            BALLOT, len(self.record.trees) - 1
+        ):
+            self.commit()
+        steps = [self.log] * 8 + [self.sync] * 6
+        steps += [self.checkpoint, self.collect, self.change_snapshots, self.store.shrink]
+        for step in self.rng.choices(steps, k=20):
+            step()
+        self.checkpoint()
+
+    def log(self) -> None:
+        store = self.store
+        number = len(self.record.trees)
+        inode = self.rng.choice(LOGGED_INODES)
+        name = b"note-%d" % inode
+        data = self.rng.randbytes(self.rng.choice([9, 5000, 14_000]))
+        generation, epoch = store.mount_state
+        mount = MountState(generation, epoch + number - store.metadata.head.position.number)
+        changes = encode_changes(file_rows(inode, name, data))
+        if store.try_log(VolumePosition(BALLOT, number), changes, UNLIMITED, mount):
+            self.record.trees[number] = self.record.trees[number - 1] | {name: hash_bytes(data)}
+            self.record.save(self.directory)
+
+    def checkpoint(self) -> None:
+        self.record.is_only_logged = False
+        self.record.save(self.directory)
+        self.store.checkpoint()
 
     def fail_write(self) -> None:
         with contextlib.suppress(NoRoomError), self.store.transaction():
@@ -189,7 +228,8 @@ class Life:
 
     def sync(self) -> None:
         self.store.sync()
-        self.record.synced = self.store.metadata.head.position.number
+        self.record.synced = self.store.log_end.position.number
+        self.record.is_only_logged = self.store.log_end.position != self.store.metadata.head.position
         self.record.snapshots = {entry.version.position.number for entry in self.entries}
         self.record.expects_loss = False
         self.record.save(self.directory)
@@ -286,7 +326,9 @@ def cut_at_random(directory: Path, seed: int, cuts: int) -> None:
                 kept.unlink()
     counts = Record.load(directory).counts
     print(dict(counts))
-    assert all(counts[event] for event in ("reused", "rebuilt", "kept"))
+    assert all(
+        counts[event] for event in ("reused", "rebuilt", "kept", "replayed", "replayed after a rebuild")
+    )
 
 
 def cut_creation(base: Path) -> None:
@@ -391,6 +433,20 @@ def test_power_cuts_find_a_planted_fault(tmp_path: Path, fault: str) -> None:
     assert "is unreadable or has changed" in run_tracked(tmp_path, "random", 0, 300, fault).stderr
 
 
+@pytest.mark.parametrize("fault", ["unsynced-log", "ignored-log"])
+def test_power_cuts_find_a_planted_fault_of_the_write_log(tmp_path: Path, fault: str) -> None:
+    output = run_tracked(tmp_path, "random", 0, 300, fault).stderr
+    # If the mark outlasts the unsynced record, a rebuild finds the loss before the checker reads anything.
+    verdicts = ("a synced write is lost", "a power cut was taken for damage")
+    assert any(f"AssertionError: {verdict}" in output for verdict in verdicts), output
+
+
+def write_in_pieces(descriptor: int, data: bytes, offset: int) -> None:
+    """Write in halves of pages, so that a cut can tear an append anywhere."""
+    for at in range(0, len(data), PAGE_BYTES // 2):
+        write_at(descriptor, data[at : at + PAGE_BYTES // 2], offset + at)
+
+
 def plant(fault: str) -> None:
     if fault == "unsynced-content":
         content_file.sync_file = lambda *_, **__: None
@@ -398,11 +454,16 @@ def plant(fault: str) -> None:
         database.StoreDatabase._is_drained = property(lambda _: True, lambda *_: None)
     elif fault == "no-hold":
         database.DAMAGED_FILES = "nothing"
+    elif fault == "unsynced-log":
+        write_log.sync_file = lambda *_, **__: None
+    elif fault == "ignored-log":
+        store_module.read_log = lambda path, revision: write_log.read_log(path.with_name("none"), revision)
 
 
 if __name__ == "__main__":
     database.CHECKPOINT_BYTES = 400_000
     database.SLACK_PAGES = 16
+    write_log.write_at = write_in_pieces
     if sys.argv[2] == "creation":
         cut_creation(Path(sys.argv[1]))
     elif sys.argv[2] == "log":
