@@ -152,6 +152,21 @@ def test_sector_that_sqlite_can_neither_read_nor_change_blocks_nothing(tmp_path:
     run_preloaded(damage_a_first_sector_for_good, tmp_path, STORE_FILE + suffix)
 
 
+async def fail_the_header_before_a_checkpoint(directory: Path) -> None:
+    template = await build_template(directory / "template", Workload.DATABASE)
+    async with start_trial(directory / "trial", template, Layout.LONE, Moment.RUNNING, Random(0)) as trial:
+        trial.damage(SectorDamage(0, f"{STORE_FILE}-wal", 0, SectorFault.LASTING_EIO))
+        await trial.persist(trial.collect_garbage)
+        await trial.check_recovery()
+        assert trial.outcomes[trial.primary] in (TrialOutcome.HARMLESS, TrialOutcome.REPAIRED)
+
+
+@pytest.mark.nightly
+@needs_compiler
+def test_unreadable_header_of_a_log_does_not_block_its_checkpoints_for_good(tmp_path: Path) -> None:
+    run_preloaded(fail_the_header_before_a_checkpoint, tmp_path)
+
+
 @pytest.mark.extended
 async def test_three_nodes_keep_their_snapshots_after_a_damaged_header_and_two_bad_sectors(tmp_path) -> None:
     template = await build_template(tmp_path / "template", Workload.PHOTOS)

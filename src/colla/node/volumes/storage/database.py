@@ -66,6 +66,7 @@ LOCK_WAIT_MS = 2000
 SPACE_FORMAT: Final = struct.Struct("<6Q")
 """The value of `SPACE_RECORD`: the number of transactions so far, and a `ContentSpace`."""
 
+_UNKNOWN_SALT: Final = b"?"
 _PRAGMAS: Final = f"""
 PRAGMA synchronous = NORMAL; PRAGMA secure_delete = OFF; PRAGMA cell_size_check = ON;
 PRAGMA journal_size_limit = {CHECKPOINT_BYTES}; PRAGMA wal_autocheckpoint = 0;
@@ -326,8 +327,14 @@ class StoreDatabase:
     def _checkpoint(self, mode: str) -> None:
         if self._sync_error is not None:
             return
+        try:
+            salt = read_log_salt(self._path)
+        except OSError as error:
+            if error.errno != errno.EIO:
+                raise
+            salt = _UNKNOWN_SALT  # SQLite needs no header now, and only a checkpoint saves such a log.
         # Afterward, the file must not be taken back to a part of the log, so the mark must cover all of it.
-        self._mark = replace(self._mark, checkpoint_salt=read_log_salt(self._path))
+        self._mark = replace(self._mark, checkpoint_salt=salt)
         self.sync()
         sync_file(self._mark_fd, data_only=True)
         try:
@@ -421,7 +428,8 @@ def _check_checkpointed_log(path: Path, synced: SyncMark) -> None:
     if not synced.checkpoint_salt or get_file_size(Path(f"{path}-wal")) <= PAGE_BYTES:
         return
     with contextlib.closing(SqliteFile(path, PAGE_BYTES, LogUse.INTACT_PREFIX)) as file:
-        if not file.uses_log and file.log_salt in (None, synced.checkpoint_salt):
+        may_be_same_log = file.log_salt is None or synced.checkpoint_salt in (file.log_salt, _UNKNOWN_SALT)
+        if may_be_same_log and not file.uses_log:
             raise CorruptStoreError("the start of its log is damaged")
 
 
