@@ -394,6 +394,19 @@ def test_lost_end_of_a_checkpointed_log_costs_nothing_after_a_power_cut(tmp_path
     assert not result.returncode, result.stderr
 
 
+def test_two_cuts_around_the_first_commit_of_a_log_are_not_taken_for_damage(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = VolumeStore(tmp_path / STORE_FILE)
+    store.shrink()
+    store.begin_mount()
+    store.abandon()
+    os.truncate(f"{store.path}-wal", PAGE_BYTES + 100)
+    monkeypatch.setattr(database, "CHECKPOINT_BYTES", PAGE_BYTES)
+    for _ in range(2):
+        VolumeStore(store.path).abandon()
+
+
 @pytest.mark.parametrize("sector", [0, 1])
 def test_half_of_a_checkpoint_is_not_opened_without_its_log(tmp_path: Path, sector: int) -> None:
     (original := tmp_path / "original").mkdir()
@@ -437,8 +450,8 @@ def test_power_cuts_find_a_planted_fault(tmp_path: Path, fault: str) -> None:
 def test_power_cuts_find_a_planted_fault_of_the_write_log(tmp_path: Path, fault: str) -> None:
     output = run_tracked(tmp_path, "random", 0, 300, fault).stderr
     # If the mark outlasts the unsynced record, a rebuild finds the loss before the checker reads anything.
-    verdicts = ("a synced write is lost", "a power cut was taken for damage")
-    assert any(f"AssertionError: {verdict}" in output for verdict in verdicts), output
+    is_found_by_rebuild = "AssertionError: a power cut" in output and "cannot be made whole" in output
+    assert "AssertionError: a synced write is lost" in output or is_found_by_rebuild, output
 
 
 def write_in_pieces(descriptor: int, data: bytes, offset: int) -> None:

@@ -278,6 +278,8 @@ def rebuild_store(path: Path, decision: LossDecision, *, are_errors_lasting: boo
             )
             token = "" if is_dispensable or not path.exists() else secrets.token_hex(4)
             _complete_database(found, path, is_held=bool(token) or any(path.parent.glob(DAMAGED_FILES)))
+        if get_file_size(content := path.with_name(CONTENT_FILE)):
+            sync_path(content)  # The new database counts on its length, which a crash may have left unsynced.
         sync_path(building)
         rename_over(building, Path(f"{path}{READY_SUFFIX}{token}"))
     finally:

@@ -205,8 +205,10 @@ class StoreDatabase:
 
     def commit(self, position: VolumePosition) -> None:
         """End the transaction, which leaves the head at `position`."""
+        transactions = self._mark.transactions
         self._commit(position)
-        if self._log_bytes > CHECKPOINT_BYTES:
+        # After a power cut, a long log may have no commit. A checkpoint would then make it look damaged.
+        if self._mark.transactions > transactions and self._log_bytes > CHECKPOINT_BYTES:
             # The transaction stands, and stays in the log. The next sync reports a failed one again.
             with contextlib.suppress(sqlite3.Error, OSError):
                 self._checkpoint("PASSIVE")
