@@ -216,7 +216,7 @@ async def build_template(directory: Path, workload: Workload) -> StoreTemplate:
         await write(b"new", "crashed")
         template.positions["stopped"] = template.positions["crashed"]
         for host in hosts:
-            await host.data.close()
+            await host.crash()
             copy("stopped", host)
     return template
 
@@ -493,7 +493,7 @@ class SectorTrial:
     async def restart(self) -> None:
         """Stop and start the nodes that are awake."""
         for host in self.awake:
-            await host.data.close()
+            await host.crash()
             host.start()
         self._needs_election = True
 

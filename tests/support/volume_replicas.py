@@ -134,6 +134,11 @@ class VolumeHost:
         self.data = VolumeManager(self.directory, around, ask)
         self.volume_replica = self.data.get_volume_replica(SERVICE)
 
+    async def crash(self) -> None:
+        """Close the store without a checkpoint, so that its newest writes stay in the write log."""
+        self.volume_replica.checkpoint = partial(asyncio.sleep, 0)
+        await self.data.close()
+
     def _post(self, event: CoreEvent) -> None:
         self.events.append(event)
         if isinstance(event, SegmentStored):

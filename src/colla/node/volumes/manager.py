@@ -91,10 +91,11 @@ class VolumeManager:
         for volume_replica in [volume.volume_replica for volume in self._volumes.values()]:
             await volume_replica.fenceable_tasks.cancel_and_wait()
             try:
+                await volume_replica.checkpoint()  # A bad sector costs a version less than it costs a log.
                 await self.get_history(volume_replica.service).save(with_clock=True)
             except CollaError as error:
                 name = short_id(volume_replica.service)
-                log.warning("volume of %s: cannot store its snapshots: %s", name, error)
+                log.warning("volume of %s: cannot store its checkpoint and snapshots: %s", name, error)
             await volume_replica.close()
 
     def get_volume_replica(self, service: ServiceId) -> VolumeReplica:

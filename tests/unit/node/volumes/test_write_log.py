@@ -436,7 +436,7 @@ async def test_acknowledged_record_counts_in_an_election_after_a_restart(hosts: 
     position = hosts[0].volume_replica.latest.position
     assert all(host.volume_replica.head.position < position for host in hosts)
     for host in hosts[:2]:
-        await host.data.close()
+        await host.crash()
         host.start()
     for host in hosts:
         assert (await host.do(FenceVolume, None)).contents.position == position
@@ -509,3 +509,13 @@ async def test_checkpoint_on_a_full_disk_only_refuses_writes(hosts: list[VolumeH
         await hosts[0].volume_replica.room.measure_room()
     await server.commit(*photo)
     assert (await hosts[1].tree()).keys() == {b"note", b"photo"}
+
+
+async def test_stopped_node_does_not_depend_on_its_log(hosts: list[VolumeHost]) -> None:
+    server = await FakeServer.launch(hosts[0])
+    await server.commit(*file_rows(2, b"note", b"milk"))
+    standby = hosts[1]
+    await standby.data.close()
+    (standby.volume_replica.directory / "store.db-log").write_bytes(b"")
+    standby.start()
+    assert (await standby.tree())[b"note"][1] == b"milk"

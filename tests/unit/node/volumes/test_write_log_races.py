@@ -87,7 +87,7 @@ class DisturbedVolume:
     async def _restart(self) -> None:
         host = self._rng.choice(self._hosts)
         connector = host.data._volumes[SERVICE].connector
-        await host.data.close()
+        await host.crash()
         host.start()
         assert isinstance(await host.do(FenceVolume, None), VolumeOperationSucceeded)
         if host is self._hosts[0]:
