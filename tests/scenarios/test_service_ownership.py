@@ -670,3 +670,47 @@ def test_no_fallback_can_be_left_for_the_new_owners_restart(group: SimGroup) -> 
     converge(group)
     refusal = group.call(anna, AcceptTransfer(gift, offer(group, gift, eve, anna)))
     assert isinstance(refusal, RequestRefusal) and refusal.code == "busy"
+
+
+@pytest.mark.parametrize("receiver", [0, 2], ids=["administrator", "member"])
+@pytest.mark.parametrize("hidden_in", ["failed update", "fallback", "conflict", "nothing"])
+def test_half_an_acceptance_runs_no_hidden_program(group: SimGroup, hidden_in: str, receiver: int) -> None:
+    eve, anna, victim = group[1], group[receiver], group[3]
+    gift = create(group, eve, "gift").service
+    original = eve.core.catalog.entry(gift).record
+    if hidden_in == "conflict":
+        body = catalog_records.decode_spec(original.body)
+        hidden = encode_body(replace(body, specification=replace(body.specification, object=bytes(32))))
+        log = LogName(eve.node, LogId(b"\xff" * 16), TOPIC_CATALOG)
+        payload = RecordPayload(log, 1, original.key, Stamp(0), (), hidden)
+        record = sign_record(group.group, eve.core.identity.secret, payload)
+        eve.core.writes.forward([record], [anna.node, victim.node])
+    elif hidden_in != "nothing":
+        forge_update(group, eve, gift)
+        forge(eve, "spec", gift, eve.core.catalog.entry(gift).record.body)  # This ends the conflict.
+        forge_outcome(eve, gift, "passed" if hidden_in == "fallback" else "failed")
+    converge(group)
+    shown = get_agreed(group, gift).specification.object
+    code = offer(group, gift, eve, anna)
+    converge(group)
+    group.partition([eve, victim], [group[0], group[2]])
+    group.call(anna, AcceptTransfer(gift, code))
+    group.run(1.0)
+    if hidden_in == "conflict":
+        forge(eve, "spec", gift, original.body)  # This deletes the record that has won.
+    else:
+        forge_outcome(eve, gift, "failed" if hidden_in == "fallback" else "passed")
+    transfer = anna.core.catalog.entry(gift).records.transfer
+    eve.core.writes.forward([transfer], [victim.node])
+    group.run(1.0)
+
+    half = victim.core.catalog.service(gift)
+    accepted = (get_member(group, anna), shown)
+    if hidden_in in ("fallback", "nothing"):
+        assert (half.owner, half.specification.object) == accepted
+    else:
+        assert half is None and not victim.core.catalog.is_removed(gift)
+    group.heal()
+    converge(group)
+    whole = get_agreed(group, gift)
+    assert (whole.owner, whole.specification.object) == accepted

@@ -584,7 +584,9 @@ class CatalogEditor:
                 (), next_revision(records.count_access_revisions().delegates)
             )
         generation = next_revision(records.generation)
-        bodies[KIND_ADOPTED] = TransferBody(owner, allowed, records.list_accepted(), None, generation, offer)
+        unseen = _list_unseen_programs(entry) if offer else []
+        accepted = tuple(digest for digest in records.list_accepted() if digest not in unseen)
+        bodies[KIND_ADOPTED] = TransferBody(owner, allowed, accepted, None, generation, offer)
         return [(RecordKey(kind, service), encode_body(body)) for kind, body in bodies.items()]
 
     def delegate(self, service: ServiceId, delegates: Sequence[MemberId], author: MemberId) -> RecordItems:
@@ -682,6 +684,18 @@ class CatalogEditor:
             )
         check_deployable(specification)
         self.catalog.check_names(specification, service)
+
+
+def _list_unseen_programs(entry: MergedService) -> list[bytes]:
+    """Return the digests of the records by which a giver could switch to a program that no offer shows.
+
+    A node may get an acceptance before the receiver's specification. Without these records, it then has the
+    program that was shown, or waits for that specification.
+    """
+    records = entry.records.authorized(KIND_FALLBACK)
+    if entry.service.release.reverted or KIND_SPEC in entry.service.conflicts:
+        records += entry.records.authorized(KIND_SPEC)
+    return [record.digest for record in records]
 
 
 def _require_final_transfer(entry: MergedService) -> None:
