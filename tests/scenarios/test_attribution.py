@@ -9,8 +9,16 @@ from volume_scenarios import SimulatedWiki
 
 from colla.core.alerts.subscriptions import AddSubscription, SubscriptionOptions
 from colla.core.messaging.group_events import GroupEvent, ListEvents
+from colla.core.services.catalog_records import (
+    KIND_ADOPTED,
+    KIND_SPEC,
+    KIND_TOMBSTONE,
+    AllowedNodesBody,
+    TransferBody,
+)
 from colla.core.services.requests import RemoveService, SetActive, SetAllowedNodes, TransferService
 from colla.core.volumes.messages import BallotRange, LeaseRenew
+from colla.model.record import TOPIC_CATALOG, RecordKey, encode_body
 from colla.model.service import AllowedNodes, SecretText
 from colla.model.volume import VolumeBallot
 from colla.node.api.snapshots import list_takeover_warnings
@@ -133,6 +141,32 @@ def test_a_silent_takeover_is_an_event_and_does_not_hide_the_purge_that_follows(
     group.run(2.0)
     group.call(service.administrator, RemoveService(service.id))
     assert len(service.list_purge_alerts()) == 1
+
+
+@pytest.mark.parametrize("is_purged", [False, True], ids=["returned", "purged"])
+def test_a_takeover_that_makes_the_service_vanish_is_an_event(is_purged: bool) -> None:
+    service = OwnedService()
+    group = service.group
+    thief = service.administrator
+    specification = thief.core.catalog.entry(service.id).record.body
+
+    def forge(kind: str, body: bytes) -> None:
+        thief.core.writes.submit(TOPIC_CATALOG, [(RecordKey(kind, service.id), body)], thief.clock.now())
+        group.run(15.0)
+
+    # It accepts none of the owner's records, which leaves the service without a specification.
+    forge(
+        KIND_ADOPTED, encode_body(TransferBody(group.get_owner(thief).id, AllowedNodesBody(AllowedNodes())))
+    )
+    assert service.owner.core.catalog.service(service.id) is None
+    if is_purged:
+        forge(KIND_TOMBSTONE, b"")
+        assert len(service.list_purge_alerts()) == 1
+    else:
+        forge(KIND_SPEC, specification)
+        assert len(list_takeover_warnings(service.owner.core, service.owner.clock.now())) == 1
+    (text,) = list_texts(group, service.owner, "service_transferred")
+    assert text.startswith(f"{service.signer} transferred web")
 
 
 @pytest.mark.parametrize("is_voluntary", [False, True], ids=["taken", "given"])

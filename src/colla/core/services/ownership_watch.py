@@ -16,8 +16,9 @@ import msgspec
 from colla.core.contract.context import Context
 from colla.core.contract.dispatch import handles
 from colla.core.contract.effects import DropLocalEntry, StoreLocalEntry
-from colla.core.contract.events import CatalogChanged
+from colla.core.contract.events import CatalogChanged, RecordsChanged
 from colla.core.contract.time import Instant
+from colla.core.contract.views import RecordChange
 from colla.core.services.authority import ServiceRecords, authorized_records
 from colla.core.services.catalog import ServiceCatalog
 from colla.core.services.catalog_records import (
@@ -72,6 +73,8 @@ class OwnershipWatch:
         self._catalog = catalog
         self._seen = {service.id: self._observe(service) for service in catalog.services()}
         self._losses: dict[ServiceId, ServiceLoss] = {}
+        self._vanished: dict[ServiceId, _SeenService] = {}
+        """Those of `_losses` that a transfer has left without a valid specification."""
         entries = context.durable.local_entries
         for name in sorted(name for name in entries if name.startswith(ENTRY_PREFIX)):
             try:
@@ -115,13 +118,25 @@ class OwnershipWatch:
             service = self._catalog.service(service_id)
             if service is not None:
                 self._seen[service_id] = self._observe(service)
+                self._vanished.pop(service_id, None)
             if before is None:
                 continue
-            if service is None:
+            if self._catalog.is_removed(service_id):
                 self._report_purge(before, now)
-            elif service.owner != before.service.owner:
+                continue
+            creator = before.service.specification.owner
+            records = ServiceRecords(self._context.records, self._context.membership, service_id, creator)
+            if records.owner != before.service.owner:
+                if service is None:
+                    self._vanished[service_id] = before
                 self._remember_transfer(before.service, before.generation, now)
-                self._report_transfer(before.service, before.generation)
+                self._report_transfer(before.service, before.generation, records)
+
+    @handles(RecordsChanged)
+    def on_records_changed(self, changes: Sequence[RecordChange], now: Instant) -> None:
+        """Report the purge of a vanished service, which is no change of the catalog."""
+        for service in list(filter(self._catalog.is_removed, self._vanished)):
+            self._report_purge(self._vanished.pop(service), now)
 
     def _remember_transfer(self, before: Service, generation: int, now: Instant) -> None:
         owners = self._list_recent_owners(before, now)
@@ -129,8 +144,7 @@ class OwnershipWatch:
         generations = {owner: earlier.get(owner, 0) for owner in owners} | {before.owner: generation + 1}
         self._remember(before.id, ServiceLoss(before.name, owners, now.wall_ms, generations=generations))
 
-    def _report_transfer(self, before: Service, generation: int) -> None:
-        records = self._catalog.entry(before.id).records
+    def _report_transfer(self, before: Service, generation: int, records: ServiceRecords) -> None:
         if records.transfer is None or records.generation < generation:
             return  # A transfer has ceased to count, which nobody signed.
         owner = records.owner
@@ -179,6 +193,7 @@ class OwnershipWatch:
             # Any member can cause transfers, which must not push out a purge.
             dropped = min(self._losses, key=lambda key: self._rank(self._losses[key], loss.at_ms))
             del self._losses[dropped]
+            self._vanished.pop(dropped, None)
             outbox.persist(DropLocalEntry(ENTRY_PREFIX + dropped.hex()))
 
     def _rank(self, loss: ServiceLoss, now_ms: int) -> tuple[bool, bool, int]:
