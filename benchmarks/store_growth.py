@@ -7,7 +7,7 @@ measurement, the store is closed and evicted from the kernel's cache, as most of
 
 *Open* opens the store, begins a mount, and reads a file by its path through a second connection. *Commit*
 changes one page of a random file, commits and syncs; it is the mean of 200. *Collect* frees the space of two
-old directories (50 MB) that were deleted. *Catch-up* encodes a segment with those directories, and applies
+old directories (50 MB) that were deleted. *Catch-up* encodes a delta with those directories, and applies
 and syncs it after they have been collected, so the one store is both the primary and the standby. *Scrub*
 reads 100 MB from ten places. *Compare* runs both sides of a comparison of two versions that differ in one
 page.
@@ -30,7 +30,7 @@ from pathlib import Path
 
 from colla.model.volume import NO_POSITION
 from colla.node.volumes.replication.encoding import decode_part, encode_part
-from colla.node.volumes.replication.wire import SegmentPart
+from colla.node.volumes.replication.wire import DeltaPart
 from colla.node.volumes.storage.comparison import RangeComparison, sum_ranges
 from colla.node.volumes.storage.diff import PlanBatches, diff_versions, name_every_chunk
 from colla.node.volumes.storage.scrub import STEP_BLOCKS, ScrubCursor, scrub_content
@@ -43,7 +43,7 @@ from colla.volume_format.rows import CONTENT_FILE, ROOT, STORE_FILE, InodeRecord
 
 FILE_BYTES = 50_000
 DIRECTORY_FILES = 500
-EPOCH_FILES = 100
+BATCH_FILES = 100
 COMMITS = 200
 SCRUB_PLACES = 10
 SCRUB_STEPS = 6
@@ -119,7 +119,7 @@ class GrowingStore:
             changes.append(InodeChange(inode, FILE))
             changes.append(NameChange(directory, format_name(inode), inode))
             changes.append(PageChange(inode, 0, inode.to_bytes(8) + self._filler))
-            if count % EPOCH_FILES == 0:
+            if count % BATCH_FILES == 0:
                 self.store.write(changes, sys.maxsize)
                 changes = []
         self.store.commit(NO_POSITION)
@@ -173,7 +173,7 @@ class GrowingStore:
         store = self._reopen_cold()
         with self._measure("catch-up"):
             for part in parts:
-                store.write(decode_part(store, base, SegmentPart(*part, None, -1)), sys.maxsize)
+                store.write(decode_part(store, base, DeltaPart(*part, None, -1)), sys.maxsize)
             head = store.commit(NO_POSITION)
             store.sync()
         assert head.totals == full.totals

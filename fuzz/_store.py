@@ -48,9 +48,9 @@ from colla.volume_format.changes import (
     NameChange,
     PageChange,
     RowChange,
-    annotate,
     encode_changes,
     iterate_changes,
+    make_property_change,
 )
 from colla.volume_format.limits import FILE_BYTES_MAX, MalformedMessageError
 from colla.volume_format.pages import (
@@ -62,10 +62,10 @@ from colla.volume_format.pages import (
     hash_page,
 )
 from colla.volume_format.rows import (
-    ANNOTATION_INODES,
     BLOCK_PAGES,
     CONTENT_FILE,
     END_BLOCK,
+    PROPERTY_INODES,
     ROOT,
     RULES_INODE,
     STORE_FILE,
@@ -105,7 +105,7 @@ FIRST_TREE = (
     PageChange(7, 0, b"notes"),
     NameChange(6, b"c", 7),
 )
-INODES = (5, 6, 7, 8, 9, ROOT, 2, 4, RULES_INODE - 1, *ANNOTATION_INODES)
+INODES = (5, 6, 7, 8, 9, ROOT, 2, 4, RULES_INODE - 1, *PROPERTY_INODES)
 NAMES = (b"a", b"b", b"c", b"d", b"\xff" * 255)
 SIZES = (0, 5, PAGE_BYTES, PAGE_BYTES + 9, BLOCK_BYTES, BLOCK_BYTES + 2, 3 * BLOCK_BYTES, FILE_BYTES_MAX)
 PAGES = (0, 1, 2, 3, 4, 15, 16, 17, 32, FILE_BYTES_MAX // PAGE_BYTES - 1)
@@ -131,7 +131,7 @@ class KeptVersion(NamedTuple):
 
 
 class HostileWriter:
-    """Runs one input against the store in `directory`. A peer sends segments, and a server epochs."""
+    """Runs one input against the store in `directory`. A peer sends deltas, and a server write batches."""
 
     def __init__(self, directory: Path, data: bytes, *, is_server: bool) -> None:
         self._directory = directory
@@ -234,7 +234,7 @@ class HostileWriter:
         field, values = self._choose(
             (("size", SIZES), ("links", (0, 1, 2)), ("parent", INODES), ("blocks", BLOCKS), ("uid", (0, 1)))
         )
-        record = self._choose((FILE, DIRECTORY, SYMLINK, annotate(inode, b"x").record or FILE))
+        record = self._choose((FILE, DIRECTORY, SYMLINK, make_property_change(inode, b"x").record or FILE))
         local = self._choose((None, None, LocalState(1), LocalState(2)))
         changes = (
             InodeChange(inode, record._replace(**{field: self._choose(values)}), local),
@@ -288,7 +288,7 @@ class HostileWriter:
     # -- what the node does --
 
     def _send(self, *, is_garbled: bool = False, is_point: bool = False) -> None:
-        """Store the unsent changes as `EpochWriter` or `SegmentReceiver` does."""
+        """Store the unsent changes as `BatchWriter` or `DeltaReceiver` does."""
         store = self._store
         changes = self._unsent
         self._unsent = []
@@ -297,16 +297,14 @@ class HostileWriter:
             store.begin_mount()
         with store.transaction():
             if self._is_server:
-                epoch = encode_changes(changes)
-                state = store.mount_state._replace(epoch=store.mount_state.epoch + 1)
-                epoch = self._garble(epoch) if is_garbled else epoch
-                store.write_epoch(state, iterate_changes(epoch), capacity_bytes)
+                batch = encode_changes(changes)
+                state = store.mount_state._replace(batch=store.mount_state.batch + 1)
+                batch = self._garble(batch) if is_garbled else batch
+                store.apply_batch(state, iterate_changes(batch), capacity_bytes)
             else:
                 part = build_part(changes)
                 if is_garbled:
-                    part = wire.SegmentPart(
-                        wire.compress(self._garble(wire.decompress(part.plan))), part.pages
-                    )
+                    part = wire.DeltaPart(wire.compress(self._garble(wire.decompress(part.plan))), part.pages)
                 self._receive(part, capacity_bytes)
             if is_point:
                 store.commit(NO_POSITION, self._choose((0, *INODES)))
@@ -356,7 +354,7 @@ class HostileWriter:
         store = self._store
         last = store.log_end.position
         position = VolumePosition(last.ballot, last.number + 1)
-        mount = store.mount_state._replace(epoch=store.mount_state.epoch + logged_count + 1)
+        mount = store.mount_state._replace(batch=store.mount_state.batch + logged_count + 1)
         for blocks in range(5):
             data = encode_changes(
                 change._replace(record=change.record._replace(blocks=blocks))
@@ -369,7 +367,7 @@ class HostileWriter:
                     return write
         return None
 
-    def _receive(self, part: wire.SegmentPart, capacity_bytes: int) -> None:
+    def _receive(self, part: wire.DeltaPart, capacity_bytes: int) -> None:
         store = self._store
         changes = decode_part(store, store.metadata.head.number, part)
         supplied = [CHUNKS[name] for name in store.find_missing_chunks(changes) if name in CHUNKS]

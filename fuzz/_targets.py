@@ -333,13 +333,13 @@ TARGETS = {
         make_member,
         seeds_of_members,
     ),
-    "segments": FuzzTarget(
-        "a volume's store, receiving the segments of a hostile primary",
+    "deltas": FuzzTarget(
+        "a volume's store, receiving the deltas of a hostile primary",
         partial(make_store_feed, is_server=False),
         seeds_of_writers,
     ),
-    "epochs": FuzzTarget(
-        "a volume's store, receiving the epochs of a hostile server",
+    "write-batches": FuzzTarget(
+        "a volume's store, receiving the write batches of a hostile server",
         partial(make_store_feed, is_server=True),
         seeds_of_writers,
     ),

@@ -268,7 +268,7 @@ class VolumeScenarioGenerator:
         """Let a volume replica fall behind, and then fail the primary."""
         later_s = round(at_s + self._rng.uniform(0.2, 3.0), 3)
         return [
-            actions.LoseSegments(
+            actions.LoseDeltas(
                 at_s=at_s,
                 node=self._rng.choice(actions.ROLE_ALIASES),
                 lasts_s=later_s - at_s + self._draw_gap_s(),

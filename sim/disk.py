@@ -69,7 +69,7 @@ class SimDisk:
         self._loaded = False
         self._waiting: deque[tuple[Persist, PersistCallback]] = deque()
         self._flushing: list[tuple[Persist, PersistCallback]] = []
-        self._generation = 0
+        self._reset_count = 0
 
     # -- operations of the node process ---------------------------------------------------------------------
 
@@ -140,17 +140,17 @@ class SimDisk:
     # -- internals ------------------------------------------------------------------------------------------
 
     def _drop_pending(self) -> None:
-        self._generation += 1
+        self._reset_count += 1
         self._waiting.clear()
         self._flushing.clear()
 
     def _flush(self) -> None:
         count = min(len(self._waiting), COMMIT_MAX)
         self._flushing = [self._waiting.popleft() for _ in range(count)]
-        self._world.after(self.draw_flush_time_s(), self._on_flushed, self._generation)
+        self._world.after(self.draw_flush_time_s(), self._on_flushed, self._reset_count)
 
-    def _on_flushed(self, generation: int) -> None:
-        if generation != self._generation:
+    def _on_flushed(self, reset_count: int) -> None:
+        if reset_count != self._reset_count:
             return
         self.flushes += 1
         if self.volatile_window_s:
@@ -161,7 +161,7 @@ class SimDisk:
         if self._waiting:
             self._flush()
         for callback, outcome in outcomes:
-            if generation == self._generation:
+            if reset_count == self._reset_count:
                 callback(outcome)
 
     def _save_undo_state(self) -> None:

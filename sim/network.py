@@ -612,7 +612,7 @@ class SimLinkEnd:
         default_factory=list
     )  # Waiting for the path to this end to open.
     blocked_since_s: float = 0.0
-    silence_epoch: int = 0  # Incremented at each change; odd while this end receives nothing.
+    silence_serial: int = 0  # Incremented at each change; odd while this end receives nothing.
     used_s: float = 0.0
 
 
@@ -745,11 +745,11 @@ class SimLink:
             if not end.up:
                 continue
             silent = not self.can_receive(end)
-            if silent and not end.silence_epoch % 2:
-                end.silence_epoch += 1
-                self._world.after(IDLE_TIMEOUT_S, self._time_out, end, end.silence_epoch)
-            elif not silent and end.silence_epoch % 2:
-                end.silence_epoch += 1
+            if silent and not end.silence_serial % 2:
+                end.silence_serial += 1
+                self._world.after(IDLE_TIMEOUT_S, self._time_out, end, end.silence_serial)
+            elif not silent and end.silence_serial % 2:
+                end.silence_serial += 1
             if end.blocked_frames and not silent:
                 # Retransmissions back off during a partition, so a longer partition is followed by a longer
                 # delay.
@@ -763,12 +763,12 @@ class SimLink:
             for number, frame in blocked_frames:
                 self._deliver(end, frame, number)
 
-    def _time_out(self, end: SimLinkEnd, silence_epoch: int) -> None:
-        if not end.up or end.silence_epoch != silence_epoch or not end.links.alive:
+    def _time_out(self, end: SimLinkEnd, silence_serial: int) -> None:
+        if not end.up or end.silence_serial != silence_serial or not end.links.alive:
             return
         if not end.links.endpoint.is_awake:
             # The idle timer does not run while the host is suspended.
-            self._world.after(IDLE_TIMEOUT_S, self._time_out, end, silence_epoch)
+            self._world.after(IDLE_TIMEOUT_S, self._time_out, end, silence_serial)
             return
         self._close_end(end, "timed out")
         self.recheck_connectivity()

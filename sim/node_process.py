@@ -90,7 +90,7 @@ class SimProcess:
         self._inbox: deque[CoreEvent] = deque()
         self._overdue: list[tuple[float, int, Timer]] = []
         self._barrier = PersistBarrier()
-        self._generation = 0
+        self._core_number = 0
         self._processing = False
         self._awaiting_restart = False
         self._backoff_s = 0.0
@@ -101,14 +101,14 @@ class SimProcess:
 
     def start(self) -> None:
         """Start the core and perform its initial effects."""
-        self._start_core(self._generation)
+        self._start_core(self._core_number)
 
-    def _start_core(self, generation: int) -> None:
-        """Start the core of this generation, for the first time or after a restart."""
-        if not self.alive or generation != self._generation:
+    def _start_core(self, core_number: int) -> None:
+        """Start the core of this number, for the first time or after a restart."""
+        if not self.alive or core_number != self._core_number:
             return
         if self._pause_depth:
-            self._world.after(RESTART_PAUSE_FIRST_S, self._start_core, generation)
+            self._world.after(RESTART_PAUSE_FIRST_S, self._start_core, core_number)
             return
         self._awaiting_restart = False
         self._processing = True
@@ -150,8 +150,8 @@ class SimProcess:
             self._step(NodeResumed(gap_s))
         overdue = sorted(self._overdue, key=lambda item: item[:2])
         self._overdue = []
-        for at_s, generation, timer in overdue:
-            if generation == self._generation:
+        for at_s, core_number, timer in overdue:
+            if core_number == self._core_number:
                 self._step(TimerDue(timer, self._clock.boot_s() - at_s))
         self._release()
         while self._deferred and self.alive and not self._pause_depth:
@@ -189,11 +189,11 @@ class SimProcess:
         self._host.after_step(event, effects)
         self._handle_effects(effects)
 
-    def _on_timer_due(self, at_s: float, generation: int, timer: Timer) -> None:
-        if not self.alive or generation != self._generation:
+    def _on_timer_due(self, at_s: float, core_number: int, timer: Timer) -> None:
+        if not self.alive or core_number != self._core_number:
             return
         if self._pause_depth:
-            self._overdue.append((at_s, generation, timer))
+            self._overdue.append((at_s, core_number, timer))
             return
         late_s = self._clock.boot_s() - at_s
         if late_s < 0.0:
@@ -205,7 +205,7 @@ class SimProcess:
 
     def _set_timer(self, at_s: float, timer: Timer) -> None:
         true_s = self._clock.true_time_at(at_s) + self._rng.random() * TIMER_JITTER_S + 1e-6
-        self._world.at(true_s, self._on_timer_due, at_s, self._generation, timer)
+        self._world.at(true_s, self._on_timer_due, at_s, self._core_number, timer)
 
     # -- effects --------------------------------------------------------------------------------------------
 
@@ -219,7 +219,7 @@ class SimProcess:
             elif isinstance(effect, Persist):
                 if self._may_perform(effect):
                     self._barrier.hold_if_needed(effect)
-                    self._host.persist(effect, partial(self._on_persist_outcome, self._generation))
+                    self._host.persist(effect, partial(self._on_persist_outcome, self._core_number))
             elif self._barrier.hold_if_needed(effect):
                 continue
             elif self.crash_hook is None:
@@ -238,9 +238,9 @@ class SimProcess:
         if self._may_perform(effect):
             self._host.perform(effect)
 
-    def _on_persist_outcome(self, generation: int, outcome: WriteOutcome) -> None:
+    def _on_persist_outcome(self, core_number: int, outcome: WriteOutcome) -> None:
         """Handle the disk's report that a `Persist` succeeded or failed."""
-        if self.alive and generation == self._generation:
+        if self.alive and core_number == self._core_number:
             self._barrier.record_outcome(outcome)
             if not self._pause_depth:
                 self._release()
@@ -268,7 +268,7 @@ class SimProcess:
         This happens after a write fails, and when a full disk has space again. With `backoff`, the new core
         starts after a delay that doubles on repeated failures.
         """
-        self._generation += 1
+        self._core_number += 1
         self._barrier.clear()
         self._inbox.clear()
         self._overdue.clear()
@@ -280,4 +280,4 @@ class SimProcess:
         self._awaiting_restart = True
         self.core = self._host.make_core()
         self._host.on_core_restarted(reason)
-        self._world.after(self._backoff_s if backoff else 0.0, self._start_core, self._generation)
+        self._world.after(self._backoff_s if backoff else 0.0, self._start_core, self._core_number)

@@ -51,7 +51,7 @@ class SimTransfer:
     effect: FetchObject
     untried_holders: list[NodeId]
     done: Callable[[CoreEvent], None]
-    generation: int
+    reset_count: int
     last_progress_s: float
     bytes_left: float = -1.0
     size_bytes: int = 0
@@ -85,7 +85,7 @@ class SimObjectStore:
         self._endpoint = endpoint
         self._find_host = find_host
         self._post_event = post_event
-        self._generation = 0
+        self._reset_count = 0
 
     def list_complete(self) -> list[tuple[ObjectId, int]]:
         """Return the ID and size in bytes of each completely stored object, sorted by ID."""
@@ -113,11 +113,11 @@ class SimObjectStore:
 
     def crash(self) -> None:
         """Abort all downloads because the node process died. Stored data is kept."""
-        self._generation += 1
+        self._reset_count += 1
 
     def wipe(self) -> None:
         """Delete all objects and abort all downloads."""
-        self._generation += 1
+        self._reset_count += 1
         self.sizes.clear()
         self.corrupted.clear()
         self.missing_bytes.clear()
@@ -148,7 +148,7 @@ class SimObjectStore:
         holders = [node for node in effect.holders if node != self._own_node()]
         remaining_bytes = self.missing_bytes.get(effect.object, -1.0)
         self._try_next_holders(
-            SimTransfer(effect, holders, done, self._generation, self._world.now_s, remaining_bytes)
+            SimTransfer(effect, holders, done, self._reset_count, self._world.now_s, remaining_bytes)
         )
 
     def _own_node(self) -> NodeId | None:
@@ -205,12 +205,12 @@ class SimObjectStore:
         return network.is_open(here, holder) and network.is_open(holder, here)
 
     def _retry(self, transfer: SimTransfer) -> None:
-        if transfer.generation == self._generation:
+        if transfer.reset_count == self._reset_count:
             self._try_next_holders(transfer)
 
     def _on_stream_opened(self, transfer: SimTransfer, holder: ObjectHolder) -> None:
         object_id = transfer.effect.object
-        if transfer.generation != self._generation:
+        if transfer.reset_count != self._reset_count:
             return
         if holder.links is None or not holder.objects.read(object_id):
             transfer.failure_reason = "a source node does not have the object"
@@ -223,7 +223,7 @@ class SimObjectStore:
 
     def _transfer_piece(self, transfer: SimTransfer, holder: ObjectHolder, node: NodeId) -> None:
         """Transfer one piece and schedule the next."""
-        if transfer.generation != self._generation:
+        if transfer.reset_count != self._reset_count:
             return
         links = holder.links
         if links is None or links.node != node or not self._is_reachable(holder):
@@ -263,5 +263,5 @@ class SimObjectStore:
         self._finish(transfer, ObjectFetched(transfer.effect.id, object_id, size_bytes))
 
     def _finish(self, transfer: SimTransfer, outcome: CoreEvent) -> None:
-        if transfer.generation == self._generation:
+        if transfer.reset_count == self._reset_count:
             transfer.done(outcome)

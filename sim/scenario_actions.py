@@ -69,7 +69,7 @@ from sim.group import SimGroup
 from sim.host import HostObserver, SimHost, SimRequest
 from sim.network import PASS, NetworkProfile, NetworkRule, PacketVerdict, PartitionRule, SimPacket
 from sim.volume_clients import VolumeClients
-from sim.volumes import SimSegment
+from sim.volumes import SimDelta
 
 POLL_S = 0.05
 """How often a pending request is checked for a response, in virtual seconds."""
@@ -1153,7 +1153,7 @@ class CorruptVolume(MemberAction, frozen=True, kw_only=True):
         return bool(host.volumes.disk)
 
 
-class LoseSegments(NetworkFault, frozen=True, kw_only=True):
+class LoseDeltas(NetworkFault, frozen=True, kw_only=True):
     """An action that drops volume replication data and acknowledgments sent to a host.
 
     Other traffic passes.
@@ -1165,7 +1165,7 @@ class LoseSegments(NetworkFault, frozen=True, kw_only=True):
         return (self.node,)
 
     def make_rule(self, context: ScenarioContext) -> NetworkRule:
-        return network.MessageLossRule((SimSegment,), targets=(self.node,))
+        return network.MessageLossRule((SimDelta,), targets=(self.node,))
 
 
 class HangFreezes(NodeFault, frozen=True, kw_only=True):
@@ -1443,7 +1443,7 @@ AnyAction = (
     | Failover
     | PauseProgram
     | CorruptVolume
-    | LoseSegments
+    | LoseDeltas
     | HangFreezes
     | TriggeredFault
     | ChangeContribution

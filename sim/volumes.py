@@ -41,7 +41,7 @@ from colla.core.contract.events import (
     CoreEvent,
     ReplicaExited,
     ReplicaStopped,
-    SegmentStored,
+    TransactionStored,
     VolumeContentsChanged,
     VolumeDiskStallChanged,
     VolumeOperationFailed,
@@ -157,7 +157,7 @@ class SimVolumeState(msgspec.Struct, frozen=True):
 EMPTY_STATE = SimVolumeState()
 
 
-class SimSegment(PeerMessage, frozen=True):
+class SimDelta(PeerMessage, frozen=True):
     """A placeholder message that stands for all replication traffic, so that network rules can match it."""
 
 
@@ -179,7 +179,8 @@ class SimProgram:
 class SimHeldResponse:
     """A response that contains `notes` and waits at the output gate.
 
-    `number` is the segment that must be confirmed before the response leaves, or None until that is logged.
+    `number` is the transaction that must be confirmed before the response leaves, or None until that is
+    logged.
     """
 
     program: SimProgram
@@ -301,7 +302,7 @@ class SimVolumeStore:
                     if self.workload.stop_bytes and isinstance(event, ReplicaStopped):
                         program.notes += (self._draw_note(self.workload.stop_bytes),)
                     if self.host.is_running:
-                        self.get_replica(service).append_segment(
+                        self.get_replica(service).append_transaction(
                             program, program.notes, partial(post_event, event)
                         )
                     return
@@ -620,7 +621,7 @@ class SimVolumeReplica:
         if role.primary_ballot is None or role.capturing or program is None or not self.is_running(program):
             return
         if program.notes == self.state.notes:
-            self._assign_segments(program)
+            self._assign_transactions(program)
         else:
             role.capturing = True
             self._schedule(
@@ -643,7 +644,7 @@ class SimVolumeReplica:
             if hangs or self.role is not role or self._volumes.programs.get(self._service) is not program:
                 finish()
             else:
-                self.append_segment(program, notes, finish)
+                self.append_transaction(program, notes, finish)
 
         if pause_s and program.frozen_s is None:
             program.frozen_s = self._world.now_s
@@ -652,8 +653,8 @@ class SimVolumeReplica:
         role.next_capture_s = self._world.now_s + took_s + CAPTURE_GAP_FACTOR * pause_s
         self._schedule(took_s, on_copied)
 
-    def append_segment(self, program: SimProgram, notes: Notes, then: Callable[[], None]) -> None:
-        """Log `notes` as the next segment if this host is the primary, and call `then` in any case."""
+    def append_transaction(self, program: SimProgram, notes: Notes, then: Callable[[], None]) -> None:
+        """Log `notes` as the next transaction if this host is the primary, and call `then` in any case."""
         role = self.role
 
         def change(state: SimVolumeState) -> SimVolumeState:
@@ -667,15 +668,15 @@ class SimVolumeReplica:
             if self.role is role and not written:
                 self._fail(DISK_FULL_MESSAGE)
             elif self.role is role and role.primary_ballot is not None:
-                self._post_event(SegmentStored(self._service, self._host.node, self.state.position))
+                self._post_event(TransactionStored(self._service, self._host.node, self.state.position))
                 self._report_change()
-                self._assign_segments(program)
+                self._assign_transactions(program)
                 self._replicate()
             self._schedule(0.0, then)
 
         self._write(change, on_logged)
 
-    def _assign_segments(self, program: SimProgram) -> None:
+    def _assign_transactions(self, program: SimProgram) -> None:
         state = self.state
         for held in self._held:
             if held.number is None and held.program is program and len(held.notes) <= len(state.notes):
@@ -719,7 +720,7 @@ class SimVolumeReplica:
         if not (end.up and end.links.alive and link.can_receive(end)):
             return 0.0
         network.count_sent(size_bytes, datagram=False)
-        verdict = network.filter_packet(SimPacket(here.name, there.name, SimSegment(), size_bytes, False))
+        verdict = network.filter_packet(SimPacket(here.name, there.name, SimDelta(), size_bytes, False))
         seconds = network.transmit_frame(here, there, size_bytes)
         volume_replica = there.volumes.get_replica(self._service)
         for _ in range(verdict.copies):
@@ -841,7 +842,7 @@ class SimVolumeReplica:
             stream.acknowledged = position
             stream.role = role
             stream.retry_at_s = 0.0
-            self._post_event(SegmentStored(self._service, stream.node, position))
+            self._post_event(TransactionStored(self._service, stream.node, position))
             self._replicate()
 
     def _fetch(self, role: SimReplicaRole, tries: int) -> None:

@@ -30,7 +30,7 @@ A simulation holds many small, long-lived objects, and collecting after every 70
 costs a sixth of the run time.
 """
 
-EPOCH_S = 1_800_000_000.0
+WALL_START_S = 1_800_000_000.0
 """The Unix time at which every simulation starts."""
 
 _TIMESTAMP_FORMAT = struct.Struct("!d")
@@ -135,7 +135,7 @@ class SimClock:
         self._rate = 1.0 + drift_ppm / 1e6
         self._true_s = world.now_s
         self._boot_s = 0.0
-        self._wall_offset_s = EPOCH_S + world.now_s + wall_error_s
+        self._wall_offset_s = WALL_START_S + world.now_s + wall_error_s
 
     def boot_s(self) -> float:
         """Return the seconds since power-on, as this host measures them."""

@@ -24,17 +24,17 @@ pytestmark = [pytest.mark.cluster, pytest.mark.nightly, pytest.mark.timeout(400)
 PLANTED_FAULT = """
 import asyncio, sys
 if "colla.node" in sys.orig_argv:
-    from colla.node.volumes.replication import segments as replication
+    from colla.node.volumes.replication import sessions as replication
     from colla.node.volumes.ingest.change_ingest import ChangeIngest
 
     ChangeIngest.wait_for_release = lambda *_, **__: asyncio.sleep(0)
-    send_segment = replication.ReplicationSender._send_segment
+    send_delta = replication.ReplicationSender._send_delta
 
-    async def send_segment_late(*arguments, **options):
+    async def send_delta_late(*arguments, **options):
         await asyncio.sleep(2)
-        await send_segment(*arguments, **options)
+        await send_delta(*arguments, **options)
 
-    replication.ReplicationSender._send_segment = send_segment_late
+    replication.ReplicationSender._send_delta = send_delta_late
 """
 """Asynchronous replication: the primary acknowledges a write at once, and sends it two seconds later."""
 PLANTED_CRASH = """

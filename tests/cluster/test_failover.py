@@ -21,7 +21,7 @@ import asyncio, os, sys
 if "colla.node" in sys.orig_argv:
     from msgspec.structs import replace
     from colla.core.volumes.primary import PrimaryState
-    from colla.node.volumes.replication import segments as replication
+    from colla.node.volumes.replication import sessions as replication
     from colla.node.volumes.ingest.change_ingest import ChangeIngest
 
     def plant(owner, name, bug):
@@ -33,7 +33,7 @@ if "colla.node" in sys.orig_argv:
         setattr(owner, name, call)
 
     # No standby gets the write, so the release is early however fast they are.
-    plant(replication.ReplicationSender, "_send_segment", lambda *_: asyncio.Future())
+    plant(replication.ReplicationSender, "_send_delta", lambda *_: asyncio.Future())
     plant({bug})
 """
 """A `sitecustomize` module whose bug takes effect on a node once its home has the file `bug`."""
@@ -45,7 +45,7 @@ EARLY_RELEASES = {
     ),
     "early commit": (
         'PrimaryState, "compute_gate", '
-        "lambda correct, self, *rest: replace(correct(self, *rest), confirmed=self.last_segment)",
+        "lambda correct, self, *rest: replace(correct(self, *rest), confirmed=self.last_transaction)",
         "a committed write must be",
     ),
 }

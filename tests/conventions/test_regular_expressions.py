@@ -32,7 +32,7 @@ PATTERN_SOURCES = {
     # `fnmatch.translate` builds this one. It runs in the sandbox of the service that wrote the patterns.
     ("colla.capture.file_tree", "os.fsencode('|'.join(translated) or '(?!)')"): "[]",
     # The same patterns, in that service's own file system server.
-    ("colla.volume_fs.zones", "'|'.join(map(fnmatch.translate, patterns))"): "[]",
+    ("colla.volume_fs.scopes", "'|'.join(map(fnmatch.translate, patterns))"): "[]",
 }
 """For a pattern that comes from a table, an expression that lists its values in its module."""
 RUN_WITH_TIME_LIMIT = ("colla.files.htaccess",)

@@ -27,7 +27,7 @@ CopyVersions = Callable[..., tuple[Any, Any]]
 
 
 class SampleTimer(msgspec.Struct, frozen=True, tag=True):
-    epoch: int
+    serial: int
 
 
 class RenamedTimer(msgspec.Struct, frozen=True, tag=True):

@@ -12,7 +12,7 @@ import pytest
 
 FUZZ = Path(__file__).parents[2] / "fuzz"
 MUTATIONS = 200
-STORE_TARGETS = ("epochs", "segments")
+STORE_TARGETS = ("write-batches", "deltas")
 """Each of their inputs makes a store on disk."""
 STORE_MUTATIONS = 4
 

@@ -392,7 +392,7 @@ async def test_a_store_refuses_what_it_could_not_read_again(siege: Siege) -> Non
     assert isinstance(outcome, VolumeOperationFailed)
 
 
-async def test_the_highest_segment_number_does_not_stop_the_next_primary(siege: Siege) -> None:
+async def test_the_highest_transaction_number_does_not_stop_the_next_primary(siege: Siege) -> None:
     precious = await create_precious_state(siege)
     victim = siege.victim
     attacker = siege.attackers[0]

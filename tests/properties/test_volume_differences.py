@@ -70,8 +70,8 @@ class RandomProgram:
         store.begin_mount()
 
     def write(self, *changes: RowChange) -> None:
-        generation, epoch = self.store.mount_state
-        self.store.write_epoch(MountState(generation, epoch + 1), changes, ROOM_BYTES)
+        fencing_token, batch = self.store.mount_state
+        self.store.apply_batch(MountState(fencing_token, batch + 1), changes, ROOM_BYTES)
 
     def commit(self) -> VolumeVersion:
         for _ in range(self.random.randint(1, 12)):
@@ -143,7 +143,7 @@ def send(
     while not batches.exhausted:
         part = encode_part(source, base, version, tuple(batches.current()))
         batches.advance()
-        changes = decode_part(target, target.metadata.head.number, wire.SegmentPart(*part))
+        changes = decode_part(target, target.metadata.head.number, wire.DeltaPart(*part))
         chunks = [source.chunks.get(name) for name in target.find_missing_chunks(changes)]
         target.write(changes, ROOM_BYTES, chunks)
         sent_bytes += sum(map(len, part)) + sum(len(chunk.data) for chunk in chunks)

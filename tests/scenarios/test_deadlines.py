@@ -108,7 +108,7 @@ def test_successor_whose_storage_hangs_lets_another_node_be_elected() -> None:
     wiki = SimulatedWiki("consistent")
     first, stuck, _ = wiki.clients.rank_hosts()
     drop_effects(stuck, wiki, BecomePrimary)
-    wiki.apply(acts.LoseSegments(at_s=0, node="third", lasts_s=2.5), acts.WriteNote(at_s=0))
+    wiki.apply(acts.LoseDeltas(at_s=0, node="third", lasts_s=2.5), acts.WriteNote(at_s=0))
     wiki.group.run(1.0)
     first.power_off()
     wiki.group.run(20.0)
@@ -120,7 +120,7 @@ def test_successor_whose_storage_hangs_lets_another_node_be_elected() -> None:
 def test_only_progress_extends_the_time_for_fetching_a_volume(progress: bool) -> None:
     wiki = SimulatedWiki("consistent")
     first, source, fetching = wiki.clients.rank_hosts()
-    wiki.apply(acts.LoseSegments(at_s=0, node=fetching.name), acts.WriteNote(at_s=0))
+    wiki.apply(acts.LoseDeltas(at_s=0, node=fetching.name), acts.WriteNote(at_s=0))
     drop_effects(fetching, wiki, FetchVolumeState)
     source.contribute(acts.ContributionOverrides(environments=()).apply_to(source.contribution))
     wiki.group.run(1.0)
@@ -178,7 +178,7 @@ def test_capture_of_large_last_writes_extends_the_stop_deadline_within_a_limit()
 def test_voter_that_renews_the_lease_but_stores_nothing_loses_its_vote() -> None:
     """With a witness, every write waits for both volume replicas."""
     wiki = SimulatedWiki("consistent", witness=True)
-    wiki.apply(acts.LoseSegments(at_s=0, node="second"))
+    wiki.apply(acts.LoseDeltas(at_s=0, node="second"))
     wiki.group.run(2.0)
     wiki.expect_write_within(DEADLINE_S)
 

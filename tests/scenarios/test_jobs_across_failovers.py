@@ -24,10 +24,10 @@ from colla.node.replicas.jobs import job_runner
 from sim.group import DEFAULT_CONTRIBUTION
 from sim.host import SimHost
 from sim.network import BROADBAND
-from sim.world import EPOCH_S
+from sim.world import WALL_START_S
 
 JOB = "report"
-DUE_S = int(EPOCH_S) + 60
+DUE_S = int(WALL_START_S) + 60
 """The time of the daily job, as Unix time."""
 DAILY = datetime.fromtimestamp(DUE_S, UTC).strftime("%M %H * * *")
 CAPABLE = replace(DEFAULT_CONTRIBUTION, environments=("process",))
@@ -43,7 +43,7 @@ def use_simulated_clocks(monkeypatch: pytest.MonkeyPatch) -> None:
 def deploy(size: int, has_volume: bool, seed: int = 1, schedule: str = DAILY, replicas: int = 1) -> SimJobs:
     group = start_sim_group(size, seed, contribution=CAPABLE, settle_s=3.0)
     for host in group.hosts:
-        host.clock.jump(EPOCH_S + group.world.now_s - host.clock.now().wall_s)
+        host.clock.jump(WALL_START_S + group.world.now_s - host.clock.now().wall_s)
     specification = replace(
         group.make_specification("shop", group[0]),
         environment="process",
@@ -64,7 +64,7 @@ def play(scenario: Scenario, jobs: SimJobs) -> None:
 
 async def run_until_due(jobs: SimJobs, offset_s: float) -> None:
     """Run until `offset_s` after the scheduled time, by the true clock."""
-    await jobs.run(DUE_S + offset_s - EPOCH_S - jobs.group.world.now_s)
+    await jobs.run(DUE_S + offset_s - WALL_START_S - jobs.group.world.now_s)
 
 
 def read_history(jobs: SimJobs) -> JobHistory:

@@ -36,7 +36,7 @@ def test_status_says_why_writes_wait_for_a_stalled_standby() -> None:
     wiki = SimulatedWiki("consistent")
     first, off, stalled = wiki.clients.rank_hosts()
     off.power_off()
-    wiki.apply(acts.LoseSegments(at_s=0, node=stalled.name))
+    wiki.apply(acts.LoseDeltas(at_s=0, node=stalled.name))
     wiki.group.run(100.0)
     assert not wiki.confirming_nodes(5.0)
     assert f"{stalled.name}: its copy makes no progress" in wiki.status(first).trouble
@@ -58,7 +58,7 @@ def test_status_says_why_writes_wait_with_five_voters() -> None:
 def test_forecast_does_not_count_a_stalled_standby() -> None:
     wiki = SimulatedWiki("consistent")
     first, second, stalled = wiki.clients.rank_hosts()
-    wiki.apply(acts.LoseSegments(at_s=0, node=stalled.name))
+    wiki.apply(acts.LoseDeltas(at_s=0, node=stalled.name))
     wiki.group.run(80.0)
     said = outcomes(wiki, first)
     second.power_off()
@@ -91,7 +91,7 @@ def test_stalled_voter_of_a_large_volume_is_replaced() -> None:
         "consistent", nodes=4, config={"volumes.quick_copy_bytes": 1, "volumes.replace_after_s": 20.0}
     )
     first, _, stalled, spare = wiki.clients.rank_hosts()
-    wiki.apply(acts.LoseSegments(at_s=0, node=stalled.name))
+    wiki.apply(acts.LoseDeltas(at_s=0, node=stalled.name))
     wiki.group.run(130.0)
     assert spare.node in [replica.node for replica in wiki.status(first).replicas]
 

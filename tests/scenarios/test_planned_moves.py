@@ -179,7 +179,7 @@ def test_stalled_transfer_does_not_keep_the_service_down() -> None:
     wiki = SavingWiki("consistent")
     wiki.change(wiki.first, draining=True)
     wiki.wait_until_saved()
-    wiki.apply(*(acts.LoseSegments(at_s=0, node=host.name) for host in wiki.others))
+    wiki.apply(*(acts.LoseDeltas(at_s=0, node=host.name) for host in wiki.others))
     wiki.group.run(50.0)
     assert not wiki.count_warnings()
     wiki.group.run_until(lambda: bool(wiki.count_warnings()), 30.0, "the primary gives up")

@@ -549,8 +549,8 @@ def test_an_old_offer_cannot_be_accepted(group: SimGroup, ending: str) -> None:
         group.transfer(shop, eve, anna)
     group.run(1.0)
 
-    for generation in (1, 3):
-        body = replace(catalog_records.decode_transfer(acceptance[-1][1]), generation=generation)
+    for transfer_number in (1, 3):
+        body = replace(catalog_records.decode_transfer(acceptance[-1][1]), transfer_number=transfer_number)
         forge(eve, "adopted", shop, encode_body(body))
         converge(group)
         assert get_agreed(group, shop).owner == get_member(group, anna)

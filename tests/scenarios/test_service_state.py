@@ -233,7 +233,7 @@ def test_catch_up_shows_its_progress_and_advises_waiting() -> None:
 
 def test_catch_up_that_stalls_loses_its_estimate_and_then_offers_a_failover() -> None:
     wiki, late = lose_primary_while_a_standby_lags()
-    wiki.apply(acts.LoseSegments(at_s=0, node=late.name))
+    wiki.apply(acts.LoseDeltas(at_s=0, node=late.name))
     wiki.group.run(25.0)
     assert wiki.status(late).catch_up.left_ms == 0
     wiki.group.call(late, LocateService(wiki.service))

@@ -38,7 +38,7 @@ def test_large_write_takes_the_time_of_the_uplink_and_the_primary_keeps_its_leas
 def test_new_primary_fetches_a_large_write_over_a_slow_uplink() -> None:
     wiki = SimulatedWiki("consistent")
     first, source, fetching = wiki.clients.rank_hosts()
-    wiki.apply(acts.LoseSegments(at_s=0, node=fetching.name, lasts_s=8.0))
+    wiki.apply(acts.LoseDeltas(at_s=0, node=fetching.name, lasts_s=8.0))
     wiki.apply(acts.WriteNote(at_s=0, size_bytes=LARGE_BYTES))
     source.contribute(acts.ContributionOverrides(environments=()).apply_to(source.contribution))
     wiki.group.run_until(lambda: count_large_copies(wiki) == 2, 8.0, "one standby has the write")

@@ -170,7 +170,7 @@ def test_move_outlasts_its_master(election: ElectionKind) -> None:
 
 def test_abandoned_move_ends_without_a_pause(election: ElectionKind) -> None:
     wiki = MovingWiki("consistent", election)
-    wiki.apply(acts.LoseSegments(at_s=0, node=wiki.target.name))
+    wiki.apply(acts.LoseDeltas(at_s=0, node=wiki.target.name))
     wiki.group.run(10.0)
     launches = wiki.source.environment.launches
     wiki.move(wiki.target, wiki.target.core.executor.replicas)

@@ -69,7 +69,7 @@ def test_writes_survive_the_loss_of_the_primary_while_both_standbys_drain() -> N
     destroy_primary(wiki)
 
 
-@pytest.mark.parametrize("how", ["power-off", "shutdown", "pause", "full-disk", "quota", "lost-segments"])
+@pytest.mark.parametrize("how", ["power-off", "shutdown", "pause", "full-disk", "quota", "lost-deltas"])
 def test_nothing_that_happens_to_both_standbys_lowers_min_replicas(how: str) -> None:
     wiki = SimulatedWiki("consistent")
     first, *standbys = wiki.clients.rank_hosts()
@@ -82,7 +82,7 @@ def test_nothing_that_happens_to_both_standbys_lowers_min_replicas(how: str) -> 
             "pause": acts.ChangeContribution(at_s=0, node=node, contribution=paused),
             "full-disk": acts.FullDisk(at_s=0, node=node),
             "quota": acts.ChangeContribution(at_s=0, node=node, contribution=small),
-            "lost-segments": acts.LoseSegments(at_s=0, node=node),
+            "lost-deltas": acts.LoseDeltas(at_s=0, node=node),
         }
         wiki.apply(faults[how])
         wiki.group.run(12.0)
@@ -122,7 +122,7 @@ def test_silent_voter_keeps_its_place_until_a_successor_has_caught_up() -> None:
     silent.power_off()
     wiki.group.run(LONG_S)
     assert list_voters(wiki) == {first, second, silent}
-    wiki.apply(acts.Join(at_s=0, node="x0", via=first.name), acts.LoseSegments(at_s=0, node="x0", lasts_s=20))
+    wiki.apply(acts.Join(at_s=0, node="x0", via=first.name), acts.LoseDeltas(at_s=0, node="x0", lasts_s=20))
     wiki.group.run(15.0)
     assert list_voters(wiki) == {first, second, silent}
     wiki.group.run(15.0)

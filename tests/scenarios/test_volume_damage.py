@@ -188,7 +188,7 @@ def test_damaged_standby_catches_up_without_a_branch(writes: Consistency, loses_
 def test_damaged_voter_does_not_elect_a_standby_that_lags(loses_position: bool) -> None:
     wiki = SimulatedWiki("consistent")
     primary, second, third = wiki.clients.rank_hosts()
-    wiki.apply(acts.LoseSegments(at_s=0, node=third.name, lasts_s=4.0))
+    wiki.apply(acts.LoseDeltas(at_s=0, node=third.name, lasts_s=4.0))
     assert wiki.confirming_nodes(3.5) == [primary]
     primary.power_off()
     wiki.group.run(0.3)  # What it has sent arrives first.

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 from volume_scenarios import SimulatedWiki
 
-from colla.core.contract.events import SegmentStored, VolumeInvariantViolated
+from colla.core.contract.events import TransactionStored, VolumeInvariantViolated
 from colla.core.volumes import quorum
 from colla.core.volumes.ballots import VolumeProtocolMessage
 from colla.core.volumes.controller import VolumeController
@@ -43,7 +43,7 @@ def deliver(host: SimHost, peer: NodeId, message: VolumeProtocolMessage) -> None
 @pytest.mark.standard
 def test_early_commit_fails_the_simulation(monkeypatch: pytest.MonkeyPatch) -> None:
     wiki = SimulatedWiki("consistent")
-    monkeypatch.setattr(quorum, "durable_segment", lambda _, stored: max(stored.values()))
+    monkeypatch.setattr(quorum, "durable_transaction", lambda _, stored: max(stored.values()))
     monkeypatch.setattr(PrimaryState, "_is_awaited", lambda *_: False)
     with pytest.raises(InvariantViolationError, match="a committed write must be"):
         wiki.group.run(10.0)
@@ -121,7 +121,7 @@ def test_hostile_messages_violate_no_invariant(
         controller = controllers[victim]
         deliver(victim, peer.node, forge_message(rng, controller, peer.node, [host.node for host in hosts]))
         claimed = VolumePosition(controller.voter.state.promised, rng.choice((0, 1000)))
-        victim.post(SegmentStored(wiki.service, peer.node, claimed))
+        victim.post(TransactionStored(wiki.service, peer.node, claimed))
         wiki.group.run(rng.choice((0.001, 0.01, 0.1, 1.0)))
     for controller in controllers.values():
         assert controller.voter.state.promised.term > 3

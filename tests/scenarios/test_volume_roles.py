@@ -83,7 +83,7 @@ def test_log_explains_a_failover_and_is_otherwise_silent() -> None:
     story = (
         f"wiki on {wiki.primary.name}: Standby -> Candidate on PROGRAM_NEEDS_PRIMARY",
         f"promised {ballot}",
-        "adopts segment",
+        "adopts transaction",
         f"Candidate -> Elected on ELECTION_WON [^;]*; promised: {ballot}",
         "Elected -> TakingOver on STORAGE_WRITABLE",
         "gate is open",

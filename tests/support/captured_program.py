@@ -139,7 +139,7 @@ class CapturedProgram:
         return next(process for process in below if "volume_fs.mount" in " ".join(process.cmdline()))
 
     def stop(self, grace_s: float = 60.0) -> None:
-        """Stop the program gracefully and receive its last batch of changes."""
+        """Stop the program gracefully and receive its last transaction."""
 
         async def both() -> None:
             await asyncio.gather(

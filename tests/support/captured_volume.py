@@ -20,7 +20,7 @@ from colla.capture.fallback.engine import FreezingEngine
 from colla.capture.fallback.inventory import VolumeInventory, diff_inventories
 from colla.capture.fallback.ledger import CaptureLedger, is_past
 from colla.capture.fallback.materialize import VolumeMaterializer
-from colla.capture.fallback.stamp_log import restore_stamps
+from colla.capture.fallback.stat_cache import restore_stamps
 from colla.capture.file_tree import FileTree, VolumeScope
 from colla.environments.conformance.capture_receiver import InMemoryCaptureReceiver
 from colla.node.volumes.storage.path_writer import write_paths
@@ -120,7 +120,7 @@ class PlainVolume(CapturedVolume):
 
     def _capture(self, ledger: CaptureLedger) -> None:
         self.ledger = ledger
-        self._batch = []
+        self._transaction = []
         self.engine = FreezingEngine(self._tree, self._scope, ledger, self.bytes_max, self._send, self._ask)
         self._program.callback(self.engine.close)
         self.commit()
@@ -130,16 +130,16 @@ class PlainVolume(CapturedVolume):
 
     def _send(self, message: protocol.CaptureMessage) -> None:
         if isinstance(message, protocol.CapturedChange):
-            self._batch.append(message)
+            self._transaction.append(message)
         elif isinstance(message, protocol.ConsistencyPoint):
-            self.node.apply(self._batch)
+            self.node.apply(self._transaction)
             self.node.consistency_points.append(message)
-            self._batch = []
+            self._transaction = []
         self.on_send(message)
 
     def commit(self) -> dict[str, bytes]:
         """Reach a consistency point, and return the files that the node then has."""
-        assert any(self.engine.capture_batch() for _ in range(20))
+        assert any(self.engine.capture_transaction() for _ in range(20))
         return self.files
 
     def settle(self) -> None:
@@ -150,7 +150,7 @@ class PlainVolume(CapturedVolume):
         self.commit()
 
     def stop(self) -> None:
-        assert self.engine.capture_batch(workload_exited=True)
+        assert self.engine.capture_transaction(workload_exited=True)
 
     def report(self) -> str:
         """Commit, and return what the service's owner is told."""

@@ -64,7 +64,7 @@ ZERO_SUM_PARTS = [
 """Four writes that create a file, add blocks whose weights add up to zero, empty it, and delete it."""
 
 
-def build_part(changes: Sequence[RowChange], end: wire.SegmentEnd | None = None) -> wire.SegmentPart:
+def build_part(changes: Sequence[RowChange], end: wire.DeltaEnd | None = None) -> wire.DeltaPart:
     """Return a part with exactly these changes, whether or not they are valid."""
     plan = [
         PageSpan(change.inode, change.first_page, len(change.data))
@@ -73,7 +73,7 @@ def build_part(changes: Sequence[RowChange], end: wire.SegmentEnd | None = None)
         for change in changes
     ]
     pages = b"".join(change.data for change in changes if isinstance(change, PageChange))
-    return wire.SegmentPart(wire.compress(msgspec.msgpack.encode(plan)), wire.compress(pages), end)
+    return wire.DeltaPart(wire.compress(msgspec.msgpack.encode(plan)), wire.compress(pages), end)
 
 
 def read_rows(store: VolumeStore, version: int) -> tuple[object, ...]:

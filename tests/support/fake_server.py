@@ -17,7 +17,14 @@ from colla.node.volumes.mount.server_socket import ServerSocket
 from colla.volume_format.changes import InodeChange, NameChange, PageChange, RowChange, encode_changes
 from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES, count_blocks
 from colla.volume_format.rows import ROOT, InodeRecord, LocalState, NameState
-from colla.volume_fs.protocol import Epoch, EpochLogged, EpochRefused, EpochStored, MountAccepted, ServerHello
+from colla.volume_fs.protocol import (
+    BatchLogged,
+    BatchRefused,
+    BatchStored,
+    MountAccepted,
+    ServerHello,
+    WriteBatch,
+)
 
 
 def file_rows(inode: int, name: bytes, data: bytes, *, is_excluded: bool = False) -> list[RowChange]:
@@ -35,11 +42,11 @@ def file_rows(inode: int, name: bytes, data: bytes, *, is_excluded: bool = False
 
 
 class FakeServer:
-    """The program's side of a mount session. `epoch` is the number of the last epoch that it has sent."""
+    """The program's side of a mount session. `batch` is the number of the last write batch that it has sent."""
 
     def __init__(self, host: VolumeHost, trial: VolumeTrial | None) -> None:
         self.host = host
-        self.generation, self.epoch = host.volume_replica.store.mount_state
+        self.fencing_token, self.batch = host.volume_replica.store.mount_state
         self.sidecar = FakeSidecar(host, trial)
         self.line = ServerSocket()
         host.background_tasks.spawn(asyncio.sleep(math.inf)).add_done_callback(lambda _: self.line.close())
@@ -57,7 +64,7 @@ class FakeServer:
         return self.host.data.get_ingest(SERVICE, self.sidecar.replica)
 
     async def connect(self) -> int:
-        """Accept the node's next connection, and return the last epoch that the node has stored."""
+        """Accept the node's next connection, and return the last write batch that the node has stored."""
         self.line.close()
         await self.sidecar.accept(SidecarHello(materialized=True, mounted=True), CaptureStatus("tracking"))
         connection = self.sidecar.line.socket
@@ -68,8 +75,8 @@ class FakeServer:
         (descriptor,) = socket.recv_fds(connection, 64, 1)[1]
         self.line = ServerSocket()
         await self.line.open(socket.socket(fileno=descriptor))
-        self.line.send(ServerHello(self.generation, self.epoch, 0, self.host.bytes_max))
-        return (await self.expect(MountAccepted)).stored_epoch
+        self.line.send(ServerHello(self.fencing_token, self.batch, 0, self.host.bytes_max))
+        return (await self.expect(MountAccepted)).stored_batch
 
     async def expect(self, kind: Any) -> Any:
         """Return the node's next message of this kind."""
@@ -78,16 +85,16 @@ class FakeServer:
         return message
 
     def send(self, *changes: RowChange, is_point: bool = False, barrier: int = 0) -> None:
-        self.epoch += 1
-        self.line.send(Epoch(self.epoch, encode_changes(changes), is_point, barrier))
+        self.batch += 1
+        self.line.send(WriteBatch(self.batch, encode_changes(changes), is_point, barrier))
 
     async def store(self, *changes: RowChange, is_point: bool = False) -> bool:
-        """Send an epoch, and return whether the node has stored it. A logged one gets a checkpoint."""
+        """Send a write batch, and return whether the node has stored it. A logged one gets a checkpoint."""
         self.send(*changes, is_point=is_point)
-        while (reply := await self.expect(EpochStored | EpochLogged | EpochRefused)).number != self.epoch:
+        while (reply := await self.expect(BatchStored | BatchLogged | BatchRefused)).number != self.batch:
             pass
         await self.host.volume_replica.checkpoint()
-        return not isinstance(reply, EpochRefused)
+        return not isinstance(reply, BatchRefused)
 
     async def rename(self, source: bytes, target: bytes) -> None:
         """Move a path, and wait until the node has committed that."""

@@ -47,7 +47,7 @@ from colla.model.volume import NO_POSITION, VolumeBallot, VolumeContents, Volume
 from colla.node.volumes.replica import maintenance, repairer, scrubber, store_recovery
 from colla.node.volumes.replica.disk_faults import REPAIRS_FILE
 from colla.node.volumes.replica.volume_replica import VolumeReplica
-from colla.node.volumes.replication import lost_pages, segments
+from colla.node.volumes.replication import lost_pages, sessions
 from colla.node.volumes.storage.errors import CorruptPageError, PageFault
 from colla.node.volumes.storage.path_reader import PathReader
 from colla.node.volumes.storage.path_writer import write_paths
@@ -229,7 +229,7 @@ def shorten_pauses() -> Iterator[None]:
         patch.multiple(maintenance, CHECKPOINT_DELAY_S=math.inf),
         patch.multiple(repairer, POLL_S=0.02),
         patch.multiple(lost_pages, LOSS_WAIT_S=0.01),
-        patch.multiple(segments, RETRY_MAX_S=0.05),
+        patch.multiple(sessions, RETRY_MAX_S=0.05),
     ):
         yield
 

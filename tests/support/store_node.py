@@ -30,12 +30,12 @@ NO_ROOM = "the node has no room"
 
 
 class StoreNode:
-    """Stores a server's epochs in the background, for as long as it is connected. All calls block.
+    """Stores a server's write batches in the background, for as long as it is connected. All calls block.
 
     Attributes:
         store: The store, which only functions that are passed to `call` may use.
-        capacity_bytes: Epochs that would make the store larger are refused.
-        pages_bytes: How much content of replicated files the epochs have had.
+        capacity_bytes: Write batches that would make the store larger are refused.
+        pages_bytes: How much content of replicated files the write batches have had.
         on_consistency_point: Called after each commit that changes the replicated state. `flush` raises its
             errors.
     """
@@ -98,7 +98,7 @@ class StoreNode:
                 reader.join()
 
     def leave_server(self) -> None:
-        """Stop storing epochs, but stay connected to the sidecar."""
+        """Stop storing write batches, but stay connected to the sidecar."""
         self._server.shutdown(socket.SHUT_RDWR)
 
     def shut_down(self) -> None:
@@ -176,14 +176,14 @@ class StoreNode:
         state = self.store.mount_state
         match message:
             case mount.ServerHello():
-                assert message.generation == state.generation and message.stored_epoch <= state.epoch
-                self.send(mount.MountAccepted(state.epoch))
-            case mount.Epoch():
-                if message.number == state.epoch + 1:
-                    self._store_epoch(message)
+                assert message.fencing_token == state.fencing_token and message.stored_batch <= state.batch
+                self.send(mount.MountAccepted(state.batch))
+            case mount.WriteBatch():
+                if message.number == state.batch + 1:
+                    self._store_batch(message)
                 self._acknowledge(message.barrier, message.number)
             case mount.BarrierReached():
-                self._acknowledge(message.barrier, message.epoch)
+                self._acknowledge(message.barrier, message.batch)
             case mount.RepairRequest():
                 self.send(mount.RepairResult(message.inode, message.page, is_repaired=False))
             case capture.CaptureStatus():
@@ -191,32 +191,32 @@ class StoreNode:
             case capture.SizeLimit():
                 self._events.put(message)
 
-    def _acknowledge(self, barrier: int, epoch: int) -> None:
-        if barrier and epoch <= self.store.mount_state.epoch:
+    def _acknowledge(self, barrier: int, batch: int) -> None:
+        if barrier and batch <= self.store.mount_state.batch:
             self._events.put(capture.FlushBarrierAck(barrier))
         elif barrier:
             self._events.put(capture.FlushBarrierFailed(barrier, NO_ROOM))
 
-    def _store_epoch(self, epoch: mount.Epoch) -> None:
+    def _store_batch(self, batch: mount.WriteBatch) -> None:
         store = self.store
-        changes = decode_changes(epoch.changes)
+        changes = decode_changes(batch.changes)
         try:
-            store.write_epoch(
-                MountState(store.mount_state.generation, epoch.number), changes, self.capacity_bytes
+            store.apply_batch(
+                MountState(store.mount_state.fencing_token, batch.number), changes, self.capacity_bytes
             )
         except NoRoomError:
-            self.send(mount.EpochRefused(epoch.number))
+            self.send(mount.BatchRefused(batch.number))
             return
         inodes = (change for change in changes if isinstance(change, InodeChange))
         local = {change.inode for change in inodes if change.record and not change.record.links}
         pages = (change for change in changes if isinstance(change, PageChange))
         self.pages_bytes += sum(len(change.data) for change in pages if change.inode not in local)
-        if epoch.is_point:
+        if batch.is_point:
             is_shared = store.has_shared_changes
             position = store.metadata.head.position
             store.commit(msgspec.structs.replace(position, number=position.number + is_shared))
             if is_shared:
-                self.consistency_points.append(capture.ConsistencyPoint(epoch.pause_us))
+                self.consistency_points.append(capture.ConsistencyPoint(batch.pause_us))
                 self.on_consistency_point()
                 self._events.put(self.consistency_points[-1])
-        self.send(mount.EpochStored(epoch.number))
+        self.send(mount.BatchStored(batch.number))

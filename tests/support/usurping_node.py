@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from colla.core.contract.codec import PeerMessage
 from colla.core.contract.effects import BecomePrimary, Effect, ReplicateToStandbys, SendToPeer
-from colla.core.contract.events import CoreEvent, HostedBackupsMeasured, SegmentStored
+from colla.core.contract.events import CoreEvent, HostedBackupsMeasured, TransactionStored
 from colla.core.contract.time import Instant
 from colla.core.node import Core
 from colla.core.volumes.messages import (
@@ -55,7 +55,7 @@ class Usurper:
         honest_run = NodeDaemon.run
 
         def step(core: Core, event: CoreEvent, now: Instant) -> list[Effect]:
-            if isinstance(event, SegmentStored):
+            if isinstance(event, TransactionStored):
                 self._emptied.add(event.node)
             effects = [self._forge_status(effect) for effect in honest_step(core, event, now)]
             effects += [build_send(core, to, message, now) for to, message in self._outgoing]

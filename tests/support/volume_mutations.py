@@ -91,7 +91,7 @@ def primary_stalls_and_resumes(seed: int) -> None:
 
 def only_lagging_standby_is_eligible(seed: int) -> None:
     wiki = SimulatedWiki("consistent")
-    lag = acts.LoseSegments(at_s=0, node="third", lasts_s=2.0)
+    lag = acts.LoseDeltas(at_s=0, node="third", lasts_s=2.0)
     unable = acts.ChangeContribution(
         at_s=1.0, node="second", contribution=acts.ContributionOverrides(environments=())
     )
@@ -117,7 +117,7 @@ def partitioned_primary_is_replaced_quickly(seed: int) -> None:
 
 def only_restored_and_lagging_voters_remain(seed: int) -> None:
     old = acts.RestoreOldDisk(at_s=0, node="second", restore_after_s=3.0, detected=True)
-    lag = acts.LoseSegments(at_s=0, node="third", lasts_s=3.0)
+    lag = acts.LoseDeltas(at_s=0, node="third", lasts_s=3.0)
     run_faults_then_recover(
         SimulatedWiki("consistent"),
         12.0,
@@ -147,14 +147,14 @@ def silence_standby(wiki: SimulatedWiki, seconds: float) -> None:
 
 
 def primary_dies_with_unreplicated_write(seed: int) -> None:
-    lag = acts.LoseSegments(at_s=0, node="second", lasts_s=6.0)
+    lag = acts.LoseDeltas(at_s=0, node="second", lasts_s=6.0)
     wiki = SimulatedWiki("consistent", witness=True)
     silence_standby(wiki, 6.0)
     run_faults_then_recover(wiki, 14.0, lag, acts.WriteNote(at_s=0.1), acts.PowerOff(at_s=5.9, node="writer"))
 
 
 def primary_hands_over_to_lagging_standby(seed: int) -> None:
-    lag = acts.LoseSegments(at_s=0, node="second", lasts_s=7.5)
+    lag = acts.LoseDeltas(at_s=0, node="second", lasts_s=7.5)
     # A standby that could run the service would fetch the missing data before the primary dies.
     unable = acts.ChangeContribution(
         at_s=4.0, node="second", contribution=acts.ContributionOverrides(environments=()), lasts_s=3.5

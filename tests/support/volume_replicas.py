@@ -29,7 +29,7 @@ from colla.core.contract.effects import (
 )
 from colla.core.contract.events import (
     CoreEvent,
-    SegmentStored,
+    TransactionStored,
     VolumeOperationFailed,
     VolumeOperationSucceeded,
 )
@@ -141,7 +141,7 @@ class VolumeHost:
 
     def _post(self, event: CoreEvent) -> None:
         self.events.append(event)
-        if isinstance(event, SegmentStored):
+        if isinstance(event, TransactionStored):
             self.acked[event.node] = event.position
             self._confirm()
 

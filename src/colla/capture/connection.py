@@ -22,7 +22,7 @@ from .protocol import (
 WORKLOAD_EXIT_FD: Final = 0
 """Standard input, which becomes readable when the workload has exited."""
 STALLED_S_MAX: Final = 20.0
-"""The final batch is abandoned if the node reads nothing for this many seconds."""
+"""The final transaction is abandoned if the node reads nothing for this many seconds."""
 SEND_BYTES: Final = 256 << 10
 RECEIVE_BYTES: Final = 120 << 10
 """The C library would map and unmap a larger buffer for every barrier."""

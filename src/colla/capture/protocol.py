@@ -5,10 +5,10 @@ maps a persistent directory to its path in the tree. The sidecar stores its own 
 which is replicated like the rest.
 
 **Changes** (`FileEntry`, `PageWrite`, `PathDeletion`, and from the sidecar also `FileCopy`)
-are applied in order. A *batch* is all changes up to a `ConsistencyPoint`, and only there is the tree crash-
-consistent. A batch may have any size, stay open for a minute, and write a page several times (the last write
-wins). It may also contain unchanged pages, because the sidecar compares whole blocks; the node drops those
-before it replicates. An incomplete batch is discarded when the connection ends.
+are applied in order. A *transaction* is all changes up to a `ConsistencyPoint`, and only there is the tree
+crash- consistent. A transaction may have any size, stay open for a minute, and write a page several times
+(the last write wins). It may also contain unchanged pages, because the sidecar compares whole blocks; the
+node drops those before it replicates. An incomplete transaction is discarded when the connection ends.
 
 **Connections.** The node connects to the socket that the environment's `follow` call returns. A new
 connection replaces the previous one. `SidecarHello` says whether the volume is mounted or has plain files.
@@ -33,18 +33,18 @@ If the workload has already started, because the node or the sidecar restarted:
 1. The sidecar sends `SidecarHello(materialized=True)`.
 2. The node sends the inventory of the newest state that it has logged.
 
-The sidecar then sends batches relative to that state (an empty tree after `fresh`), and a `CaptureStatus`
-whenever the status changes. The first batch is sent unprompted, even if it is empty. The node may send
-`FlushBarrier(n)` at any time, and the sidecar replies with `FlushBarrierAck(n)` or `FlushBarrierFailed`.
-After the workload exits, the sidecar sends a final batch and `WorkloadExited`.
+The sidecar then sends transactions relative to that state (an empty tree after `fresh`), and a
+`CaptureStatus` whenever the status changes. The first transaction is sent unprompted, even if it is empty.
+The node may send `FlushBarrier(n)` at any time, and the sidecar replies with `FlushBarrierAck(n)` or
+`FlushBarrierFailed`. After the workload exits, the sidecar sends a final transaction and `WorkloadExited`.
 
 The node keeps reading while it stops the workload, because the replica ends only after `WorkloadExited`. The
 sidecar waits `LINGER_S` for a node that is not connected. If a connection ends without `WorkloadExited`, the
 node reconnects as long as the replica lives, and repeats its barrier. A slow node slows down the sidecar,
 and a workload that keeps writing then has to wait.
 
-**Liveness.** From its first batch on, the sidecar sends a `SidecarHeartbeat` about every
-`HEARTBEAT_INTERVAL_S`, also within a batch. The node kills a replica whose heartbeats have stopped.
+**Liveness.** From its first transaction on, the sidecar sends a `SidecarHeartbeat` about every
+`HEARTBEAT_INTERVAL_S`, also within a transaction. The node kills a replica whose heartbeats have stopped.
 
 **Trust.** The sidecar runs with the workload's privileges, so its messages are untrusted. `decode` validates
 each message on its own (lengths, no `..`). The code that applies a change must check it against the tree: the
@@ -166,7 +166,7 @@ class PageWrite:
     """A change to a volume that writes `data` to the file `path`, at the byte offset `first_page` * 4096.
 
     `data` consists of whole 4 KiB pages, except that the file's last page may be shorter. It never extends
-    the file, whose size was set by a `FileEntry` message earlier in the same batch of changes.
+    the file, whose size was set by a `FileEntry` message earlier in the same transaction.
     """
 
     path: bytes
@@ -183,15 +183,15 @@ class PathDeletion:
 
 @dataclass(frozen=True, slots=True)
 class ConsistencyPoint:
-    """The message that ends a batch of changes to a volume's files, after which the node can replicate them.
+    """The message that ends a transaction to a volume's files, after which the node can replicate them.
 
     With all changes up to here applied, the files are as they would be after a crash of the service at one
-    instant. `pause_us` is how long the service's processes were suspended to capture the batch, in
+    instant. `pause_us` is how long the service's processes were suspended to capture the transaction, in
     microseconds.
     """
 
     pause_us: int = 0
-    """How long the workload was frozen for this batch, in microseconds."""
+    """How long the workload was frozen for this transaction, in microseconds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -374,8 +374,8 @@ class ImportFailed:
 class SidecarHeartbeat:
     """The sidecar's sign that the replica's write path is alive.
 
-    Between batches, it means that the volume's file system, the supervisor and the workload have answered a
-    probe. Within a long batch, it means that the batch has got further.
+    Between transactions, it means that the volume's file system, the supervisor and the workload have
+    answered a probe. Within a long transaction, it means that the transaction has got further.
     """
 
 

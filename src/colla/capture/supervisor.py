@@ -5,7 +5,7 @@ The shim runs one supervisor for its program, and the pod runner runs one for al
     supervisor = CaptureSupervisor(SidecarConfig(root=..., ...), listener, workload)
     if supervisor.wait_materialized():  # The volume's directories now exist below the root.
         ...                             # Start the workload and wait until it has exited.
-    supervisor.end()                    # Wait for the final batch.
+    supervisor.end()                    # Wait for the final transaction.
 
 Invariant: whatever happens to the sidecar, a freeze ends after `FREEZE_S_MAX`.
 
@@ -37,7 +37,7 @@ FREEZE_WAIT_S: Final = 1.0
 """How long the processes have to come to a stop."""
 FREEZE_S_MAX: Final = 10.0
 """This is too short for the default health check to have a frozen replica replaced."""
-LAST_BATCH_S_MAX: Final = 120.0
+LAST_TRANSACTION_S_MAX: Final = 120.0
 SERVER_EXIT_S_MAX: Final = 5.0
 CRASHES_MAX = 5
 CRASH_WINDOW_S = 30.0
@@ -218,7 +218,7 @@ class CaptureSupervisor:
         """
         os.close(self._end)
         self._seeding_ended.set()
-        self._thread.join(LAST_BATCH_S_MAX)
+        self._thread.join(LAST_TRANSACTION_S_MAX)
         self._finished = True
         if self._thread.is_alive() and (pid := self.pid):
             with contextlib.suppress(ProcessLookupError):

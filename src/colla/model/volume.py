@@ -136,7 +136,7 @@ class VolumePosition(msgspec.Struct, frozen=True, array_like=True, order=True):
 
     Attributes:
         ballot: The election under which the primary wrote the state.
-        number: The sequence number of the last batch of writes (log segment). A new primary continues from
+        number: The sequence number of the last transaction. A new primary continues from
             the number that it took over. 0, under any ballot, means that nothing has been written, so the
             directories start with the service's own files.
     """
@@ -196,11 +196,11 @@ class VolumeContents(msgspec.Struct, frozen=True):
     """A summary of what one node stores of a volume.
 
     Attributes:
-        position: The last batch of writes that is safely on this node's disk, whether or not other nodes have
+        position: The last transaction that is safely on this node's disk, whether or not other nodes have
             it.
         size_bytes: The size of the volume's content at that position.
         disk_bytes: The total disk use, including the write log and the branches.
-        written_ms: When that batch arrived, as Unix time in milliseconds.
+        written_ms: When that transaction arrived, as Unix time in milliseconds.
         branches: Diverged states of the volume that lost to another and were saved here, newest first.
         reclaimable_bytes: The part of `disk_bytes` that gives way to writes.
         plain_bytes: The further space of plain files, on a node that cannot mount.
@@ -313,12 +313,12 @@ class VolumeBlocker(msgspec.Struct, frozen=True, array_like=True):
 class GateState(msgspec.Struct, frozen=True):
     """The state of the output gate, which holds a program's responses until earlier writes are replicated.
 
-    Writes are replicated in numbered batches (log segments). A response that depends on segment n of `ballot`
+    Writes are replicated in numbered transactions. A response that depends on transaction n of `ballot`
     may be sent when `find_blocker` returns None and n <= `confirmed`.
 
     Attributes:
         ballot: Identifies the election that made this node the volume's primary.
-        confirmed: The highest segment number that is safely replicated, or -1 for none.
+        confirmed: The highest transaction number that is safely replicated, or -1 for none.
         blocker: Why no response may be sent, or None if the gate is open until `until_s`.
         lost: Whether the held responses must be discarded. If false, they may keep waiting, even for a later
             election.
@@ -345,7 +345,7 @@ class VolumeReplicaStatus(msgspec.Struct, frozen=True):
         role: A `voter` stores data and votes, a `non_voter` only stores data, and a `witness` only votes. A
             `former` one no longer receives writes.
         contents: What the node stores, or None if it did not respond.
-        behind_segments: Its replication lag, in batches of writes.
+        behind_transactions: Its replication lag, in transactions.
         behind_s: The same lag in seconds.
         blocker: Why the node cannot or will not store the volume, or None.
         is_trusted: Whether its vote counts, which it does not after its disk has lost data.
@@ -355,7 +355,7 @@ class VolumeReplicaStatus(msgspec.Struct, frozen=True):
     node: NodeId
     role: Literal["voter", "non_voter", "witness", "former"]
     contents: VolumeContents | None
-    behind_segments: int = 0
+    behind_transactions: int = 0
     behind_s: float = 0.0
     blocker: VolumeBlocker | None = None
     is_trusted: bool = True

@@ -1,4 +1,4 @@
-"""The changes of a store's rows, which make up a server's epochs and a peer's segments, and their encoding.
+"""The changes of a store's rows, which make up a server's write batches and a peer's deltas, and their encoding.
 
 Changes apply in order and set absolute values. An inode's change precedes those of its content, and names may
 come at any time. All senders are untrusted: this module validates each change on its own, and the store
@@ -119,8 +119,8 @@ _END: Final = struct.Struct("<Q")
 _INODE, _NAME, _HOLE, _PAGE, _CHUNK, _COPY, _LOST = range(7)
 
 
-def annotate(inode: int, value: bytes) -> InodeChange:
-    """Return the change that stores `value` in one of `ANNOTATION_INODES`, or deletes it for b""."""
+def make_property_change(inode: int, value: bytes) -> InodeChange:
+    """Return the change that stores `value` in one of `PROPERTY_INODES`, or deletes it for b""."""
     if not value:
         return InodeChange(inode, None)
     return InodeChange(inode, InodeRecord(stat.S_IFREG, links=1, xattrs=((b"value", value),)))
@@ -167,7 +167,9 @@ def _is_valid_record(inode: int, record: InodeRecord) -> bool:
     kind = stat.S_IFMT(record.mode)
     if inode == ROOT and (kind, record.links, record.parent) != (stat.S_IFDIR, 1, ROOT):
         return False
-    if inode >= RULES_INODE and not (record.xattrs and record == annotate(inode, record.xattrs[0][1]).record):
+    if inode >= RULES_INODE and not (
+        record.xattrs and record == make_property_change(inode, record.xattrs[0][1]).record
+    ):
         return False
     times = (record.atime_ns, record.mtime_ns, record.ctime_ns)
     is_directory = kind == stat.S_IFDIR
@@ -189,7 +191,9 @@ def _is_valid_record(inode: int, record: InodeRecord) -> bool:
 
 
 def _is_valid_local_state(inode: int, local: LocalState) -> bool:
-    if inode >= RULES_INODE:  # No total counts an annotation, so a rebuild would take its state for damage.
+    if (
+        inode >= RULES_INODE
+    ):  # No total counts a volume property, so a rebuild would take its state for damage.
         return not any(local)
     return 0 <= local.excluded_links < 1 << 32
 
@@ -201,7 +205,7 @@ def _is_well_formed(change: RowChange) -> bool:
                 return False
             return record is None or _is_valid_record(inode, record)
         case NameChange(parent, name, inode, state):
-            # A rebuild takes every parent for a directory, which an annotation cannot be.
+            # A rebuild takes every parent for a directory, which a volume property cannot be.
             are_valid_inodes = parent < RULES_INODE and (inode == 0 or ROOT < inode < RULES_INODE)
             return are_valid_inodes and is_valid_name(name) and 0 <= state <= NameState.EXCLUDED
         case PageChange(_, first_page, data):

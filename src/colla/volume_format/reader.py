@@ -207,7 +207,7 @@ class StoreReader:
         return MOUNT_FORMAT.unpack(value)
 
     def read_mount_state(self) -> MountState:
-        """Return which server the newest rows belong to, and the last of its epochs that they include."""
+        """Return which server the newest rows belong to, and the last of its write batches that they include."""
         return MountState(*self._read_mount_record()[:2])
 
     def read_usage(self) -> StoreUsage:
@@ -251,8 +251,8 @@ class StoreReader:
             raise self._build_error(f"inode {inode} is missing")
         return row
 
-    def read_annotation(self, inode: int, version: int = NEWEST) -> bytes:
-        """Return the value in one of `ANNOTATION_INODES`, or b"" if there is none."""
+    def read_property(self, inode: int, version: int = NEWEST) -> bytes:
+        """Return the value in one of `PROPERTY_INODES`, or b"" if there is none."""
         row = self.find_inode(inode, version)
         return row.record.xattrs[0][1] if row else b""
 

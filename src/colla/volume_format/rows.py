@@ -42,7 +42,7 @@ INODE_MAX: Final = (1 << 62) - 1
 RULES_INODE: Final = INODE_MAX - 2
 SETUP_INODE: Final = INODE_MAX - 1
 MARKER_INODE: Final = INODE_MAX
-ANNOTATION_INODES: Final = (RULES_INODE, SETUP_INODE, MARKER_INODE)
+PROPERTY_INODES: Final = (RULES_INODE, SETUP_INODE, MARKER_INODE)
 """Shared inodes without a name: the rules for local names, the set-up marker and the last trial's marker."""
 BLOCK_PAGES: Final = BLOCK_BYTES // PAGE_BYTES
 END_BLOCK: Final = FILE_BYTES_MAX // BLOCK_BYTES
@@ -233,10 +233,10 @@ Overlays = dict[int, tuple[bytes, int]]
 
 
 class MountState(NamedTuple):
-    """The fencing token of the server that may change the store, and the number of its last stored epoch."""
+    """The fencing token of the server that may change the store, and the number of its last stored write batch."""
 
-    generation: int = 0
-    epoch: int = 0
+    fencing_token: int = 0
+    batch: int = 0
 
 
 class StoreUsage(NamedTuple):

@@ -13,9 +13,9 @@ from colla.capture.file_tree import SQLITE_MAGIC
 from colla.volume_format.costs import round_up_to_pages
 from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES, count_blocks
 from colla.volume_format.rows import BLOCK_PAGES, END_BLOCK
-from colla.volume_fs.epochs import Inode
 from colla.volume_fs.quota import LENGTH_BYTES_MAX, VolumeLimit, VolumeQuotaError
 from colla.volume_fs.tree import SQLITE_SUFFIXES, VolumeTree
+from colla.volume_fs.write_batches import Inode
 
 
 class FileContents:

@@ -56,7 +56,7 @@ BUFFER_BYTES_MAX: Final = 24 << 20
 """The weight including the reserve."""
 DELETION_BYTES_MAX: Final = 64 << 20
 """The weight up to which names can be deleted while the node has no room. They take a tenth of it."""
-EPOCHS_PER_ALLOWANCE: Final = 8
+BATCHES_PER_ALLOWANCE: Final = 8
 PARKED_BYTES_MAX: Final = 64 << 20
 """If the parked requests take more than this, further ones stay in the kernel."""
 RESERVE_DELAY_S: Final = 0.5
@@ -193,7 +193,7 @@ class FuseDevice:
         if request.code != WRITE and not is_page_fault:
             return False
         blocks = sum(
-            [len(epoch.files[number].blocks) for epoch in self._buffer.epochs if number in epoch.files]
+            [len(batch.files[number].blocks) for batch in self._buffer.batches if number in batch.files]
         )
         if blocks <= SCATTERED_BLOCKS:
             return False
@@ -232,16 +232,16 @@ class FuseDevice:
         if self.is_freezing or request.may_use_reserve:
             return weight_bytes >= BUFFER_BYTES_MAX
         # Overwritten and deleted data give their room back only once they are stored.
-        share_bytes = self._tree.quota.allowed_bytes // EPOCHS_PER_ALLOWANCE
+        share_bytes = self._tree.quota.allowed_bytes // BATCHES_PER_ALLOWANCE
         if weight_bytes >= min(FULL_BYTES, max(2 * WRITE_BYTES_MAX, share_bytes)):
             return True
         if weight_bytes < min(THROTTLE_BYTES, share_bytes):
             return False
-        epochs = self._buffer.epochs
+        batches = self._buffer.batches
         if request.code != WRITE:
-            return sum(epoch.request_counts[request.thread] for epoch in epochs) > BULK_REQUESTS
+            return sum(batch.request_counts[request.thread] for batch in batches) > BULK_REQUESTS
         number = request.inode
-        files = (epoch.files[number] for epoch in epochs if number in epoch.files)
+        files = (batch.files[number] for batch in batches if number in batch.files)
         return sum(changes.weight_bytes for changes in files) > BULK_FILE_BYTES
 
     def _try(self, request: KernelRequest) -> bool:
@@ -282,7 +282,7 @@ class FuseDevice:
             if self._must_wait(request):
                 return None
             self._file_system.names.caller = (request.uid, request.gid)
-            counts = self._buffer.epochs[-1].request_counts
+            counts = self._buffer.batches[-1].request_counts
             if request.code != WRITE and len(counts) < COUNTED_THREADS_MAX:
                 counts[request.thread] += 1
         return handler(self._buffer.get_inode(request.inode), request.body) or b""

@@ -24,11 +24,11 @@ from colla.volume_format.reader import CorruptRowError, ServerStoreReader, Store
 from colla.volume_format.rows import NEWEST, ROOT, InodeRow, PageKey
 from colla.volume_fs.config import VolumeServerConfig
 from colla.volume_fs.device import FuseDevice
-from colla.volume_fs.epochs import NameTarget
 from colla.volume_fs.owners import FileOwners
 from colla.volume_fs.requests import StoreFileSystem
 from colla.volume_fs.startup import open_fixed_tree
 from colla.volume_fs.tree import DirectoryIndex
+from colla.volume_fs.write_batches import NameTarget
 
 READY: Final = b"\1"
 PAGE_KEY: Final = struct.Struct(f"<QQ{HASH_BYTES}s")
@@ -95,7 +95,7 @@ def serve_version(
     try:
         with contextlib.closing(connect_read_only(store_path)) as connection:
             tree = open_fixed_tree(_BackupReader(connection), version)
-            tree.index = _BackupIndex(tree.inodes, tree.index.get_place(ROOT).zone)
+            tree.index = _BackupIndex(tree.inodes, tree.index.get_place(ROOT).scope)
             _answer_requests(
                 FuseDevice(StoreFileSystem(tree, owners), device, request_repair), device, control
             )

@@ -20,8 +20,8 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from colla.capture.server_protocol import FlushRequest
-from colla.volume_fs.epochs import Inode
 from colla.volume_fs.requests import StoreFileSystem
+from colla.volume_fs.write_batches import Inode
 
 MAPPING_MEMORY_S: Final = 60.0
 """For this long after a write through a mapping, any file that could be mapped is assumed to be."""

@@ -7,8 +7,8 @@ import time
 from collections import Counter
 
 from colla.volume_format.changes import TIME_NS_MAX, InodeChange
-from colla.volume_fs.epochs import NO_CHARGE, Inode
 from colla.volume_fs.quota import VolumeQuota
+from colla.volume_fs.write_batches import NO_CHARGE, Inode
 from colla.volume_fs.write_buffer import BufferedPages, WriteBuffer
 
 

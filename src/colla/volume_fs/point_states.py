@@ -78,7 +78,7 @@ class PointTrigger(enum.Enum):
     EARLIER_FILES_FLUSHED = "it has flushed all but the files that were opened after the request"
     POINT_BLOCKED = "it has flushed, but the node is away or behind, or a walk is in progress"
     PROGRAM_EXITED = "the sidecar has asked for the last point"
-    LAST_POINT_STORED = "the node has stored every epoch"
+    LAST_POINT_STORED = "the node has stored every write batch"
     NODE_CONNECTED = "the node has connected anew, and numbers its barriers afresh"
 
 

@@ -32,14 +32,14 @@ from colla.volume_fs.point_states import (
     check_transition,
 )
 from colla.volume_fs.requests import StoreFileSystem
-from colla.volume_fs.sender import EpochSender
+from colla.volume_fs.sender import BatchSender
 
 SHARED_DELAY_S: Final = 0.15
 """How long a shared change waits for a barrier before it becomes a point anyway."""
 LOCAL_DELAY_S: Final = 2.0
 WALK_PAUSE_S_MAX: Final = 1.0
 """How long the next walk waits for a point. The sidecar itself may be the one that moves a directory."""
-UNSTORED_EPOCHS_MAX: Final = 16
+UNSTORED_BATCHES_MAX: Final = 16
 
 
 class PointScheduler:
@@ -49,7 +49,7 @@ class PointScheduler:
         due_s: When `advance` must be called at the latest.
     """
 
-    def __init__(self, file_system: StoreFileSystem, sender: EpochSender, sidecar: PolledConnection) -> None:
+    def __init__(self, file_system: StoreFileSystem, sender: BatchSender, sidecar: PolledConnection) -> None:
         self._tree = file_system.tree
         self._buffer = file_system.tree.buffer
         self._files = file_system.files
@@ -145,7 +145,7 @@ class PointScheduler:
 
     @property
     def _can_take_point(self) -> bool:
-        has_room = self._sender.unstored_count < UNSTORED_EPOCHS_MAX
+        has_room = self._sender.unstored_count < UNSTORED_BATCHES_MAX
         return self._sender.is_accepted and has_room and not self._tree.walks
 
     def _on_point_due(self) -> None:
@@ -214,7 +214,7 @@ class PointScheduler:
         if barrier > self._answered_barrier:
             self._answered_barrier = barrier
             self._sender.retry()
-            self._sender.send_epochs(barrier)
+            self._sender.send_batches(barrier)
 
     # --- when a point is due; a mistake here can delay a response, but not release it early ---
 
@@ -239,7 +239,7 @@ class PointScheduler:
 
     @property
     def _are_local_changes_due(self) -> bool:
-        """Whether changes for which no barrier waits are worth an epoch of their own."""
+        """Whether changes for which no barrier waits are worth a write batch of their own."""
         is_due = time.monotonic() >= self._deadline_s or self._tree.quota.is_refused
         return self._has_freed_needed_space or (is_due and self._buffer.has_changes)
 

@@ -5,15 +5,15 @@ The node passes one end of a socket pair to the server through the sidecar (see 
 | The server sends | The node answers |
 | --- | --- |
 | `ServerHello`, first | `MountAccepted`, or it restarts the replica |
-| `Epoch`, numbered without gaps | `EpochStored`, perhaps after `EpochLogged`; or `EpochRefused` |
-| `BarrierReached`, if a barrier needs no epoch | |
+| `WriteBatch`, numbered without gaps | `BatchStored`, perhaps after `BatchLogged`; or `BatchRefused` |
+| `BarrierReached`, if a barrier needs no write batch | |
 | `RepairRequest` | `RepairResult` |
 | `CaptureStatus`, at first and when it changes | |
 | `SizeLimit`, to confirm the node's | |
 | `WorkloadExited`, once the last point is stored | |
 
-After `MountAccepted`, the server resends the epochs after the stored one, and then sends a consistency point
-unprompted, even if it is empty. The node may send `SizeLimit` and `WriteAllowance` at any time.
+After `MountAccepted`, the server resends the write batches after the stored one, and then sends a consistency
+point unprompted, even if it is empty. The node may send `SizeLimit` and `WriteAllowance` at any time.
 
 The server parses what the program sends, so the node does not trust it.
 """
@@ -28,7 +28,7 @@ from colla.capture.protocol import LENGTH, CaptureStatus, SizeLimit, WorkloadExi
 from colla.volume_format.limits import TEXT_BYTES_MAX, MalformedMessageError
 
 MOUNT_FRAME_BYTES_MAX: Final = 32 << 20
-"""An epoch has about 4 MiB at most, but one that replaces refused epochs holds the whole write buffer."""
+"""A write batch has about 4 MiB at most, but one that replaces refused write batches holds the whole write buffer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,31 +36,32 @@ class ServerHello:
     """The server's first message.
 
     Attributes:
-        generation: That of the `MountState` which the server read at its start.
-        stored_epoch: The last epoch that the server has forgotten. A store with an earlier one has a gap.
-        written_bytes: The write count at the end of that epoch.
+        fencing_token: That of the `MountState` which the server read at its start.
+        stored_batch: The last write batch that the server has forgotten. A store with an earlier one has a
+            gap.
+        written_bytes: The write count at the end of that write batch.
         bytes_max: The size limit in force.
     """
 
-    generation: int
-    stored_epoch: int
+    fencing_token: int
+    stored_batch: int
     written_bytes: int
     bytes_max: int
 
 
 @dataclass(frozen=True, slots=True)
 class MountAccepted:
-    """The node's reply to `ServerHello`, with the last epoch that the store has."""
+    """The node's reply to `ServerHello`, with the last write batch that the store has."""
 
-    stored_epoch: int
+    stored_batch: int
 
 
 @dataclass(frozen=True, slots=True)
-class Epoch:
+class WriteBatch:
     """Row changes that the node stores in one transaction, in the open version.
 
     Attributes:
-        number: One more than that of the previous epoch.
+        number: One more than that of the previous write batch.
         changes: The result of `changes.encode_changes`. It may be empty.
         is_point: Whether it ends at a consistency point, so that the node commits.
         barrier: The highest `FlushBarrier` of this connection that the point answers, or 0.
@@ -78,33 +79,33 @@ class Epoch:
 
 @dataclass(frozen=True, slots=True)
 class BarrierReached:
-    """Says that the point at the end of `epoch` also has all writes before the `FlushBarrier` `barrier`."""
+    """Says that the point at the end of `batch` also has all writes before the `FlushBarrier` `barrier`."""
 
     barrier: int
-    epoch: int
+    batch: int
 
 
 @dataclass(frozen=True, slots=True)
-class EpochStored:
-    """Says that other connections to the store see all epochs up to `number`. They need not be synced."""
+class BatchStored:
+    """Says that other connections to the store see all write batches up to `number`. They need not be synced."""
 
     number: int
 
 
 @dataclass(frozen=True, slots=True)
-class EpochLogged:
-    """Says that all epochs up to `number` are durable, although readers of the store may not see them yet."""
+class BatchLogged:
+    """Says that all write batches up to `number` are durable, although readers of the store may not see them yet."""
 
     number: int
 
 
 @dataclass(frozen=True, slots=True)
-class EpochRefused:
-    """Says that the node has no room for an epoch, and has stored nothing of it.
+class BatchRefused:
+    """Says that the node has no room for a write batch, and has stored nothing of it.
 
-    Until it gets this number again, the node drops later epochs without a reply. It fails their barriers, and
-    those of a `BarrierReached` for an epoch that is not stored. The server merges all its epochs into one
-    with this number, and sends that at the next barrier or after a second.
+    Until it gets this number again, the node drops later write batches without a reply. It fails their
+    barriers, and those of a `BarrierReached` for a write batch that is not stored. The server merges all its
+    write batches into one with this number, and sends that at the next barrier or after a second.
     """
 
     number: int
@@ -145,11 +146,11 @@ class RepairResult:
 MountMessage = (
     ServerHello
     | MountAccepted
-    | Epoch
+    | WriteBatch
     | BarrierReached
-    | EpochStored
-    | EpochLogged
-    | EpochRefused
+    | BatchStored
+    | BatchLogged
+    | BatchRefused
     | RepairRequest
     | RepairResult
     | CaptureStatus
@@ -159,8 +160,8 @@ MountMessage = (
 )
 
 _FIELDS: Final[dict[type[MountMessage], str]] = {
-    ServerHello: "Qqqq", MountAccepted: "q", Epoch: "qy?QqQ", BarrierReached: "Qq", EpochStored: "q",
-    EpochLogged: "q", EpochRefused: "q", RepairRequest: "qIy", RepairResult: "qI?",
+    ServerHello: "Qqqq", MountAccepted: "q", WriteBatch: "qy?QqQ", BarrierReached: "Qq", BatchStored: "q",
+    BatchLogged: "q", BatchRefused: "q", RepairRequest: "qIy", RepairResult: "qI?",
     CaptureStatus: "tttt", SizeLimit: "Q", WriteAllowance: "qq", WorkloadExited: "",
 }  # fmt: skip
 """Each message's field formats: `struct` codes, `y` for bytes and `t` for text."""

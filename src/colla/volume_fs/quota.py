@@ -10,8 +10,8 @@ import enum
 import errno
 from typing import Final, NamedTuple
 
-from colla.volume_fs.epochs import Inode, InodeCharge
 from colla.volume_fs.protocol import WriteAllowance
+from colla.volume_fs.write_batches import Inode, InodeCharge
 from colla.volume_fs.write_buffer import WriteBuffer
 
 DEPTH_MAX: Final = 256
@@ -75,7 +75,7 @@ class VolumeQuota:
         disk_bytes: The size of all files, including excluded ones and deleted ones that are open.
         entries: The number of all names.
         is_seeding: Whether the sidecar is still adding the deployed files. It may use the margins.
-        is_refused: Whether the node has no room for the oldest epoch.
+        is_refused: Whether the node has no room for the oldest write batch.
     """
 
     def __init__(self, buffer: WriteBuffer, bytes_max: int = NO_LIMIT) -> None:

@@ -31,13 +31,13 @@ from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES
 from colla.volume_format.reader import CorruptRowError
 from colla.volume_format.rows import ROOT
 from colla.volume_fs.contents import FileContents
-from colla.volume_fs.epochs import Inode, Link
 from colla.volume_fs.listings import DirectoryListings, compute_cookie
 from colla.volume_fs.owners import FileOwners
 from colla.volume_fs.quota import ENTRY_BYTES
 from colla.volume_fs.sqlite_files import TransientFiles
 from colla.volume_fs.status import MountStatus
 from colla.volume_fs.tree import VolumeTree
+from colla.volume_fs.write_batches import Inode, Link
 
 WRITE_BYTES_MAX: Final = 1 << 20
 XATTR_BYTES_MAX: Final = 4000

@@ -1,8 +1,8 @@
 """The process that serves a store to the kernel, and sends the program's changes to the node.
 
-One thread handles the kernel, the sidecar and the node, so an epoch ends between two requests. The server
-runs outside the replica's sandbox, outlives every sidecar and node, and never touches its own mount. If it
-exits, every system call on the mount fails, and the replica ends.
+One thread handles the kernel, the sidecar and the node, so a write batch ends between two requests. The
+server runs outside the replica's sandbox, outlives every sidecar and node, and never touches its own mount.
+If it exits, every system call on the mount fails, and the replica ends.
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ from colla.volume_fs.device import DAMAGED_ROW, DELETION_BYTES_MAX, FULL_BYTES, 
 from colla.volume_fs.owners import FileOwners
 from colla.volume_fs.points import PointScheduler
 from colla.volume_fs.protocol import (
-    EpochLogged,
-    EpochRefused,
-    EpochStored,
+    BatchLogged,
+    BatchRefused,
+    BatchStored,
     MountAccepted,
     MountFrameDecoder,
     MountMessage,
@@ -48,7 +48,7 @@ from colla.volume_fs.protocol import (
     WriteAllowance,
 )
 from colla.volume_fs.requests import WRITE_BYTES_MAX, StoreFileSystem
-from colla.volume_fs.sender import EpochSender
+from colla.volume_fs.sender import BatchSender
 from colla.volume_fs.startup import free_leftovers, open_tree
 from colla.volume_fs.write_buffer import StateReplacedError
 
@@ -82,7 +82,7 @@ class VolumeServer:
         self._node = PolledConnection(self._poller)
         self._node_decoder = MountFrameDecoder()
         self._kernel = FuseDevice(file_system, device, self._request_repair)
-        self._sender = EpochSender(tree, self._node)
+        self._sender = BatchSender(tree, self._node)
         self._points = PointScheduler(file_system, self._sender, self._sidecar)
         self._cleanups = deque([free_leftovers(tree)])
         self._rest_s = math.inf
@@ -139,7 +139,7 @@ class VolumeServer:
             self._buffer.seal()  # The flush for a point may be waiting for a parked request.
         if now_s >= self._sender.retry_s:
             self._sender.retry()
-        self._sender.send_epochs()
+        self._sender.send_batches()
         if now_s >= self._rest_s:
             self._release_memory()
         if self._is_reading != self._kernel.can_read:
@@ -233,14 +233,14 @@ class VolumeServer:
 
     def _handle_node_message(self, message: MountMessage) -> None:
         match message:
-            case EpochStored(number):
+            case BatchStored(number):
                 self._sender.on_stored(number)
-            case EpochLogged(number):
+            case BatchLogged(number):
                 self._buffer.merge_logged(number)
-            case EpochRefused(number):
+            case BatchRefused(number):
                 self._sender.on_refused(number)
-            case MountAccepted(stored_epoch):
-                self._sender.on_accepted(stored_epoch)
+            case MountAccepted(stored_batch):
+                self._sender.on_accepted(stored_batch)
                 for page in self._kernel.repairs:
                     self._request_repair(page)
             case WriteAllowance():

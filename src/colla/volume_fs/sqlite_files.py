@@ -19,8 +19,8 @@ from colla.capture.file_tree import SQLITE_MAGIC, strip_sqlite_suffix
 from colla.volume_format.pages import PAGE_BYTES
 from colla.volume_format.rows import NameState
 from colla.volume_fs.contents import FileContents
-from colla.volume_fs.epochs import Inode, Link
 from colla.volume_fs.tree import VolumeTree
+from colla.volume_fs.write_batches import Inode, Link
 
 INDEX_SUFFIX: Final = b"-shm"
 WAL_SUFFIX: Final = b"-wal"

@@ -9,19 +9,19 @@ from typing import Final
 
 from colla.capture.file_tree import KINDS
 from colla.capture.protocol import LOCAL_PREFIX
-from colla.volume_format.changes import annotate
+from colla.volume_format.changes import make_property_change
 from colla.volume_format.reader import StoreReader
 from colla.volume_format.rows import ROOT, RULES_INODE, NameState
 from colla.volume_fs.config import VolumeServerConfig
-from colla.volume_fs.epochs import Inode, Link
 from colla.volume_fs.inodes import InodeTable
 from colla.volume_fs.quota import VolumeQuota
+from colla.volume_fs.scopes import NO_PATTERNS, DirectoryScope, hash_rules, make_root_scope
 from colla.volume_fs.tree import WALK_NAMES, VolumeTree
+from colla.volume_fs.write_batches import Inode, Link
 from colla.volume_fs.write_buffer import WriteBuffer
-from colla.volume_fs.zones import NO_PATTERNS, Zone, hash_rules, make_root_zone
 
-SHADOW_PREFIX: Final = LOCAL_PREFIX + b"shadow-"
-"""A shadow directory has this name in the root, followed by the hash of the rules and an inode number."""
+OVERLAY_PREFIX: Final = LOCAL_PREFIX + b"overlay-"
+"""An overlay directory has this name in the root, followed by the hash of the rules and an inode number."""
 DIRECTORY_MODE: Final = stat.S_IFDIR | 0o755
 PRIVATE_DIRECTORY_MODE: Final = stat.S_IFDIR | 0o700
 
@@ -29,7 +29,7 @@ PRIVATE_DIRECTORY_MODE: Final = stat.S_IFDIR | 0o700
 def open_fixed_tree(reader: StoreReader, version: int) -> VolumeTree:
     """Return all shared files of a retained version, for reading only."""
     buffer = WriteBuffer(reader, version)
-    tree = VolumeTree(InodeTable(buffer, VolumeQuota(buffer)), Zone(is_persistent=True))
+    tree = VolumeTree(InodeTable(buffer, VolumeQuota(buffer)), DirectoryScope(is_persistent=True))
     buffer.settle()
     return tree
 
@@ -45,21 +45,21 @@ def open_tree(reader: StoreReader, config: VolumeServerConfig) -> VolumeTree:
 
 def _prepare_tree(buffer: WriteBuffer, config: VolumeServerConfig) -> VolumeTree:
     quota = VolumeQuota(buffer, config["bytes_max"])
-    root_zone = make_root_zone(config["folders"], config["ignore"])
-    tree = VolumeTree(InodeTable(buffer, quota), root_zone)
+    root_scope = make_root_scope(config["folders"], config["ignore"])
+    tree = VolumeTree(InodeTable(buffer, quota), root_scope)
     rules = hash_rules(config["folders"], config["ignore"])
-    _add_shadow(tree, ROOT, rules)
+    _add_overlay(tree, ROOT, rules)
     # A container's users must pass through. Programs such as PostgreSQL insist on a private directory.
     mode = DIRECTORY_MODE if config["owners"] else PRIVATE_DIRECTORY_MODE
     folders = [_make_directories(tree, folder, mode, rules) for folder in config["folders"]]
     for folder in config["local_folders"]:
         _make_directories(tree, folder, mode, rules)
-    if buffer.read_store().read_annotation(RULES_INODE) != rules:
-        buffer.put_row(annotate(RULES_INODE, rules))
+    if buffer.read_store().read_property(RULES_INODE) != rules:
+        buffer.put_row(make_property_change(RULES_INODE, rules))
         tree.walks.append(_apply_new_rules(tree, folders))
     buffer.settle()
-    for epoch in buffer.epochs[:-1]:
-        epoch.weight_bytes = 0  # The sandbox must not wait for these, because the node connects through it.
+    for batch in buffer.batches[:-1]:
+        batch.weight_bytes = 0  # The sandbox must not wait for these, because the node connects through it.
     return tree
 
 
@@ -78,14 +78,14 @@ def _delete(tree: VolumeTree, link: Link, inode: Inode) -> None:
     tree.inodes.forget(inode.number)
 
 
-def _add_shadow(tree: VolumeTree, directory: int, rules: bytes) -> None:
-    link = (ROOT, b"%b%b-%d" % (SHADOW_PREFIX, rules, directory))
-    while (shadow := tree.index.find(link)) and (shadow.links or not shadow.is_directory):
+def _add_overlay(tree: VolumeTree, directory: int, rules: bytes) -> None:
+    link = (ROOT, b"%b%b-%d" % (OVERLAY_PREFIX, rules, directory))
+    while (overlay := tree.index.find(link)) and (overlay.links or not overlay.is_directory):
         link = (ROOT, link[1] + b"-")
-    if shadow is None:
-        shadow = tree.inodes.create(DIRECTORY_MODE)
-        tree.put_name(link, shadow, NameState.EXCLUDED)
-    tree.index.shadows[directory] = shadow.number
+    if overlay is None:
+        overlay = tree.inodes.create(DIRECTORY_MODE)
+        tree.put_name(link, overlay, NameState.EXCLUDED)
+    tree.index.overlaies[directory] = overlay.number
 
 
 def _make_directories(tree: VolumeTree, folder: str, mode: int, rules: bytes) -> int:
@@ -99,21 +99,21 @@ def _make_directories(tree: VolumeTree, folder: str, mode: int, rules: bytes) ->
             _delete(tree, link, inode)
             inode = None
         directory = (inode or tree.create(link, mode)).number
-        if tree.index.get_place(directory).zone.is_above_folders:
-            _add_shadow(tree, directory, rules)
+        if tree.index.get_place(directory).scope.is_above_folders:
+            _add_overlay(tree, directory, rules)
     return directory
 
 
 def _apply_new_rules(tree: VolumeTree, folders: list[int]) -> Iterator[None]:
     for link, inode in _iterate_local_names(tree):
-        if link[0] == ROOT and link[1].startswith(SHADOW_PREFIX):
-            if inode.number not in tree.index.shadows.values():
+        if link[0] == ROOT and link[1].startswith(OVERLAY_PREFIX):
+            if inode.number not in tree.index.overlaies.values():
                 yield from _delete_subtree(tree, link)
         else:
             tree.apply_rules(link, inode)
             yield
     for folder in folders:
-        without_patterns = tree.index.get_place(folder).zone._replace(excluded=NO_PATTERNS)
+        without_patterns = tree.index.get_place(folder).scope._replace(excluded=NO_PATTERNS)
         yield from tree.apply_rules_below(folder, without_patterns)
 
 

@@ -8,9 +8,9 @@ from typing import Final, NamedTuple
 
 from colla.capture.file_tree import KINDS, format_path, strip_sqlite_suffix
 from colla.capture.protocol import APP, PATH_BYTES_MAX, CaptureStatus
-from colla.volume_fs.epochs import Inode
 from colla.volume_fs.quota import DEPTH_MAX, LENGTH_BYTES_MAX, VolumeLimit
 from colla.volume_fs.tree import VolumeTree
+from colla.volume_fs.write_batches import Inode
 
 REFUSALS: Final = {
     VolumeLimit.SIZE: (
@@ -72,7 +72,7 @@ class MountStatus:
         if self._written_outside or tree.quota.is_seeding or inode.links:
             return
         parent, _ = tree.buffer.get_link(inode)
-        if not tree.index.get_place(parent).zone.is_persistent:
+        if not tree.index.get_place(parent).scope.is_persistent:
             path = tree.index.find_path(inode.number)
             if path.startswith(APP.encode() + b"/"):
                 self._written_outside = strip_sqlite_suffix(path)

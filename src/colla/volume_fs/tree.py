@@ -1,7 +1,7 @@
 """A volume's names as the program sees them, and which of them are shared with other nodes.
 
 A directory above the persistent ones may hold stored paths that another version of the service persists. The
-program must neither see nor change those, so its own names there are kept in a local *shadow* directory.
+program must neither see nor change those, so its own names there are kept in a local *overlay directory*.
 
 Invariant, except while a walk is in progress: the shared names and inodes form a tree, and an inode's counts
 of links are those of its names.
@@ -23,10 +23,10 @@ from colla.volume_format.costs import measure_inode_parts, measure_name
 from colla.volume_format.limits import NAME_BYTES_MAX
 from colla.volume_format.reader import CorruptRowError
 from colla.volume_format.rows import ROOT, NameState
-from colla.volume_fs.epochs import Inode, Link, NameTarget
 from colla.volume_fs.inodes import InodeTable
 from colla.volume_fs.quota import DEPTH_MAX, ENTRY_BYTES, VolumeLimit, VolumeQuotaError
-from colla.volume_fs.zones import Zone
+from colla.volume_fs.scopes import DirectoryScope
+from colla.volume_fs.write_batches import Inode, Link, NameTarget
 
 SQLITE_SUFFIXES: Final = (b"-journal", b"-wal", b"-shm")
 WALK_NAMES: Final = 64
@@ -43,13 +43,13 @@ class WalkInProgressError(Exception):
 class DirectoryPlace(NamedTuple):
     """What follows from a directory's path. `prefix_bytes` is its length with a final slash."""
 
-    zone: Zone
+    scope: DirectoryScope
     prefix_bytes: int = 0
     depth: int = 0
 
     def enter(self, name: bytes) -> DirectoryPlace:
         """Return the place of a subdirectory."""
-        return DirectoryPlace(self.zone.enter(name), self.prefix_bytes + len(name) + 1, self.depth + 1)
+        return DirectoryPlace(self.scope.enter(name), self.prefix_bytes + len(name) + 1, self.depth + 1)
 
     def check_path(self, name: bytes) -> None:
         """Raise ENAMETOOLONG if an entry with this name could not be exported."""
@@ -63,14 +63,14 @@ class DirectoryIndex:
     """Finds names and paths, and changes nothing.
 
     Attributes:
-        shadows: The shadow of each directory above the persistent ones.
+        overlaies: The overlay directory of each directory above the persistent ones.
     """
 
-    def __init__(self, inodes: InodeTable, root_zone: Zone) -> None:
+    def __init__(self, inodes: InodeTable, root_scope: DirectoryScope) -> None:
         self._buffer = inodes.buffer
-        self._root = DirectoryPlace(root_zone)
+        self._root = DirectoryPlace(root_scope)
         self._places = {ROOT: self._root}
-        self.shadows: dict[int, int] = {}
+        self.overlaies: dict[int, int] = {}
 
     def forget_places(self) -> None:
         """Note that a directory has moved."""
@@ -92,17 +92,17 @@ class DirectoryIndex:
     def is_excluded(self, link: Link) -> bool:
         """Return whether the rules keep a name local."""
         parent, name = link
-        return self.get_place(parent).zone.is_excluded(name)
+        return self.get_place(parent).scope.is_excluded(name)
 
     def locate(self, parent: int, name: bytes) -> Link:
         """Return where a name of the program is stored."""
-        if parent in self.shadows and not self.get_place(parent).zone.is_anchor(name):
-            return self.shadows[parent], name
+        if parent in self.overlaies and not self.get_place(parent).scope.is_anchor(name):
+            return self.overlaies[parent], name
         return parent, name
 
     def get_visible(self, directory: int) -> int:
         """Return the directory in which the program sees the names of this one."""
-        return next((shown for shown, shadow in self.shadows.items() if shadow == directory), directory)
+        return next((shown for shown, overlay in self.overlaies.items() if overlay == directory), directory)
 
     def find(self, link: Link) -> Inode | None:
         """Return the inode that has this name, if there is one."""
@@ -129,8 +129,8 @@ class DirectoryIndex:
 
     def list_visible(self, directory: int, after: bytes, count: int) -> list[tuple[bytes, NameTarget]]:
         """Return the next `count` names that the program sees in a directory, in ascending order."""
-        names = self._buffer.list_names(self.shadows.get(directory, directory), after, count)
-        for name in self.get_place(directory).zone.list_anchors() if directory in self.shadows else ():
+        names = self._buffer.list_names(self.overlaies.get(directory, directory), after, count)
+        for name in self.get_place(directory).scope.list_anchors() if directory in self.overlaies else ():
             if name > after and (target := self._buffer.find_name(directory, name)):
                 names.append((name, target))
         return sorted(names)[:count]
@@ -142,9 +142,11 @@ class DirectoryIndex:
             yield from ((directory, name) for name, _ in names)
             after = names[-1][0]
 
-    def _iterate_affected(self, directory: int, zone: Zone, old_zone: Zone | None) -> Iterator[Link]:
-        """Like `iterate_links`, but skip most of the files that both zones treat alike."""
-        if old_zone is None:
+    def _iterate_affected(
+        self, directory: int, scope: DirectoryScope, old_scope: DirectoryScope | None
+    ) -> Iterator[Link]:
+        """Like `iterate_links`, but skip most of the files that both scopes treat alike."""
+        if old_scope is None:
             yield from self.iterate_links(directory)
             return
         after = b""
@@ -152,28 +154,29 @@ class DirectoryIndex:
             after = names.pop()[0]
             leaves = self._buffer.read_store().select_leaves([target.inode for _, target in names])
             for name, target in names:
-                if target.inode not in leaves or zone.is_excluded(name) != old_zone.is_excluded(name):
+                if target.inode not in leaves or scope.is_excluded(name) != old_scope.is_excluded(name):
                     yield directory, name
             yield directory, after  # This lets the caller pause after each batch.
 
     def walk(
-        self, directory: int, place: DirectoryPlace, old_zone: Zone | None = None
+        self, directory: int, place: DirectoryPlace, old_scope: DirectoryScope | None = None
     ) -> Iterator[tuple[Link, Inode, DirectoryPlace]]:
         """Yield each name below a directory at `place`, its inode, and the place of its directory.
 
-        This skips the subtrees that `old_zone` treats in the same way. The tree may change between the items.
+        This skips the subtrees that `old_scope` treats in the same way. The tree may change between the
+        items.
         """
-        stack = [(self._iterate_affected(directory, place.zone, old_zone), place, old_zone)]
+        stack = [(self._iterate_affected(directory, place.scope, old_scope), place, old_scope)]
         while stack:
-            links, place, old_zone = stack[-1]
-            if place.zone == old_zone or (link := next(links, None)) is None:
+            links, place, old_scope = stack[-1]
+            if place.scope == old_scope or (link := next(links, None)) is None:
                 stack.pop()
             elif inode := self.find(link):
                 if inode.is_directory:
-                    old_below = old_zone.enter(link[1]) if old_zone else None
+                    old_below = old_scope.enter(link[1]) if old_scope else None
                     below = place.enter(link[1])
                     stack.append(
-                        (self._iterate_affected(inode.number, below.zone, old_below), below, old_below)
+                        (self._iterate_affected(inode.number, below.scope, old_below), below, old_below)
                     )
                 yield link, inode, place
 
@@ -188,11 +191,11 @@ class VolumeTree:
         noted: Some inodes that a failover does not keep as they are, although they are not excluded.
     """
 
-    def __init__(self, inodes: InodeTable, root_zone: Zone) -> None:
+    def __init__(self, inodes: InodeTable, root_scope: DirectoryScope) -> None:
         self.inodes = inodes
         self.buffer = inodes.buffer
         self.quota = inodes.quota
-        self.index = DirectoryIndex(inodes, root_zone)
+        self.index = DirectoryIndex(inodes, root_scope)
         self.walks: deque[Iterator[None]] = deque()
         self.are_moves_paused = False
         self.noted: set[int] = set()
@@ -252,10 +255,10 @@ class VolumeTree:
         self.put_name(link, inode, self._choose_state(link, inode))
         self.update_noted(inode)
 
-    def apply_rules_below(self, directory: int, old_zone: Zone | None) -> Iterator[None]:
-        """Return the steps for `walks` after a directory's zone has changed."""
+    def apply_rules_below(self, directory: int, old_scope: DirectoryScope | None) -> Iterator[None]:
+        """Return the steps for `walks` after a directory's scope has changed."""
         if (top := self.buffer.find_inode(directory)) and top.name_count:
-            for link, inode, _ in self.index.walk(directory, self.index.get_place(directory), old_zone):
+            for link, inode, _ in self.index.walk(directory, self.index.get_place(directory), old_scope):
                 self.apply_rules(link, inode)
                 yield
 
@@ -319,7 +322,7 @@ class VolumeTree:
     def _check_movable(self, link: Link, inode: Inode) -> None:
         is_metadata = link == (ROOT, METADATA_DIR)
         parent, name = link
-        if inode.is_directory and not is_metadata and self.index.get_place(parent).zone.is_anchor(name):
+        if inode.is_directory and not is_metadata and self.index.get_place(parent).scope.is_anchor(name):
             raise OSError(errno.EBUSY, "the directory is or holds a persistent one")
 
     def _check_empty(self, inode: Inode) -> None:
@@ -344,10 +347,10 @@ class VolumeTree:
             else:
                 self._check_empty(other)
                 freed_bytes = other.charged.size_bytes if other.name_count == 1 else 0
-        old_zones = {
-            moved.number: self.index.get_place(moved.number).zone for moved, _ in moves if moved.is_directory
+        old_scopes = {
+            moved.number: self.index.get_place(moved.number).scope for moved, _ in moves if moved.is_directory
         }
-        if old_zones and (self.walks or self.are_moves_paused):
+        if old_scopes and (self.walks or self.are_moves_paused):
             raise WalkInProgressError
         shared_bytes = sum(self._measure_move(*move) for move in moves)
         size_bytes = shared_bytes - freed_bytes + sum(self._measure_sharing(link) for _, link in moves)
@@ -360,12 +363,12 @@ class VolumeTree:
             self._set_name(link, moved, self._choose_state(link, moved))
         if len(moves) == 1:
             self._set_name(source, None)
-        if old_zones:
+        if old_scopes:
             self.index.forget_places()
         self._touch_renamed(inode, other)
-        for number, old_zone in old_zones.items():
-            if self.index.get_place(number).zone != old_zone:
-                self.walks.append(self.apply_rules_below(number, old_zone))
+        for number, old_scope in old_scopes.items():
+            if self.index.get_place(number).scope != old_scope:
+                self.walks.append(self.apply_rules_below(number, old_scope))
 
     def _is_shared(self, link: Link) -> bool:
         target = self.buffer.find_name(*link)
@@ -385,7 +388,7 @@ class VolumeTree:
         """Check the paths that a new name makes, and return the bytes that it adds to the volume's size."""
         above = self.index.get_place(link[0])
         above.check_path(link[1])
-        is_excluded = above.zone.is_excluded(link[1])
+        is_excluded = above.scope.is_excluded(link[1])
         if not inode.is_directory:
             return 0 if is_excluded else inode.charged.local_bytes
         old = self.index.get_place(inode.number)
@@ -399,8 +402,8 @@ class VolumeTree:
         if is_excluded or local_bytes <= min(self.quota.room_bytes, self.quota.allowed_bytes):
             return 0  # Even all local files would fit, so the walk is not worth its time.
         shared_bytes = inode.charged.local_bytes
-        for (parent, name), below, place in self.index.walk(inode.number, new, old.zone):
-            if not place.zone.is_excluded(name):
+        for (parent, name), below, place in self.index.walk(inode.number, new, old.scope):
+            if not place.scope.is_excluded(name):
                 shared_bytes += below.charged.local_bytes
                 shared_bytes += 0 if self._is_shared((parent, name)) else measure_name(name)
             if below.name_count == 1:  # The caller may hold a file that has a further name.

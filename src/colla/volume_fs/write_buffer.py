@@ -1,12 +1,12 @@
 """The changes that the node has not stored yet, laid over the newest rows of the store.
 
-As with the memtables of an LSM tree, requests change only the *active* epoch. Sealing it takes no I/O.
+As with the memtables of an LSM tree, requests change only the *active* write batch. Sealing it takes no I/O.
 
 Invariants:
-- A sealed epoch stays in the buffer until it is stored. Those that the node has only in its write log are
-  merged into one layer. Changes set absolute values, so it does no harm if the store has some of them.
-- The store is read only in a transaction that began by reading its `MountState`, and by dropping the epochs
-  that it has. The remaining epochs thus lie on exactly the rows that they follow.
+- A sealed write batch stays in the buffer until it is stored. Those that the node has only in its write log
+  are merged into one layer. Changes set absolute values, so it does no harm if the store has some of them.
+- The store is read only in a transaction that began by reading its `MountState`, and by dropping the write
+  batches that it has. The remaining write batches thus lie on exactly the rows that they follow.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from colla.volume_format.changes import InodeChange
 from colla.volume_format.pages import PAGE_BYTES
 from colla.volume_format.reader import BATCH_ROWS, ZERO_PAGE, CorruptRowError, StoreReader
 from colla.volume_format.rows import BLOCK_PAGES, END_BLOCK, NEWEST, NameRow, NameState
-from colla.volume_fs.epochs import (
+from colla.volume_fs.write_batches import (
     NO_CONTENT,
     ROW_WEIGHT_BYTES,
-    BufferedEpoch,
+    BufferedBatch,
     ContentChanges,
     Inode,
     Link,
@@ -31,8 +31,8 @@ from colla.volume_fs.epochs import (
     weigh_record,
 )
 
-EPOCH_BYTES: Final = 2 << 20
-"""An epoch of this weight is sealed, even if nobody asks for a consistency point."""
+WRITE_BATCH_BYTES: Final = 2 << 20
+"""A write batch of this weight is sealed, even if nobody asks for a consistency point."""
 CACHED_INODES_MAX: Final = 2048
 DEFERRED_INODES_MAX: Final = 256
 
@@ -45,12 +45,12 @@ class WriteBuffer:
     """The current inodes and names. Methods raise `OSError`, `sqlite3.Error` and `StateReplacedError`.
 
     Attributes:
-        epochs: The sealed epochs, oldest first, and then the active one.
+        batches: The sealed write batches, oldest first, and then the active one.
         written_bytes: The write count, to which the node's `WriteAllowance` refers.
-        stored_written_bytes: That count at the end of the last stored epoch.
+        stored_written_bytes: That count at the end of the last stored write batch.
         has_changes: Whether any row has changed since the last consistency point.
         has_shared_changes: Whether a shared row has.
-        is_spilled: Whether the last sealed epoch does not end at a consistency point.
+        is_spilled: Whether the last sealed write batch does not end at a consistency point.
         is_changing: Whether a row has changed since `settle`, so that the tree may be invalid.
         own_inodes: The numbers of the inodes that this server has created.
     """
@@ -60,13 +60,13 @@ class WriteBuffer:
         self._reader = reader
         self.version = version
         with reader.transaction():
-            self.generation, stored_epoch = reader.read_mount_state()
+            self.fencing_token, stored_batch = reader.read_mount_state()
             first_inode = reader.find_next_inode()
         self.own_inodes = range(first_inode, first_inode)
-        self.epochs = [BufferedEpoch(stored_epoch + 1)]
-        self._logged = BufferedEpoch(stored_epoch)
-        self._base_epoch = stored_epoch
-        """The last epoch that the store's rows must have, because no layer does."""
+        self.batches = [BufferedBatch(stored_batch + 1)]
+        self._logged = BufferedBatch(stored_batch)
+        self._base_batch = stored_batch
+        """The last write batch that the store's rows must have, because no layer does."""
         self.written_bytes = 0
         self.stored_written_bytes = 0
         self.has_changes = False
@@ -81,15 +81,15 @@ class WriteBuffer:
         """The last name that was not found. The kernel looks up each name right before it creates it."""
 
     def read_store(self) -> StoreReader:
-        """Return the reader, in a transaction that lasts until `settle`. This may drop epochs."""
+        """Return the reader, in a transaction that lasts until `settle`. This may drop write batches."""
         if self._transaction is None:
             self._transaction = contextlib.ExitStack()
             self._transaction.enter_context(self._reader.transaction())
             if self.version == NEWEST:
-                generation, stored_epoch = self._reader.read_mount_state()
-                if generation != self.generation or stored_epoch < self._base_epoch:
+                fencing_token, stored_batch = self._reader.read_mount_state()
+                if fencing_token != self.fencing_token or stored_batch < self._base_batch:
                     raise StateReplacedError
-                self.drop_stored(stored_epoch)
+                self.drop_stored(stored_batch)
         return self._reader
 
     def settle(self) -> None:
@@ -98,7 +98,7 @@ class WriteBuffer:
         if self._transaction is not None:
             self._transaction.close()
             self._transaction = None
-        if self.epochs[-1].weight_bytes >= EPOCH_BYTES:
+        if self.batches[-1].weight_bytes >= WRITE_BATCH_BYTES:
             self.seal()
         if len(self._cache) > CACHED_INODES_MAX:
             self._cache = dict(list(self._cache.items())[-CACHED_INODES_MAX // 2 :])
@@ -112,68 +112,68 @@ class WriteBuffer:
         self._cache = {}
         self._reader.query("PRAGMA shrink_memory")
 
-    # --- epochs ---
+    # --- write batches ---
 
     @property
-    def layers(self) -> list[BufferedEpoch]:
+    def layers(self) -> list[BufferedBatch]:
         """All changes that lie over the store's rows, oldest first."""
-        return [self._logged, *self.epochs]
+        return [self._logged, *self.batches]
 
     @property
-    def stored_epoch(self) -> int:
-        """The number of the last epoch that the node has stored or logged, and that cannot be sent again."""
-        return self.epochs[0].number - 1
+    def stored_batch(self) -> int:
+        """The number of the last write batch that the node has stored or logged, and that cannot be sent again."""
+        return self.batches[0].number - 1
 
     @property
-    def sealed_epoch(self) -> int:
-        """The number of the last epoch that has been sealed."""
-        return self.epochs[-1].number - 1
+    def sealed_batch(self) -> int:
+        """The number of the last write batch that has been sealed."""
+        return self.batches[-1].number - 1
 
     @property
     def weight_bytes(self) -> int:
-        """The weight of all epochs."""
-        return sum([epoch.weight_bytes for epoch in self.epochs])
+        """The weight of all write batches."""
+        return sum([batch.weight_bytes for batch in self.batches])
 
     def seal(self, *, is_point: bool = False, pause_us: int = 0) -> None:
-        """End the active epoch."""
-        epoch = self.epochs[-1]
+        """End the active write batch."""
+        batch = self.batches[-1]
         if self.has_shared_changes:
             self._changed |= self._deferred
             self._deferred = {}
-        epoch.inodes.update((number, inode.to_change()) for number, inode in self._changed.items())
-        epoch.is_point = is_point
-        epoch.pause_us = pause_us
-        epoch.written_bytes = self.written_bytes
+        batch.inodes.update((number, inode.to_change()) for number, inode in self._changed.items())
+        batch.is_point = is_point
+        batch.pause_us = pause_us
+        batch.written_bytes = self.written_bytes
         self._changed = {}
         self.is_spilled = not is_point
         self.has_changes = not is_point
         self.has_shared_changes = self.has_shared_changes and not is_point
-        self.epochs.append(BufferedEpoch(epoch.number + 1))
+        self.batches.append(BufferedBatch(batch.number + 1))
 
     def drop_stored(self, number: int) -> None:
-        """Forget the sealed epochs up to `number`."""
-        while self.stored_epoch < min(number, self.sealed_epoch):
-            self.stored_written_bytes = self.epochs.pop(0).written_bytes
-        if self._base_epoch < self.stored_epoch <= number:
-            self._base_epoch = self.stored_epoch
-            self._logged = BufferedEpoch(self.stored_epoch)
+        """Forget the sealed write batches up to `number`."""
+        while self.stored_batch < min(number, self.sealed_batch):
+            self.stored_written_bytes = self.batches.pop(0).written_bytes
+        if self._base_batch < self.stored_batch <= number:
+            self._base_batch = self.stored_batch
+            self._logged = BufferedBatch(self.stored_batch)
 
     def merge_logged(self, number: int) -> None:
-        """Keep the sealed epochs up to `number` only for reads, until the node's next checkpoint."""
-        while self.stored_epoch < min(number, self.sealed_epoch):
-            self._logged.merge(self.epochs.pop(0))
+        """Keep the sealed write batches up to `number` only for reads, until the node's next checkpoint."""
+        while self.stored_batch < min(number, self.sealed_batch):
+            self._logged.merge(self.batches.pop(0))
             self.stored_written_bytes = self._logged.written_bytes
 
     def merge_sealed(self) -> None:
-        """Make one epoch of all sealed ones, none of which the node may still store."""
-        while len(self.epochs) > 2:
-            self.epochs[0].merge(self.epochs.pop(1))
-            self.epochs[0].reweigh()
-            self.epochs[-1].number -= 1
+        """Make one write batch of all sealed ones, none of which the node may still store."""
+        while len(self.batches) > 2:
+            self.batches[0].merge(self.batches.pop(1))
+            self.batches[0].reweigh()
+            self.batches[-1].number -= 1
 
     def note_change(self, weight_bytes: int, *, is_shared: bool = False) -> None:
-        """Record that the active epoch has changed, and has gained this much weight."""
-        self.epochs[-1].weight_bytes += weight_bytes
+        """Record that the active write batch has changed, and has gained this much weight."""
+        self.batches[-1].weight_bytes += weight_bytes
         self.is_changing = True
         self.has_changes = True
         self.has_shared_changes = self.has_shared_changes or is_shared
@@ -194,9 +194,9 @@ class WriteBuffer:
         return inode
 
     def _find_row(self, number: int) -> InodeChange:
-        for epoch in reversed(self.layers):
-            if number in epoch.inodes:
-                return epoch.inodes[number]
+        for batch in reversed(self.layers):
+            if number in batch.inodes:
+                return batch.inodes[number]
         row = self.read_store().find_inode(number, self.version)
         return InodeChange(number, row.record, row.local) if row else InodeChange(number, None)
 
@@ -210,8 +210,8 @@ class WriteBuffer:
         """Return a new inode without a name."""
         inode = Inode(self.own_inodes.stop, mode)
         self.own_inodes = range(self.own_inodes.start, inode.number + 1)
-        self.epochs[-1].created.add(inode.number)
-        self.epochs[-1].files[inode.number] = ContentChanges(NO_CONTENT)
+        self.batches[-1].created.add(inode.number)
+        self.batches[-1].files[inode.number] = ContentChanges(NO_CONTENT)
         self._cache[inode.number] = inode
         self.put_inode(inode)
         return inode
@@ -226,10 +226,10 @@ class WriteBuffer:
         self._changed[inode.number] = inode
 
     def put_row(self, change: InodeChange) -> None:
-        """Set an annotation, or delete an inode that has no name."""
+        """Set a volume property, or delete an inode that has no name."""
         for inodes in self._cache, self._changed, self._deferred:
             inodes.pop(change.inode, None)
-        self.epochs[-1].inodes[change.inode] = change
+        self.batches[-1].inodes[change.inode] = change
         self.note_change(ROW_WEIGHT_BYTES, is_shared=change.record is not None)
 
     # --- names ---
@@ -241,10 +241,10 @@ class WriteBuffer:
 
     def find_name(self, parent: int, name: bytes) -> NameTarget | None:
         """Return what a name refers to, if it exists."""
-        for epoch in reversed(self.layers):
-            if (names := epoch.names.get(parent)) and name in names:
+        for batch in reversed(self.layers):
+            if (names := batch.names.get(parent)) and name in names:
                 return names[name]
-            if parent in epoch.created:
+            if parent in batch.created:
                 return None
         if (parent, name) == self._vacant:
             return None
@@ -255,7 +255,7 @@ class WriteBuffer:
     def put_name(self, link: Link, target: NameTarget | None, *, is_shared: bool) -> None:
         """Set or delete a name. It `is_shared` if other nodes have it before or afterward."""
         parent, name = link
-        names = self.epochs[-1].names.setdefault(parent, {})
+        names = self.batches[-1].names.setdefault(parent, {})
         self.note_change(0 if name in names else ROW_WEIGHT_BYTES, is_shared=is_shared)
         names[name] = target
         self._vacant = None
@@ -263,20 +263,20 @@ class WriteBuffer:
     def list_names(self, parent: int, after: bytes, count: int) -> list[tuple[bytes, NameTarget]]:
         """Return a directory's next `count` names in ascending order."""
         found: list[tuple[bytes, NameTarget]] = []
-        batch = count
+        limit = count
         while len(found) < count:
-            stored = self.read_store().list_names(parent, after, batch, self.version)
-            last = stored[-1].name if len(stored) == batch else None
+            stored = self.read_store().list_names(parent, after, limit, self.version)
+            last = stored[-1].name if len(stored) == limit else None
             merged = {row.name: self._to_target(row) for row in stored}
-            for epoch in self.layers:
-                for name, target in epoch.names.get(parent, {}).items():
+            for batch in self.layers:
+                for name, target in batch.names.get(parent, {}).items():
                     if name > after and (last is None or name <= last):
                         merged[name] = target
             found += sorted((name, target) for name, target in merged.items() if target)
             if last is None:
                 break
             after = last
-            batch = BATCH_ROWS
+            limit = BATCH_ROWS
         return found[:count]
 
     def get_link(self, inode: Inode) -> Link:
@@ -302,8 +302,8 @@ class WriteBuffer:
         reader = self.read_store()
         yield from ((row.parent, row.name) for row in reader.list_links(number, 1, self.version))
         changed_count = 0
-        for epoch in self.layers:
-            for parent, names in epoch.names.items():
+        for batch in self.layers:
+            for parent, names in batch.names.items():
                 changed_count += len(names)
                 yield from ((parent, name) for name, to in names.items() if to and to.inode == number)
         for row in reader.list_links(number, changed_count + 1, self.version):
@@ -319,8 +319,8 @@ class BufferedPages:
     def _list_layers(self, number: int) -> tuple[list[ContentChanges], int]:
         """Return a file's changes, newest first, and the stored inode beneath them or `NO_CONTENT`."""
         layers = []
-        for epoch in reversed(self._buffer.layers):
-            if changes := epoch.files.get(number):
+        for batch in reversed(self._buffer.layers):
+            if changes := batch.files.get(number):
                 layers.append(changes)
                 number = changes.base
         return layers, number
@@ -357,22 +357,22 @@ class BufferedPages:
             reader = self._buffer.read_store()
             layers, base = self._list_layers(number)
             stored = reader.list_blocks(base, first, end, BATCH_ROWS, self._buffer.version)
-            batch = range(first, stored[-1].block + 1 if len(stored) == BATCH_ROWS else end)
+            listed = range(first, stored[-1].block + 1 if len(stored) == BATCH_ROWS else end)
             blocks = {row.block for row in stored}
             for changes in reversed(layers):
                 blocks = {block for block in blocks if not changes.hides(block)}
-                blocks.update(block for block in changes.blocks if block in batch)
+                blocks.update(block for block in changes.blocks if block in listed)
             yield from sorted(blocks)
-            first = batch.stop
+            first = listed.stop
 
     def _get_active(self, number: int) -> ContentChanges:
-        files = self._buffer.epochs[-1].files
+        files = self._buffer.batches[-1].files
         if (changes := files.get(number)) is None:
             changes = files[number] = ContentChanges(number)
         return changes
 
     def write(self, number: int, first: int, data: bytes | memoryview) -> None:
-        """Write whole pages. A page adds to the write count once per epoch."""
+        """Write whole pages. A page adds to the write count once per write batch."""
         changes = self._get_active(number)
         old_count = changes.page_count
         for page, at in enumerate(range(0, len(data), PAGE_BYTES), first):

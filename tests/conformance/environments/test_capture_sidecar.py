@@ -587,7 +587,7 @@ def test_deleting_the_data_directory_is_not_replicated(followed):
 
 
 @for_each_method
-def test_final_batch_is_sent_even_after_the_grace_period(followed):
+def test_final_transaction_is_sent_even_after_the_grace_period(followed):
     followed.start()
     followed.do("signal.signal(15, lambda *_: ((data / 'last').write_text('words'), os._exit(0)))")
     followed.stop()

@@ -176,7 +176,7 @@ async def test_random_operations_match_a_plain_directory_and_the_copy(node, moun
 
 def test_directory_crosses_the_boundary_of_an_excluded_one_in_both_directions(node, data):
     (data / "cache/new/deep").mkdir(parents=True)
-    for number in range(1500):  # These take more than one epoch.
+    for number in range(1500):  # These take more than one write batch.
         (data / f"cache/new/deep/{number}").write_text(str(number))
     assert list_copy(node) == {} and len(node.consistency_points) == 1
     (data / "cache/new").rename(data / "new")
@@ -245,7 +245,7 @@ def test_barriers_return_the_space_of_a_deleted_file_while_room_is_short(node, d
     assert any(node.flush() == "" and not node.store.metadata.local.unlinked_bytes for _ in range(20))
 
 
-def test_deletion_makes_refused_epochs_fit(node, data):
+def test_deletion_makes_refused_batches_fit(node, data):
     node.capacity_bytes = node.store.used_bytes + MIB // 2
     (data / "kept").write_text("text")
     with (data / "big").open("w+b", 0) as file:

@@ -51,10 +51,11 @@ def test_repeatedly_failing_freezes_are_reported(volume):
     volume.on_freeze = lambda: ""
     (volume.data / "note").write_bytes(b"new")
     assert (
-        not any(capture.capture_batch() for _ in range(300)) and "new writes are not saved" in capture.error
+        not any(capture.capture_transaction() for _ in range(300))
+        and "new writes are not saved" in capture.error
     )
     volume.on_freeze = lambda: "1"
-    while not capture.capture_batch():
+    while not capture.capture_transaction():
         pass
     assert not capture.error
 

@@ -13,7 +13,7 @@ import pytest
 
 from colla.capture import protocol, supervisor
 from colla.capture.fallback import inotify
-from colla.capture.fallback.engine import FAILED_BATCHES_MAX, FreezingEngine
+from colla.capture.fallback.engine import FAILED_CAPTURES_MAX, FreezingEngine
 from colla.capture.fallback.ledger import CaptureLedger
 from colla.capture.file_tree import FileTree, VolumeScope
 from colla.capture.protocol import (
@@ -66,7 +66,7 @@ class CaptureHarness:
     def __init__(self, root):
         self.data = root / "data"
         self.node = InMemoryCaptureReceiver()
-        self.batch = []
+        self.transaction = []
         self.stands_still = True
         self.data.mkdir()
         self.capture = FreezingEngine(
@@ -84,10 +84,10 @@ class CaptureHarness:
 
     def send(self, message):
         if isinstance(message, ConsistencyPoint):
-            self.node.apply(self.batch)
-            self.batch = []
+            self.node.apply(self.transaction)
+            self.transaction = []
         else:
-            self.batch.append(message)
+            self.transaction.append(message)
 
 
 @pytest.fixture
@@ -101,28 +101,28 @@ def test_full_scan_is_used_without_inotify(captured, monkeypatch):
     monkeypatch.setattr(inotify._libc, "inotify_add_watch", lambda *_: -1)
     for text in (b"one", b"two"):
         (captured.data / "note").write_bytes(text)
-        assert captured.capture.capture_batch()
+        assert captured.capture.capture_transaction()
         assert captured.files == {b"data/note": text}
 
 
 def test_comparison_that_finds_no_change_reports_progress(captured):
     blocks = 50
     (captured.data / "film").write_bytes(b"x" * blocks * BLOCK_BYTES)
-    assert captured.capture.capture_batch()
+    assert captured.capture.capture_transaction()
     reports = []
     captured.capture.on_progress = lambda: reports.append(None)
     (captured.data / "film").write_bytes(b"x" * blocks * BLOCK_BYTES)
-    assert captured.capture.capture_batch()
+    assert captured.capture.capture_transaction()
     assert len(reports) >= blocks
 
 
 def test_interrupted_freeze_is_not_a_consistency_point(captured):
     (captured.data / "note").touch()
     captured.stands_still = False
-    assert not any(captured.capture.capture_batch() for _ in range(FAILED_BATCHES_MAX))
+    assert not any(captured.capture.capture_transaction() for _ in range(FAILED_CAPTURES_MAX))
     assert captured.capture.failure.code == "freeze_failed" and not captured.node.entries
     captured.stands_still = True
-    assert captured.capture.capture_batch()
+    assert captured.capture.capture_transaction()
     assert not captured.capture.failure and captured.files == {b"data/note": b""}
 
 
@@ -196,7 +196,7 @@ def test_write_during_a_scan_updates_all_hard_links(captured, monkeypatch):
     capture = captured.capture
     first.touch()
     second.hardlink_to(first)
-    while not capture.capture_batch():
+    while not capture.capture_transaction():
         pass
     first.write_bytes(b"old")
 
@@ -206,6 +206,6 @@ def test_write_during_a_scan_updates_all_hard_links(captured, monkeypatch):
         captured.send(message)
 
     monkeypatch.setattr(capture, "_send", send_and_write)
-    while not capture.capture_batch():
+    while not capture.capture_transaction():
         pass
     assert captured.files == {b"data/a": b"newer", b"data/b": b"newer"}

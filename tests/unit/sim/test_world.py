@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from colla.core.contract.time import Instant
-from sim.world import EPOCH_S, SimClock, SimWorld
+from sim.world import WALL_START_S, SimClock, SimWorld
 
 SIMULATION_SCRIPT = """
 from colla.core.contract.views import ElectionKind
@@ -94,7 +94,7 @@ def test_wall_clock_jump_does_not_affect_boot_clock(world: SimWorld) -> None:
     clock = SimClock(world)
     world.run(1.0)
     clock.jump(-3600.0)
-    assert clock.now() == Instant(1.0, EPOCH_S + 1.0 - 3600.0)
+    assert clock.now() == Instant(1.0, WALL_START_S + 1.0 - 3600.0)
 
 
 def test_reboot_resets_boot_clock(world: SimWorld) -> None:
@@ -102,4 +102,4 @@ def test_reboot_resets_boot_clock(world: SimWorld) -> None:
     world.run(50.0)
     clock.reboot()
     world.run(1.0)
-    assert clock.now() == Instant(1.0, EPOCH_S + 53.0)
+    assert clock.now() == Instant(1.0, WALL_START_S + 53.0)

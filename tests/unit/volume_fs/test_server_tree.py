@@ -17,7 +17,7 @@ import pytest
 from colla.capture.file_tree import VolumeScope
 from colla.capture.protocol import FILE
 from colla.capture.server_protocol import FlushRequest, ServerLineDecoder, TakePoint
-from colla.capture.supervisor import LAST_BATCH_S_MAX
+from colla.capture.supervisor import LAST_TRANSACTION_S_MAX
 from colla.node.volumes.storage.path_reader import PathReader
 from colla.node.volumes.storage.store import VolumeStore
 from colla.volume_format.changes import decode_changes, encode_changes
@@ -33,16 +33,16 @@ from colla.volume_fs.device import (
     REPAIR_WAIT_S,
     FuseDevice,
 )
-from colla.volume_fs.epochs import Inode, Link
 from colla.volume_fs.owners import FileOwners, IdMap
 from colla.volume_fs.point_states import TRANSITIONS, check_transition
 from colla.volume_fs.points import PointScheduler
 from colla.volume_fs.protocol import MountFrameDecoder
 from colla.volume_fs.requests import NUMBER, TRANSFER_IN, UNLINK, WRITE, WRITE_FROM_MAPPING, StoreFileSystem
-from colla.volume_fs.sender import EpochSender
+from colla.volume_fs.scopes import make_root_scope
+from colla.volume_fs.sender import BatchSender
 from colla.volume_fs.startup import free_leftovers, open_fixed_tree, open_tree
+from colla.volume_fs.write_batches import Inode, Link
 from colla.volume_fs.write_buffer import StateReplacedError
-from colla.volume_fs.zones import make_root_zone
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the server runs only on Linux")
 
@@ -53,7 +53,7 @@ READ = 15
 
 
 class ServedStore:
-    """A store with a server's tree, between which the test carries the epochs."""
+    """A store with a server's tree, between which the test carries the write batches."""
 
     def __init__(self, store: VolumeStore, reader: StoreReader) -> None:
         self.store = store
@@ -78,13 +78,13 @@ class ServedStore:
         self.buffer.settle()
 
     def store_next(self) -> bool:
-        """Store one epoch, without telling the server."""
+        """Store one write batch, without telling the server."""
         self.buffer.settle()
-        state = MountState(self.buffer.generation, self.store.mount_state.epoch + 1)
-        for epoch in self.buffer.epochs[:-1]:
-            if epoch.number == state.epoch:
-                self.store.write_epoch(state, decode_changes(encode_changes(epoch.list_changes())), 1 << 40)
-                if epoch.is_point:
+        state = MountState(self.buffer.fencing_token, self.store.mount_state.batch + 1)
+        for batch in self.buffer.batches[:-1]:
+            if batch.number == state.batch:
+                self.store.apply_batch(state, decode_changes(encode_changes(batch.list_changes())), 1 << 40)
+                if batch.is_point:
                     self.store.commit(self.store.metadata.head.position)
                 return True
         return False
@@ -195,7 +195,7 @@ def disturb(served: ServedStore, rng: random.Random) -> None:
         case "store":
             served.store_next()
         case "merge":
-            served.buffer.drop_stored(served.store.mount_state.epoch)
+            served.buffer.drop_stored(served.store.mount_state.batch)
             served.buffer.merge_sealed()
         case "forget":
             for number in sorted(served.tree.inodes.deleted):
@@ -210,7 +210,7 @@ def disturb(served: ServedStore, rng: random.Random) -> None:
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(1, 25))]
 )
-def test_random_operations_match_a_model_however_the_epochs_are_stored(served, seed):
+def test_random_operations_match_a_model_however_the_batches_are_stored(served, seed):
     rng = random.Random(seed)
     served.make_directory("data/up")
     model: TreeModel = {"data": None, "data/up": None}
@@ -233,7 +233,7 @@ def test_random_operations_match_a_model_however_the_epochs_are_stored(served, s
         served.restart(ignore=(ignore := rng.choice([IGNORE, ["b"], []])))
 
 
-def test_zones_agree_with_the_patterns_of_the_fallback():
+def test_scopes_agree_with_the_patterns_of_the_fallback():
     rng = random.Random(0)
     for _ in range(200):
         pattern = "".join(
@@ -242,11 +242,11 @@ def test_zones_agree_with_the_patterns_of_the_fallback():
         scope = VolumeScope(["a"], [pattern])
         for _ in range(10):
             path = b"a"
-            zone = make_root_zone(["a"], [pattern]).enter(path)
+            scope = make_root_scope(["a"], [pattern]).enter(path)
             for name in rng.choices([b"a", b"b", b"ab", b"[", "é".encode()], k=3):
                 path += b"/" + name
-                assert zone.is_excluded(name) != scope.includes(path), pattern
-                zone = zone.enter(name)
+                assert scope.is_excluded(name) != scope.includes(path), pattern
+                scope = scope.enter(name)
 
 
 def test_moving_a_directory_under_a_pattern_for_suffixes_changes_nothing_below_it(served):
@@ -256,7 +256,7 @@ def test_moving_a_directory_under_a_pattern_for_suffixes_changes_nothing_below_i
     served.commit()
     served.tree.rename(served.locate("data/old"), served.locate("data/new"))
     served.buffer.seal()
-    assert not served.tree.walks and len(list(served.buffer.epochs[-2].list_changes())) == 4
+    assert not served.tree.walks and len(list(served.buffer.batches[-2].list_changes())) == 4
 
 
 def test_paths_that_are_no_longer_persisted_are_hidden_and_kept(served):
@@ -281,7 +281,7 @@ def test_restart_frees_a_deleted_file_that_a_killed_program_had_open(served):
     assert served.commit() == {"data/kept": b"text"} and not served.store.metadata.local.unlinked_bytes
 
 
-def test_server_reads_nothing_once_its_generation_has_ended(served):
+def test_server_reads_nothing_once_its_fencing_token_has_ended(served):
     served.write("data/file", b"text")
     served.commit()
     served.restart()
@@ -375,9 +375,9 @@ def take(served):
         connection.replace(socket.socket(socket.AF_UNIX))
         connection.send = frames.extend
     file_system = StoreFileSystem(served.tree, OWNERS)
-    sender = EpochSender(served.tree, node)
+    sender = BatchSender(served.tree, node)
     points = PointScheduler(file_system, sender, sidecar)
-    sender.on_accepted(served.store.mount_state.epoch)
+    sender.on_accepted(served.store.mount_state.batch)
 
     def deliver(message: TakePoint) -> tuple[list[int], list[FlushRequest]]:
         for frames in sent:
@@ -444,7 +444,7 @@ def test_events_in_any_order_take_every_transition_of_the_table_and_no_other(ser
         mappable.clear()
         mappable.update(file.number for file in rng.sample(files, rng.randrange(3)))
         served.tree.walks = [iter(())] if rng.random() < 0.1 else []
-        served.buffer.drop_stored(served.buffer.sealed_epoch)
+        served.buffer.drop_stored(served.buffer.sealed_batch)
         match rng.randrange(10):
             case 0:
                 points.on_new_sidecar()
@@ -468,10 +468,10 @@ def test_signal_fails_no_request_while_a_node_restarts_but_frees_it_in_the_end(s
         kernel.send(IN_HEADER.pack(MKDIR, 2, served.get("data").number, 0, 0, 1) + bytes(8) + b"new\0")
         kernel.send(IN_HEADER.pack(INTERRUPT, 3, 0, 0, 0, 0) + NUMBER.pack(2))
         assert requests.read_request() and requests.read_request()
-        while requests.has_parked and now_s < LAST_BATCH_S_MAX:
+        while requests.has_parked and now_s < LAST_TRANSACTION_S_MAX:
             now_s += 1
             requests.retry_parked()
-        assert REPAIR_WAIT_S <= now_s < LAST_BATCH_S_MAX
+        assert REPAIR_WAIT_S <= now_s < LAST_TRANSACTION_S_MAX
         assert OUT_HEADER.unpack(kernel.recv(4096))[1] == -errno.EINTR
 
 
@@ -504,6 +504,6 @@ def test_only_the_writer_of_scattered_pages_is_paused_and_not_for_long(
             assert now_s < 1
         else:
             served.commit()
-            served.buffer.drop_stored(served.buffer.sealed_epoch)
+            served.buffer.drop_stored(served.buffer.sealed_batch)
         requests.retry_parked()
         assert not requests.has_parked

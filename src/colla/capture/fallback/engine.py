@@ -1,4 +1,4 @@
-"""Turns a running workload's writes to plain files into batches of changes.
+"""Turns a running workload's writes to plain files into transactions.
 
 It works like pre-copy live migration. It sends the changed files while the program runs, then freezes the
 program and sends those that have changed again.
@@ -33,12 +33,12 @@ from .inotify import ANY_INODE, MAPPED, METADATA, SUSPECT, WRITTEN, InotifyWatch
 from .inventory import ENTRIES_MAX, LISTED_BYTES_MAX
 from .ledger import RACY_WINDOW_NS, CaptureLedger, LedgerEntry, is_past, is_racy
 from .metadata import describe_notes
-from .stamp_log import log_stamps
+from .stat_cache import cache_stamps
 
 MODE: Final = "freeze"
 REASON: Final = "its node cannot mount the volume"
-FAILED_BATCHES_MAX: Final = 5
-"""How many consecutive batches may end without a consistency point before barriers fail."""
+FAILED_CAPTURES_MAX: Final = 5
+"""How many consecutive transactions may end without a consistency point before barriers fail."""
 PRECOPY_GROWTH_BYTES_MIN: Final = 4 << 20
 """A file that is still being written is read only during the freeze, unless it has grown by this much."""
 
@@ -81,15 +81,15 @@ class FreezingEngine:
         self._queue: list[bytes] = []
         """A heap of the dirty paths that the current pass has yet to compare."""
         self._touched_directories: set[bytes] = set()
-        """Those in which only journals or excluded files changed. That alone causes no batch."""
+        """Those in which only journals or excluded files changed. That alone causes no transaction."""
         self._open_inodes: dict[int, int] = {}
         self._listed_ns = 0
         """When `_open_inodes` was read, in nanoseconds of `time.time_ns()`."""
         self._is_precopying = False
-        self._batch_open = True
-        """Whether a batch has started and still needs its consistency point."""
+        self._transaction_open = True
+        """Whether a transaction has started and still needs its consistency point."""
         self.last_write_at = time.monotonic()
-        self._failed_batches = 0
+        self._failed_captures = 0
         self._outside_links: list[bytes] = []
         self._written_outside = b""
         """A file that the workload wrote in its application directory but outside the volume."""
@@ -114,7 +114,7 @@ class FreezingEngine:
                 f"{ENTRIES_MAX:,} files, or {LISTED_BYTES_MAX >> 20} MiB of paths and block hashes), so new "
                 "writes are not saved, and only GET, HEAD and DELETE requests reach the service.",
             )
-        if self._failed_batches >= FAILED_BATCHES_MAX:
+        if self._failed_captures >= FAILED_CAPTURES_MAX:
             return CaptureFailure(
                 "freeze_failed",
                 "The files that the service writes continuously cannot be copied while it is paused, so "
@@ -141,7 +141,7 @@ class FreezingEngine:
 
     # --- consistency points ---
 
-    def capture_batch(self, *, workload_exited: bool = False) -> bool:
+    def capture_transaction(self, *, workload_exited: bool = False) -> bool:
         """Send everything that the program has written so far, and try to end with a consistency point.
 
         Args:
@@ -157,20 +157,20 @@ class FreezingEngine:
             self._send_changes(is_precopy=False)
             if comparison.over_quota:
                 return False
-        if not (self.dirty or self._batch_open or self.watcher.incomplete or workload_exited):
-            return self._end_batch(0.0)
+        if not (self.dirty or self._transaction_open or self.watcher.incomplete or workload_exited):
+            return self._end_transaction(0.0)
         began_s = time.monotonic()
         try:
             if is_frozen := workload_exited or bool(self._call_supervisor("freeze")):
                 self._send_changes(is_precopy=False)
-                while self._touched_directories and (self._batch_open or workload_exited):
+                while self._touched_directories and (self._transaction_open or workload_exited):
                     self.enqueue(self._touched_directories.pop(), METADATA)
                 self._compare_queued()
         finally:
             stayed_frozen = workload_exited or self._call_supervisor("thaw")
         if is_frozen and stayed_frozen and not self.dirty:
-            return self._end_batch(time.monotonic() - began_s)
-        self._failed_batches += 1
+            return self._end_transaction(time.monotonic() - began_s)
+        self._failed_captures += 1
         return False
 
     def _send_changes(self, *, is_precopy: bool) -> None:
@@ -209,15 +209,15 @@ class FreezingEngine:
             return
         self._mark_dirty(path, WRITTEN)
 
-    def _end_batch(self, pause_s: float) -> bool:
+    def _end_transaction(self, pause_s: float) -> bool:
         if self._tree.is_deleted():
             raise FileNotFoundError("the volume directory was deleted")
         if self._comparison.over_quota:
             return False
-        if self._batch_open:
+        if self._transaction_open:
             self._send(ConsistencyPoint(round(pause_s * 1e6)))
-        self._batch_open = False
-        self._failed_batches = 0
+        self._transaction_open = False
+        self._failed_captures = 0
         self._outside_links = self._comparison.list_outside_links()
         self._ledger.replaced.clear()
         self._verify_stamps()
@@ -232,7 +232,7 @@ class FreezingEngine:
             if not self._ledger.unverified or not self._mmap_updates_ctime:
                 return
         except OSError:
-            return  # A full disk must not stop the capture of deletions. The next batch tries again.
+            return  # A full disk must not stop the capture of deletions. The next transaction tries again.
         has_unreadable = any("unreadable" in notes for notes in self._ledger.notes.values())
         verified = []
         for known in list(self._ledger.unverified):
@@ -243,7 +243,7 @@ class FreezingEngine:
                 self._ledger.mark_verified(known)
                 verified.append(known)
         if verified:
-            log_stamps(self._tree, self._ledger, verified, self.on_progress)
+            cache_stamps(self._tree, self._ledger, verified, self.on_progress)
 
     @cached_property
     def _mmap_updates_ctime(self) -> bool:
@@ -290,8 +290,8 @@ class FreezingEngine:
     # --- for `PathComparison` ---
 
     def emit(self, change: CapturedChange) -> None:
-        """Add a change to the open batch."""
-        self._batch_open = True
+        """Add a change to the open transaction."""
+        self._transaction_open = True
         self._send(change)
 
     def postpone(self, path: bytes, known: LedgerEntry, found: os.stat_result) -> bool:

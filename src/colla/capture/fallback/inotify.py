@@ -57,7 +57,7 @@ class InotifyWatcher:
     def __init__(self) -> None:
         self.fd: int = _libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
         self.incomplete = self.fd < 0
-        """Whether the kernel refused a watch, in which case every batch must scan the whole tree."""
+        """Whether the kernel refused a watch, in which case every transaction must scan the whole tree."""
         self._directories: dict[int, bytes] = {}
 
     def close(self) -> None:

@@ -45,12 +45,12 @@ from .inventory import VolumeInventory
 from .ledger import CaptureLedger
 from .materialize import VolumeMaterializer
 from .scrub import AFTER_CRASH_S, INTERVAL_S, PlainFileScrubber
-from .stamp_log import restore_stamps
+from .stat_cache import restore_stamps
 
 REST_S: Final = 1.0
-"""The shortest time between batches that no barrier waits for."""
+"""The shortest time between transactions that no barrier waits for."""
 BACKGROUND_CPU_SPACING: Final = 10
-"""The idle time before a batch that no barrier waits for, as a multiple of the last batch's CPU time."""
+"""The idle time before a transaction that no barrier waits for, as a multiple of the last transaction's CPU time."""
 BACKGROUND_DELAY_S_MAX: Final = 60.0
 ACTIVE_WINDOW_S = 1.0
 """How long after a write the sidecar polls quickly."""
@@ -210,7 +210,7 @@ class FallbackSidecar:
                 self._config["bytes_max"] = capture.bytes_max  # The next connection starts with it.
             # Standard input also closes if the supervisor dies while the workload is still writing.
             self.call_supervisor("ended")
-            complete = capture.capture_batch(workload_exited=True)
+            complete = capture.capture_transaction(workload_exited=True)
             scheduler.send_status()
             if complete:
                 connection.send(WorkloadExited())
@@ -246,7 +246,7 @@ class CaptureScheduler:
         self._remark = remark
         self._barrier: int | None = None
         self._due_s = 0.0
-        """When the next batch is due even without a barrier, in seconds of `time.monotonic()`."""
+        """When the next transaction is due even without a barrier, in seconds of `time.monotonic()`."""
         self._last_status: CaptureStatus | None = None
 
     def step(self) -> None:
@@ -272,7 +272,7 @@ class CaptureScheduler:
             else:
                 raise MalformedMessageError(f"expected a flush barrier, got {type(message).__name__}")
         if self._barrier is not None or time.monotonic() >= self._due_s:
-            self._capture_batch()
+            self._capture_transaction()
         else:
             capture.poll()
         connection.flush()  # The acknowledgment of a barrier must not wait for the scrub.
@@ -289,10 +289,10 @@ class CaptureScheduler:
                 max(capture.watcher.fd, WORKLOAD_EXIT_FD),
             )
 
-    def _capture_batch(self) -> None:
+    def _capture_transaction(self) -> None:
         capture = self._capture
         began_s = time.process_time()
-        if complete := capture.capture_batch():
+        if complete := capture.capture_transaction():
             self._scrubber.point_count += 1
         self.send_status()
         if self._barrier is not None and complete:

@@ -121,7 +121,7 @@ class SendTestAlert(CoreRequest, frozen=True):
 class AlertCheckDue(Timer, frozen=True):
     """Timer to compare the conditions with the notification logs."""
 
-    epoch: int
+    serial: int
 
 
 class AlertTestTimeout(Timer, frozen=True):
@@ -295,7 +295,7 @@ class AlertNotifier:
     @handles(AlertCheckDue)
     def on_check_due(self, timer: AlertCheckDue, late_s: float, now: Instant) -> None:
         """Publish this node's status, and send what is due."""
-        if not self._timer.consume(timer.epoch):
+        if not self._timer.consume(timer.serial):
             return
         me = self._context.me
         config = self._config

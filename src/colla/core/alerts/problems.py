@@ -98,7 +98,7 @@ class BackupDeadlineBody(msgspec.Struct, frozen=True):
 class ProblemWriteDue(Timer, frozen=True):
     """Timer to retry the problems that could not be written."""
 
-    epoch: int
+    serial: int
 
 
 class ProblemRegistry:
@@ -241,7 +241,7 @@ class ProblemRegistry:
 
     @handles(ProblemWriteDue)
     def on_write_due(self, timer: ProblemWriteDue, late_s: float, now: Instant) -> None:
-        if self._retry.consume(timer.epoch):
+        if self._retry.consume(timer.serial):
             self._publish([], now)
 
     def _publish(self, problems: Sequence[ProblemBody], now: Instant) -> None:

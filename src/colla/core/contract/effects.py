@@ -234,7 +234,7 @@ class BecomePrimary(VolumeEffect, frozen=True):
 
     `ballot` identifies the term of office that this node has won. The effect ends once the current data, at
     sequence number n, are durably labeled with that ballot. The program's writes are then logged in batches n
-    + 1, n + 2, and so on, each reported by `SegmentStored`. If the program is already running because the
+    + 1, n + 2, and so on, each reported by `TransactionStored`. If the program is already running because the
     core restarted, its files are first compared in full; the core has stopped it if another node wrote in the
     meantime.
 
@@ -256,9 +256,9 @@ class ReplicateToStandbys(VolumeEffect, frozen=True):
     It replaces the previous list.
 
     The runtime brings each of the `standbys` up to date and keeps it so, retrying for as long as it is
-    listed. It reports `SegmentStored` for every acknowledgment, and also after each connection with nothing
-    to send. The effect has no outcome event, and is ignored unless this node is primary for `ballot`, which
-    identifies its term of office. The transfer to `low_priority` gives way to new writes.
+    listed. It reports `TransactionStored` for every acknowledgment, and also after each connection with
+    nothing to send. The effect has no outcome event, and is ignored unless this node is primary for `ballot`,
+    which identifies its term of office. The transfer to `low_priority` gives way to new writes.
     """
 
     ballot: VolumeBallot

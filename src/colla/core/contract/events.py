@@ -483,11 +483,11 @@ class CatchUpProgressed(CoreEvent, frozen=True):
     total_bytes: int
 
 
-class SegmentStored(CoreEvent, frozen=True):
+class TransactionStored(CoreEvent, frozen=True):
     """The copy of a service's volume on `node` has all writes up to `position` on disk.
 
-    A segment is one numbered batch of writes. Only the volume's primary receives this event, and uses it to
-    find which writes a quorum stores. `node` may be the primary itself.
+    A transaction is one numbered batch of writes. Only the volume's primary receives this event, and uses it
+    to find which writes a quorum stores. `node` may be the primary itself.
     """
 
     service: ServiceId

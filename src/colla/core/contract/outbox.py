@@ -229,7 +229,7 @@ class DeadlineTimer:
     def __init__(self, outbox: Outbox, make_timer: Callable[[int], Timer]) -> None:
         self._outbox = outbox
         self._make_timer = make_timer
-        self._epoch = 0
+        self._serial = 0
         self._at_s = inf
 
     def set(self, at_s: float, now: Instant) -> None:
@@ -237,20 +237,20 @@ class DeadlineTimer:
         if at_s >= self._at_s:
             return
         self._at_s = at_s
-        self._epoch += 1
-        self._outbox.wake_in(max(0.0, at_s - now.boot_s), self._make_timer(self._epoch), now)
+        self._serial += 1
+        self._outbox.wake_in(max(0.0, at_s - now.boot_s), self._make_timer(self._serial), now)
 
     def clear(self) -> None:
         """Cancel the deadline, so that the pending timer is ignored when it fires."""
         self._at_s = inf
 
-    def consume(self, epoch: int) -> bool:
+    def consume(self, serial: int) -> bool:
         """Return whether a timer that just fired is still the current one, and if so, clear the deadline.
 
-        `epoch` is the serial number that the fired timer carries. Each new deadline makes earlier ones
+        `serial` is the serial number that the fired timer carries. Each new deadline makes earlier ones
         stale.
         """
-        if epoch != self._epoch or self._at_s == inf:
+        if serial != self._serial or self._at_s == inf:
             return False
         self._at_s = inf
         return True

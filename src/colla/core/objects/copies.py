@@ -112,10 +112,10 @@ class CopyPlacementDue(Timer, frozen=True):
 class CopyCheckDue(Timer, frozen=True):
     """Timer to count how many nodes store each of this node's objects, so that missing copies are replaced.
 
-    `epoch` counts these timers, and all but the latest are ignored.
+    `serial` counts these timers, and all but the latest are ignored.
     """
 
-    epoch: int
+    serial: int
 
 
 class CopyCountDue(Timer, frozen=True):

@@ -91,7 +91,7 @@ class RepositoryAgent:
         self._repair = CopyRepair(
             context.me, self._config, context.outbox, local_objects, placer, self._excess_bytes
         )
-        self._epoch = 0
+        self._serial = 0
         self._count_serial = 0
         self._lost: dict[ObjectId, None] = {}
 
@@ -197,7 +197,7 @@ class RepositoryAgent:
 
         The timer is ignored if a later one has replaced it.
         """
-        if timer.epoch == self._epoch:
+        if timer.serial == self._serial:
             self._start_count(now)
 
     @handles(ObjectCorrupted)
@@ -244,8 +244,8 @@ class RepositoryAgent:
         return contribution.disk_bytes if contribution.has_agent(AgentKind.REPOSITORY) else 0
 
     def _schedule_check_in(self, seconds: float, now: Instant) -> None:
-        self._epoch += 1
-        self._context.outbox.wake_in(seconds, CopyCheckDue(self._epoch), now)
+        self._serial += 1
+        self._context.outbox.wake_in(seconds, CopyCheckDue(self._serial), now)
 
     def _start_count(self, now: Instant) -> None:
         """Schedule the next check, and count the copies of the next batch of local objects."""

@@ -72,7 +72,7 @@ class ServiceRecords:
 
     Attributes:
         transfer: The `adopted` record that names the current owner, or None if the creator owns it.
-        generation: The number of its transfers.
+        transfer_number: The number of its transfers.
         offer: The `offered` record that another member may accept now, or None.
         is_revocable: Whether the former owner can still undo `transfer`, by withdrawing the offer.
         editors: The owner and the delegates.
@@ -90,8 +90,12 @@ class ServiceRecords:
         self._replaced = {old for transfer in final for old in decode_transfer(transfer.body).confirms or ()}
         """The digests of the transfers that a confirmation has replaced."""
         final = [transfer for transfer in final if transfer.digest not in self._replaced]
-        self.generation = max((decode_transfer(transfer.body).generation for transfer in final), default=0)
-        latest = [record for record in final if decode_transfer(record.body).generation == self.generation]
+        self.transfer_number = max(
+            (decode_transfer(transfer.body).transfer_number for transfer in final), default=0
+        )
+        latest = [
+            record for record in final if decode_transfer(record.body).transfer_number == self.transfer_number
+        ]
         self.transfer = next(iter(undominated(latest)), None)
         self.owner = decode_transfer(self.transfer.body).owner if self.transfer else creator
         self.offer = self._find_offer()
@@ -100,7 +104,7 @@ class ServiceRecords:
         if acceptance is not None:
             self.transfer = acceptance
             self.owner = decode_transfer(acceptance.body).owner
-            self.generation = next_revision(self.generation)
+            self.transfer_number = next_revision(self.transfer_number)
             self.offer = None
         self.editors: tuple[MemberId, ...] = (self.owner,)
         self._accepted = frozenset(decode_transfer(self.transfer.body).accepted if self.transfer else ())
@@ -118,9 +122,9 @@ class ServiceRecords:
     def _list_offers(self) -> list[Record]:
         """Return the offers and withdrawals since the last change of owner, with the winner first."""
         signed = filter(self._is_by_giver, self.versions(KIND_OFFERED))
-        wanted = next_revision(self.generation)
+        wanted = next_revision(self.transfer_number)
         return undominated(
-            [offer for offer in signed if decode_transfer_offer(offer.body).generation == wanted]
+            [offer for offer in signed if decode_transfer_offer(offer.body).transfer_number == wanted]
         )
 
     def _is_by_giver(self, offer: Record) -> bool:
@@ -141,7 +145,11 @@ class ServiceRecords:
         found = []
         for record in self.written_by(terms.receiver, self.versions(KIND_ADOPTED)):
             body = decode_transfer(record.body)
-            if (body.owner, body.generation, body.offer) == (terms.receiver, terms.generation, offer.digest):
+            if (body.owner, body.transfer_number, body.offer) == (
+                terms.receiver,
+                terms.transfer_number,
+                offer.digest,
+            ):
                 found.append(record)
         return next((record for record in undominated(found) if record.digest not in self._replaced), None)
 

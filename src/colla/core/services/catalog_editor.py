@@ -530,7 +530,7 @@ class CatalogEditor:
         if owner == author != existing.owner:
             return self._list_ownership_items(entry, owner, b"")
         _require_final_transfer(entry)
-        offer = TransferOfferBody(owner, next_revision(entry.records.generation))
+        offer = TransferOfferBody(owner, next_revision(entry.records.transfer_number))
         return [(RecordKey(KIND_OFFERED, service), encode_body(offer))]
 
     def accept_transfer(self, service: ServiceId, code: str, author: MemberId) -> RecordItems:
@@ -583,10 +583,10 @@ class CatalogEditor:
             bodies[KIND_DELEGATES] = DelegatesBody(
                 (), next_revision(records.count_access_revisions().delegates)
             )
-        generation = next_revision(records.generation)
+        transfer_number = next_revision(records.transfer_number)
         unseen = _list_unseen_programs(entry) if offer else []
         accepted = tuple(digest for digest in records.list_accepted() if digest not in unseen)
-        bodies[KIND_ADOPTED] = TransferBody(owner, allowed, accepted, None, generation, offer)
+        bodies[KIND_ADOPTED] = TransferBody(owner, allowed, accepted, None, transfer_number, offer)
         return [(RecordKey(kind, service), encode_body(body)) for kind, body in bodies.items()]
 
     def delegate(self, service: ServiceId, delegates: Sequence[MemberId], author: MemberId) -> RecordItems:

@@ -214,11 +214,12 @@ class TransferOfferBody(msgspec.Struct, frozen=True, array_like=True):
     """The body of an `offered` record. An offer to the owner withdraws the one before.
 
     Attributes:
-        generation: That of the transfer which it permits, so that the offer ends with any change of owner.
+        transfer_number: That of the transfer which it permits, so that the offer ends with any change of
+            owner.
     """
 
     receiver: _Member
-    generation: _Revision
+    transfer_number: _Revision
 
 
 class TransferBody(msgspec.Struct, frozen=True, array_like=True):
@@ -231,7 +232,7 @@ class TransferBody(msgspec.Struct, frozen=True, array_like=True):
         accepted: The digests of the service's records that were valid at the time, and therefore stay valid.
         confirms: In an administrator's confirmation of a transfer, the digests of the `adopted` records
             that it replaces. Otherwise None.
-        generation: The number of the service's transfers, including this one.
+        transfer_number: The number of the service's transfers, including this one.
         offer: The digest of the `offered` record that it accepts, or nothing for a takeover.
     """
 
@@ -239,7 +240,7 @@ class TransferBody(msgspec.Struct, frozen=True, array_like=True):
     allowed_nodes: AllowedNodesBody
     accepted: tuple[bytes, ...] = ()
     confirms: tuple[bytes, ...] | None = None
-    generation: _Revision = 1
+    transfer_number: _Revision = 1
     offer: bytes = b""
 
 

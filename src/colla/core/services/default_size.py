@@ -90,7 +90,7 @@ def compute_contribution_needed(context: Context, service: Service, volume: Volu
 class SizeCheckDue(Timer, frozen=True):
     """Timer to compare the default sizes with the nodes' space."""
 
-    epoch: int
+    serial: int
 
 
 class DefaultSizeWatch:
@@ -135,7 +135,7 @@ class DefaultSizeWatch:
 
     @handles(SizeCheckDue)
     def on_check_due(self, timer: SizeCheckDue, late_s: float, now: Instant) -> None:
-        if not self._timer.consume(timer.epoch):
+        if not self._timer.consume(timer.serial):
             return
         self._is_check_pending = False
         for service, volume in self._list_watched():

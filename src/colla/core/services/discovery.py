@@ -291,11 +291,11 @@ class ExplainService(CoreRequest, frozen=True):
 class RefreshDue(Timer, frozen=True):
     """A timer for asking again where a service's replicas run, to keep the local cache fresh.
 
-    `epoch` numbers the refreshes of the service. The timer is ignored if a newer refresh has happened since.
+    `serial` numbers the refreshes of the service. The timer is ignored if a newer refresh has happened since.
     """
 
     service: ServiceId
-    epoch: int
+    serial: int
 
 
 class RequestDue(Timer, frozen=True):
@@ -314,7 +314,7 @@ class CachedLocations(msgspec.Struct):
 
     Attributes:
         interest_until_s: When the entry is dropped unless the service is used again.
-        epoch: The number of the latest refresh, by which outdated timers are recognized.
+        serial: The number of the latest refresh, by which outdated timers are recognized.
         master: The node believed to schedule the service, or b"".
         locations: The last known replicas.
         expects_replica: Whether the master said that a new replica is on its way.
@@ -323,7 +323,7 @@ class CachedLocations(msgspec.Struct):
     """
 
     interest_until_s: float
-    epoch: int = 0
+    serial: int = 0
     queried: dict[NodeId, float] = {}
     """The dispatchers that were queried, and when (boot clock). Responses from other nodes are ignored."""
     master: NodeId = NO_NODE
@@ -501,7 +501,7 @@ class UserAgent:
         A timer that a newer refresh has superseded is ignored.
         """
         known = self._known.get(timer.service)
-        if known is not None and known.epoch == timer.epoch:
+        if known is not None and known.serial == timer.serial:
             if known.interest_until_s < now.boot_s:
                 del self._known[timer.service]
             else:
@@ -579,7 +579,7 @@ class UserAgent:
 
     def _refresh(self, service: ServiceId, now: Instant, *, after_failure: bool = False) -> None:
         known = self._known[service]
-        known.epoch += 1
+        known.serial += 1
         self._query_stranded(service, now)
         fresh = now.boot_s - known.refreshed_s < 2 * self._config.refresh_interval_s
         asked = self._dispatchers(service, known.master)
@@ -588,7 +588,7 @@ class UserAgent:
         pause = self._config.refresh_interval_s if fresh else self._config.locate_timeout_s
         if self._schedule.is_enabled:
             pause = self._schedule.wait_s(now)
-        self._context.outbox.wake_within(pause, RefreshDue(service, known.epoch), now)
+        self._context.outbox.wake_within(pause, RefreshDue(service, known.serial), now)
 
     def _send_locate(self, service: ServiceId, node: NodeId, now: Instant) -> None:
         """Query the node for the service's locations, and accept responses until the subscription expires."""

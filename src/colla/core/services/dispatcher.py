@@ -81,30 +81,30 @@ REVIEW_SOONEST_S = 0.01
 class ReviewDue(Timer, frozen=True):
     """A timer for checking whether any service lacks a master (an elected scheduler) and needs an election.
 
-    `epoch` numbers the settings of this timer, and all but the latest are ignored.
+    `serial` numbers the settings of this timer, and all but the latest are ignored.
     """
 
-    epoch: int
+    serial: int
 
 
 class MastershipDue(Timer, frozen=True):
     """A timer for the periodic messages that a service's master (its elected scheduler) sends.
 
-    They go to the nodes that run the replicas, and to the standby schedulers. `epoch` grows when the
+    They go to the nodes that run the replicas, and to the standby schedulers. `serial` grows when the
     scheduler starts over, as after a sleep, and timers with an older value are ignored.
     """
 
-    epoch: int
+    serial: int
 
 
 class GossipDue(Timer, frozen=True):
     """A timer for comparing, with a random other scheduler, which node schedules which service.
 
-    `epoch` grows when the scheduler starts over, as after a sleep, and timers with an older value are
+    `serial` grows when the scheduler starts over, as after a sleep, and timers with an older value are
     ignored.
     """
 
-    epoch: int
+    serial: int
 
 
 FromDispatcher = (
@@ -142,7 +142,7 @@ class Dispatcher:
         self._supervisor = ReplicaSupervisor(context, self._masterships, volumes)
         self._location_server = LocationServer(context, self._masterships, self._supervisor)
         self._review_timer = DeadlineTimer(context.outbox, ReviewDue)
-        self._epoch = 0
+        self._serial = 0
         self._enabled = False
         self._partners: dict[str, dict[NodeId, None]] = {}
         self._pending_presence: tuple[dict[NodeId, None], dict[NodeId, None]] = ({}, {})
@@ -546,15 +546,15 @@ class Dispatcher:
             self._forget_all("this node stalled", now)
         match timer:
             case ReviewDue():
-                if self._review_timer.consume(timer.epoch):
+                if self._review_timer.consume(timer.serial):
                     self._review_all(now)
             case ReconcileDue():
                 self._supervisor.on_timer(timer, now)
             case MastershipDue():
-                if timer.epoch == self._epoch:
+                if timer.serial == self._serial:
                     self._on_interval(now)
             case GossipDue():
-                if timer.epoch == self._epoch:
+                if timer.serial == self._serial:
                     self._protocol.gossip(now)
                     self._schedule_gossip(now)
             case _:
@@ -576,19 +576,19 @@ class Dispatcher:
                 self._review_timer.set(self._context.outbox.align_to_tick(due_s, now), now)
 
     def _begin_intervals(self, now: Instant) -> None:
-        self._epoch += 1
+        self._serial += 1
         jitter = self._context.rng.random()
         self._schedule_interval(jitter * self._config.mastership_interval_s, now)
         self._schedule_gossip(now)
 
     def _schedule_interval(self, pause_s: float, now: Instant) -> None:
         wait_s = self._schedule.wait_s(now) if self._schedule.is_enabled else pause_s
-        self._context.outbox.wake_within(wait_s, MastershipDue(self._epoch), now)
+        self._context.outbox.wake_within(wait_s, MastershipDue(self._serial), now)
 
     def _schedule_gossip(self, now: Instant) -> None:
         pause_s = self._config.gossip_interval_s * (0.5 + self._context.rng.random())
         wait_s = self._schedule.wait_s(now) + GOSSIP_AFTER_S if self._schedule.is_enabled else pause_s
-        self._context.outbox.wake_within(wait_s, GossipDue(self._epoch), now)
+        self._context.outbox.wake_within(wait_s, GossipDue(self._serial), now)
 
     def _on_interval(self, now: Instant) -> None:
         self._schedule_interval(self._config.mastership_interval_s, now)

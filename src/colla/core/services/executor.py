@@ -128,10 +128,10 @@ class HeldOfferDue(Timer, frozen=True):
 class OrphansDue(Timer, frozen=True):
     """A timer for reporting the local replicas that no scheduler has asked about for a long time.
 
-    `epoch` numbers the settings of this timer, and all but the latest are ignored.
+    `serial` numbers the settings of this timer, and all but the latest are ignored.
     """
 
-    epoch: int
+    serial: int
 
 
 class KeysDue(Timer, frozen=True):
@@ -806,7 +806,7 @@ class Executor:
         """Receives each batch of changes to the local replicas. The core sets it."""
         self._partners: list[NodeId] = []
         self._served: dict[ServiceId, int] = {}
-        self._epoch = 0
+        self._serial = 0
         iterations = context.config.iterations
         self._schedule = IterationSchedule(iterations, iterations.orphans_at_s, context.rng)
 
@@ -1088,13 +1088,13 @@ class Executor:
             case StartSlotDue():
                 self._lifecycle.on_slot_due(now)
             case ProgressDue():
-                self._lifecycle.progress_timer.consume(timer.epoch)
+                self._lifecycle.progress_timer.consume(timer.serial)
             case SurveyDue():
                 self._lifecycle.on_survey_due(timer)
             case KeysDue():
                 self._key_fetcher.on_timer(timer, now)
             case OrphansDue():
-                if timer.epoch == self._epoch:
+                if timer.serial == self._serial:
                     self._orders.check_excessive_floors()
                     self._orders.report_orphans(now)
                     self._schedule_orphan_check(self._context.config.supervision.orphans_interval_s, now)
@@ -1203,10 +1203,10 @@ class Executor:
     # Helpers.
 
     def _schedule_orphan_check(self, seconds: float, now: Instant) -> None:
-        self._epoch += 1
+        self._serial += 1
         if self._schedule.is_enabled:
             seconds = self._schedule.wait_s(now)
-        self._context.outbox.wake_within(seconds, OrphansDue(self._epoch), now)
+        self._context.outbox.wake_within(seconds, OrphansDue(self._serial), now)
 
     def _owner_policy(self) -> OwnerPolicy:
         member = self._context.membership.owner_of(self._context.identity.node)

@@ -49,20 +49,20 @@ class ServiceLoss(msgspec.Struct, frozen=True, array_like=True):
         owners: Those who lost it through a transfer, or through a purge that someone else signed.
         at_ms: When this node noticed the latest loss (Unix time in milliseconds).
         purged_by: The node and the member that purged it, as text for users, or "" if it still exists.
-        generations: For each of `owners`, the generation of the transfer that followed their ownership.
+        transfer_numbers: For each of `owners`, the number of the transfer that followed their ownership.
     """
 
     name: str
     owners: tuple[MemberId, ...]
     at_ms: int
     purged_by: str = ""
-    generations: dict[MemberId, int] = {}
+    transfer_numbers: dict[MemberId, int] = {}
 
 
 class _SeenService(NamedTuple):
     service: Service
     is_trashed_by_owner: bool
-    generation: int
+    transfer_number: int
 
 
 class OwnershipWatch:
@@ -102,14 +102,16 @@ class OwnershipWatch:
             if service is None or service.owner == member or not is_lost:
                 continue
             records = self._catalog.entry(service_id).records
-            if not _has_given_away(records, member, loss.generations.get(member, 0)):
+            if not _has_given_away(records, member, loss.transfer_numbers.get(member, 0)):
                 found.append((service, loss))
         return found
 
     def _observe(self, service: Service) -> _SeenService:
         records = self._catalog.entry(service.id).records
         trashings = records.valid(KIND_WANTED)[:1] if service.trashed_ms else []
-        return _SeenService(service, bool(records.written_by(service.owner, trashings)), records.generation)
+        return _SeenService(
+            service, bool(records.written_by(service.owner, trashings)), records.transfer_number
+        )
 
     @handles(CatalogChanged)
     def on_catalog_changed(self, services: Sequence[ServiceId], now: Instant) -> None:
@@ -129,8 +131,8 @@ class OwnershipWatch:
             if records.owner != before.service.owner:
                 if service is None:
                     self._vanished[service_id] = before
-                self._remember_transfer(before.service, before.generation, now)
-                self._report_transfer(before.service, before.generation, records)
+                self._remember_transfer(before.service, before.transfer_number, now)
+                self._report_transfer(before.service, before.transfer_number, records)
 
     @handles(RecordsChanged)
     def on_records_changed(self, changes: Sequence[RecordChange], now: Instant) -> None:
@@ -138,14 +140,18 @@ class OwnershipWatch:
         for service in list(filter(self._catalog.is_removed, self._vanished)):
             self._report_purge(self._vanished.pop(service), now)
 
-    def _remember_transfer(self, before: Service, generation: int, now: Instant) -> None:
+    def _remember_transfer(self, before: Service, transfer_number: int, now: Instant) -> None:
         owners = self._list_recent_owners(before, now)
-        earlier = self._losses[before.id].generations if before.id in self._losses else {}
-        generations = {owner: earlier.get(owner, 0) for owner in owners} | {before.owner: generation + 1}
-        self._remember(before.id, ServiceLoss(before.name, owners, now.wall_ms, generations=generations))
+        earlier = self._losses[before.id].transfer_numbers if before.id in self._losses else {}
+        transfer_numbers = {owner: earlier.get(owner, 0) for owner in owners} | {
+            before.owner: transfer_number + 1
+        }
+        self._remember(
+            before.id, ServiceLoss(before.name, owners, now.wall_ms, transfer_numbers=transfer_numbers)
+        )
 
-    def _report_transfer(self, before: Service, generation: int, records: ServiceRecords) -> None:
-        if records.transfer is None or records.generation < generation:
+    def _report_transfer(self, before: Service, transfer_number: int, records: ServiceRecords) -> None:
+        if records.transfer is None or records.transfer_number < transfer_number:
             return  # A transfer has ceased to count, which nobody signed.
         owner = records.owner
         offers = authorized_records(self._context.membership, records.versions(KIND_OFFERED), before.owner)
@@ -201,8 +207,8 @@ class OwnershipWatch:
         return now_ms - loss.at_ms < REMEMBERED_MS, bool(loss.purged_by), -loss.at_ms
 
 
-def _has_given_away(records: ServiceRecords, member: MemberId, generation: int) -> bool:
-    """Return whether the transfer of this generation has followed an offer by the member.
+def _has_given_away(records: ServiceRecords, member: MemberId, transfer_number: int) -> bool:
+    """Return whether the transfer of this number has followed an offer by the member.
 
     Transfers get overwritten, so the offer counts unless a known transfer has taken its place.
     """
@@ -210,8 +216,10 @@ def _has_given_away(records: ServiceRecords, member: MemberId, generation: int) 
     final = [decode_transfer(record.body) for record in authorized_records(records.membership, stored)]
     for offer in records.written_by(member, records.versions(KIND_OFFERED)):
         terms = decode_transfer_offer(offer.body)
-        is_bypassed = any(body.generation == generation and body.offer != offer.digest for body in final)
-        if terms.generation == generation and terms.receiver != member and not is_bypassed:
+        is_bypassed = any(
+            body.transfer_number == transfer_number and body.offer != offer.digest for body in final
+        )
+        if terms.transfer_number == transfer_number and terms.receiver != member and not is_bypassed:
             return True
     return False
 

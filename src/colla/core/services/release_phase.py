@@ -63,9 +63,9 @@ class ReportReleasePhase(WriteRequest, frozen=True):
 
 
 class ReleaseReviewDue(Timer, frozen=True):
-    """A timer for looking at the pending release phases. All but the latest `epoch` are ignored."""
+    """A timer for looking at the pending release phases. All but the latest `serial` are ignored."""
 
-    epoch: int
+    serial: int
 
 
 class ReleasePhaseCoordinator:
@@ -124,7 +124,7 @@ class ReleasePhaseCoordinator:
     @handles(ReleaseReviewDue)
     def on_review_due(self, timer: ReleaseReviewDue, late_s: float, now: Instant) -> None:
         """Assign, start and settle release phases, and repeat that for as long as any needs it."""
-        if not self._timer.consume(timer.epoch):
+        if not self._timer.consume(timer.serial):
             return
         services = self._context.catalog.services()
         pending = [(service.id, service.release.id) for service in services if _awaits_command(service)]

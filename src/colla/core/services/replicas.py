@@ -136,19 +136,19 @@ class StartSlotDue(Timer, frozen=True):
 class ProgressDue(Timer, frozen=True):
     """A timer for giving up the replicas that have made no progress for too long.
 
-    `epoch` numbers the settings of this timer, and all but the latest are ignored.
+    `serial` numbers the settings of this timer, and all but the latest are ignored.
     """
 
-    epoch: int
+    serial: int
 
 
 class SurveyDue(Timer, frozen=True):
     """A timer for asking the runtimes, such as the container engine, which replicas are really running.
 
-    `epoch` numbers the settings of this timer, and all but the latest are ignored.
+    `serial` numbers the settings of this timer, and all but the latest are ignored.
     """
 
-    epoch: int
+    serial: int
 
 
 class StoredReplica(msgspec.Struct, frozen=True, array_like=True):
@@ -1049,7 +1049,7 @@ class ReplicaLifecycle:
             self._context.outbox.put(SurveyReplicas(self._context.outbox.new_id(then)))
 
     def on_survey_due(self, timer: SurveyDue) -> None:
-        if self._survey_timer.consume(timer.epoch):
+        if self._survey_timer.consume(timer.serial):
             self.survey()
 
     def _on_survey_ended(

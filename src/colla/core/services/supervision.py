@@ -77,10 +77,10 @@ PARTIAL_VIEW_WAIT_S = 60.0
 class ReconcileDue(Timer, frozen=True):
     """A timer for checking whether replicas of the services that this node schedules must start or stop.
 
-    `epoch` numbers the settings of this timer, and all but the latest are ignored.
+    `serial` numbers the settings of this timer, and all but the latest are ignored.
     """
 
-    epoch: int
+    serial: int
 
 
 def _has_seen_replica(mastership: Mastership) -> bool:
@@ -152,7 +152,7 @@ class ReplicaSupervisor:
 
         The timer is ignored if it has been set again since.
         """
-        if self._timer.consume(timer.epoch):
+        if self._timer.consume(timer.serial):
             self.evaluate_all(now)
 
     def evaluate_all(self, now: Instant, *, check_presence: bool = False) -> None:

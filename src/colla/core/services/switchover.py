@@ -57,9 +57,9 @@ class MoveService(CoreRequest, frozen=True):
 
 
 class ReturnCheckDue(Timer, frozen=True):
-    """A timer for checking whether a service should return to this node. Only the latest `epoch` counts."""
+    """A timer for checking whether a service should return to this node. Only the latest `serial` counts."""
 
-    epoch: int
+    serial: int
 
 
 class RequestedMove(msgspec.Struct):
@@ -165,7 +165,7 @@ class MoveRequester:
 
     @handles(ReturnCheckDue)
     def on_timer(self, timer: ReturnCheckDue, late_s: float, now: Instant) -> None:
-        if self._timer.consume(timer.epoch):
+        if self._timer.consume(timer.serial):
             for service in filter(None, map(self._context.catalog.service, list(self._stable_since_s))):
                 self._advance_return(service, now)
                 is_waiting = service.id in self._returning or self._stable_since_s[service.id] < inf

@@ -27,9 +27,9 @@ DELAY_S_MAX = 60.0
 
 
 class VariableKeysDue(Timer, frozen=True):
-    """Timer for the next request for missing keys. `epoch` identifies it to the `DeadlineTimer`."""
+    """Timer for the next request for missing keys. `serial` identifies it to the `DeadlineTimer`."""
 
-    epoch: int
+    serial: int
 
 
 class VariableKeyFetcher:
@@ -52,7 +52,7 @@ class VariableKeyFetcher:
     @handles(VariableKeysDue)
     def on_timer(self, timer: VariableKeysDue, late_s: float, now: Instant) -> None:
         """Request each missing key from a few nodes, and set the timer again if any is missing."""
-        if not self._timer.consume(timer.epoch):
+        if not self._timer.consume(timer.serial):
             return
         context = self._context
         self._delay_s = min(2 * self._delay_s, DELAY_S_MAX)

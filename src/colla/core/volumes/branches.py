@@ -1,7 +1,7 @@
 """Pure functions that compare diverged volume histories and decide which one survives.
 
 A state is described by its `Lineage`. Two lineages are identical up to some ballot, of which they may have
-different numbers of segments, and share nothing after it.
+different numbers of transactions, and share nothing after it.
 """
 
 from __future__ import annotations
@@ -49,8 +49,8 @@ def diverging_ranges(lineage: Lineage, other: Lineage) -> list[BallotRange]:
         else:
             since = 0
         if ballot_range.number > since:
-            # Response counts travel in lease renewals, out of step with the segments, so cap them by the
-            # segment numbers.
+            # Response counts travel in lease renewals, out of step with the transactions, so cap them by the
+            # transaction numbers.
             answered = max(0, min(ballot_range.answered, ballot_range.number) - since)
             answers = max(1, ballot_range.answers - (shared.answers if shared else 0))
             found.append(replace(ballot_range, answers=min(answers, answered)))

@@ -48,10 +48,10 @@ from colla.core.contract.events import (
     MembershipChanged,
     NodeResumed,
     PresenceChanged,
-    SegmentStored,
     SnapshotsMeasured,
     SnapshotUsage,
     StoreAccess,
+    TransactionStored,
     VolumeContentsChanged,
     VolumeDiskStallChanged,
     VolumeInvariantViolated,
@@ -132,11 +132,11 @@ LAUNCHED = (ProgramPhase.RUNNING, ProgramPhase.STOPPING)
 class VolumeCheckDue(Timer, frozen=True):
     """A timer for the work that is due for one service's volume, such as an election or a lease renewal.
 
-    `epoch` numbers the settings of this timer, and all but the latest are ignored.
+    `serial` numbers the settings of this timer, and all but the latest are ignored.
     """
 
     service: ServiceId
-    epoch: int
+    serial: int
 
 
 class LocalPrograms(Protocol):
@@ -193,7 +193,7 @@ class VolumeController:
         self._stopping_since_s = inf
         """Since when the program has been stopping, or infinity if it is not."""
         self._captured_s = NEVER
-        """When the capture of a large batch of writes last got further."""
+        """When the capture of a large transaction last got further."""
         self.drained_s = NEVER
         """When the program last ran here while this node was draining."""
         self._suspend_requests: list[int] = []
@@ -820,8 +820,8 @@ class VolumeController:
         is_own_state = election.continues_own_state(result)
         if program not in LAUNCHED or (program is ProgramPhase.RUNNING and is_own_state):
             if not is_own_state:
-                # Responses of an exited program may still be waiting for segment numbers that will now mean
-                # other writes.
+                # Responses of an exited program may still be waiting for transaction numbers that will now
+                # mean other writes.
                 self._set_gate(replace(self.gate, lost=True), now)
             election.apply_result(result, now)
         else:
@@ -897,35 +897,35 @@ class VolumeController:
 
     def _update_gate(self, service: Service, state: PrimaryState, now: Instant) -> None:
         gate = state.compute_gate(service, now)
-        stored = state.list_stored_segments()
+        stored = state.list_stored_transactions()
         invariants.check_commit(self.gate, gate, self.voter.state.promised, state.configuration, stored)
         self._set_gate(replace(gate, blocker=self.disk_stall) if self.disk_stall else gate, now)
 
-    def on_segment_stored(self, node: NodeId, position: VolumePosition, now: Instant) -> None:
-        """Count a stored segment. For a steady primary, that only moves the gate."""
+    def on_transaction_stored(self, node: NodeId, position: VolumePosition, now: Instant) -> None:
+        """Count a stored transaction. For a steady primary, that only moves the gate."""
         state = self.primary_state
         if state is None or state.ballot != position.ballot:
             return
-        state.on_segment_stored(node, position.number, now)
+        state.on_transaction_stored(node, position.number, now)
         service = self.hosted_service()
         if service is None or not self._is_steady(service, state, now):
             self.advance(now)
             return
-        if min(position.number, state.last_segment) <= self.gate.confirmed:
-            return  # The segment is committed already, or still waits for this node's own disk.
+        if min(position.number, state.last_transaction) <= self.gate.confirmed:
+            return  # The transaction is committed already, or still waits for this node's own disk.
         try:
             self._update_gate(service, state, now)
         except invariants.VolumeInvariantError as error:
             self.halt(str(error), now)
 
     def _is_steady(self, service: Service, state: PrimaryState, now: Instant) -> bool:
-        """Return whether nothing but the program's responses waits for a segment to be stored."""
+        """Return whether nothing but the program's responses waits for a transaction to be stored."""
         return (
             isinstance(self.role, Serving)
             and self._program is ProgramPhase.RUNNING
             and state.is_steady(now)
             and state.ballot.epoch == service.origin.epoch
-            and self.voter.state.sent_segment is None
+            and self.voter.state.sent_transaction is None
             and self.gate.find_blocker(now.boot_s) is None
         )
 
@@ -940,12 +940,12 @@ class VolumeController:
     def _track_last_writes(self, primary_state: PrimaryState, now: Instant) -> None:
         """Keep on disk how much of a stopped program's writes has been sent, in case this node stops next."""
         voter = self.voter
-        sent = primary_state.sent_segment
+        sent = primary_state.sent_transaction
         if self._program is ProgramPhase.STOPPING:
-            if sent != voter.state.sent_segment:
-                voter.store(replace(voter.state, sent_segment=sent), now)
-        elif voter.state.sent_segment is not None and sent >= primary_state.last_segment:
-            voter.store(replace(voter.state, sent_segment=None), now)
+            if sent != voter.state.sent_transaction:
+                voter.store(replace(voter.state, sent_transaction=sent), now)
+        elif voter.state.sent_transaction is not None and sent >= primary_state.last_transaction:
+            voter.store(replace(voter.state, sent_transaction=None), now)
 
     def _is_willing_to_hand_over(self, successor: NodeId, now: Instant) -> bool:
         if is_suspended(self.role, now):
@@ -999,7 +999,7 @@ class VolumeController:
             role.idle_since_s = role.done_since_s = inf
             return
         role.idle_since_s = min(role.idle_since_s, now.boot_s)
-        is_sent = state.confirmed == state.last_segment and not self.voter.has_unsent_writes
+        is_sent = state.confirmed == state.last_transaction and not self.voter.has_unsent_writes
         handed = state.settled or (state.is_configuration_committed and not own.leaving)
         # Nobody can be elected under a configuration that no quorum accepts, and only this primary can
         # roll it back. So it does not step down on a timeout then, unless the node is shutting down anyway.
@@ -1029,7 +1029,7 @@ class VolumeController:
         why = VolumeBlocker("not_primary", text)
         if self._is_disallowed and isinstance(self.role, PrimaryRole):
             # No later write of this node reaches another one.
-            voter.store(replace(voter.state, sent_segment=self.role.state.sent_segment), now)
+            voter.store(replace(voter.state, sent_transaction=self.role.state.sent_transaction), now)
         self._give_up(RoleTrigger.VOLUME_WITHDRAWN, why, now)
         if isinstance(self.role, Standby):
             self._change_role(RoleTrigger.VOLUME_WITHDRAWN, Retired())
@@ -1288,7 +1288,7 @@ class VolumeSubsystem:
         controller = self.controllers.get(service)
         state = controller.primary_state if controller else None
         stored = dict.fromkeys((self._context.me, *standbys), 0)
-        return state is not None and quorum.durable_segment(state.configuration, stored) == 0
+        return state is not None and quorum.durable_transaction(state.configuration, stored) == 0
 
     def should_relieve_laptop(self, service: Service, now: Instant) -> bool:
         """Return whether the primary is not stable, and this is the first stable voter that could be it."""
@@ -1434,12 +1434,12 @@ class VolumeSubsystem:
 
     # Events from storage and the output gate.
 
-    @handles(SegmentStored)
-    def on_segment_stored(
+    @handles(TransactionStored)
+    def on_transaction_stored(
         self, service: ServiceId, node: NodeId, position: VolumePosition, now: Instant
     ) -> None:
         if (controller := self.controllers.get(service)) is not None:
-            controller.on_segment_stored(node, position, now)
+            controller.on_transaction_stored(node, position, now)
 
     @handles(VolumeTransferProgressed)
     def on_transfer_progressed(self, service: ServiceId, node: NodeId, now: Instant) -> None:
@@ -1498,7 +1498,7 @@ class VolumeSubsystem:
     @handles(VolumeCheckDue)
     def on_timer(self, timer: VolumeCheckDue, late_s: float, now: Instant) -> list[InternalEvent]:
         controller = self.controllers.get(timer.service)
-        if controller is None or not controller.timer.consume(timer.epoch):
+        if controller is None or not controller.timer.consume(timer.serial):
             return []
         controller.yield_to_announced_primary(now)
         controller.advance(now)

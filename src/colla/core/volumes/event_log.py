@@ -87,7 +87,7 @@ class VolumeEventLog:
         return f"ballot {ballot.term} of {self._context.node_name(ballot.node)}{epoch}"
 
     def format_position(self, position: VolumePosition) -> str:
-        """Return a position as in "segment 7 (ballot 2 of attic)"."""
+        """Return a position as in "transaction 7 (ballot 2 of attic)"."""
         if position == NO_POSITION:
             return "no data"
-        return f"segment {position.number} ({self.format_ballot(position.ballot)})"
+        return f"transaction {position.number} ({self.format_ballot(position.ballot)})"

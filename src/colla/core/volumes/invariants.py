@@ -39,7 +39,7 @@ def check_commit(
     configuration: VolumeConfiguration,
     stored: Mapping[NodeId, int],
 ) -> None:
-    """Check the state that a primary is about to give its gate. `stored` has each node's last segment."""
+    """Check the state that a primary is about to give its gate. `stored` has each node's last transaction."""
     # A primary steps down before it handles a higher ballot.
     require(
         gate.ballot == promised,
@@ -48,12 +48,14 @@ def check_commit(
         promised=promised.term,
     )
     previous = before.confirmed if before.ballot == gate.ballot else -1
-    segment = gate.confirmed
-    require(segment >= previous, "a commit must not be undone", segment=segment, previous=previous)
-    if segment == previous:
+    transaction = gate.confirmed
+    require(
+        transaction >= previous, "a commit must not be undone", transaction=transaction, previous=previous
+    )
+    if transaction == previous:
         return  # A standby may have left or taken back its acknowledgment since the commit.
-    holders = [node for node, number in stored.items() if number >= segment]
-    facts = {"segment": segment, "stored": list(stored.values())}
+    holders = [node for node, number in stored.items() if number >= transaction]
+    facts = {"transaction": transaction, "stored": list(stored.values())}
     require(gate.ballot.node in holders, "a committed write must be on the primary's disk", **facts)
     require(
         len(holders) >= configuration.required_disks, "a committed write must be on enough disks", **facts

@@ -145,9 +145,9 @@ class BallotRange(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         ballot: That primary's fencing token.
-        number: The number of its last segment (a batch of writes in the replication log).
+        number: The number of its last transaction.
         answers: How many responses told clients that a write had succeeded.
-        answered: The last segment that those responses covered.
+        answered: The last transaction that those responses covered.
         consistent: Whether the writes needed a quorum.
         with_tie_breaker: Whether the first voter, which decides an even split, voted for this primary.
     """
@@ -237,11 +237,11 @@ class LeaseRenew(PeerMessage, frozen=True, tag="vol*"):
     Attributes:
         sent_ms: The send time, in milliseconds of the sender's boot clock. It comes first so that a link can
             compress the rest, which repeats while the volume is idle, into one reference.
-        ballot_range: The primary's fencing token and the number of its last log segment.
+        ballot_range: The primary's fencing token and the number of its last transaction.
         revision: The version of the current configuration (the list of the volume's replicas).
         size_bytes: The size of the volume.
         voter_progress: For each voting node, in the configuration's order, the configuration revision and the
-            last log segment that it has stored; -1 means none.
+            last transaction that it has stored; -1 means none.
         configuration: The configuration itself, included until the receiver has acknowledged its revision.
         ancestors: What earlier primaries wrote, included together with the configuration.
     """
@@ -345,12 +345,12 @@ class VolumeStatusQuery(PeerMessage, frozen=True, tag="vst?"):
 class ReplicationLag(msgspec.Struct, frozen=True, array_like=True):
     """How far one node's copy of a volume is behind the primary.
 
-    `segments` counts the batches of writes that it lacks, and `ms` is for how many milliseconds it has been
+    `transactions` counts the transactions that it lacks, and `ms` is for how many milliseconds it has been
     behind.
     """
 
     node: _Node
-    segments: Count
+    transactions: Count
     ms: Count
 
 

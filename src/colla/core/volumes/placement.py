@@ -241,8 +241,9 @@ def update_min_replicas(
     Only the owner's settings and a forced failover lower it.
 
     Args:
-        stored: The last segment that each node has stored under this primary, including the primary, or -1.
-        confirmed: The last segment that a response may have acknowledged.
+        stored: The last transaction that each node has stored under this primary, including the primary, or
+            -1.
+        confirmed: The last transaction that a response may have acknowledged.
     """
     full = configuration.full_replicas
     complete = [node for node, number in stored.items() if number >= 0]

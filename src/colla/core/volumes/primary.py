@@ -61,8 +61,8 @@ class StandbyProgress(msgspec.Struct):
         replicating: Whether it accepts the primary's writes.
         trouble: The reason why it asks to be replaced, or None.
         leaving: Whether it is shutting down.
-        stored_segment: The last segment (batch of writes) on its disk, or -1 for none.
-        missing_segment: A segment that it has lacked since `behind_since_s`, for measuring its lag.
+        stored_transaction: The last transaction on its disk, or -1 for none.
+        missing_transaction: A transaction that it has lacked since `behind_since_s`, for measuring its lag.
         progress_s: When the stream to it began, or last got further.
         has_advanced: Whether that stream has got further since it began.
         has_data: Whether it has a complete copy of the volume, however old.
@@ -74,8 +74,8 @@ class StandbyProgress(msgspec.Struct):
     replicating: bool = False
     trouble: VolumeBlocker | None = None
     leaving: bool = False
-    stored_segment: int = -1
-    missing_segment: int = 0
+    stored_transaction: int = -1
+    missing_transaction: int = 0
     behind_since_s: float = inf
     progress_s: float = NEVER
     has_advanced: bool = False
@@ -106,14 +106,14 @@ class PrimaryState:
         self._ballot_range = voter.lineage[-1]
         self.confirmed = -1
         self.began_s = self.leased_s = self._renewed_s = self._changed_s = now.boot_s
-        self._changed_at = self.last_segment
-        """The last segment that had been written when the current configuration was issued."""
+        self._changed_at = self.last_transaction
+        """The last transaction that had been written when the current configuration was issued."""
         self._proposed_s = inf
         """Since when a voter change has waited for the new voters to respond; infinite if none waits."""
-        self._copied_segment = -1
-        """The last segment that any standby has ever stored."""
+        self._copied_transaction = -1
+        """The last transaction that any standby has ever stored."""
         self._sent_before = (
-            self.last_segment if voter.state.sent_segment is None else voter.state.sent_segment
+            self.last_transaction if voter.state.sent_transaction is None else voter.state.sent_transaction
         )
         self._peers: dict[NodeId, StandbyProgress] = {}
         self._standbys: tuple[NodeId, ...] = ()
@@ -144,7 +144,7 @@ class PrimaryState:
         """Since when another node has announced a higher ballot; infinite if none does."""
         self.settled = False
         """Whether the configuration matches the desired placement."""
-        self._is_being_placed = not self.last_segment
+        self._is_being_placed = not self.last_transaction
         """Whether the volume is still empty, and its first write waits briefly for the standbys."""
         self.is_replaceable = False
         """Whether the service could continue with two disks on other voters, and have room there."""
@@ -157,8 +157,8 @@ class PrimaryState:
             self.add_peer(node, now)
 
     @property
-    def last_segment(self) -> int:
-        """The number of the last segment (batch of writes) that this primary has stored locally."""
+    def last_transaction(self) -> int:
+        """The number of the last transaction that this primary has stored locally."""
         return self._ballot_range.number
 
     # Event handlers.
@@ -204,33 +204,33 @@ class PrimaryState:
         peer.space = ack.space
         self.switch.on_lease_ack(node, ack)
 
-    def on_segment_stored(self, node: NodeId, number: int, now: Instant) -> None:
-        """Record that `node` has stored this primary's segments (batches of writes) up to `number`.
+    def on_transaction_stored(self, node: NodeId, number: int, now: Instant) -> None:
+        """Record that `node` has stored this primary's transactions up to `number`.
 
         The node is this one or a current standby; the progress of other nodes is ignored. The lag of all
         standbys is updated.
         """
         if node == self._context.me:
-            self._ballot_range = replace(self._ballot_range, number=max(number, self.last_segment))
+            self._ballot_range = replace(self._ballot_range, number=max(number, self.last_transaction))
             self._voter.contents = replace(
-                self._voter.contents, position=VolumePosition(self.ballot, self.last_segment)
+                self._voter.contents, position=VolumePosition(self.ballot, self.last_transaction)
             )
         elif node in self._standbys:
-            self.needs_replan |= self._peers[node].stored_segment < 0
-            if self._peers[node].stored_segment < 0:
+            self.needs_replan |= self._peers[node].stored_transaction < 0
+            if self._peers[node].stored_transaction < 0:
                 self._peers[node].catch_up = CatchUpMeter()
                 log = self._voter.log
                 stored = log.format_position(VolumePosition(self.ballot, number))
                 text = f"the standby {self._context.node_name(node)} has caught up to {stored}"
                 log.write_detail("volume_standby", text, text, now)
-            self._peers[node].stored_segment = number
-            self._copied_segment = max(self._copied_segment, number)
+            self._peers[node].stored_transaction = number
+            self._copied_transaction = max(self._copied_transaction, number)
             self.on_transfer_progressed(node, now)
         for peer in self._peers.values():
-            if peer.stored_segment >= self.last_segment:
+            if peer.stored_transaction >= self.last_transaction:
                 peer.behind_since_s = inf
-            elif peer.stored_segment >= peer.missing_segment:
-                peer.missing_segment = self.last_segment
+            elif peer.stored_transaction >= peer.missing_transaction:
+                peer.missing_transaction = self.last_transaction
                 peer.behind_since_s = now.boot_s
 
     def on_catch_up_progressed(self, node: NodeId, done_bytes: int, total_bytes: int, now: Instant) -> None:
@@ -349,8 +349,8 @@ class PrimaryState:
     def _build_renewal(self, now: Instant) -> LeaseRenew:
         configuration = self.configuration
         voter = self._voter
-        reached = {node: (peer.revision, peer.stored_segment) for node, peer in self._peers.items()}
-        reached[self._context.me] = (voter.revision(self.ballot), self.last_segment)
+        reached = {node: (peer.revision, peer.stored_transaction) for node, peer in self._peers.items()}
+        reached[self._context.me] = (voter.revision(self.ballot), self.last_transaction)
         progress = tuple(reached[node] for node in configuration.voting)
         return LeaseRenew(
             int(now.boot_s * 1000),
@@ -392,7 +392,7 @@ class PrimaryState:
             for node, peer in self._peers.items()
             if peer.replicating and node in data_nodes and self._is_online(node)
         )
-        copying = [node for node in standbys if self._peers[node].stored_segment < 0]
+        copying = [node for node in standbys if self._peers[node].stored_transaction < 0]
         moving_to = self._moving_to if self._moving_to in copying else None
         if (standbys, moving_to) == (self._standbys, self._low_priority):
             return
@@ -411,7 +411,7 @@ class PrimaryState:
         for node, peer in self._peers.items():
             if node not in standbys:
                 # The node may return with a different disk.
-                peer.stored_segment = -1
+                peer.stored_transaction = -1
                 peer.behind_since_s = min(peer.behind_since_s, now.boot_s)
 
     def step_down(self, now: Instant) -> None:
@@ -464,16 +464,20 @@ class PrimaryState:
             and self.is_configuration_committed
         )
 
-    def list_stored_segments(self) -> dict[NodeId, int]:
-        """Return the last segment of this primary that each node has on disk, or -1 for none."""
-        return {node: peer.stored_segment for node, peer in self._peers.items()} | {
-            self._context.me: self.last_segment
+    def list_stored_transactions(self) -> dict[NodeId, int]:
+        """Return the last transaction of this primary that each node has on disk, or -1 for none."""
+        return {node: peer.stored_transaction for node, peer in self._peers.items()} | {
+            self._context.me: self.last_transaction
         }
 
     def is_caught_up(self, node: NodeId, now: Instant) -> bool:
         """Return whether a standby has the data, responds, and lags by less than `lag_max_s` seconds."""
         peer = self._peers.get(node)
-        if peer is None or peer.stored_segment < 0 or now.boot_s - peer.last_contact_s > self._config.lease_s:
+        if (
+            peer is None
+            or peer.stored_transaction < 0
+            or now.boot_s - peer.last_contact_s > self._config.lease_s
+        ):
             return False
         return now.boot_s - peer.behind_since_s < self._config.lag_max_s
 
@@ -482,7 +486,7 @@ class PrimaryState:
             configuration = replace(configuration, switch="pending" if configuration.consistent else "")
         self.configuration = replace(configuration, revision=configuration.revision + 1)
         self._changed_s = now.boot_s
-        self._changed_at = self.last_segment
+        self._changed_at = self.last_transaction
         self._ballot_range = replace(
             self._ballot_range, consistent=self._ballot_range.consistent and configuration.consistent
         )
@@ -497,7 +501,9 @@ class PrimaryState:
         configuration = self.configuration
         new, old = configuration.voter_sets
         accepted = self.is_accepted
-        have = [node for node, number in self.list_stored_segments().items() if number >= self._changed_at]
+        have = [
+            node for node, number in self.list_stored_transactions().items() if number >= self._changed_at
+        ]
         is_stored = quorum.may_finish_reconfiguration(new, old, have)
         if accepted and is_stored and quorum.has_min_replicas(configuration, have):
             self._issue_configuration(replace(configuration, previous=None), now)
@@ -538,7 +544,7 @@ class PrimaryState:
             return
         self.needs_replan = False
         updated = placement.update_min_replicas(
-            configuration, service, self.list_stored_segments(), self.confirmed
+            configuration, service, self.list_stored_transactions(), self.confirmed
         )
         if updated != configuration:
             self._issue_configuration(updated, now)
@@ -825,17 +831,17 @@ class PrimaryState:
     # The last writes before a handover.
 
     @property
-    def sent_segment(self) -> int:
-        """The last segment that is confirmed and, if other nodes store the volume, on one of them."""
+    def sent_transaction(self) -> int:
+        """The last transaction that is confirmed and, if other nodes store the volume, on one of them."""
         is_alone = self.configuration.data_nodes == (self._context.me,)
-        copied = self.last_segment if is_alone else min(self.confirmed, self._copied_segment)
+        copied = self.last_transaction if is_alone else min(self.confirmed, self._copied_transaction)
         return max(self._sent_before, copied)
 
     def is_sending(self, now: Instant) -> bool:
         """Return whether a successor could still miss writes that a standby is receiving without stalling."""
         peers = {node: self._peers[node] for node in self._standbys}
-        lacking = [node for node, peer in peers.items() if peer.stored_segment < self.last_segment]
-        is_safe = self.confirmed >= self.last_segment and any(
+        lacking = [node for node, peer in peers.items() if peer.stored_transaction < self.last_transaction]
+        is_safe = self.confirmed >= self.last_transaction and any(
             node not in lacking and not peer.leaving for node, peer in peers.items()
         )
         return not is_safe and not all(self._is_stalled(node, now) for node in lacking)
@@ -847,19 +853,19 @@ class PrimaryState:
         return quorum.lease_start_s(self.configuration, acked_s | {self._context.me: self._renewed_s})
 
     def compute_gate(self, service: Service, now: Instant) -> GateState:
-        """Return whether, and up to which log segment, the program's responses may be released to clients.
+        """Return whether, and up to which transaction, the program's responses may be released to clients.
 
-        The call also advances `confirmed`, the last safely replicated segment, and recomputes the lease
+        The call also advances `confirmed`, the last safely replicated transaction, and recomputes the lease
         expiry.
         """
-        kept = self.list_stored_segments()
+        kept = self.list_stored_transactions()
         awaited = [kept[node] for node in self._peers if self._is_awaited(node, now)]
         if quorum.has_joint_quorum(self.configuration, self._nodes_at_revision(0)):
             # Even if this node alone is a quorum, wait for a second disk as long as there is one.
             stored = min(
-                quorum.durable_segment(self.configuration, kept),
-                self.last_segment,
-                max(awaited, default=self.last_segment),
+                quorum.durable_transaction(self.configuration, kept),
+                self.last_transaction,
+                max(awaited, default=self.last_transaction),
             )
             self.confirmed = max(self.confirmed, stored)
         is_new = now.boot_s < self.began_s + self._config.lease_s
@@ -899,9 +905,9 @@ class PrimaryState:
             return is_expected and self._is_online(node) and not self._is_stalled(node, now)
 
         active = list(filter(is_advancing, self._standbys))
-        if quorum.durable_segment(self.configuration, dict.fromkeys((self._context.me, *active), 0)) != 0:
+        if quorum.durable_transaction(self.configuration, dict.fromkeys((self._context.me, *active), 0)) != 0:
             return None
-        return next((node for node in active if self._peers[node].stored_segment < 0), None)
+        return next((node for node in active if self._peers[node].stored_transaction < 0), None)
 
     def _explain_missing_disks(self, service: Service, now: Instant) -> VolumeBlocker | None:
         """Return why too few nodes store new writes for `min_replicas` 2, or None if enough do."""
@@ -911,10 +917,13 @@ class PrimaryState:
             for node in self._standbys
             if self._peers[node].space == "full" or not self._is_stalled(node, now)
         ]
-        storing = {node: 0 for node in active if self._peers[node].stored_segment >= 0} | {
+        storing = {node: 0 for node in active if self._peers[node].stored_transaction >= 0} | {
             self._context.me: 0
         }
-        if self.configuration.required_disks == 1 or quorum.durable_segment(self.configuration, storing) == 0:
+        if (
+            self.configuration.required_disks == 1
+            or quorum.durable_transaction(self.configuration, storing) == 0
+        ):
             return None
         reasons = {}
         for node in (node for node in self.configuration.data_nodes if node in self._peers):
@@ -942,11 +951,13 @@ class PrimaryState:
             is_due = now.boot_s - self.began_s < lease_s and node in self.configuration.voter_set.voters
             return is_due and not peer.trouble and self._is_online(node)
         is_silent = now.boot_s - peer.last_contact_s > lease_s
-        return (peer.has_data or peer.stored_segment >= 0) and not (is_silent or self._is_stalled(node, now))
+        return (peer.has_data or peer.stored_transaction >= 0) and not (
+            is_silent or self._is_stalled(node, now)
+        )
 
     def is_single_disk(self, now: Instant) -> bool:
         """Return whether new writes are acknowledged without waiting for any standby."""
-        is_enough = quorum.durable_segment(self.configuration, {self._context.me: 0}) == 0
+        is_enough = quorum.durable_transaction(self.configuration, {self._context.me: 0}) == 0
         return is_enough and not any(self._is_awaited(node, now) for node in self._peers)
 
     @property
@@ -964,7 +975,7 @@ class PrimaryState:
         current = [
             node
             for node in responsive
-            if node in self._standbys and self._peers[node].stored_segment >= max(0, self.confirmed)
+            if node in self._standbys and self._peers[node].stored_transaction >= max(0, self.confirmed)
         ]
         with_keys = [node for node in current if not self._peers[node].lacks_keys]
         candidates = [placement.describe_candidate(self._context, service, node) for node in with_keys]
@@ -977,7 +988,7 @@ class PrimaryState:
     @property
     def _lacks_second_disk(self) -> bool:
         """Whether `min_replicas` needs a standby, but none has the volume and stores new writes."""
-        storing = [node for node, number in self.list_stored_segments().items() if number >= 0]
+        storing = [node for node, number in self.list_stored_transactions().items() if number >= 0]
         return not quorum.has_min_replicas(self.configuration, storing)
 
     def _is_unverified_after_sleep(self, now: Instant) -> bool:
@@ -1000,7 +1011,7 @@ class PrimaryState:
         return tuple(
             ReplicationLag(
                 node,
-                max(0, self.last_segment - max(0, peer.stored_segment)),
+                max(0, self.last_transaction - max(0, peer.stored_transaction)),
                 int(1000 * max(0.0, now.boot_s - peer.behind_since_s)),
             )
             for node, peer in self._peers.items()

@@ -204,15 +204,15 @@ def has_min_replicas(configuration: VolumeConfiguration, acks: Collection[NodeId
     return len(acks) >= configuration.required_disks
 
 
-def durable_segment(configuration: VolumeConfiguration, stored: Mapping[NodeId, int]) -> int:
-    """Return the number of the last segment (batch of writes) that is on enough nodes to survive a failover.
+def durable_transaction(configuration: VolumeConfiguration, stored: Mapping[NodeId, int]) -> int:
+    """Return the number of the last transaction that is on enough nodes to survive a failover.
 
     That takes a quorum and `min_replicas` disks. In `available` mode, one node is enough.
 
     Args:
-        stored: The number of the current primary's last segment that each node has stored, or -1.
+        stored: The number of the current primary's last transaction that each node has stored, or -1.
     Returns:
-        The segment number, or -1 if not even the data with which this primary began are on enough nodes.
+        The transaction number, or -1 if not even the data with which this primary began are on enough nodes.
     """
     for number in sorted(stored.values(), reverse=True):
         acks = [node for node, reached in stored.items() if reached >= number]

@@ -748,7 +748,7 @@ def _describe_replicas(
                 node,
                 _role(configuration, node),
                 answer.status.contents if answer else None,
-                lag.segments,
+                lag.transactions,
                 lag.ms / 1000,
                 answer.trouble if answer else None,
                 node in trusted,

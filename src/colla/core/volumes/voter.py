@@ -74,8 +74,8 @@ class StoredVoterState(msgspec.Struct, frozen=True, array_like=True):
         trashed_ms: When the volume was removed or became disallowed here (Unix time in milliseconds), or 0.
         former_replicas: The nodes that have stored the volume in `available` mode, as far as this node knows.
             Each must acknowledge a switch to `consistent` mode.
-        sent_segment: From a program's orderly stop until other nodes have its last writes, the last segment
-            that they have. Otherwise None.
+        sent_transaction: From a program's orderly stop until other nodes have its last writes, the last
+            transaction that they have. Otherwise None.
         unsent_branch: The position of the latest branch that holds such writes, or what is left of a
             damaged copy. Users are warned until it is deleted.
         exclusion: Set from when this node learns that it is disallowed until it next follows or becomes a
@@ -91,7 +91,7 @@ class StoredVoterState(msgspec.Struct, frozen=True, array_like=True):
     dismissed_ms: int = 0
     trashed_ms: int = 0
     former_replicas: tuple[NodeId, ...] = ()
-    sent_segment: int | None = None
+    sent_transaction: int | None = None
     unsent_branch: VolumePosition = NO_POSITION
     exclusion: ExclusionPhase = ""
     laptop_copies: dict[NodeId, int] = {}
@@ -295,7 +295,7 @@ class VolumeVoter:
     @property
     def has_unsent_writes(self) -> bool:
         """Whether the local data have writes of a stopped program that a successor may lack."""
-        sent = self.state.sent_segment
+        sent = self.state.sent_transaction
         return sent is not None and self.contents.reached_position.number > sent
 
     def expect_lineage(self, lineage: Lineage) -> None:
@@ -722,14 +722,14 @@ class VolumeVoter:
         again when that has finished.
         """
         at = self.contents.reached_position
-        is_unsent = self.state.sent_segment is not None
+        is_unsent = self.state.sent_transaction is not None
         loss = self._describe_loss(winner)
         # A branch with an unknown position may be from an earlier loss.
         is_saved = at != NO_POSITION and any(branch.position == at for branch in self.contents.branches)
         if loss is None or is_saved or at == self._branched_position:
             if is_unsent:
                 unsent_branch = at if loss else self.state.unsent_branch
-                self.store(replace(self.state, sent_segment=None, unsent_branch=unsent_branch), now)
+                self.store(replace(self.state, sent_transaction=None, unsent_branch=unsent_branch), now)
             elif loss and loss.needs_attention and self.contents.is_damaged:
                 self.store(replace(self.state, unsent_branch=at), now)
             return True
@@ -756,7 +756,7 @@ class VolumeVoter:
 
     def _describe_loss(self, winner: Lineage) -> branches.BranchReason | None:
         """Return what the local data have that data with the write history `winner` lack, or None."""
-        is_unsent = self.state.sent_segment is not None
+        is_unsent = self.state.sent_transaction is not None
         if not self.contents.is_damaged:
             if winner and winner[-1].ballot == self.contents.position.ballot:
                 return None

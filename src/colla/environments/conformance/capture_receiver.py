@@ -47,7 +47,7 @@ class InMemoryCaptureReceiver:
         self._socket.connect(path)
         self._frames = protocol.CaptureFrameDecoder()
         self._received: deque[CaptureMessage] = deque()
-        self._batch: list[protocol.CapturedChange] = []
+        self._transaction: list[protocol.CapturedChange] = []
         hello = self._receive()
         theirs = VolumeInventory()
         assert isinstance(hello, protocol.SidecarHello), f"expected a hello, got {hello}"
@@ -80,31 +80,31 @@ class InMemoryCaptureReceiver:
     def receive_until(self, *message_types: type[CaptureMessage]) -> CaptureMessage:
         """Receive messages until one of `message_types` arrives, and return it.
 
-        Meanwhile, each complete batch of file changes is applied to the files in memory.
+        Meanwhile, each complete transaction is applied to the files in memory.
         """
         while True:
             message = self._receive()
             if isinstance(message, protocol.CapturedChange):
-                self._batch.append(message)
+                self._transaction.append(message)
             elif isinstance(message, protocol.CaptureStatus):
                 self.status = message
             elif isinstance(message, protocol.ConsistencyPoint):
-                self.apply(self._batch)
-                self._batch = []
+                self.apply(self._transaction)
+                self._transaction = []
                 self.consistency_points.append(message)
                 self.on_consistency_point()
             if isinstance(message, message_types):
                 return message
 
-    def apply(self, batch: Sequence[protocol.CapturedChange]) -> None:
-        """Apply one batch of changes to the stored state, asserting that each change is valid."""
+    def apply(self, transaction: Sequence[protocol.CapturedChange]) -> None:
+        """Apply one transaction to the stored state, asserting that each change is valid."""
         named = set()
         sources = {
             message.source: bytes(self.contents[message.source])
-            for message in batch
+            for message in transaction
             if isinstance(message, protocol.FileCopy)
         }
-        for change in batch:
+        for change in transaction:
             path = change.path
             if isinstance(change, protocol.PageWrite):
                 assert path in named, f"pages of {path!r} without its entry"

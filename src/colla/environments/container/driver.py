@@ -25,7 +25,7 @@ import msgspec
 import psutil
 
 from colla.capture.protocol import DATA_BYTES_MAX, AttachServer, StartWorkload, encode
-from colla.capture.supervisor import LAST_BATCH_S_MAX
+from colla.capture.supervisor import LAST_TRANSACTION_S_MAX
 from colla.environments.container.advisories import judge_engine
 from colla.environments.container.engine import (
     LIBPOD,
@@ -231,7 +231,7 @@ class ContainerReplica:
         The process that supervises them gets more time, so that it can send the volume's last changes to
         the node.
         """
-        more_s = RUNNER_EXIT_TIMEOUT_S + (LAST_BATCH_S_MAX if self._spec.volume_dir else 0.0)
+        more_s = RUNNER_EXIT_TIMEOUT_S + (LAST_TRANSACTION_S_MAX if self._spec.volume_dir else 0.0)
         stopping = spawn_awaited(self._inner.stop(signal, grace_s + more_s))
         await asyncio.wait([stopping], timeout=grace_s)
         while not stopping.done():

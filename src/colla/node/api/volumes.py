@@ -282,7 +282,7 @@ def _describe_volume_replica(
         online=volume_replica.contents is not None,
         has_data=contents.position.number > 0,
         newest=volume_replica.node == next(iter(_replicas_with_data(status)), None),
-        lag_writes=volume_replica.behind_segments,
+        lag_writes=volume_replica.behind_transactions,
         lag_s=volume_replica.behind_s,
         written_at_s=contents.written_ms / 1000,
         disk_bytes=contents.disk_bytes,

@@ -282,7 +282,7 @@ class ReleasePhaseRunner:
             gate = volume_replica.gate
             return gate.ballot == position.ballot and gate.confirmed >= position.number
 
-        await wait_at_gate(volume_replica, volume_replica.generation, is_committed)
+        await wait_at_gate(volume_replica, volume_replica.replacements, is_committed)
         await self._report(service, release_id, "passed")
 
     async def _report_progress(self, launch: LaunchReplica) -> None:

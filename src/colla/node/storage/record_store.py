@@ -110,7 +110,7 @@ class RecordStore:
         self._connection_lock = threading.Lock()
         self._queue: queue.SimpleQueue[_QueuedPersist | None] = queue.SimpleQueue()
         self._waiting = 0
-        self._generation = 0
+        self._load_count = 0
         self._failure: Exception | None = RuntimeError("the store was not loaded")
         """The error with which every write fails until the next `load`."""
         self._closed = False
@@ -145,7 +145,7 @@ class RecordStore:
             CollaError: `disk_full`, `unreadable`, `disk_failed`, `already_running`, or an error of
                 `check_format_version`.
         """
-        self._generation += 1
+        self._load_count += 1
         with self._connection_lock, _sqlite_errors(self._path):
             try:
                 durable = self._read()
@@ -171,7 +171,7 @@ class RecordStore:
         if self._waiting >= PERSISTS_WAITING_MAX:
             self._failure = self._failure or RuntimeError("too many writes are waiting for the disk")
         self._waiting += 1
-        self._queue.put((effect, future, self._generation))
+        self._queue.put((effect, future, self._load_count))
         return future
 
     async def close(self) -> None:
@@ -245,14 +245,14 @@ class RecordStore:
                 future.set_result(outcome)
 
     def _commit(self, batch: Sequence[_QueuedPersist]) -> list[PersistOutcome]:
-        current = [effect for effect, _, generation in batch if generation == self._generation]
+        current = [effect for effect, _, load_count in batch if load_count == self._load_count]
         all_writes = [write for effect in current for write in effect.writes]
         if not self._failure and len(current) == len(batch) and not self._try_commit(all_writes):
             return [Persisted(effect.id) for effect in current]
         # Commit them one by one, so that the writes before the failing one still become durable.
         outcomes: list[PersistOutcome] = []
-        for effect, _, generation in batch:
-            if generation != self._generation:
+        for effect, _, load_count in batch:
+            if load_count != self._load_count:
                 outcomes.append(PersistFailed(effect.id, "the core was restarted while the write was queued"))
                 continue
             if not self._failure:

@@ -14,7 +14,7 @@ Each entry imports only those below it.
 | `transfer/`, `uploads/` | imports and exports; large request bodies |
 | `mount/`, `fallback/` | the session with a running program's mount, or with its plain files |
 | `ingest/` | what both need: flush barriers, the output gate and trials |
-| `replication/` | segments, comparison, chunks and repair between nodes |
+| `replication/` | deltas, comparison, chunks and repair between nodes |
 | `replica/` | one volume replica on the event loop: its role, versions and room |
 | `storage/` | the multi-version store |
 """

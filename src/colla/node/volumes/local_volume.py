@@ -53,7 +53,7 @@ from colla.node.volumes.replica.volume_replica import (
     StorageRole,
     VolumeReplica,
 )
-from colla.node.volumes.replication import segments as replication
+from colla.node.volumes.replication import sessions as replication
 from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
 from colla.node.volumes.snapshots.history import VolumeHistory
 from colla.platforms.files import sync_directory
@@ -93,14 +93,14 @@ class LocalVolume:
         self._fence_count = 0
         self._begun_mount: MountState | None = None
         self._silent_mounts = 0
-        """How many servers in a row have not sent a single epoch."""
+        """How many servers in a row have not sent a single write batch."""
         self._replication_targets: ReplicateToStandbys | None = None
         self._senders: dict[NodeId, asyncio.Task[None]] = {}
         self.volume_replica.on_write_lost = self._fail_unconfirmed_writes
 
     def _fail_unconfirmed_writes(self) -> None:
         """Fail all held responses and end the program, which believes in a write that the disk has lost."""
-        self.volume_replica.generation += 1
+        self.volume_replica.replacements += 1
         if self.connector is not None:
             self.connector.ingest.reject("this node's disk has lost a write before it was replicated")
         self.volume_replica.notify_waiters()
@@ -336,7 +336,7 @@ class LocalVolume:
     async def _drop(self) -> None:
         volume_replica = self.volume_replica
         volume_replica.recovery.check_assessed()  # A store that is out of use lists no snapshots.
-        volume_replica.generation += 1
+        volume_replica.replacements += 1
         history = self.history
         deletes_store = not history.entries and not any(volume_replica.directory.glob(DAMAGED_FILES))
         if deletes_store:

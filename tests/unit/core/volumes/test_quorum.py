@@ -47,11 +47,11 @@ def test_joint_configuration_needs_both_voter_sets() -> None:
         ONE, 1, VoterSet((A, D, E), "consistent"), VoterSet((A, B, C), "consistent")
     )
     assert (
-        quorum.durable_segment(configuration, {A: 9, B: 8, D: 5})
-        == quorum.durable_segment(configuration, {A: 9, B: 5, D: 8})
+        quorum.durable_transaction(configuration, {A: 9, B: 8, D: 5})
+        == quorum.durable_transaction(configuration, {A: 9, B: 5, D: 8})
         == 5
     )
-    assert quorum.durable_segment(configuration, {A: 9, B: 9, C: 9}) == -1
+    assert quorum.durable_transaction(configuration, {A: 9, B: 9, C: 9}) == -1
     assert quorum.lease_start_s(configuration, {A: 9.0, B: 8.0, E: 2.0}) == 2.0
 
 

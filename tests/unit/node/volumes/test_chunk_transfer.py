@@ -130,7 +130,7 @@ async def test_small_writes_overtake_a_precopy_which_waits_for_the_standbys(grou
     await upload
 
 
-async def test_segment_that_overtakes_a_precopy_fetches_no_chunk_twice(group: Group) -> None:
+async def test_delta_that_overtakes_a_precopy_fetches_no_chunk_twice(group: Group) -> None:
     a, b, _, program = group
     await a.feed(b)
     await eventually(lambda: len(transfer_of(a)._queues) == 1)
@@ -144,7 +144,7 @@ async def test_segment_that_overtakes_a_precopy_fetches_no_chunk_twice(group: Gr
     assert a.sent_bytes < len(FILM) + BLOCK_BYTES
 
 
-async def test_segment_is_not_acknowledged_before_its_chunks_are_stored(group: Group) -> None:
+async def test_delta_is_not_acknowledged_before_its_chunks_are_stored(group: Group) -> None:
     a, b, c, program = group
     go = asyncio.Event()
 

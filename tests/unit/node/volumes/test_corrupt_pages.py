@@ -42,7 +42,7 @@ from colla.model.errors import CollaError
 from colla.model.volume import VolumePosition
 from colla.node.volumes.replica import repairer, scrubber
 from colla.node.volumes.replica.disk_faults import UnreadableFiles
-from colla.node.volumes.replication import lost_pages, segments, sending
+from colla.node.volumes.replication import lost_pages, sending, sessions
 from colla.node.volumes.replication.encoding import EncodedPart, encode_part
 from colla.node.volumes.snapshots.rpc import decode_tree, encode_tree
 from colla.node.volumes.storage import store as stores
@@ -68,7 +68,7 @@ PHOTOS = {name: Random(name).randbytes(PHOTO_PAGES * PAGE_BYTES - 100) for name 
 async def group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Group]:
     """Yield a primary that needs no standby, two standbys and the sidecar. All have the old photo."""
     monkeypatch.setattr(lost_pages, "LOSS_WAIT_S", 0.01)
-    monkeypatch.setattr(segments, "RETRY_MAX_S", 0.05)
+    monkeypatch.setattr(sessions, "RETRY_MAX_S", 0.05)
     monkeypatch.setattr(repairer, "POLL_S", 0.02)
     monkeypatch.setattr(repairer, "REPORT_INTERVAL_S", 0.02)
     monkeypatch.setattr(repairer, "RETRY_FIRST_S", 3600.0)

@@ -42,8 +42,8 @@ async def attack(
         await channel.send(wire.TransferStart(digest))
         for changes in parts:
             await channel.send(build_part(changes))
-        await channel.send(build_part([], wire.SegmentEnd(number, digest)))
-        await channel.receive(wire.SegmentAck)
+        await channel.send(build_part([], wire.DeltaEnd(number, digest)))
+        await channel.receive(wire.TransactionAck)
 
 
 async def read(host: VolumeHost, version: VolumeVersion | None = None) -> object:
@@ -185,7 +185,7 @@ async def test_forged_snapshot_is_no_base_after_a_restore(
     assert await read(pair.standby) == pair.rows
 
 
-async def test_only_the_first_segment_after_a_restore_is_compared(pair: HonestPair) -> None:
+async def test_only_the_first_delta_after_a_restore_is_compared(pair: HonestPair) -> None:
     queries = []
 
     async def note_query(_: VolumeHost, data: bytes) -> None:
@@ -202,11 +202,11 @@ async def test_only_the_first_segment_after_a_restore_is_compared(pair: HonestPa
 
 
 @pytest.mark.parametrize("forged", [FORGED_BLOCKS, FORGED_NAMES], ids=list(FORGERIES))
-def test_forged_epoch_is_a_change_and_is_replicated(tmp_path: Path, forged: list[RowChange]) -> None:
+def test_forged_batch_is_a_change_and_is_replicated(tmp_path: Path, forged: list[RowChange]) -> None:
     with contextlib.closing(VolumeStore(tmp_path / "store.db")) as store:
         store.write(HONEST_TREE, sys.maxsize)
         honest = store.commit(NO_POSITION)
-        store.write_epoch(store.begin_mount()._replace(epoch=1), forged, sys.maxsize)
+        store.apply_batch(store.begin_mount()._replace(batch=1), forged, sys.maxsize)
         assert store.has_shared_changes
         version = store.commit(NO_POSITION)
         assert version.totals == honest.totals

@@ -24,7 +24,7 @@ from hardware_faults import flip_bit_silently
 from volume_replicas import VolumeHost, file, real_capture, three_hosts
 
 from colla.capture import protocol
-from colla.capture.fallback import comparison, inventory, stamp_log
+from colla.capture.fallback import comparison, inventory, stat_cache
 from colla.capture.file_tree import make_stamp
 from colla.capture.protocol import DIRECTORY, FileEntry
 from colla.node.volumes.storage.path_reader import PathReader, StoredPath
@@ -121,7 +121,7 @@ def test_unobserved_write_that_keeps_its_stamp_is_captured(volume, monkeypatch, 
 
     ctime_ns = int(time.time()) * 10**9 + fraction_ns
     monkeypatch.setattr(comparison, "make_stamp", make_fixed_stamp)
-    monkeypatch.setattr(stamp_log, "make_stamp", make_fixed_stamp)
+    monkeypatch.setattr(stat_cache, "make_stamp", make_fixed_stamp)
     monkeypatch.setattr(time, "time_ns", lambda: ctime_ns + age_ns)
     write(b"old")
     volume.commit()
@@ -130,10 +130,10 @@ def test_unobserved_write_that_keeps_its_stamp_is_captured(volume, monkeypatch, 
     assert volume.files["note"] == b"new"
 
 
-def test_overlong_stamp_log_is_rewritten_with_all_files(volume):
+def test_overlong_stat_cache_is_rewritten_with_all_files(volume):
     if not volume.engine._mmap_updates_ctime:
         pytest.skip("this file system's stamps cannot be verified")
-    (log := volume.data.with_name(stamp_log.STAMP_LOG.decode())).write_bytes(OTHER)
+    (log := volume.data.with_name(stat_cache.STAT_CACHE.decode())).write_bytes(OTHER)
     (volume.data / "note").touch()
     volume.settle()
     assert log.stat().st_size == 2 * HASH_BYTES

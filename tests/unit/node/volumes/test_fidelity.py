@@ -310,22 +310,22 @@ def test_a_mount_keeps_a_setuid_bit_without_honoring_it(service):
 
 
 @for_each_method
-def test_sqlite_journals_cause_no_batch(service, method):
+def test_sqlite_journals_cause_no_transaction(service, method):
     with contextlib.closing(sqlite3.connect(service.data / "db", isolation_level=None)) as db:
         db.executescript("pragma journal_mode=wal; create table a(x)")
         service.commit()
-        batches = service.point_count
+        transactions = service.point_count
         # A mount stores each rollback journal, which only a writer creates.
         for name in ("other-journal", "a.tmp") if method == "freeze" else ("a.tmp",):
             (service.data / name).touch()
             (service.data / name).unlink()
         service.commit()
-        assert service.point_count == batches
+        assert service.point_count == transactions
         with service.hold_points():
             db.execute("insert into a values (1)")
             (service.data / "db").chmod(0o640)
         service.commit()
-        assert service.point_count == batches + 1
+        assert service.point_count == transactions + 1
         os.setxattr(service.data / "db", "user.id", b"7")
         (service.data / "db").chmod(0o660)
         service.commit()

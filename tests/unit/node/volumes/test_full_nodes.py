@@ -23,7 +23,7 @@ from colla.capture import protocol
 from colla.core.contract.events import VolumeReplicaFailed
 from colla.model.errors import CollaError
 from colla.node.volumes.replica.budget import Room
-from colla.node.volumes.replication import segments as replication
+from colla.node.volumes.replication import sessions as replication
 
 pytestmark = pytest.mark.extended
 
@@ -212,7 +212,7 @@ async def test_an_overshoot_is_not_acknowledged(service: Service, who: slice, re
     assert await server.list_replicated() == ({b"old"} if remedy == "delete" else {b"old", b"film"})
 
 
-async def test_an_exit_does_not_acknowledge_a_refused_batch(tmp_path: Path) -> None:
+async def test_an_exit_does_not_acknowledge_a_refused_transaction(tmp_path: Path) -> None:
     async with three_hosts(tmp_path) as (primary, standby, _):
         await primary.become_primary(standby)
         program = await primary.launch()
@@ -242,7 +242,7 @@ async def test_rewriting_faster_than_standbys_follow_uses_up_no_room(tmp_path: P
         for host in standbys[:slow_count]:
             host.on_write = lambda target, data: has_recovered.wait()
         for number in range(1, 13):
-            # This compresses so well that all segments fit into the buffers of a stream.
+            # This compresses so well that all deltas fit into the buffers of a stream.
             table = b"".join(os.urandom(16) * (MIB // 256) for _ in range(16))
             await program.send(*file(b"table", table), protocol.ConsistencyPoint())
             await eventually(lambda number=number: volume_replica.head.position.number == number)
@@ -273,7 +273,7 @@ async def test_parallel_uploads_get_the_room_for_which_they_were_admitted(servic
     server, hosts = service
     await contribute(server, hosts[:1], 20 * MIB)
     server.host.contributed_bytes = 1 << 30
-    server.ingest.allowance.is_batch_open = True  # As under load, no periodic update comes in between.
+    server.ingest.allowance.is_transaction_open = True  # As under load, no periodic update comes in between.
     all_arrived = asyncio.Barrier(8)
     uploads = [server.request("PUT", all_arrived.wait, MIB // 2) for _ in range(all_arrived.parties)]
     assert {response[:3] for response in await asyncio.gather(*uploads)} == {"200"}

@@ -36,8 +36,8 @@ from colla.volume_format.changes import (
     NameChange,
     PageChange,
     RowChange,
-    annotate,
     is_valid_name,
+    make_property_change,
 )
 from colla.volume_format.limits import NAME_BYTES_MAX, MalformedMessageError
 from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES, hash_page
@@ -94,7 +94,7 @@ async def commit(host: VolumeHost, changes: Sequence[RowChange]) -> None:
 async def send_parts(
     hostile: VolumeHost, victim: VolumeHost, changes: Sequence[RowChange]
 ) -> AsyncIterator[wire.ReplicationChannel]:
-    """Have `victim` write changes from a primary that never had a copy, and leave the segment open."""
+    """Have `victim` write changes from a primary that never had a copy, and leave the delta open."""
     await hostile.become_primary()
     await victim.do(ReplicateFromPrimary, hostile.volume_replica.ballot)
     request = wire.StartReplication(SERVICE, hostile.volume_replica.ballot)
@@ -110,8 +110,8 @@ async def send_parts(
 async def hide_loss(hostile: VolumeHost, victim: VolumeHost) -> None:
     async with send_parts(hostile, victim, HIDDEN_LOSS) as channel:
         digest = victim.volume_replica.store.open_version.totals.digest
-        await channel.send(build_part([], wire.SegmentEnd(1, digest)))
-        await channel.receive(wire.SegmentAck)
+        await channel.send(build_part([], wire.DeltaEnd(1, digest)))
+        await channel.receive(wire.TransactionAck)
     await hostile.do(FenceVolume, b"")
 
 
@@ -166,7 +166,7 @@ async def test_standby_acknowledges_a_restore_only_with_its_content(hosts: list[
     assert await read_alone(standby) == PHOTO
 
 
-async def test_unfinished_segment_with_a_sum_of_zero_does_not_stop_replication(
+async def test_unfinished_delta_with_a_sum_of_zero_does_not_stop_replication(
     hosts: list[VolumeHost],
 ) -> None:
     primary, standby, hostile = hosts
@@ -192,18 +192,18 @@ def test_server_cannot_make_a_rebuild_report_a_loss(tmp_path: Path) -> None:
     with contextlib.closing(VolumeStore(tmp_path / STORE_FILE)) as store:
         store.write(PHOTO_FILE, sys.maxsize)
         store.commit(NO_POSITION)
-        uncounted = annotate(RULES_INODE, b"rules")._replace(local=LocalState(1))
+        uncounted = make_property_change(RULES_INODE, b"rules")._replace(local=LocalState(1))
         with contextlib.suppress(MalformedMessageError):
-            store.write_epoch(store.begin_mount()._replace(epoch=1), [uncounted], sys.maxsize)
+            store.apply_batch(store.begin_mount()._replace(batch=1), [uncounted], sys.maxsize)
         store.commit(NO_POSITION)
     assert rebuild_store(tmp_path / STORE_FILE, LossDecision.UNDECIDED, are_errors_lasting=False).is_lossless
 
 
-def test_name_below_an_annotation_does_not_spoil_a_rebuild(tmp_path: Path) -> None:
+def test_name_below_a_property_does_not_spoil_a_rebuild(tmp_path: Path) -> None:
     path = tmp_path / STORE_FILE
     with contextlib.closing(VolumeStore(path)) as store:
         store.write(PHOTO_FILE, sys.maxsize)
-        store.set_annotation(SETUP_INODE, b"ready")
+        store.set_property(SETUP_INODE, b"ready")
         store.commit(NO_POSITION)
         with contextlib.suppress(MalformedMessageError):
             store.write([NameChange(RULES_INODE, b"unfinished", 2)], sys.maxsize)
@@ -215,8 +215,8 @@ def test_name_below_an_annotation_does_not_spoil_a_rebuild(tmp_path: Path) -> No
     rebuild_store(path, LossDecision.ACCEPTED, are_errors_lasting=False)
     with contextlib.closing(VolumeStore(path)) as store:
         assert [stored.entry.path for stored in PathReader(store, store.metadata.head).walk()] == [b"photo"]
-        assert not store.reader.read_annotation(RULES_INODE)
-        assert not store.reader.read_annotation(SETUP_INODE)  # A repaired tree may lack the accounts.
+        assert not store.reader.read_property(RULES_INODE)
+        assert not store.reader.read_property(SETUP_INODE)  # A repaired tree may lack the accounts.
 
 
 def test_file_with_the_most_links_does_not_block_the_restore_of_a_backup(tmp_path: Path) -> None:

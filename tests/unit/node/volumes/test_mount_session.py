@@ -25,7 +25,7 @@ from colla.node.replicas.hangs import wait_for_hung_replica
 from colla.node.volumes.ingest.change_ingest import VolumeOverLimitError
 from colla.node.volumes.ingest.trial import ReleaseMarker, VolumeTrial, read_marker
 from colla.node.volumes.mount import flow_control
-from colla.node.volumes.mount.epochs import EpochWriter
+from colla.node.volumes.mount.write_batches import BatchWriter
 from colla.node.volumes.replica import scrubber
 from colla.node.volumes.replica.budget import count_storable_bytes
 from colla.node.volumes.storage import database, scrub
@@ -74,7 +74,7 @@ async def test_write_visits_the_thread_once_and_read_never(
     monkeypatch.setattr(a.volume_replica, "run", lambda work: visits.append(work) or run(work))
     await server.commit(*NOTE)
     held, barrier = await server.hold_response()
-    server.line.send(BarrierReached(barrier, server.epoch))
+    server.line.send(BarrierReached(barrier, server.batch))
     await held
     assert len(visits) == 1 and (await b.tree())[b"note"][1] == b"text"
 
@@ -85,7 +85,7 @@ async def test_open_version_outlasts_the_session(pair: Pair, event: str) -> None
     assert await server.store(*NOTE)
     await (restart(a, b) if event == "restart" else a.become_primary(b))
     server.sidecar.attach()
-    assert await server.connect() == server.epoch and b"note" not in await a.tree()
+    assert await server.connect() == server.batch and b"note" not in await a.tree()
     await server.commit()
     assert b"note" in await b.tree()
 
@@ -99,11 +99,11 @@ async def test_next_program_starts_from_the_last_point_without_plain_files(pair:
     assert list(await b.tree()) == [b"photo"] and not (a.volume_replica.directory / "live").exists()
 
 
-@pytest.mark.parametrize("cause", ["another primary wrote", "an epoch was lost"])
+@pytest.mark.parametrize("cause", ["another primary wrote", "a write batch was lost"])
 async def test_server_of_another_state_is_rejected_after_a_restart(pair: Pair, cause: str) -> None:
     a, b, server = pair
-    if cause == "an epoch was lost":
-        server.epoch += 1
+    if cause == "a write batch was lost":
+        server.batch += 1
     else:
         await b.become_primary(a)
         await (await FakeServer.launch(b)).commit(*NOTE)
@@ -131,13 +131,13 @@ async def test_lie_is_neither_stored_nor_acknowledged(pair: Pair, lie: str) -> N
     before = a.volume_replica.store.metadata
     held, barrier = await server.hold_response()
     if lie == "early answer":
-        server.line.send(BarrierReached(barrier, server.epoch + 1))
+        server.line.send(BarrierReached(barrier, server.batch + 1))
     elif lie == "sidecar answers":
         await server.sidecar.send(FlushBarrierAck(barrier))
     elif lie == "dangling name":
         server.send(NameChange(ROOT, b"nothing", 99), is_point=True, barrier=barrier)
     else:
-        server.epoch += 1 if lie == "gap" else -1
+        server.batch += 1 if lie == "gap" else -1
         server.send(*NOTE, is_point=True, barrier=barrier)
     with pytest.raises(CollaError):
         await held
@@ -145,25 +145,25 @@ async def test_lie_is_neither_stored_nor_acknowledged(pair: Pair, lie: str) -> N
 
 
 @pytest.mark.parametrize("limit", ["contributed_bytes", "bytes_max"])
-async def test_refused_epoch_fails_all_barriers_until_a_smaller_one_fits(pair: Pair, limit: str) -> None:
+async def test_refused_batch_fails_all_barriers_until_a_smaller_one_fits(pair: Pair, limit: str) -> None:
     a, b, server = pair
     setattr(a, limit, 1_000_000)
-    stored_epoch = server.epoch
+    stored_batch = server.batch
     assert not await server.store(*file_rows(12, b"film", randbytes(8_000_000)), is_point=True)
     with pytest.raises(VolumeOverLimitError):
         await server.commit(*NOTE)
     held, barrier = await server.hold_response()
-    server.line.send(BarrierReached(barrier, server.epoch))
+    server.line.send(BarrierReached(barrier, server.batch))
     with pytest.raises(VolumeOverLimitError):
         await held
     assert a.data.capture_status(SERVICE).error and not a.events_of(VolumeReplicaFailed)
-    server.epoch = stored_epoch
+    server.batch = stored_batch
     await server.commit(*NOTE)
     assert sorted(await b.tree()) == [b"note", b"photo"] and not a.data.capture_status(SERVICE).error
 
 
 @pytest.mark.extended
-async def test_no_snapshot_gives_way_to_an_epoch_that_cannot_fit(pair: Pair) -> None:
+async def test_no_snapshot_gives_way_to_a_batch_that_cannot_fit(pair: Pair) -> None:
     a, _, server = pair
     a.definition = DEFINITION
     history = a.data.get_history(SERVICE)
@@ -175,7 +175,7 @@ async def test_no_snapshot_gives_way_to_an_epoch_that_cannot_fit(pair: Pair) -> 
     assert count_storable_bytes(await a.volume_replica.budget.measure_usage(), SERVICE) > 6 << 20
     assert not await server.store(*file_rows(12, b"longer", randbytes(12 << 20)), is_point=True)
     assert snapshot in history.entries
-    server.epoch -= 1
+    server.batch -= 1
     assert await server.store(*file_rows(12, b"shorter", randbytes(6 << 20)), is_point=True)
 
 
@@ -317,12 +317,12 @@ async def test_scattered_writes_do_not_run_ahead_of_the_quorum(
     for _ in range(6):
         server.send(*(PageChange(10, page, randbytes(PAGE_BYTES)) for page in range(1, 70, 2)), is_point=True)
     unconfirmed = []
-    write = EpochWriter.write
+    write = BatchWriter.write
 
-    def note_lag(writer, epoch):
+    def note_lag(writer, batch):
         unconfirmed.append(replica.latest.position.number - replica.gate.confirmed)
-        return write(writer, epoch)
+        return write(writer, batch)
 
-    monkeypatch.setattr(EpochWriter, "write", note_lag)
+    monkeypatch.setattr(BatchWriter, "write", note_lag)
     await server.commit()
     assert unconfirmed[:6] == [0] * 6

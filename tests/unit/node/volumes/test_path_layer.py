@@ -217,7 +217,7 @@ def test_local_rows_are_skipped_and_give_way(store):
         InodeChange(inode, InodeRecord(stat.S_IFREG), LocalState(1)),
         NameChange(ROOT, b"log", inode, NameState.EXCLUDED),
     ]
-    store.write_epoch(store.begin_mount()._replace(epoch=1), local, CAPACITY_BYTES)
+    store.apply_batch(store.begin_mount()._replace(batch=1), local, CAPACITY_BYTES)
     reader = PathReader(store, store.commit(NO_POSITION))
     assert (list(reader.walk()), reader.find(b"log"), reader.list_directory(b"", b"", 9)) == ([], None, [])
     assert list(commit(store, FileEntry(b"log", FILE)).plan()) == [FileEntry(b"log", FILE)]

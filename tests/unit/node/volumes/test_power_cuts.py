@@ -179,9 +179,9 @@ class Life:
         return changes
 
     def write(self, capacity_bytes: int = UNLIMITED) -> None:
-        generation, epoch = self.store.mount_state
+        fencing_token, batch = self.store.mount_state
         had_pages = self.store._database.content.space.free_pages
-        self.store.write_epoch(MountState(generation, epoch + 1), self.plan(), capacity_bytes)
+        self.store.apply_batch(MountState(fencing_token, batch + 1), self.plan(), capacity_bytes)
         self.record.counts["reused"] += self.store._database.content.space.free_pages < had_pages
 
     def use_log(self) -> None:
@@ -203,8 +203,8 @@ class Life:
         inode = self.rng.choice(LOGGED_INODES)
         name = b"note-%d" % inode
         data = self.rng.randbytes(self.rng.choice([9, 5000, 14_000]))
-        generation, epoch = store.mount_state
-        mount = MountState(generation, epoch + number - store.metadata.head.position.number)
+        fencing_token, batch = store.mount_state
+        mount = MountState(fencing_token, batch + number - store.metadata.head.position.number)
         changes = encode_changes(file_rows(inode, name, data))
         if store.try_log(VolumePosition(BALLOT, number), changes, UNLIMITED, mount):
             self.record.trees[number] = self.record.trees[number - 1] | {name: hash_bytes(data)}

@@ -41,7 +41,7 @@ async def write_state(program: FakeServer | FakeSidecar, number: int) -> None:
     if "log" in sys.argv:
         await program.commit(*file_rows(10, *large), NameChange(ROOT, old_name, 0), *file_rows(11, *small))
     elif isinstance(program, FakeServer):
-        program.send(*file_rows(10, *large))  # The power may fail between the epochs of one version.
+        program.send(*file_rows(10, *large))  # The power may fail between the write batches of one version.
         await program.commit(NameChange(ROOT, old_name, 0), *file_rows(11, *small))
     else:
         await program.commit(PathDeletion(old_name), *file(*small), *file(*large))

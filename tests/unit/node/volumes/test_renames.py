@@ -133,7 +133,7 @@ async def test_random_renames_match_a_plain_directory(hosts, tmp_path, monkeypat
     snapshots = {}
     is_connected = asyncio.Event()
     primary.on_write = lambda to, _: is_connected.wait() if to is lagging else asyncio.sleep(0)
-    # A comparison would repair the result of a wrong segment or batch.
+    # A comparison would repair the result of a wrong delta or batch.
     monkeypatch.setattr(sending, "RangeComparison", None)
     notices = []
     monkeypatch.setattr(ChangeIngest, "notify_owner", lambda _, text: notices.append(text))

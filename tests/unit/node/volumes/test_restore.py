@@ -77,7 +77,7 @@ async def write_excluded_file(wiki: Wiki) -> None:
             InodeChange(inode, record, LocalState(1)),
             NameChange(ROOT, b"index", inode, NameState.EXCLUDED),
         ]
-        store.write_epoch(MountState(store.begin_mount().generation, 1), changes, sys.maxsize)
+        store.apply_batch(MountState(store.begin_mount().fencing_token, 1), changes, sys.maxsize)
         return store.commit(primary.head.position)
 
     primary.advance(await primary.run(write))
@@ -315,17 +315,17 @@ async def test_local_rows_make_no_new_snapshot_and_outlast_a_restore_without_cha
 
 async def test_restore_drops_the_marker_and_reuses_no_inode_number(wiki: Wiki) -> None:
     primary = wiki.ben.storage.volume_replica
-    await primary.run(lambda: primary.store.set_annotation(MARKER_INODE, b"2 7 1"))
+    await primary.run(lambda: primary.store.set_property(MARKER_INODE, b"2 7 1"))
     await wiki.write(b"released")
     snapshot = (await wiki.create("first")).snapshot
     await wiki.sidecar.commit(*file(b"later", b"text"))
     used = (await find_path(wiki, b"later")).inode
     await stop_program(wiki)
-    assert await primary.run(lambda: primary.store.reader.read_annotation(MARKER_INODE))
+    assert await primary.run(lambda: primary.store.reader.read_property(MARKER_INODE))
     await restore_from(wiki, wiki.ben, snapshot)
     await wiki.ben.storage.wait_replicated_to(wiki.anna.storage)
     for replica in (primary, wiki.anna.storage.volume_replica):
-        assert not await replica.run(partial(replica.store.reader.read_annotation, MARKER_INODE))
+        assert not await replica.run(partial(replica.store.reader.read_property, MARKER_INODE))
         assert await replica.run(replica.store.reader.find_next_inode) > used
 
 

@@ -30,7 +30,7 @@ from colla.node.volumes.storage.store import (
     CorruptPageError,
     CorruptStoreError,
     NoRoomError,
-    StaleEpochError,
+    StaleBatchError,
     VolumeStore,
     VolumeVersion,
     translate_store_errors,
@@ -44,9 +44,9 @@ from colla.volume_format.changes import (
     NameChange,
     PageChange,
     RowChange,
-    annotate,
     decode_changes,
     encode_changes,
+    make_property_change,
 )
 from colla.volume_format.costs import INODE_ROW_BYTES, measure_name, round_up_to_pages
 from colla.volume_format.limits import DENSE_BYTES, MalformedMessageError
@@ -104,10 +104,10 @@ def commit(store: VolumeStore, changes: list[RowChange]) -> VolumeVersion:
     return store.commit(NO_POSITION)
 
 
-def write_epoch(store: VolumeStore, changes: list[RowChange]) -> None:
-    generation, epoch = store.mount_state
-    store.write_epoch(
-        MountState(generation, epoch + 1), decode_changes(encode_changes(changes)), CAPACITY_BYTES
+def apply_batch(store: VolumeStore, changes: list[RowChange]) -> None:
+    fencing_token, batch = store.mount_state
+    store.apply_batch(
+        MountState(fencing_token, batch + 1), decode_changes(encode_changes(changes)), CAPACITY_BYTES
     )
 
 
@@ -212,7 +212,7 @@ def test_retained_versions_match_a_model_whatever_the_form_of_their_rows(
     for _ in range(80):
         files = copy.deepcopy(head)
         for _ in range(rng.randint(1, 3)):
-            write_epoch(store, [change for _ in range(3) for change in change_model(rng, files, store)])
+            apply_batch(store, [change for _ in range(3) for change in change_model(rng, files, store)])
             store.collect_garbage([version.number for version in retained])
         if rng.random() < 0.2:
             store.discard()
@@ -272,7 +272,7 @@ def test_commit_accepts_exactly_the_valid_trees(store: VolumeStore) -> None:
         changes = [change for change in changes if rng.random() < 0.85]
         inodes |= {change.inode: change.record for change in changes if isinstance(change, InodeChange)}
         names |= {change[:2]: change.inode for change in changes if isinstance(change, NameChange)}
-        write_epoch(store, changes)
+        apply_batch(store, changes)
         if is_tree(inodes, names):
             store.commit(NO_POSITION)
             head = (inodes, names)
@@ -343,7 +343,7 @@ def test_damaged_encoding_is_refused_or_canonical() -> None:
     changes = [
         *exclude(2, b"x"),
         *delete(3),
-        annotate(RULES_INODE, b"r"),
+        make_property_change(RULES_INODE, b"r"),
         HoleChange(2, 0, 1),
         ContentCopy(2, 3),
     ]
@@ -376,7 +376,7 @@ def test_work_and_space_of_short_changes_are_bounded(
 
 
 def test_hostile_numbers_do_not_exhaust_the_inodes(store: VolumeStore) -> None:
-    commit(store, [*file(7), annotate(RULES_INODE, b"rules")])
+    commit(store, [*file(7), make_property_change(RULES_INODE, b"rules")])
     assert store.reader.find_next_inode() == 8
     commit(store, file(RULES_INODE - 1) + file(FREE_INODES_MIN))
     store.commit(NO_POSITION, 1 << 70)
@@ -386,28 +386,28 @@ def test_hostile_numbers_do_not_exhaust_the_inodes(store: VolumeStore) -> None:
 def test_only_other_writers_fence_a_mount(store: VolumeStore) -> None:
     fences = [store.discard, store.clear, store.begin_mount, lambda: store.write(file(9), CAPACITY_BYTES)]
     for number, fence in enumerate(fences, 2):
-        generation = store.begin_mount().generation
-        write_epoch(store, file(number))
+        fencing_token = store.begin_mount().fencing_token
+        apply_batch(store, file(number))
         store.relabel(NO_POSITION)
-        store.set_annotation(MARKER_INODE, b"passed")
-        assert store.reader.read_mount_state() == (generation, 1)
-        with pytest.raises(StaleEpochError):
-            store.write_epoch(MountState(generation, 3), [], CAPACITY_BYTES)
+        store.set_property(MARKER_INODE, b"passed")
+        assert store.reader.read_mount_state() == (fencing_token, 1)
+        with pytest.raises(StaleBatchError):
+            store.apply_batch(MountState(fencing_token, 3), [], CAPACITY_BYTES)
         for inode in (SETUP_INODE, MARKER_INODE):
             with pytest.raises(MalformedMessageError):
-                write_epoch(store, [annotate(inode, b"forged")])
+                apply_batch(store, [make_property_change(inode, b"forged")])
         fence()
-        assert store.reader.read_mount_state().generation != generation
-        with pytest.raises(StaleEpochError):
-            store.write_epoch(MountState(generation, 2), [], CAPACITY_BYTES)
+        assert store.reader.read_mount_state().fencing_token != fencing_token
+        with pytest.raises(StaleBatchError):
+            store.apply_batch(MountState(fencing_token, 2), [], CAPACITY_BYTES)
     assert [row.inode for row in store.reader.list_names(ROOT, b"", 9)] == [9]
 
 
 def test_snapshot_retains_no_local_content(store: VolumeStore) -> None:
     commit(store, file(2, NOISE + b"x"))
-    write_epoch(store, exclude(2, NOISE + b"x"))
+    apply_batch(store, exclude(2, NOISE + b"x"))
     store.commit(NO_POSITION)
-    write_epoch(store, exclude(3, BLOCKS[1] + b"y"))
+    apply_batch(store, exclude(3, BLOCKS[1] + b"y"))
     assert not store.has_shared_changes
     collect(store, snapshot := store.commit(NO_POSITION))
     assert snapshot.totals == EMPTY_VERSION.totals
@@ -532,9 +532,9 @@ def test_check_of_the_indexes_takes_the_same_work_for_each_row(store: VolumeStor
     counts = []
     for inodes in (range(2, 302, 2), range(302, 902, 2)):
         for inode in inodes:
-            write_epoch(store, file(inode, b"%d" % inode) + exclude(inode + 1, b"x"))
+            apply_batch(store, file(inode, b"%d" % inode) + exclude(inode + 1, b"x"))
         store.commit(NO_POSITION)
-        write_epoch(store, [change for inode in inodes[::2] for change in delete(inode) + delete(inode + 1)])
+        apply_batch(store, [change for inode in inodes[::2] for change in delete(inode) + delete(inode + 1)])
         store.commit(NO_POSITION)
         store._db.set_progress_handler(partial((steps := []).append, None), 100)
         list(verify_indexes(store))
@@ -581,7 +581,7 @@ def test_lost_page_is_refused_beyond_its_file_and_from_a_mount(store: VolumeStor
     with pytest.raises(MalformedMessageError, match="within a file"):
         commit(store, [LostPageChange(2, 16, hash_page(b"new"))])
     with pytest.raises(MalformedMessageError, match="without its content"):
-        write_epoch(store, [LostPageChange(2, 1, hash_page(b"new"))])
+        apply_batch(store, [LostPageChange(2, 1, hash_page(b"new"))])
 
 
 def test_staged_chunks_are_bounded_and_collected_only_while_unused(store: VolumeStore) -> None:

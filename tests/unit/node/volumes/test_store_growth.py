@@ -99,7 +99,7 @@ def delete(inodes: Iterable[int]) -> Iterator[RowChange]:
 def commit_excluded(store: VolumeStore, inodes: range) -> int:
     changes: list[RowChange] = [InodeChange(n, RECORD._replace(links=0), LocalState(1)) for n in inodes]
     changes += [NameChange(ROOT, b"%d" % n, n, NameState.EXCLUDED) for n in inodes]
-    store.write_epoch(MountState(store.begin_mount().generation, 1), changes, ROOM_BYTES)
+    store.apply_batch(MountState(store.begin_mount().fencing_token, 1), changes, ROOM_BYTES)
     return store.commit(store.metadata.head.position).number
 
 
@@ -258,7 +258,7 @@ def test_offering_bases_does_not_grow_with_the_volume(store, monkeypatch):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("cause", ["segment", "rewind", "space"])
+@pytest.mark.parametrize("cause", ["delta", "rewind", "space"])
 async def test_former_primary_drops_its_excluded_files_in_steps(tmp_path, monkeypatch, cause):
     monkeypatch.setattr(row_writer, "BATCH_ROWS", 8)
     async with three_hosts(tmp_path) as (a, b, _):
@@ -307,7 +307,7 @@ def test_new_rules_load_only_the_files_that_they_exclude(store, monkeypatch):
     monkeypatch.setattr(store.reader, "find_inode", find_inode := Mock(wraps=store.reader.find_inode))
     steps = len(list(tree.walks[0]))
     tree.buffer.settle()
-    changed = tree.buffer.epochs[-1].names.values()
+    changed = tree.buffer.batches[-1].names.values()
     assert [names[b"1.log"].state for names in changed if b"1.log" in names] == [NameState.EXCLUDED] * 2
     assert find_inode.call_count < 20 and steps > 5
 
@@ -336,7 +336,7 @@ def test_discarding_and_clearing_need_no_long_log(store, operation):
         lambda store: None,
         VolumeStore.begin_mount,
         lambda store: store.write(create([99]), ROOM_BYTES),
-        lambda store: store.set_annotation(MARKER_INODE, b"marker"),
+        lambda store: store.set_property(MARKER_INODE, b"marker"),
         receiving._prepare_store,
     ],
 )
@@ -346,14 +346,14 @@ def test_interrupted_discarding_or_clearing_is_never_committed(tmp_path, monkeyp
         commit(store, create(range(2, 12)))
         mount = store.begin_mount()
         if operation is VolumeStore.discard:
-            store.write_epoch(
-                mount._replace(epoch=1), [*delete(range(2, 9)), *create(range(20, 29))], ROOM_BYTES
+            store.apply_batch(
+                mount._replace(batch=1), [*delete(range(2, 9)), *create(range(20, 29))], ROOM_BYTES
             )
         store._database.commit = Mock(wraps=store._database.commit, side_effect=[*[DEFAULT] * 3, OSError])
         with pytest.raises(OSError, match=r"^$"):
             operation(store)
     with closing(VolumeStore(store.path)) as store:
-        assert store.mount_state.generation > mount.generation
+        assert store.mount_state.fencing_token > mount.fencing_token
         resume(store)
         assert all(verify_version(store, store.commit(NO_POSITION)))
         assert {name.inode for name in store.reader.list_names(ROOT, b"", 99)} - {99} == set(range(2, 12))

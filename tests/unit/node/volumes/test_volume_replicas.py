@@ -54,7 +54,7 @@ from colla.node.volumes.ingest import barriers, connector
 from colla.node.volumes.replica import maintenance
 from colla.node.volumes.replica import volume_replica as volume_replicas
 from colla.node.volumes.replication import chunk_transfer, sending, wire
-from colla.node.volumes.replication import segments as replication
+from colla.node.volumes.replication import sessions as replication
 from colla.node.volumes.snapshots.restore import VolumeRestore
 from colla.platforms.files import get_allocated_bytes
 from colla.volume_format.changes import InodeChange
@@ -184,15 +184,15 @@ async def test_version_with_only_local_changes_is_not_sent(
 ) -> None:
     a, b, c, program = group
     local = a.volume_replica
-    monkeypatch.setattr(wire, "SegmentEnd", segment_end := Mock(wraps=wire.SegmentEnd))
+    monkeypatch.setattr(wire, "DeltaEnd", delta_end := Mock(wraps=wire.DeltaEnd))
     changes = [InodeChange(99, InodeRecord(stat.S_IFREG))]
     await local.run(
-        lambda: local.store.write_epoch(local.store.begin_mount()._replace(epoch=1), changes, 1 << 30)
+        lambda: local.store.apply_batch(local.store.begin_mount()._replace(batch=1), changes, 1 << 30)
     )
     local.advance(await local.run(lambda: local.store.commit(local.head.position)))
     await program.commit(*file(b"note", b"text"))
     await a.wait_replicated_to(b, c)
-    assert [call.args[0] for call in segment_end.call_args_list] == [2, 2]
+    assert [call.args[0] for call in delta_end.call_args_list] == [2, 2]
 
 
 async def test_file_that_is_replaced_by_a_similar_one_sends_few_bytes(group: Group) -> None:
@@ -233,7 +233,7 @@ async def test_standby_that_is_ahead_of_the_new_primary_needs_no_comparison(
     await asyncio.gather(*held, return_exceptions=True)
 
 
-async def test_slow_standby_blocks_nobody_and_catches_up_in_few_segments(group: Group) -> None:
+async def test_slow_standby_blocks_nobody_and_catches_up_in_few_deltas(group: Group) -> None:
     a, _, c, program = group
     go = asyncio.Event()
     pieces = []
@@ -280,7 +280,7 @@ async def test_initial_sync_resumes_during_concurrent_writes(
 
 
 @pytest.mark.extended
-async def test_large_batch_uses_little_memory_and_space_is_reclaimed(
+async def test_large_transaction_uses_little_memory_and_space_is_reclaimed(
     group: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # A standby sizes its requests by the measured speed, which would move the peak by a megabyte.
@@ -466,13 +466,13 @@ async def test_sidecar_that_repeats_and_reorders_answers_violates_no_invariant(g
     assert not a.volume_replica.violation
 
 
-async def test_primary_that_sends_an_older_segment_violates_no_invariant(
+async def test_primary_that_sends_an_older_delta_violates_no_invariant(
     group: Group, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     _, b, c, program = group
-    segment_end = wire.SegmentEnd
+    delta_end = wire.DeltaEnd
     with monkeypatch.context() as patch:
-        patch.setattr(wire, "SegmentEnd", lambda _, *rest: segment_end(0, *rest))
+        patch.setattr(wire, "DeltaEnd", lambda _, *rest: delta_end(0, *rest))
         held = await program.answer(*file(b"note", b"text"))
         await eventually(lambda: "older than the current state" in caplog.text)
     await held
@@ -495,7 +495,7 @@ async def test_halted_volume_replica_ignores_the_core(group: Group) -> None:
     assert repeated == first
 
 
-async def test_partial_batch_is_discarded_and_flush_barrier_resent(group: Group) -> None:
+async def test_partial_transaction_is_discarded_and_flush_barrier_resent(group: Group) -> None:
     a, b, _, program = group
     held = asyncio.ensure_future(a.data.wait_replicated(SERVICE, program.replica))
     mark = await program.line.receive()
@@ -545,7 +545,7 @@ async def test_writes_are_captured_while_the_previous_commit_stalls(group: Group
     await asyncio.gather(*held)
 
 
-async def test_last_batch_is_committed_before_exit_and_releases_waiters(group: Group) -> None:
+async def test_last_transaction_is_committed_before_exit_and_releases_waiters(group: Group) -> None:
     a, _, _, program = group
     held = asyncio.ensure_future(a.data.wait_replicated(SERVICE, program.replica))
     await program.send(*file(b"last", b"words"), ConsistencyPoint(), protocol.WorkloadExited())

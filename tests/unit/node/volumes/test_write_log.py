@@ -62,7 +62,7 @@ from colla.volume_format.rows import (
     MountState,
     NameState,
 )
-from colla.volume_fs.protocol import EpochRefused
+from colla.volume_fs.protocol import BatchRefused
 
 BALLOT = VolumeBallot(0, 1, b"a" * 32)
 ROOM = sys.maxsize
@@ -152,7 +152,7 @@ def choose_changes(store: VolumeStore, chance: Random) -> list[RowChange]:
 def commit_directly(store: VolumeStore, changes: list[RowChange], number: int) -> None:
     store.checkpoint()
     with store.transaction():
-        store.write_epoch(MountState(store.mount_state.generation, number), changes, ROOM)
+        store.apply_batch(MountState(store.mount_state.fencing_token, number), changes, ROOM)
         store.commit(at(number))
 
 
@@ -173,7 +173,7 @@ async def test_records_give_the_same_tree_as_direct_commits(tmp_path: Path, seed
         while logged_count < 100 or logged.log_end.position == logged.metadata.head.position:
             changes = choose_changes(direct, chance)
             number = direct.metadata.head.position.number + 1
-            mount = MountState(logged.mount_state.generation, number)
+            mount = MountState(logged.mount_state.fencing_token, number)
             write = None
             try:
                 write = logged.try_log(at(number), encode_changes(changes), ROOM, mount)
@@ -202,7 +202,7 @@ def test_standbys_get_nothing_of_a_local_file(tmp_path: Path) -> None:
         changes = encode_changes([*shared, *file_rows(4, b"cache", b"only here", is_excluded=True)])
         with pytest.raises(MalformedMessageError, match="only a mount"):
             store.try_log(at(1), changes, ROOM)
-        write = store.try_log(at(1), changes, ROOM, MountState(store.mount_state.generation, 1))
+        write = store.try_log(at(1), changes, ROOM, MountState(store.mount_state.fencing_token, 1))
     assert decode_changes(write.shared_changes) == shared
 
 
@@ -505,7 +505,7 @@ async def test_checkpoint_on_a_full_disk_only_refuses_writes(hosts: list[VolumeH
         content = hosts[0].volume_replica.store._database.content
         patch.setattr(content, "add", Mock(side_effect=OSError(errno.ENOSPC, "the disk is full")))
         server.send(*photo, is_point=True)
-        server.epoch = (await server.expect(EpochRefused)).number - 1
+        server.batch = (await server.expect(BatchRefused)).number - 1
         await hosts[0].volume_replica.room.measure_room()
     await server.commit(*photo)
     assert (await hosts[1].tree()).keys() == {b"note", b"photo"}

@@ -119,7 +119,7 @@ export const Loading = () => html`<p class="muted" role="status">${texts.loading
  */
 export function usePoll(path, intervalMs = POLL_INTERVAL_MS) {
   const [state, setState] = useState({})
-  const [generation, setGeneration] = useState(0)
+  const [reloads, setReloads] = useState(0)
   useEffect(() => {
     if (!path) return undefined
     let stopped = false, timer = 0
@@ -133,8 +133,8 @@ export function usePoll(path, intervalMs = POLL_INTERVAL_MS) {
     }
     poll()
     return () => { stopped = true; clearTimeout(timer) }
-  }, [path, generation])
-  return [state.path === path ? state.response : undefined, () => setGeneration(previous => previous + 1)]
+  }, [path, reloads])
+  return [state.path === path ? state.response : undefined, () => setReloads(previous => previous + 1)]
 }
 
 /** Show a response of `usePoll`: "Loading…", its error, or what the function child returns for it. */

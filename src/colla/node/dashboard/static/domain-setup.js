@@ -42,7 +42,7 @@ export const ServiceHostOffers = ({ service }) => service?.https_urls.length > 0
  */
 function useSetup(domain) {
   const [state, setState] = useState({})
-  const [generation, setGeneration] = useState(0)
+  const [reloads, setReloads] = useState(0)
   useEffect(() => {
     let stopped = false, timer = 0
     const check = async () => {
@@ -55,8 +55,8 @@ function useSetup(domain) {
     setState(last => ({ ...last, busy: true }))
     check()
     return () => { stopped = true; clearTimeout(timer) }
-  }, [JSON.stringify(domain), generation])
-  return [state, () => setGeneration(previous => previous + 1)]
+  }, [JSON.stringify(domain), reloads])
+  return [state, () => setReloads(previous => previous + 1)]
 }
 
 /** The steps of a domain. `listButtons` is `listDomainButtons` of `domains.js`. */

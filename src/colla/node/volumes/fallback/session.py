@@ -57,7 +57,7 @@ def _describe_lost_files(lost: LostFiles) -> str:
 
 
 class FallbackSession(CaptureSession):
-    """Writes the volume into the live directories, and stores the batches that the sidecar sends."""
+    """Writes the volume into the live directories, and stores the transactions that the sidecar sends."""
 
     def __init__(
         self,
@@ -74,7 +74,7 @@ class FallbackSession(CaptureSession):
         """The size of the inventory when the session began."""
         self._long_files: dict[bytes, int] = {}
         """The size of the listing of each file since then whose holes the volume's size may omit."""
-        self._batch_page_bytes = 0
+        self._transaction_page_bytes = 0
 
     async def start(self, hello: protocol.SidecarHello) -> None:
         """Send the files, or their inventory if the program has them already."""
@@ -192,7 +192,7 @@ class FallbackSession(CaptureSession):
         await connection.send(encode(protocol.StartWorkload(fresh=not head.position.number)))
 
     async def listen(self) -> None:
-        """Store the sidecar's batches."""
+        """Store the sidecar's transactions."""
         connection = self.connection
         ballot = self.ballot
         while not self.ingest.barriers.has_exited:
@@ -211,16 +211,18 @@ class FallbackSession(CaptureSession):
                 try:
                     await self._ingest_changes(batch, ballot)
                 except NoRoomError:
-                    await self.volume_replica.room.refuse_batch()
-                    await race(self._skip_refused_batch(connection, batch[-1]), self.wait_for_room())
+                    await self.volume_replica.room.refuse_transaction()
+                    await race(self._skip_refused_transaction(connection, batch[-1]), self.wait_for_room())
                     # The next session compares the files. This shows if they fit.
                     self.ingest.barriers.request()
                     return
             else:
                 self.on_message(message)
 
-    async def _skip_refused_batch(self, connection: SidecarSocket, last: protocol.CaptureMessage) -> None:
-        """Discard the rest of a batch after its message `last`, and fail all barriers until files change."""
+    async def _skip_refused_transaction(
+        self, connection: SidecarSocket, last: protocol.CaptureMessage
+    ) -> None:
+        """Discard the rest of a transaction after its message `last`, and fail all barriers until files change."""
         is_complete = isinstance(last, protocol.ConsistencyPoint)
         while True:
             message = await self.receive()
@@ -239,14 +241,16 @@ class FallbackSession(CaptureSession):
         volume_replica = self.volume_replica
         bytes_max = add_reserve(volume_replica.context.bytes_max(volume_replica.service))
         self.ingest.lag.on_content(sum(map(self._measure_content_bytes, batch)))
-        self._batch_page_bytes += sum(
+        self._transaction_page_bytes += sum(
             len(change.data) for change in batch if isinstance(change, protocol.PageWrite)
         )
         head = await volume_replica.write(partial(self._store_batch, batch, ballot, bytes_max))
         if isinstance(batch[-1], protocol.ConsistencyPoint):
             self.ingest.lag.on_committed(head.position.number)
-            volume_replica.room.quorum_room.note_batch(self._batch_page_bytes, head.totals.size_bytes)
-            self._batch_page_bytes = 0
+            volume_replica.room.quorum_room.note_transaction(
+                self._transaction_page_bytes, head.totals.size_bytes
+            )
+            self._transaction_page_bytes = 0
         volume_replica.advance(head)
 
     def _measure_content_bytes(self, change: CapturedChange | protocol.ConsistencyPoint) -> int:
@@ -279,17 +283,17 @@ class FallbackSession(CaptureSession):
         store = self.volume_replica.store
         head = store.metadata.head
         if self.volume_replica.ballot != ballot:
-            return head  # Fenced: the start of this batch may have been discarded.
+            return head  # Fenced: the start of this transaction may have been discarded.
         with store.transaction():
             changes = [change for change in batch if isinstance(change, CapturedChange)]
             if store.corrupt_pages:
                 self._repair_pages(changes)
             write_paths(store, changes, capacity_bytes)
             if (trial := self.ingest.trial) is not None and trial.marker is not None:
-                store.set_annotation(MARKER_INODE, trial.marker.encode())
+                store.set_property(MARKER_INODE, trial.marker.encode())
             tally = store.open_version.totals
-            # A correct sidecar stops at the limit, but within a batch a new file may arrive before the file
-            # that it replaces is deleted.
+            # A correct sidecar stops at the limit, but within a transaction a new file may arrive before the
+            # file that it replaces is deleted.
             allowed = max(bytes_max, head.totals.size_bytes) * (
                 2 if isinstance(batch[-1], CapturedChange) else 1
             )

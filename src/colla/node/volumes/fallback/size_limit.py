@@ -89,7 +89,7 @@ async def send_size_limits(
     await volume_replica.wait_until(get_reported)
     memory_bytes = 0
     while True:
-        totals = volume_replica.store.open_version.totals  # One batch may add any number of files.
+        totals = volume_replica.store.open_version.totals  # One transaction may add any number of files.
         if (needed_bytes := _estimate_memory(totals.entries, get_listed_bytes())) > memory_bytes:
             await _publish(volume_replica, CAPTURE_MEMORY_FILE, memory_bytes := needed_bytes)
         if add_reserve(volume_replica.context.bytes_max(volume_replica.service)) not in (0, get_reported()):

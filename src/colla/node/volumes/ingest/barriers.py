@@ -1,4 +1,4 @@
-"""Flush barriers, by which the node learns which segment has all writes that a program has made so far.
+"""Flush barriers, by which the node learns which transaction has all writes that a program has made so far.
 
 A barrier is sent at once if the previous one is committed. Otherwise it waits briefly, and all output that
 arrives meanwhile shares it (group commit).
@@ -41,9 +41,9 @@ class FlushBarriers:
 
     Attributes:
         requested: The number of the latest such barrier, as are `sent`, `completed` and `failed`.
-        segment: The newest segment at the time when the last barrier completed.
+        transaction: The newest transaction at the time when the last barrier completed.
         problem: Why the last failed barrier failed, as a sentence fragment. It is only shown.
-        has_exited: Whether `segment` has the program's last writes, which answers every barrier.
+        has_exited: Whether `transaction` has the program's last writes, which answers every barrier.
         pending_since_s: When the oldest pending barrier was requested (`time.monotonic()`), or infinity.
     """
 
@@ -53,7 +53,7 @@ class FlushBarriers:
         self.sent = 0
         self.completed = 0
         self.failed = 0
-        self.segment = 0
+        self.transaction = 0
         self.problem = ""
         self.has_exited = False
         self.pending_since_s = math.inf
@@ -94,8 +94,8 @@ class FlushBarriers:
         """
         self._note_answer(number)
         self.completed = max(self.completed, number)
-        self.segment = self._volume_replica.latest.position.number
-        self.ledger.on_flushed(number, self.segment)
+        self.transaction = self._volume_replica.latest.position.number
+        self.ledger.on_flushed(number, self.transaction)
 
     def fail(self, number: int, problem: str) -> None:
         """Fail the barriers up to `number` that have not completed. Raises like `complete`."""
@@ -113,8 +113,8 @@ class FlushBarriers:
     def on_exited(self) -> None:
         """Note that the newest version has the last writes of the program."""
         self.has_exited = True
-        self.segment = self._volume_replica.latest.position.number
-        self.ledger.on_exited(self.segment)
+        self.transaction = self._volume_replica.latest.position.number
+        self.ledger.on_exited(self.transaction)
         self._volume_replica.notify_waiters()
 
     def fail_pending(self, problem: str) -> None:
@@ -160,7 +160,7 @@ class FlushBarriers:
         await wait_until(self._is_committed, stored_s + GROUP_COMMIT_S_MAX - time.monotonic())
 
     def _is_stored_here(self) -> bool:
-        return self.is_answered(self.sent) and self._volume_replica.synced.position.number >= self.segment
+        return self.is_answered(self.sent) and self._volume_replica.synced.position.number >= self.transaction
 
     def _is_committed(self) -> bool:
-        return self._volume_replica.gate.confirmed >= self.segment
+        return self._volume_replica.gate.confirmed >= self.transaction

@@ -5,7 +5,7 @@ A session (`session.py`) stores the writes. This module has what outlasts the se
 Invariants:
 - Changes are accepted only while this node is primary, and never again once the volume has reached a state
   that this replica did not write.
-- A consistency point gets the next segment number, unless it changes nothing that is replicated.
+- A consistency point gets the next transaction number, unless it changes nothing that is replicated.
 - During a trial (`trial.py`), no version is committed.
 - While this node has no room for a write, no barrier completes. That is no failure of the volume replica.
 """
@@ -84,9 +84,9 @@ class ChangeIngest:
         """Lets one upload at a time search the store for the file that it replaces, so that writes go on."""
         self.write_request_s = -math.inf
         """When the program last received an HTTP request that may write, in seconds of `time.monotonic()`."""
-        self._generation = volume_replica.generation
+        self._replacements = volume_replica.replacements
         self._startup_barrier = 0
-        self._acknowledged_segment = volume_replica.latest.position.number
+        self._acknowledged_transaction = volume_replica.latest.position.number
         self._last_notice_s = float("-inf")
 
     @property
@@ -97,7 +97,7 @@ class ChangeIngest:
         after this object was created. The program's writes are then no longer accepted, and its responses are
         not released.
         """
-        return self._generation != self.volume_replica.generation or self.rejection is not None
+        return self._replacements != self.volume_replica.replacements or self.rejection is not None
 
     def reject(self, reason: str) -> None:
         """Release no more of the replica's output, and have it killed. `reason` is a sentence fragment."""
@@ -106,7 +106,9 @@ class ChangeIngest:
 
     def on_resumed(self) -> None:
         """Note that this node has become primary. The writes that it found are not this replica's."""
-        self._acknowledged_segment = self._acknowledged_segment or self.volume_replica.latest.position.number
+        self._acknowledged_transaction = (
+            self._acknowledged_transaction or self.volume_replica.latest.position.number
+        )
 
     def on_replica_ready(self) -> None:
         """Note that the program has finished starting, and ask for its writes so far to be captured.
@@ -125,7 +127,7 @@ class ChangeIngest:
         self.barriers.complete(number)
         self.volume_replica.room.end_refusal()
         if number == self._startup_barrier:
-            self._acknowledged_segment = self.barriers.segment
+            self._acknowledged_transaction = self.barriers.transaction
         self.volume_replica.notify_waiters()
 
     def on_status(self, status: CaptureStatus) -> None:
@@ -153,7 +155,7 @@ class ChangeIngest:
         self.volume_replica.notify_waiters()
         await wait_at_gate(
             self.volume_replica,
-            self._generation,
+            self._replacements,
             lambda: not self.is_withholding or self.barriers.has_exited or self.finished,
         )
         await self.wait_for_release()
@@ -174,7 +176,7 @@ class ChangeIngest:
         self.pending_setup_marker = marker
         self.volume_replica.notify_waiters()
         await wait_at_gate(
-            self.volume_replica, self._generation, lambda: not self.pending_setup_marker or self.finished
+            self.volume_replica, self._replacements, lambda: not self.pending_setup_marker or self.finished
         )
         await self.wait_for_release()
         self.setup_marker = await read_setup_marker(self.volume_replica)
@@ -190,7 +192,9 @@ class ChangeIngest:
             CollaError: `volume_unavailable` if the trial ends in another way.
         """
         if self.trial is not None and self.trial.holds_output:
-            await wait_at_gate(self.volume_replica, self._generation, lambda: not self.trial or self.finished)
+            await wait_at_gate(
+                self.volume_replica, self._replacements, lambda: not self.trial or self.finished
+            )
             if self.trial:
                 raise CollaError("volume_unavailable", "the new version did not pass its release")
 
@@ -275,7 +279,7 @@ class ChangeIngest:
 
         if may_skip() or not await self.wait_captured(may_skip):
             return
-        number = self.barriers.segment
+        number = self.barriers.transaction
 
         def is_committed() -> bool:
             return volume_replica.gate.confirmed >= number and not self.find_gate_blocker()
@@ -287,11 +291,11 @@ class ChangeIngest:
                 raise CollaError("volume_unavailable", self.rejection)
             await wait_at_gate(
                 volume_replica,
-                self._generation,
+                self._replacements,
                 lambda: is_committed() or may_skip() or self.rejection is not None,
             )
-        if number > self._acknowledged_segment:
-            self._acknowledged_segment = number
+        if number > self._acknowledged_transaction:
+            self._acknowledged_transaction = number
             volume_replica.context.post(WriteAcknowledged(volume_replica.service))
 
     async def wait_captured(self, may_skip: Callable[[], bool] = lambda: False) -> bool:
@@ -310,7 +314,10 @@ class ChangeIngest:
             if may_skip():
                 return False
             await wait_at_gate(
-                self.volume_replica, self._generation, lambda: is_answered() or may_skip(), needs_quorum=False
+                self.volume_replica,
+                self._replacements,
+                lambda: is_answered() or may_skip(),
+                needs_quorum=False,
             )
         state = self.barriers.get_state(barrier)
         if state is BarrierState.COMPLETED:
@@ -327,13 +334,13 @@ async def read_setup_marker(volume_replica: VolumeReplica) -> bytes:
     """Return the set-up marker of the newest stored version, or b"" if it has none. Raises `CollaError`."""
     store = volume_replica.store
     return await volume_replica.run(
-        lambda: store.reader.read_annotation(SETUP_INODE, store.metadata.head.number)
+        lambda: store.reader.read_property(SETUP_INODE, store.metadata.head.number)
     )
 
 
 async def wait_at_gate(
     volume_replica: VolumeReplica,
-    generation: int,
+    replacements: int,
     predicate: Callable[[], bool],
     *,
     needs_quorum: bool = True,
@@ -344,8 +351,8 @@ async def wait_at_gate(
 
     Args:
         volume_replica: This node's stored copy of the volume.
-        generation: The value of `volume_replica.generation` when the caller began. That counter changes when
-            the data is replaced by a state that was not written here.
+        replacements: The value of `volume_replica.replacements` when the caller began. That counter changes
+            when the data is replaced by a state that was not written here.
         needs_quorum: Whether `predicate` depends on the standbys.
 
     Raises:
@@ -358,7 +365,7 @@ async def wait_at_gate(
 
     def decided() -> bool:
         nonlocal reason
-        if volume_replica.generation != generation or volume_replica.gate.lost:
+        if volume_replica.replacements != replacements or volume_replica.gate.lost:
             reason = volume_replica.gate.blocker or SUPERSEDED
         return bool(reason) or predicate()
 

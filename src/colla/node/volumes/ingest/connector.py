@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 
 RETRY_FIRST_S = 0.02
 RETRY_MAX_S = 1.0
-LAST_BATCH_TIMEOUT_S = 10.0
+LAST_TRANSACTION_TIMEOUT_S = 10.0
 """How long to wait for data that is still in the socket after the replica has exited."""
 LOSSES_MAX = 3
 """A sidecar is reported if it ends this many sessions within `LOSS_WINDOW_S`, until it sends its status."""
@@ -86,7 +86,7 @@ class SidecarConnector:
         """
         volume_replica = self._volume_replica
         self._ending = True
-        await volume_replica.wait_until(lambda: not self._connected, LAST_BATCH_TIMEOUT_S)
+        await volume_replica.wait_until(lambda: not self._connected, LAST_TRANSACTION_TIMEOUT_S)
         if self._session is not None and self._session.cancel():
             await asyncio.wait([self._session])
         try:

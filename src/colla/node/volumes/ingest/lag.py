@@ -17,7 +17,7 @@ from colla.node.volumes.replica.progress_meter import ProgressMeter
 from colla.node.volumes.replica.volume_replica import VolumeReplica
 
 BULK_BYTES = 1 << 20
-"""A batch with this much content makes the volume lag if it takes `BULK_LAG_S` to be committed."""
+"""A transaction with this much content makes the volume lag if it takes `BULK_LAG_S` to be committed."""
 LARGE_VOLUME_BYTES = 32 << 20
 """A volume of this size also lags if a flush barrier takes `CAPTURE_LAG_S`. A smaller one is quickly read."""
 BULK_LAG_S = 0.4
@@ -27,7 +27,7 @@ LARGE_BODY_LAG_S = 1.0
 
 
 class LagTracker:
-    """Follows the bulk writes of one replica. A *batch* is all changes up to a consistency point."""
+    """Follows the bulk writes of one replica. A *transaction* is all changes up to a consistency point."""
 
     def __init__(self, volume_replica: VolumeReplica, barriers: FlushBarriers) -> None:
         self._volume_replica = volume_replica
@@ -38,8 +38,8 @@ class LagTracker:
         """When the oldest uncommitted bulk write was known."""
         self._large_body_since_s = self._large_body_s = -math.inf
         """When the program received the first and the latest piece of its current large request bodies."""
-        self._batch_bytes = self._bulk_segment = 0
-        """The content in the open batch, and the newest segment that had `BULK_BYTES` of it."""
+        self._transaction_bytes = self._bulk_transaction = 0
+        """The content in the open transaction, and the newest transaction that had `BULK_BYTES` of it."""
 
     @property
     def since_s(self) -> float:
@@ -55,8 +55,10 @@ class LagTracker:
 
     @property
     def _has_uncommitted_bulk(self) -> bool:
-        is_committed = not self._bulk_segment or self._volume_replica.gate.confirmed >= self._bulk_segment
-        return self._batch_bytes >= BULK_BYTES or not is_committed
+        is_committed = (
+            not self._bulk_transaction or self._volume_replica.gate.confirmed >= self._bulk_transaction
+        )
+        return self._transaction_bytes >= BULK_BYTES or not is_committed
 
     def on_large_body(self) -> None:
         """Note that the program is receiving a large request body right now."""
@@ -66,19 +68,19 @@ class LagTracker:
         self._large_body_s = now_s
 
     def on_content(self, size_bytes: int) -> None:
-        """Count content of the open batch, before it is stored."""
+        """Count content of the open transaction, before it is stored."""
         if not self._has_uncommitted_bulk:
             self._bulk_since_s = min(time.monotonic(), self._barriers.pending_since_s)
-        self._batch_bytes += size_bytes
-        if self._batch_bytes >= BULK_BYTES:
+        self._transaction_bytes += size_bytes
+        if self._transaction_bytes >= BULK_BYTES:
             self._capture_meter.advance()
 
-    def on_committed(self, segment: int) -> None:
-        """Note that the open batch has become the segment with this number."""
-        if self._batch_bytes >= BULK_BYTES:
-            self._bulk_segment = segment
-        self.forget_batch()
+    def on_committed(self, transaction: int) -> None:
+        """Note that the open transaction has become the transaction with this number."""
+        if self._transaction_bytes >= BULK_BYTES:
+            self._bulk_transaction = transaction
+        self.forget_transaction()
 
-    def forget_batch(self) -> None:
-        """Stop counting the open batch."""
-        self._batch_bytes = 0
+    def forget_transaction(self) -> None:
+        """Stop counting the open transaction."""
+        self._transaction_bytes = 0

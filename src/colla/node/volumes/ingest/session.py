@@ -67,13 +67,13 @@ class CaptureSession(abc.ABC):
             ingest.imports.close()
             ingest.imports = ImportChannel(self.volume_replica)
             ingest.sidecar_bytes_max = 0
-            ingest.lag.forget_batch()
+            ingest.lag.forget_transaction()
 
     async def _write_setup_marker(self) -> None:
         """Put a pending marker into the open version. A session's first consistency point commits that."""
         volume_replica = self.volume_replica
         if marker := self.ingest.pending_setup_marker:
-            await volume_replica.run(lambda: volume_replica.store.set_annotation(SETUP_INODE, marker))
+            await volume_replica.run(lambda: volume_replica.store.set_property(SETUP_INODE, marker))
             self.ingest.pending_setup_marker = b""
             volume_replica.notify_waiters()
 

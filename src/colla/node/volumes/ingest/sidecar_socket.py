@@ -22,7 +22,7 @@ class SidecarSocket:
     """The Unix socket connection to a capture sidecar, the process that reports a replica's file changes.
 
     Methods raise `OSError` or `MalformedMessageError`. This class avoids asyncio streams, which would discard
-    the sidecar's last batch if a barrier is sent just after the sidecar exits.
+    the sidecar's last transaction if a barrier is sent just after the sidecar exits.
     """
 
     def __init__(self) -> None:

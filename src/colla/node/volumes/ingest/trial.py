@@ -7,7 +7,7 @@ again at the end. The result and the marker are committed as one version.
 Invariants:
 - Every stored version has either all changes of a trial and its marker, or neither. A trial that ends in any
   other way, including a crash, therefore needs no restore.
-- The marker is an annotation, which has no path. Restores and exports omit it, so restored data gets its
+- The marker is a volume property, which has no path. Restores and exports omit it, so restored data gets its
   release command again.
 """
 
@@ -30,7 +30,7 @@ class ReleaseMarker(NamedTuple):
     version: int = 0
 
     def encode(self) -> bytes:
-        """Return the value of the annotation `MARKER_INODE`."""
+        """Return the value of the volume property `MARKER_INODE`."""
         return b"%d %d %d" % (MARKER_FORMAT_VERSION, self.release_id, self.version)
 
 
@@ -38,7 +38,7 @@ async def read_marker(volume_replica: VolumeReplica) -> ReleaseMarker:
     """Return the marker of the newest stored version, or zeros if it has none. Raises `CollaError`."""
     store = volume_replica.store
     value = await volume_replica.run(
-        lambda: store.reader.read_annotation(MARKER_INODE, store.metadata.head.number)
+        lambda: store.reader.read_property(MARKER_INODE, store.metadata.head.number)
     )
     # A later format may append fields.
     fields = value.split()[1:3]
@@ -66,7 +66,7 @@ class VolumeTrial:
 
     def __init__(self, volume_replica: VolumeReplica) -> None:
         self._volume_replica = volume_replica
-        self._began: tuple[VolumeBallot, int] = (volume_replica.ballot, volume_replica.generation)
+        self._began: tuple[VolumeBallot, int] = (volume_replica.ballot, volume_replica.replacements)
         self.has_files = self.holds_output = False
         self.mount_state: MountState | None = None
         self.marker: ReleaseMarker | None = None
@@ -75,5 +75,5 @@ class VolumeTrial:
     def is_broken(self) -> bool:
         """Whether this node has stopped being primary or the volume was replaced since the trial began."""
         volume_replica = self._volume_replica
-        now = (volume_replica.ballot, volume_replica.generation)
+        now = (volume_replica.ballot, volume_replica.replacements)
         return volume_replica.role is not StorageRole.PRIMARY or now != self._began

@@ -46,7 +46,7 @@ class AllowanceSender:
         """This node's room when the allowance was last computed, or 0 if the standbys had less."""
         self._reserve_users: dict[object, float] = {}
         """Until when each may use the reserve, in seconds of `time.monotonic()`."""
-        self.is_batch_open = False
+        self.is_transaction_open = False
         """Whether the store has content that is not counted as stored, so that the room looks too small."""
 
     def is_short_of(self, size_bytes: int) -> bool:
@@ -82,14 +82,16 @@ class AllowanceSender:
         """Forget the session."""
         self._send = None
         self._sent = None
-        self.is_batch_open = False
+        self.is_transaction_open = False
 
     async def on_point(self, written_bytes: int) -> None:
         """Renew the allowance if needed, after a consistency point with this count has been stored."""
         added_bytes = max(0, min(written_bytes, COUNT_MAX) - self._stored_bytes)
         self._stored_bytes += added_bytes
-        self.is_batch_open = False
-        self._volume_replica.room.quorum_room.note_batch(added_bytes, self._volume_replica.latest.size_bytes)
+        self.is_transaction_open = False
+        self._volume_replica.room.quorum_room.note_transaction(
+            added_bytes, self._volume_replica.latest.size_bytes
+        )
         if self.is_short_of(0):
             self._exhausted_until_s = time.monotonic() + REFUSAL_MEMORY_S
         if self._own_room_bytes and self.is_short_of(0):
@@ -115,7 +117,7 @@ class AllowanceSender:
     def follow_room(self) -> None:
         """Update the allowance if the room has changed without a write. Call this periodically."""
         room = compute_room(self._volume_replica.budget.recent_usage, self._volume_replica.service)
-        if not self.is_batch_open and self._is_worth_sending(self._compute_allowance(room)):
+        if not self.is_transaction_open and self._is_worth_sending(self._compute_allowance(room)):
             self.update()
 
     def _is_worth_sending(self, allowance: WriteAllowance) -> bool:

@@ -4,7 +4,7 @@
 | --- | --- |
 | `preparation.py` | handing the store to a new server, before a launch |
 | `session.py` | the handshake, barriers, limits and reports |
-| `epochs.py` | storing and committing the server's changes |
+| `write_batches.py` | storing and committing the server's changes |
 | `flow_control.py` | when scattered writes wait for the quorum |
 | `server_requests.py` | repairing pages for the server |
 | `server_socket.py` | the connection to the server |

@@ -14,28 +14,28 @@ from colla.volume_format.changes import PageChange, iterate_changes
 from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES
 
 SCATTERED_RUNS_MIN: Final = 32
-"""An epoch is *scattered* if it has this many writes of less than a block, apart from the starts of files."""
+"""A write batch is *scattered* if it has this many writes of less than a block, apart from the starts of files."""
 SAMPLED_CHANGES_MAX: Final = 128
 WAIT_S_MAX = 2.0
 """The program must go on without a quorum too, and this is well below the longest freeze."""
 
 
 class FlowControl:
-    """Lets one version with scattered epochs be on its way to the quorum at a time."""
+    """Lets one version with scattered write batches be on its way to the quorum at a time."""
 
     def __init__(self, volume_replica: VolumeReplica) -> None:
         self._volume_replica = volume_replica
-        self._base_segment: int | None = None
-        """The newest segment when the last scattered epoch was admitted. The next one has that epoch."""
+        self._base_transaction: int | None = None
+        """The newest transaction when the last scattered write batch was admitted. The next one has that write batch."""
 
     async def admit(self, changes: bytes) -> None:
-        """Wait until an epoch with these encoded changes may be stored. Raises `MalformedMessageError`."""
+        """Wait until a write batch with these encoded changes may be stored. Raises `MalformedMessageError`."""
         if not _is_scattered(changes):
             return
         volume_replica = self._volume_replica
-        base = self._base_segment
-        self._base_segment = volume_replica.latest.position.number
-        if base is not None and base < self._base_segment:
+        base = self._base_transaction
+        self._base_transaction = volume_replica.latest.position.number
+        if base is not None and base < self._base_transaction:
             await volume_replica.wait_until(lambda: volume_replica.gate.confirmed > base, WAIT_S_MAX)
 
 

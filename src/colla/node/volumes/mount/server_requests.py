@@ -1,4 +1,4 @@
-"""What a volume's server needs of other nodes. It runs beside the epochs, which never wait for it."""
+"""What a volume's server needs of other nodes. It runs beside the write batches, which never wait for it."""
 
 from __future__ import annotations
 

@@ -3,8 +3,9 @@
 A flush barrier goes to the sidecar, which flushes mapped files, and then to the server, which answers.
 
 Invariants:
-- A barrier completes only if every epoch up to its consistency point is stored.
-- A server whose epochs can never be stored is rejected, which ends its replica. It would only repeat them.
+- A barrier completes only if every write batch up to its consistency point is stored.
+- A server whose write batches can never be stored is rejected, which ends its replica. It would only repeat
+  them.
 """
 
 from __future__ import annotations
@@ -19,32 +20,32 @@ from colla.model.volume import VolumeBallot, add_reserve
 from colla.node.volumes.ingest.change_ingest import ChangeIngest
 from colla.node.volumes.ingest.session import CaptureSession
 from colla.node.volumes.ingest.sidecar_socket import SidecarSocket
-from colla.node.volumes.mount.epochs import EpochRefusal, EpochWriter
 from colla.node.volumes.mount.flow_control import FlowControl
 from colla.node.volumes.mount.server_requests import ServerRequests
 from colla.node.volumes.mount.server_socket import ServerSocket
+from colla.node.volumes.mount.write_batches import BatchRefusal, BatchWriter
 from colla.node.volumes.storage.store import CorruptPageError
 from colla.ticks import sleep_until_tick
 from colla.volume_format.limits import MalformedMessageError
 from colla.volume_fs.protocol import (
     BarrierReached,
-    Epoch,
-    EpochRefused,
+    BatchRefused,
     MountAccepted,
     RepairRequest,
     ServerHello,
+    WriteBatch,
 )
 
 LIMIT_POLL_S = 1.0
 
 
 class MountSession(CaptureSession):
-    """Stores the epochs of a volume's server, and completes the barriers that they answer."""
+    """Stores the write batches of a volume's server, and completes the barriers that they answer."""
 
     def __init__(self, ingest: ChangeIngest, connection: SidecarSocket, ballot: VolumeBallot) -> None:
         super().__init__(ingest, connection, ballot)
         self._server = ServerSocket()
-        self._epochs = EpochWriter(ingest, ballot, self._server.send)
+        self._batches = BatchWriter(ingest, ballot, self._server.send)
         self._flow = FlowControl(self.volume_replica)
         self._requests = ServerRequests(ingest, self._server)
         self._server_bytes_max = 0
@@ -75,9 +76,9 @@ class MountSession(CaptureSession):
         greeting = await ingest.liveness.wait_for_sidecar(self._server.receive())
         if not isinstance(greeting, ServerHello):
             raise MalformedMessageError("the volume's server did not start with a hello message")
-        await self._epochs.accept(greeting)
+        await self._batches.accept(greeting)
         self._server_bytes_max = greeting.bytes_max
-        self._server.send(MountAccepted(self._epochs.state.epoch))
+        self._server.send(MountAccepted(self._batches.state.batch))
         ingest.allowance.connect(greeting.written_bytes, self._server.send)
         if not hello.materialized:
             await self.connection.send(encode(protocol.StartWorkload()))
@@ -87,7 +88,7 @@ class MountSession(CaptureSession):
         activities: list[Awaitable[object]] = [
             self._listen_to_sidecar(),
             self._send_limits(),
-            self._epochs.report_progress(),
+            self._batches.report_progress(),
             self._requests.run_repairs(),
         ]
         if self.ingest.is_withholding and (trial := self.ingest.trial):
@@ -100,10 +101,10 @@ class MountSession(CaptureSession):
         while True:
             message = await self.ingest.liveness.wait_for_sidecar(self._server.receive())
             match message:
-                case BarrierReached(barrier, epoch):
-                    self._answer_barrier(barrier, epoch)
-                case Epoch():
-                    await self._on_epoch(message)
+                case BarrierReached(barrier, batch):
+                    self._answer_barrier(barrier, batch)
+                case WriteBatch():
+                    await self._on_batch(message)
                 case RepairRequest():
                     self._requests.submit(message)
                 case SizeLimit(bytes_max):
@@ -117,45 +118,45 @@ class MountSession(CaptureSession):
                 case _:
                     raise MalformedMessageError(f"unexpected {type(message).__name__} message")
 
-    async def _on_epoch(self, epoch: Epoch) -> None:
-        refusal = self._epochs.refusal
-        # The epochs that were already under way when one was refused come again, merged with that one.
-        if refusal is None or epoch.number <= self._epochs.state.epoch + 1:
-            await self._store_or_refuse(epoch)
-        if self._epochs.refusal is not refusal:
+    async def _on_batch(self, batch: WriteBatch) -> None:
+        refusal = self._batches.refusal
+        # The write batches that were already under way when one was refused come again, merged with that one.
+        if refusal is None or batch.number <= self._batches.state.batch + 1:
+            await self._store_or_refuse(batch)
+        if self._batches.refusal is not refusal:
             self._report_status()
-        if epoch.is_point and epoch.barrier:
-            self._answer_barrier(epoch.barrier, epoch.number)
+        if batch.is_point and batch.barrier:
+            self._answer_barrier(batch.barrier, batch.number)
 
-    async def _store_or_refuse(self, epoch: Epoch) -> None:
+    async def _store_or_refuse(self, batch: WriteBatch) -> None:
         ingest = self.ingest
-        ingest.lag.on_content(len(epoch.changes))
-        await self._flow.admit(epoch.changes)
-        ingest.allowance.is_batch_open = True
-        if not await self._epochs.write(epoch):
-            ingest.lag.forget_batch()
-            ingest.allowance.is_batch_open = False
-            self._server.send(EpochRefused(epoch.number))
+        ingest.lag.on_content(len(batch.changes))
+        await self._flow.admit(batch.changes)
+        ingest.allowance.is_transaction_open = True
+        if not await self._batches.write(batch):
+            ingest.lag.forget_transaction()
+            ingest.allowance.is_transaction_open = False
+            self._server.send(BatchRefused(batch.number))
             return
         if self._sidecar_status is None:
             ingest.launch_meter.advance()
-        if epoch.is_point:
+        if batch.is_point:
             ingest.lag.on_committed(self.volume_replica.latest.position.number)
-            await ingest.allowance.on_point(epoch.written_bytes)
+            await ingest.allowance.on_point(batch.written_bytes)
 
-    def _answer_barrier(self, barrier: int, epoch: int) -> None:
-        if epoch <= self._epochs.state.epoch:
+    def _answer_barrier(self, barrier: int, batch: int) -> None:
+        if batch <= self._batches.state.batch:
             self.ingest.complete_barrier(barrier)
-        elif self._epochs.refusal is not None:
-            self.ingest.barriers.fail(barrier, self._epochs.refusal.value)
+        elif self._batches.refusal is not None:
+            self.ingest.barriers.fail(barrier, self._batches.refusal.value)
         else:
-            raise MalformedMessageError("a flush barrier was answered before its epoch")
+            raise MalformedMessageError("a flush barrier was answered before its write batch")
 
     def _on_exited(self) -> None:
-        if self._epochs.refusal is not None:
-            raise MalformedMessageError("the last epoch was not stored")
+        if self._batches.refusal is not None:
+            raise MalformedMessageError("the last write batch was not stored")
         if self.ingest.trial is not None:
-            self.ingest.trial.mount_state = self._epochs.state
+            self.ingest.trial.mount_state = self._batches.state
         self.ingest.barriers.on_exited()
 
     async def _listen_to_sidecar(self) -> None:
@@ -175,8 +176,8 @@ class MountSession(CaptureSession):
         if (status := self._sidecar_status) is None:
             return
         status = replace(status, reason=self._server_status.reason + status.reason)
-        if self._epochs.refusal is EpochRefusal.OVER_LIMIT:
-            error = f"New writes are not saved, because {EpochRefusal.OVER_LIMIT.value}."
+        if self._batches.refusal is BatchRefusal.OVER_LIMIT:
+            error = f"New writes are not saved, because {BatchRefusal.OVER_LIMIT.value}."
             status = replace(status, error=error, code="over_limit")
         elif self._server_status.error:
             error = f"{self._server_status.error} {status.error}".strip()

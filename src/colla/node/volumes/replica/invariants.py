@@ -17,7 +17,7 @@ from colla.model.volume import GateState, VolumeBallot, VolumePosition
 def check_new_head(before: VolumePosition, head: VolumePosition, ballot: VolumeBallot) -> None:
     """Check a version that a primary or a standby has stored under `ballot`.
 
-    The node labels each version with the ballot itself, and refuses a peer's older segment before storing it.
+    The node labels each version with the ballot itself, and refuses a peer's older delta before storing it.
     """
     require(
         head.ballot == ballot,
@@ -26,13 +26,15 @@ def check_new_head(before: VolumePosition, head: VolumePosition, ballot: VolumeB
         current=ballot.term,
     )
     is_in_order = before.ballot != ballot or head.number >= before.number
-    require(is_in_order, "writes must be stored in order", segment=head.number, previous=before.number)
+    require(is_in_order, "writes must be stored in order", transaction=head.number, previous=before.number)
 
 
-def check_segment_ack(acked: VolumePosition, synced: VolumePosition) -> None:
+def check_transaction_ack(acked: VolumePosition, synced: VolumePosition) -> None:
     """Check the position that a standby is about to acknowledge, which it never takes from a message."""
     is_synced = acked.ballot == synced.ballot and acked.number <= synced.number
-    require(is_synced, "an acknowledged write must be on disk", segment=acked.number, synced=synced.number)
+    require(
+        is_synced, "an acknowledged write must be on disk", transaction=acked.number, synced=synced.number
+    )
 
 
 @dataclass(eq=False)
@@ -42,42 +44,42 @@ class HeldOutput:
     since_s: float
     earlier_barrier: int
     """The last flush barrier that was sent before the output, and so may not cover its writes."""
-    segment: int | None
-    """The segment that has all writes before the output, or None until they are captured."""
+    transaction: int | None
+    """The transaction that has all writes before the output, or None until they are captured."""
 
 
 class ReleaseLedger:
     """Records which writes each held output depends on, apart from the code that decides its release.
 
     A sidecar shares the program's sandbox, and may repeat, reorder or withhold its answers. Only the first
-    answer to a later barrier counts here. No correct release comes before that, or needs a lower segment.
+    answer to a later barrier counts here. No correct release comes before that, or needs a lower transaction.
     """
 
     def __init__(self) -> None:
         self.sent_barrier = 0
-        self._final_segment: int | None = None
+        self._final_transaction: int | None = None
         self._held: set[HeldOutput] = set()
 
     @contextlib.contextmanager
     def hold(self, boot_s: float) -> Iterator[HeldOutput]:
         """Track output that the program has just produced, for the duration of the context."""
-        output = HeldOutput(boot_s, self.sent_barrier, self._final_segment)
+        output = HeldOutput(boot_s, self.sent_barrier, self._final_transaction)
         self._held.add(output)
         try:
             yield output
         finally:
             self._held.remove(output)
 
-    def on_flushed(self, barrier: int, segment: int) -> None:
-        """Record that `segment` has all writes from before the flush barrier with this number."""
+    def on_flushed(self, barrier: int, transaction: int) -> None:
+        """Record that `transaction` has all writes from before the flush barrier with this number."""
         for output in self._held:
-            if output.segment is None and barrier > output.earlier_barrier:
-                output.segment = segment
+            if output.transaction is None and barrier > output.earlier_barrier:
+                output.transaction = transaction
 
-    def on_exited(self, segment: int) -> None:
-        """Record that `segment` has the last writes of the program."""
-        self._final_segment = segment
-        self.on_flushed(self.sent_barrier + 1, segment)
+    def on_exited(self, transaction: int) -> None:
+        """Record that `transaction` has the last writes of the program."""
+        self._final_transaction = transaction
+        self.on_flushed(self.sent_barrier + 1, transaction)
 
 
 def check_release(
@@ -89,6 +91,8 @@ def check_release(
     require(gate.until_s > output.since_s, "a response must be produced before the lease ends")
     if is_relaxed_read:
         return
-    is_committed = output.segment is not None and output.segment <= min(gate.confirmed, synced.number)
+    is_committed = output.transaction is not None and output.transaction <= min(gate.confirmed, synced.number)
     rule = "a response must wait until its writes are captured and committed"
-    require(is_committed, rule, segment=output.segment, committed=gate.confirmed, synced=synced.number)
+    require(
+        is_committed, rule, transaction=output.transaction, committed=gate.confirmed, synced=synced.number
+    )

@@ -46,7 +46,7 @@ class ReplicaRoom:
         self._estimated_usage: NodeSpace | None = None
         self._capacity_bytes = 0
         self._refused_at_bytes: int | None = None
-        """What the store could still take when it refused its latest batch, or None if that was stored."""
+        """What the store could still take when it refused its latest transaction, or None if that was stored."""
 
     def estimate_capacity(self) -> int:
         """Return the size to which the store could grow a moment ago. Only the log has a margin for that."""
@@ -84,8 +84,8 @@ class ReplicaRoom:
                 )
         await self._budget.measure_usage()
 
-    async def refuse_batch(self) -> None:
-        """Discard the stored part of a batch that does not fit. The caller holds `write_lock`."""
+    async def refuse_transaction(self) -> None:
+        """Discard the stored part of a transaction that does not fit. The caller holds `write_lock`."""
         await self._volume_replica.run(self._volume_replica.store.discard)
         await self.note_refusal()
 
@@ -105,12 +105,12 @@ class ReplicaRoom:
 
     @property
     def has_refused(self) -> bool:
-        """Whether the latest batch did not fit."""
+        """Whether the latest transaction did not fit."""
         return self._refused_at_bytes is not None
 
     @property
     def has_gained_room(self) -> bool:
-        """Whether there is notably more room than when that batch was refused."""
+        """Whether there is notably more room than when that transaction was refused."""
         storable_bytes = count_storable_bytes(self._budget.usage, self._service)
         return storable_bytes >= (self._refused_at_bytes or 0) + GAINED_BYTES_MIN
 
@@ -119,7 +119,7 @@ class ReplicaRoom:
         if compute_room(usage, self._service).write_bytes < FULL_BELOW_BYTES:
             return "full"
         if self._volume_replica.role is StorageRole.PRIMARY:
-            return "ample"  # A batch that is too large for it may be too large for any other node.
+            return "ample"  # A transaction that is too large for it may be too large for any other node.
         if self.has_refused:
             return "full"
         plain_bytes = self._budget.get_running_bytes(self._service)

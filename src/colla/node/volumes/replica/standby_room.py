@@ -1,7 +1,7 @@
 """What a volume's primary knows of the room on its standbys.
 
 The figures come from untrusted peers. They only limit the program's writes, and never decide a commit. A
-standby that understates its room is passed over, and one that overstates it refuses a segment later.
+standby that understates its room is passed over, and one that overstates it refuses a delta later.
 """
 
 from __future__ import annotations
@@ -38,16 +38,16 @@ class QuorumRoom:
     def __init__(self, can_commit: Callable[[Collection[NodeId]], bool]) -> None:
         self._can_commit = can_commit
         self.added_bytes = 0
-        """How much new content the program's batches have had in all."""
+        """How much new content the program's transactions have had in all."""
         self._size_bytes = 0
         self.measurement = 0
         """Raising this asks all standbys to measure their room now."""
         self.reports: dict[NodeId, StandbyRoom] = {}
         self.refused_bytes: dict[NodeId, int] = {}
-        """For each standby that had no room for its last segment, the volume's size in that segment."""
+        """For each standby that had no room for its last delta, the volume's size in that delta."""
 
-    def note_batch(self, content_bytes: int, size_bytes: int) -> None:
-        """Count a batch's new content. `size_bytes` is the size of the volume after it."""
+    def note_transaction(self, content_bytes: int, size_bytes: int) -> None:
+        """Count a transaction's new content. `size_bytes` is the size of the volume after it."""
         self.added_bytes += content_bytes
         self._size_bytes = size_bytes
 

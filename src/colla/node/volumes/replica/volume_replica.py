@@ -25,7 +25,7 @@ from typing import TypeVar
 
 from colla.core.contract.effects import LocalEvent
 from colla.core.contract.events import (
-    SegmentStored,
+    TransactionStored,
     VolumeContentsChanged,
     VolumeDiskStallChanged,
     VolumeInvariantViolated,
@@ -111,12 +111,12 @@ class VolumeReplica(RetainedVersions):
         self.gate = GateState()
         self.violation: VolumeInvariantViolated | None = None
         """The report of a violated invariant, after which it stays fenced and its gate stays closed."""
-        self.generation = 0
+        self.replacements = 0
         """How many times the volume has changed to a state that no local replica wrote."""
         self.unrepaired = 0
         """How many times a corrupt page could not be fetched from any other node."""
         self.needs_comparison = False
-        """Whether a segment failed to apply. The fault may be local, and a full comparison would find it."""
+        """Whether a delta failed to apply. The fault may be local, and a full comparison would find it."""
         self.fenceable_tasks = BackgroundTasks()
         self.write_lock = asyncio.Lock()
         """Held by the one task that may use the store's open version."""
@@ -185,7 +185,7 @@ class VolumeReplica(RetainedVersions):
     def contents(self) -> VolumeContents:
         """A summary of this copy of the volume, which the node uses in elections and status reports.
 
-        It gives the last batch of writes that is flushed to disk, the sizes of the data and of the database,
+        It gives the last transaction that is flushed to disk, the sizes of the data and of the database,
         and the most recent branches that are on disk.
         """
         return self.describe_contents(self.budget.settle_usage(self.service))
@@ -248,7 +248,7 @@ class VolumeReplica(RetainedVersions):
         self._maintenance.stop()
         self.fence()
         self._reset_versions(EMPTY_VERSION)
-        self.generation += 1
+        self.replacements += 1
         self.context.post(VolumeReplicaFailed(self.service, error.message, "read"))
 
     def count_unrepaired(self) -> None:
@@ -434,8 +434,8 @@ class VolumeReplica(RetainedVersions):
         """Record that the volume's database has committed `head` as its newest version, and wake waiters.
 
         The previous version stays readable for a short time, for peers that lag behind. If the contents
-        changed and were not written here as primary, `generation` is incremented, which marks a program that
-        runs here as out of date. Nothing happens if `head` is already the newest version.
+        changed and were not written here as primary, `replacements` is incremented, which marks a program
+        that runs here as out of date. Nothing happens if `head` is already the newest version.
         """
         if head.position != self.head.position and self.role is not StorageRole.FENCED:
             with self.halt_on_violation():
@@ -446,7 +446,7 @@ class VolumeReplica(RetainedVersions):
             written_here = ballot == head.position.ballot and ballot.node == self.context.node
             has_changed = (head.totals, head.restore_id) != (self.head.totals, self.head.restore_id)
             if has_changed and not written_here:
-                self.generation += 1
+                self.replacements += 1
             had_records = bool(self.tail.records)
             self._add_version(head)
             if had_records:
@@ -476,7 +476,7 @@ class VolumeReplica(RetainedVersions):
             if self.exists:
                 self.note_synced(latest)
             if self.role is StorageRole.PRIMARY and latest.position.ballot == self.ballot:
-                self.context.post(SegmentStored(self.service, self.context.node, latest.position))
+                self.context.post(TransactionStored(self.service, self.context.node, latest.position))
 
     async def _sync_store(self) -> None:
         sync = self.store.sync

@@ -3,11 +3,11 @@
 | Module | Contents |
 | --- | --- |
 | `stream_server.py` | which peer may open which stream |
-| `segments.py` | the sessions of a primary, a standby and a candidate: positions, acknowledgments and room |
+| `sessions.py` | the sessions of a primary, a standby and a candidate: positions, acknowledgments and room |
 | `sending.py`, `receiving.py` | one version, as the difference from whatever the receiver has |
 | `chunk_transfer.py` | bulk content outside the log: fetching, pre-copy and cascading |
 | `repair.py` | a peer's copy of a corrupt page |
-| `encoding.py` | the delta compression of a segment's parts |
+| `encoding.py` | the delta compression of a delta's parts |
 | `log_stream.py` | the compression of log records |
 | `wire.py` | the messages and the channel |
 """

@@ -1,6 +1,6 @@
 """Moves a volume's chunks between nodes, outside the ordered log.
 
-A receiver fetches chunks by hash, one request per stream. It does so when a segment names a chunk that
+A receiver fetches chunks by hash, one request per stream. It does so when a delta names a chunk that
 it lacks, and ahead of the log when the primary announces chunks on a `StartPrecopy` stream.
 
 As in PostgreSQL's cascading replication, only one copy of bulk content leaves the primary. When a transfer
@@ -8,7 +8,7 @@ begins, all standbys fetch from the primary. The fastest one then becomes the *u
 
 Invariants:
 - A chunk is accepted only if it matches its hash. If the upstream fails in any way, the primary is asked.
-- Pre-copy and its acknowledgments only affect speed. A write counts as stored only through `SegmentAck`.
+- Pre-copy and its acknowledgments only affect speed. A write counts as stored only through `TransactionAck`.
 - Requests are sized to take `REQUEST_S`, so bulk content never queues for long in front of the log.
 - Nothing gives way to the chunks of an anonymous upload, and `ANONYMOUS_BYTES_MAX` bounds the unwritten ones.
 """
@@ -29,7 +29,7 @@ from colla.node.volumes.replica.budget import STORE_COST
 from colla.node.volumes.replica.upload_limiter import IDLE_TIMEOUT_S
 from colla.node.volumes.replica.volume_replica import StorageRole, VolumeReplica
 from colla.node.volumes.replication import wire
-from colla.node.volumes.replication.encoding import PreparedSegment
+from colla.node.volumes.replication.encoding import PreparedDelta
 from colla.node.volumes.replication.repair import PageTransfer
 from colla.node.volumes.storage.chunks import VolumeChunk
 from colla.node.volumes.storage.store import ANONYMOUS_STAGED_S, NoRoomError, VolumeStore, VolumeVersion
@@ -48,7 +48,7 @@ PARALLEL_REQUESTS = 2
 UNACKNOWLEDGED_MAX = 256
 """How many announced chunks a standby has to remember."""
 QUEUED_MAX = 1 << 16
-"""How many chunks wait to be announced to one standby. It fetches any further ones with their segment."""
+"""How many chunks wait to be announced to one standby. It fetches any further ones with their delta."""
 BACKLOG_CHUNKS_MIN = 16
 STANDBY_BACKLOG_S = 30.0
 """How much transfer time may be queued for any standby.
@@ -139,13 +139,13 @@ class ChunkTransfer:
         self.volume_replica = volume_replica
         self.pages = PageTransfer(volume_replica)
         volume_replica.repair_page = self.pages.repair
-        volume_replica.on_commit = self._prepare_segment
-        self.prepared = PreparedSegment()
+        volume_replica.on_commit = self._prepare_delta
+        self.prepared = PreparedDelta()
         self.fetch_failed = False
-        """Whether a sender could not deliver a chunk, so the next first segment must not name any."""
+        """Whether a sender could not deliver a chunk, so the next first delta must not name any."""
         # The primary's state.
         self.on_served: dict[NodeId, Callable[[int], None]] = {}
-        """For each standby, what to call when it has fetched chunks, which is progress of its segment."""
+        """For each standby, what to call when it has fetched chunks, which is progress of its delta."""
         self._queues: dict[NodeId, PrecopyQueue] = {}
         self._served_bytes: Counter[NodeId] = Counter()
         self._chosen_upstream = NO_NODE
@@ -160,10 +160,10 @@ class ChunkTransfer:
         self._cascade_until_s = 0.0
         self._request_chunks = REQUEST_CHUNKS_MIN
         self._in_transit: set[bytes] = set()
-        """The chunks that a pre-copy or a segment is fetching or storing, so that the other one does not."""
+        """The chunks that a pre-copy or a delta is fetching or storing, so that the other one does not."""
         self._received_s = self._stored_s = self._staging_from_s = 0.0
 
-    def _prepare_segment(self, before: VolumeVersion, head: VolumeVersion) -> None:
+    def _prepare_delta(self, before: VolumeVersion, head: VolumeVersion) -> None:
         if self._queues:  # Only a standby that has caught up can use it.
             self.prepared.prepare(self.volume_replica.store, before, head)
 
@@ -410,7 +410,7 @@ class ChunkTransfer:
         except CollaError as error:
             if error.code != "disk_full":
                 raise
-            # The segment that needs these chunks fetches them again, and reports if it does not fit either.
+            # The delta that needs these chunks fetches them again, and reports if it does not fit either.
             log.info("volume of %s: no room to pre-copy: %s", short_id(volume_replica.service), error.message)
             self._staging_from_s = time.monotonic() + STAGING_PAUSE_S
         self.on_stored()
@@ -431,7 +431,7 @@ class ChunkTransfer:
         return claimed
 
     async def claim_missing(self, names: list[bytes], claims: contextlib.ExitStack) -> list[bytes]:
-        """Return which of a segment's missing chunks to fetch, so that a pre-copy does not fetch them too.
+        """Return which of a delta's missing chunks to fetch, so that a pre-copy does not fetch them too.
 
         If a pre-copy is already fetching all of them, this waits for it and returns none. The caller checks
         again what is missing, and closes `claims` once it has stored the chunks.
@@ -443,7 +443,7 @@ class ChunkTransfer:
     async def fetch(
         self, sender: NodeId, names: list[bytes], on_progress: Callable[[], None]
     ) -> dict[bytes, VolumeChunk]:
-        """Download and verify the chunks that a segment from `sender` names, and return them by hash.
+        """Download and verify the chunks that a delta from `sender` names, and return them by hash.
 
         Raises:
             MalformedMessageError: The sender does not deliver one of them.
@@ -463,7 +463,7 @@ class ChunkTransfer:
         await run_all(*(work() for _ in range(PARALLEL_REQUESTS)))
         if len(found) < len(names):
             self.fetch_failed = True
-            raise MalformedMessageError("the sender of a segment has no intact copy of a chunk that it names")
+            raise MalformedMessageError("the sender of a delta has no intact copy of a chunk that it names")
         return found
 
     def _take_request(self, names: deque[bytes]) -> list[bytes]:

@@ -1,4 +1,4 @@
-"""Compresses the parts of a segment, and decodes those of an untrusted peer. Runs on the store's thread.
+"""Compresses the parts of a delta, and decodes those of an untrusted peer. Runs on the store's thread.
 
 A part's pages are compressed with the pages that they replace as the zstd dictionary, so unchanged or shifted
 data costs almost nothing. If that helps little, a small part also uses the pages before them, because a log
@@ -54,7 +54,7 @@ SMALL_PART_BYTES = 1024
 LEAD_SAVING_MIN = 0.2
 """The share of a part that the larger dictionary must save, because each standby has to read it too."""
 INLINE_BYTES_MAX = 256 * 1024
-"""How much new content a segment carries itself, which saves a small write the round trip of a fetch."""
+"""How much new content a delta carries itself, which saves a small write the round trip of a fetch."""
 PREPARED_PARTS_MAX = 6
 """This covers the 250 or so small files that a program or an import creates between two points."""
 
@@ -64,17 +64,17 @@ _PLAN_DECODER = msgspec.msgpack.Decoder(
 
 
 class EncodedPart(NamedTuple):
-    """The compressed list of changes of a `SegmentPart`, and the compressed data of its pages."""
+    """The compressed list of changes of a `DeltaPart`, and the compressed data of its pages."""
 
     plan: bytes
     pages: bytes
 
 
 class DeltaPolicy:
-    """The `ChunkPolicy` of one segment for a receiver that is at the version `base`.
+    """The `ChunkPolicy` of one delta for a receiver that is at the version `base`.
 
     It names the chunks that the receiver probably has, and new content beyond `INLINE_BYTES_MAX`. A block
-    that replaces other data stays in the segment, where it is compressed against that data.
+    that replaces other data stays in the delta, where it is compressed against that data.
     """
 
     def __init__(self, store: VolumeStore, base: int) -> None:
@@ -83,7 +83,7 @@ class DeltaPolicy:
         self._new_bytes = 0
 
     def __call__(self, span: PageSpan, chunk_hash: bytes) -> bool:
-        """Return whether the segment only names this block."""
+        """Return whether the delta only names this block."""
         if self._store.chunks.is_shared(chunk_hash):
             return True
         block = span.first_page // BLOCK_PAGES
@@ -93,15 +93,15 @@ class DeltaPolicy:
         return self._new_bytes > INLINE_BYTES_MAX
 
 
-class PreparedSegment:
-    """The primary's latest small segment, which is encoded once and needs no further visit to the store."""
+class PreparedDelta:
+    """The primary's latest small delta, which is encoded once and needs no further visit to the store."""
 
     def __init__(self) -> None:
         self._latest: dict[tuple[VolumePosition, VolumePosition], list[EncodedPart]] = {}
         """The parts by the positions before and after them. The store's thread replaces this as a whole."""
 
     def prepare(self, store: VolumeStore, base: VolumeVersion, head: VolumeVersion) -> None:
-        """Encode the segment between two versions, unless it is large. This raises no store's error."""
+        """Encode the delta between two versions, unless it is large. This raises no store's error."""
         batches = PlanBatches(diff_versions(store, base.number, head.number, DeltaPolicy(store, base.number)))
         try:
             with translate_store_errors(store.path), store.reader.transaction():
@@ -110,10 +110,10 @@ class PreparedSegment:
                     self._latest = {(base.position, head.position): parts}
         except CollaError as error:
             # The commit has succeeded. Each sender meets this fault again, and repairs or reports it.
-            log.info("cannot encode a segment in advance: %s", error)
+            log.info("cannot encode a delta in advance: %s", error)
 
     def find(self, base: VolumeVersion, head: VolumeVersion) -> list[EncodedPart] | None:
-        """Return the whole segment between two versions, if it is the prepared one. This does not block."""
+        """Return the whole delta between two versions, if it is the prepared one. This does not block."""
         return self._latest.get((base.position, head.position))
 
 
@@ -174,7 +174,7 @@ def _read_reference(store: VolumeStore, base: int, span: PageSpan) -> bytes:
     return store.reader.read(span.delta_base, span.first_page - span.lead_pages, size_bytes, base)
 
 
-def decode_part(store: VolumeStore, base: int, part: wire.SegmentPart) -> list[RowChange]:
+def decode_part(store: VolumeStore, base: int, part: wire.DeltaPart) -> list[RowChange]:
     """Return the changes of a part that a peer has compressed against this store's version `base`.
 
     Raises:

@@ -28,7 +28,7 @@ LOSSES_PER_WAIT = 256
 
 
 class LostPages:
-    """Decides which pages of one segment are lost. The segment leads to `version`."""
+    """Decides which pages of one delta are lost. The delta leads to `version`."""
 
     def __init__(self, volume_replica: VolumeReplica, version: VolumeVersion) -> None:
         self._version = version

@@ -1,13 +1,13 @@
 """Writes another version into a store's open version: one from a peer, or an earlier one of the same store.
 
-A receiver offers its newest state as the base of the first segment, and earlier states to which it can go
+A receiver offers its newest state as the base of the first delta, and earlier states to which it can go
 back cheaply, as `pg_rewind` does. So a standby that was ahead of a new primary needs no comparison. A large
-segment that was interrupted is kept and compared, so that its received part is not sent again.
+delta that was interrupted is kept and compared, so that its received part is not sent again.
 
 Invariants:
 - The caller holds the volume replica's `write_lock`, except for `receive_difference`, which writes nothing.
-- Going back happens in the open version, so the newest state stays until the whole segment has arrived.
-- A segment is accepted only if it produces the sender's digest. The commit then verifies the tree.
+- Going back happens in the open version, so the newest state stays until the whole delta has arrived.
+- A delta is accepted only if it produces the sender's digest. The commit then verifies the tree.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ async def receive_difference(
         message = await channel.receive(wire.ReplicationMessage)
         if isinstance(message, wire.RangeQuery):
             await _answer_query(volume_replica, channel, base, message)
-        elif isinstance(message, wire.SegmentPart):
+        elif isinstance(message, wire.DeltaPart):
             changes = await volume_replica.run(partial(decode_part, store, base.number, message))
             if any(isinstance(change, LostPageChange) for change in changes):
                 raise MalformedMessageError("a page has come without its content")
@@ -111,7 +111,7 @@ async def receive_difference(
             if message.end is not None:
                 return message.end.digest
         else:
-            raise MalformedMessageError(f"unexpected {type(message).__name__} message in a segment")
+            raise MalformedMessageError(f"unexpected {type(message).__name__} message in a delta")
 
 
 async def _answer_query(
@@ -129,7 +129,7 @@ async def _answer_query(
 
 
 async def free_local_files(volume_replica: VolumeReplica) -> None:
-    """Delete a former primary's local files now. A segment would too, but could not use their space."""
+    """Delete a former primary's local files now. A delta would too, but could not use their space."""
     store = volume_replica.store
     if store.metadata.head_local.size_bytes > LOCAL_BYTES_MAX:
         # The peer may give up waiting, so the next attempt goes on where this one ends.
@@ -153,10 +153,10 @@ def _prepare_store(store: VolumeStore) -> int | None:
     return find_oldest_within(store, max(rows_max, REWIND_ROWS_MIN))
 
 
-class SegmentReceiver:
-    """Applies the segments of one stream.
+class DeltaReceiver:
+    """Applies the deltas of one stream.
 
-    The methods' argument `finish` is called on the store's thread, in the transaction of a segment's last
+    The methods' argument `finish` is called on the store's thread, in the transaction of a delta's last
     part.
 
     Raises:
@@ -178,15 +178,15 @@ class SegmentReceiver:
         self._sender = sender
         self.on_progress = on_progress
         self.committed = -1
-        """The newest segment that a quorum stores, according to the last part."""
+        """The newest transaction that a quorum stores, according to the last part."""
 
     async def receive_first(
         self,
-        finish: Callable[[wire.SegmentEnd], object],
+        finish: Callable[[wire.DeltaEnd], object],
         *,
         timeout_s: float | None = IDLE_TIMEOUT_S,
     ) -> None:
-        """Tell the sender what this store has, and apply the stream's first segment."""
+        """Tell the sender what this store has, and apply the stream's first delta."""
         volume_replica = self._volume_replica
         await volume_replica.refresh_and_sync()
         oldest = await volume_replica.run(partial(_prepare_store, volume_replica.store))
@@ -202,8 +202,8 @@ class SegmentReceiver:
                     version = volume_replica.store.open_version
                     await _answer_query(volume_replica, self._channel, version, message, self.on_progress)
                     continue
-                if not isinstance(message, wire.SegmentPart):
-                    raise MalformedMessageError(f"unexpected {type(message).__name__} message in a segment")
+                if not isinstance(message, wire.DeltaPart):
+                    raise MalformedMessageError(f"unexpected {type(message).__name__} message in a delta")
                 await self.apply(message, reference, finish)
                 if message.end is not None:
                     volume_replica.needs_comparison = False
@@ -212,7 +212,7 @@ class SegmentReceiver:
                 self.on_progress()
 
     def _list_bases(self, oldest: int | None) -> dict[bytes, VolumeVersion]:
-        """Return the versions that a segment may start from by their digests, beginning with the head."""
+        """Return the versions that a delta may start from by their digests, beginning with the head."""
         volume_replica = self._volume_replica
         if oldest is None or volume_replica.needs_comparison:
             return {}
@@ -262,12 +262,12 @@ class SegmentReceiver:
 
     async def apply(
         self,
-        part: wire.SegmentPart,
+        part: wire.DeltaPart,
         base: VolumeVersion,
-        finish: Callable[[wire.SegmentEnd], object],
+        finish: Callable[[wire.DeltaEnd], object],
         after_write: Callable[[], None] = lambda: None,
     ) -> None:
-        """Apply one part of the segment that starts from `base`, after fetching the chunks that it lacks.
+        """Apply one part of the delta that starts from `base`, after fetching the chunks that it lacks.
 
         Without such chunks, this visits the store's thread once. `after_write` is the end of that visit.
         """
@@ -288,9 +288,7 @@ class SegmentReceiver:
                 note_lost_pages(store, changes)
                 if part.end is not None:
                     if part.end.digest != store.open_version.totals.digest:
-                        raise MalformedMessageError(
-                            "the segment does not produce the digest that it announces"
-                        )
+                        raise MalformedMessageError("the delta does not produce the digest that it announces")
                     finish(part.end)
             after_write()
             return []

@@ -1,10 +1,10 @@
 """Sends one pinned version to a peer, as the difference from whatever that peer has.
 
-The receiver names the states from which it can continue. If this store retains one of them, the segment is a
+The receiver names the states from which it can continue. If this store retains one of them, the delta is a
 diff of two versions. Otherwise the two stores are compared. `receiving.py` is the other side.
 
 Digests can be forged, so they are not believed across a restore. The diff is then followed by a salted
-comparison, which corrects whatever the receiver has wrong before the segment ends.
+comparison, which corrects whatever the receiver has wrong before the delta ends.
 """
 
 from __future__ import annotations
@@ -43,12 +43,12 @@ async def send_version(
     *,
     may_lose_pages: bool = False,
 ) -> None:
-    """Send a retained version like `SegmentSender.send_first`, and wait until the peer closes the stream."""
+    """Send a retained version like `DeltaSender.send_first`, and wait until the peer closes the stream."""
     with volume_replica.pinned(version):
         receiver = await receive_state(channel)
         base = find_base(volume_replica, receiver, version)
         with volume_replica.pinned(base or version):
-            sender = SegmentSender(volume_replica, channel, version)
+            sender = DeltaSender(volume_replica, channel, version)
             await sender.send_first(receiver, base, may_lose_pages=may_lose_pages)
         await channel.wait_closed()  # Until then, the peer may fetch the version's chunks.
 
@@ -72,8 +72,8 @@ def find_base(
     return next((by_digest[digest] for digest in receiver.digests if digest in by_digest), None)
 
 
-def get_committed_segment(volume_replica: VolumeReplica) -> int:
-    """Return the newest segment of the current ballot that a quorum stores, or -1."""
+def get_commit_number(volume_replica: VolumeReplica) -> int:
+    """Return the newest transaction of the current ballot that a quorum stores, or -1."""
     return volume_replica.gate.confirmed if volume_replica.gate.ballot == volume_replica.ballot else -1
 
 
@@ -99,13 +99,13 @@ def _count_data_bytes(changes: Iterable[PlannedChange]) -> int:
 
 
 @dataclass(frozen=True)
-class SegmentSender:
-    """Sends one segment. The caller keeps `version` and the base pinned.
+class DeltaSender:
+    """Sends one delta. The caller keeps `version` and the base pinned.
 
     Attributes:
         on_progress: Is called after each step of bounded size.
-        counter: Is given the size of a first segment's data, and the part that is not sent as chunks.
-        is_alone: Whether the receiver has acknowledged all earlier segments.
+        counter: Is given the size of a first delta's data, and the part that is not sent as chunks.
+        is_alone: Whether the receiver has acknowledged all earlier deltas.
     """
 
     volume_replica: VolumeReplica
@@ -118,11 +118,11 @@ class SegmentSender:
     async def send_first(
         self, receiver: wire.ReceiverState, base: VolumeVersion | None, *, may_lose_pages: bool
     ) -> None:
-        """Send the first segment of a stream, given the result of `find_base`.
+        """Send the first delta of a stream, given the result of `find_base`.
 
         Args:
             may_lose_pages: Whether a page that stays unreadable is sent without its content. Otherwise, and
-                in all later segments, it raises `CorruptPageError`.
+                in all later deltas, it raises `CorruptPageError`.
         """
         lost = LostPages(self.volume_replica, self.version) if may_lose_pages else None
         store = self.volume_replica.store
@@ -142,13 +142,13 @@ class SegmentSender:
         needs_comparison = base is None or spans_restore
         if base is not None:
             plan = diff_versions(store, base.number, self.version.number, policy)
-            await self._send_plan(base.number, plan, lost, ends_segment=not needs_comparison)
+            await self._send_plan(base.number, plan, lost, ends_delta=not needs_comparison)
         if needs_comparison:
             salt = secrets.token_bytes(HASH_BYTES) if spans_restore else b""
             await self._compare(RangeComparison(store, self.version, policy, salt), lost)
 
     async def send_next(self, base: VolumeVersion, prepared: list[EncodedPart] | None) -> None:
-        """Send the segment that follows `base`. `prepared` is all of it, if it has been encoded already."""
+        """Send the delta that follows `base`. `prepared` is all of it, if it has been encoded already."""
         if prepared is not None:
             for count, part in enumerate(prepared, 1):
                 await self._send_part(part, is_last=count == len(prepared))
@@ -169,11 +169,11 @@ class SegmentSender:
             # The answer waits for the chunks of the last round, so it has no time limit either.
             while not (answers := (await self.channel.receive(wire.RangeReply, None)).answers):
                 self.on_progress()
-            await self._send_plan(0, comparison.plan_round(answers), lost, ends_segment=False)
+            await self._send_plan(0, comparison.plan_round(answers), lost, ends_delta=False)
         await self.send_end()
 
     async def send_end(self) -> None:
-        """End a segment without further changes. The receiver then verifies that it has `version`."""
+        """End a delta without further changes. The receiver then verifies that it has `version`."""
         await self._send_part(encode_part(self.volume_replica.store, 0, 0, ()), is_last=True)
 
     async def _send_plan(
@@ -182,7 +182,7 @@ class SegmentSender:
         plan: Iterator[PlannedChange | None],
         lost: LostPages | None = None,
         *,
-        ends_segment: bool = True,
+        ends_delta: bool = True,
     ) -> None:
         store = self.volume_replica.store
         batches = PlanBatches(plan)
@@ -204,7 +204,7 @@ class SegmentSender:
 
         while not batches.exhausted:
             part = await encode_batch()
-            await self._send_part(part, is_last=ends_segment and batches.exhausted)
+            await self._send_part(part, is_last=ends_delta and batches.exhausted)
             if self.counter is not None:
                 self.counter.add(_count_data_bytes(batches.current()))
             batches.advance()
@@ -214,8 +214,8 @@ class SegmentSender:
         end = None
         if is_last:
             number = version.position.number
-            end = wire.SegmentEnd(
+            end = wire.DeltaEnd(
                 number, version.totals.digest, version.last_inode, self.is_alone, version.restore_id
             )
-        await self.channel.send(wire.SegmentPart(*part, end, get_committed_segment(self.volume_replica)))
+        await self.channel.send(wire.DeltaPart(*part, end, get_commit_number(self.volume_replica)))
         self.on_progress()

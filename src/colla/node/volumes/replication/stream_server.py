@@ -17,7 +17,7 @@ from colla.node.volumes.replica.volume_replica import (
 )
 from colla.node.volumes.replication import wire
 from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
-from colla.node.volumes.replication.segments import StandbySession, serve_fetch
+from colla.node.volumes.replication.sessions import StandbySession, serve_fetch
 from colla.volume_format.limits import MalformedMessageError
 
 log = logging.getLogger(__name__)

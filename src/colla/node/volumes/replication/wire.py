@@ -4,15 +4,15 @@
    Alternatively it sends `PageRequest`, which is answered by one `PageResponse`, or it opens one of the
    streams that `chunk_transfer.py` describes.
 2. The receiver sends `ReceiverState`, and the sender answers with `TransferStart`. If they have no state in
-   common, or one of them has missed a restore, the parts of the first segment alternate with `RangeQuery`
+   common, or one of them has missed a restore, the parts of the first delta alternate with `RangeQuery`
    and `RangeReply`.
-3. The sender streams `SegmentPart`s and `CommitNotice`s. The last part of a segment has a `SegmentEnd`.
-   Small writes travel as `LogRecords`. An empty segment then marks their checkpoint, and has its digest.
-4. The receiver sends `SegmentAck` once a write is synced, and answers each `RoomQuery`. If it has no room
-   for a segment, it closes the stream and says so in its next `ReceiverState`. After each answer, it may
+3. The sender streams `DeltaPart`s and `CommitNotice`s. The last part of a delta has a `DeltaEnd`.
+   Small writes travel as `LogRecords`. An empty delta then marks their checkpoint, and has its digest.
+4. The receiver sends `TransactionAck` once a write is synced, and answers each `RoomQuery`. If it has no room
+   for a delta, it closes the stream and says so in its next `ReceiverState`. After each answer, it may
    send one `RoomChanged`.
 
-A segment leads from the receiver's state to any other state. `encoding.py` defines the contents of its parts.
+A delta leads from the receiver's state to any other state. `encoding.py` defines the contents of its parts.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 VOLUME_STREAM = "data"
 PART_BYTES = BATCH_BYTES
-"""The target size of a segment part before compression."""
+"""The target size of a delta part before compression."""
 PART_BYTES_MAX = 2 * PART_BYTES
 BASES_MAX = 128
 RECORDS_PER_MESSAGE_MAX = 64
@@ -104,8 +104,8 @@ class ReceiverState(ReplicationMessage, frozen=True, tag=4):
     Attributes:
         digests: Those of its newest state, and then of earlier ones. Without any, it asks for a comparison.
         size_bytes: About how much content it has. This only serves to report progress.
-        inline_first: Whether the first segment must carry all of its content instead of naming chunks.
-        is_full: Whether the last segment did not fit, and the receiver has gained no room since.
+        inline_first: Whether the first delta must carry all of its content instead of naming chunks.
+        is_full: Whether the last delta did not fit, and the receiver has gained no room since.
         restore_id: The `VolumeVersion.restore_id` of all of those states. A random one asks for a salt.
     """
 
@@ -117,7 +117,7 @@ class ReceiverState(ReplicationMessage, frozen=True, tag=4):
 
 
 class TransferStart(ReplicationMessage, frozen=True, tag=5):
-    """Names the digest in `ReceiverState` from which the first segment starts, or None for a comparison."""
+    """Names the digest in `ReceiverState` from which the first delta starts, or None for a comparison."""
 
     base: HashBytes | None
 
@@ -137,14 +137,14 @@ class RangeReply(ReplicationMessage, frozen=True, tag=18):
     ]
 
 
-class SegmentEnd(msgspec.Struct, frozen=True, array_like=True):
-    """Marks the end of a segment, which is a batch of volume writes that a receiver applies atomically.
+class DeltaEnd(msgspec.Struct, frozen=True, array_like=True):
+    """Marks the end of a delta, which is a batch of volume writes that a receiver applies atomically.
 
     Attributes:
-        number: The segment's sequence number.
-        digest: The checksum that the whole volume must have afterward, or the receiver rejects the segment.
+        number: The delta's sequence number.
+        digest: The checksum that the whole volume must have afterward, or the receiver rejects the delta.
         last_inode: The highest inode number that has been used.
-        is_alone: Whether no other segment is in flight, so that a sync would probably cover only this one.
+        is_alone: Whether no other delta is in flight, so that a sync would probably cover only this one.
         restore_id: The resulting `VolumeVersion.restore_id`.
     """
 
@@ -155,24 +155,24 @@ class SegmentEnd(msgspec.Struct, frozen=True, array_like=True):
     restore_id: HashBytes = b""
 
 
-class SegmentPart(ReplicationMessage, frozen=True, tag=7):
-    """One part of a segment, which is an atomic batch of volume writes sent to another node.
+class DeltaPart(ReplicationMessage, frozen=True, tag=7):
+    """One part of a delta, which is an atomic batch of volume writes sent to another node.
 
     Attributes:
         plan: The compressed list of changed rows and page ranges.
         pages: The compressed data of those ranges.
-        end: The segment's number and resulting digest on its last part, otherwise None.
-        committed: The newest committed segment number, or -1 if it is unknown.
+        end: The delta's number and resulting digest on its last part, otherwise None.
+        committed: The newest committed transaction number, or -1 if it is unknown.
     """
 
     plan: bytes
     pages: bytes
-    end: SegmentEnd | None = None
+    end: DeltaEnd | None = None
     committed: int = -1
 
 
 class CommitNotice(ReplicationMessage, frozen=True, tag=8):
-    """Tells a standby that a quorum stores the primary's batches of writes up to sequence number `number`.
+    """Tells a standby that a quorum stores the primary's transactions up to sequence number `number`.
 
     It is sent only if no new batch is there to carry this information. The number is -1 if it is not known
     yet.
@@ -181,8 +181,8 @@ class CommitNotice(ReplicationMessage, frozen=True, tag=8):
     number: int
 
 
-class SegmentAck(ReplicationMessage, frozen=True, tag=9):
-    """Tells the primary that the standby has synced the batches of writes up to `number` to disk."""
+class TransactionAck(ReplicationMessage, frozen=True, tag=9):
+    """Tells the primary that the standby has synced the transactions up to `number` to disk."""
 
     number: Count
 
@@ -217,7 +217,7 @@ class StartPrecopy(ReplicationMessage, frozen=True, tag=12):
 
 
 class PrecopyNotice(ReplicationMessage, frozen=True, tag=13):
-    """Asks a standby to fetch and stage chunks that a later segment will probably name.
+    """Asks a standby to fetch and stage chunks that a later delta will probably name.
 
     Attributes:
         is_anonymous: Whether they are from a caller whom colla has not identified, and get only spare space.
@@ -248,7 +248,7 @@ class CascadeNotice(ReplicationMessage, frozen=True, tag=15):
 
 
 class RoomQuery(ReplicationMessage, frozen=True, tag=16):
-    """Asks a standby, between two segments, for its room. `must_measure` rules out a cached figure."""
+    """Asks a standby, between two deltas, for its room. `must_measure` rules out a cached figure."""
 
     must_measure: bool
 
@@ -265,15 +265,15 @@ class RoomChanged(ReplicationMessage, frozen=True, tag=19):
 
 
 class LogRecords(ReplicationMessage, frozen=True, tag=20):
-    """Consecutive records of the primary's write log, between two segments. See `log_stream.py`.
+    """Consecutive records of the primary's write log, between two deltas. See `log_stream.py`.
 
     Attributes:
         first: The number of the position after the first record.
         sizes: The length of each record in bytes.
         data: Their compressed concatenation.
         checksum: The hash of that concatenation.
-        committed: As in `SegmentPart`.
-        is_alone: As in `SegmentEnd`.
+        committed: As in `DeltaPart`.
+        is_alone: As in `DeltaEnd`.
     """
 
     first: Count
@@ -296,9 +296,9 @@ _MESSAGE_DECODER: msgspec.msgpack.Decoder[ReplicationMessage] = msgspec.msgpack.
     | TransferStart
     | RangeQuery
     | RangeReply
-    | SegmentPart
+    | DeltaPart
     | CommitNotice
-    | SegmentAck
+    | TransactionAck
     | VolumeChunkRequest
     | ChunkResponse
     | StartPrecopy

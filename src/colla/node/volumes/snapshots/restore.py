@@ -241,7 +241,7 @@ class VolumeRestore:
             await volume_replica.write(partial(replacement.write, changes))
         while await volume_replica.write(replacement.finish):
             pass
-        await volume_replica.run(partial(volume_replica.store.set_annotation, SETUP_INODE, b""))
+        await volume_replica.run(partial(volume_replica.store.set_property, SETUP_INODE, b""))
 
     # -- committing -----------------------------------------------------------------------------------------
 
@@ -258,13 +258,13 @@ class VolumeRestore:
         store = volume_replica.store
         if volume_replica.role is not StorageRole.PRIMARY:
             raise make_fenced_error()
-        volume_replica.generation += 1
+        volume_replica.replacements += 1
         await volume_replica.run(store.discard)
         await volume_replica.refresh_and_sync()
         position = VolumePosition(volume_replica.ballot, volume_replica.head.position.number + 1)
         try:
             await write()
-            await volume_replica.run(partial(store.set_annotation, MARKER_INODE, b""))
+            await volume_replica.run(partial(store.set_property, MARKER_INODE, b""))
             self._check_size_limit(await volume_replica.run(lambda: store.open_version.totals.size_bytes))
             undo_id = await self._retain_previous()
             commit = partial(store.commit, position, restore_id=secrets.token_bytes(HASH_BYTES))
@@ -275,7 +275,7 @@ class VolumeRestore:
             raise
         await wait_at_gate(
             volume_replica,
-            volume_replica.generation,
+            volume_replica.replacements,
             lambda: volume_replica.gate.confirmed >= position.number,
         )
         volume_replica.context.post(WriteAcknowledged(self._service))

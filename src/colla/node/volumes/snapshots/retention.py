@@ -3,12 +3,12 @@
 Entries are always oldest first. `clock_s` is a history's own clock, which counts the seconds for which this
 node has run, including sleep. The wall clock never ends or shortens protection.
 
-A *generation* is a scheduled snapshot, or one before a removal, with the protected ones up to the next.
+A *cycle* is a scheduled snapshot, or one before a removal, with the protected ones up to the next.
 
 Invariants:
 - For every moment since the first snapshot, a protected one from that moment or before remains for
   `PROTECTION_S` of `clock_s`.
-- Without removals and transfers, there are two generations at most, and each fits in the volume's size.
+- Without removals and transfers, there are two cycles at most, and each fits in the volume's size.
 - A snapshot gives way only if that is necessary, and together with the others sufficient.
 """
 
@@ -38,7 +38,7 @@ EARLY_PROTECTION_AGES_S: Final = tuple(hours * HOUR_S for hours in (1, 2, 4, 8, 
 """When it protects an hourly snapshot between those two, if that fits."""
 UNPROTECTED_AGE_MAX_S: Final = 5 * WEEK_S
 PROTECTED_SNAPSHOTS_MAX: Final = 12
-"""The limit on those that transfers and a volume's return cause, and on the hourly ones of a generation."""
+"""The limit on those that transfers and a volume's return cause, and on the hourly ones of a cycle."""
 HOURLY_SNAPSHOTS_MAX: Final = 96
 """Thinning leaves about 36, and more on a computer that is mostly off."""
 EVENT_SNAPSHOTS_MAX: Final = 24
@@ -173,7 +173,7 @@ def _is_scheduled_due(entries: Sequence[SnapshotEntry], head: SnapshotEntry) -> 
         return True
     latest = milestones[-1]
     has_reached_age = latest.clock_s < SECOND_SCHEDULED_AGE_S <= head.clock_s
-    # This is the very moment at which the generation before `latest` expires, so there are never three.
+    # This is the very moment at which the cycle before `latest` expires, so there are never three.
     if has_reached_age or head.clock_s >= latest.clock_s + PROTECTION_S:
         return True
     return latest.definition.owner != head.definition.owner and may_protect_more(entries)
@@ -206,19 +206,19 @@ def _plan_extra_protection(
 ) -> RetentionPlan:
     """Protect an hourly snapshot on a volume's first day, and weekly on a computer that is mostly off."""
     recent = entries[entries.index(_list_milestones(entries)[-1]) :]
-    generation = [entry for entry in recent if entry.is_protected]
-    last = generation[-1]
+    cycle = [entry for entry in recent if entry.is_protected]
+    last = cycle[-1]
     candidate = [entry for entry in recent if entry.is_protected or entry.reason == "hourly"][-1]
     has_volume = head.definition.specification.volume is not None
     is_early = has_volume and any(last.clock_s < age_s <= head.clock_s for age_s in EARLY_PROTECTION_AGES_S)
     # The margin leaves it to the scheduled snapshot on a computer that is nearly always on.
     is_outdated = head.at_s - last.at_s >= PROTECTION_S + HOUR_S
-    is_full = len(generation) > PROTECTED_SNAPSHOTS_MAX
+    is_full = len(cycle) > PROTECTED_SNAPSHOTS_MAX
     if not (is_early or is_outdated) or candidate.has_same_state(last) or is_full:
         return RetentionPlan(entries)
     if history.old_content is None:
         return RetentionPlan(entries, undecided=candidate)
-    if not _fits_in_volume(history.old_content, [*generation, candidate], head):
+    if not _fits_in_volume(history.old_content, [*cycle, candidate], head):
         return RetentionPlan(entries)
     protected = replace(candidate, is_protected=True)
     return RetentionPlan(tuple(protected if entry is candidate else entry for entry in entries))
@@ -234,7 +234,7 @@ def _fits_in_volume(old_content: OldContent, entries: Sequence[SnapshotEntry], h
 
 
 def _list_milestones(entries: Sequence[SnapshotEntry]) -> list[SnapshotEntry]:
-    """Return the snapshots that begin a generation."""
+    """Return the snapshots that begin a cycle."""
     return [entry for entry in entries if entry.is_protected and entry.reason in ("scheduled", "removal")]
 
 

@@ -289,7 +289,7 @@ class _VersionDiff:
 
     def _prefer_chunk(self, row: BlockRow) -> BlockRow:
         """Treat a block that was written page by page as the equal chunk that was pre-copied, if any."""
-        # Such a chunk may give way at any time, from which only a stream of segments recovers.
+        # Such a chunk may give way at any time, from which only a stream of deltas recovers.
         if row.overlays and self._names_chunk is not name_every_chunk and self._chunks.is_shared(row.hash):
             return row._replace(overlays=b"")
         return row

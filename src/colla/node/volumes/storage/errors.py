@@ -19,8 +19,8 @@ _IOERR_CORRUPTFS = sqlite3.SQLITE_IOERR | 33 << 8
 _READ_ERRORS = (sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ, _IOERR_CORRUPTFS)
 
 
-class StaleEpochError(MalformedMessageError):
-    """An epoch has another generation than the store, or does not follow the last stored one."""
+class StaleBatchError(MalformedMessageError):
+    """A write batch has another fencing token than the store, or does not follow the last stored one."""
 
 
 class PageFault(enum.IntEnum):

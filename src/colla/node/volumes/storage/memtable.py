@@ -31,9 +31,9 @@ from colla.volume_format.costs import measure_name
 from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES, count_blocks
 from colla.volume_format.reader import ZERO_PAGE, StoreReader
 from colla.volume_format.rows import (
-    ANNOTATION_INODES,
     BLOCK_PAGES,
     END_BLOCK,
+    PROPERTY_INODES,
     InodeRecord,
     NameState,
     measure_content,
@@ -41,7 +41,7 @@ from colla.volume_format.rows import (
 )
 
 RECORD_WEIGHT_BYTES_MAX: Final = 256 << 10
-"""A larger write gains little from the log, and a segment can send it as a delta or as known chunks."""
+"""A larger write gains little from the log, and a delta can send it as a delta or as known chunks."""
 LOG_WEIGHT_BYTES_MAX: Final = 4 << 20
 """This bounds the log's file and memory, and the time of a checkpoint or a replay."""
 CHANGE_WEIGHT_BYTES: Final = 1024
@@ -228,7 +228,7 @@ class RecordCheck:
 
     def _take_inode(self, change: InodeChange) -> None:
         inode = change.inode
-        _require(inode not in self.inodes and inode not in ANNOTATION_INODES)
+        _require(inode not in self.inodes and inode not in PROPERTY_INODES)
         old = self._memtable.read_inode(inode)
         new = change.record or _ABSENT
         _require(_get_shared_parent(old) == _get_shared_parent(new))

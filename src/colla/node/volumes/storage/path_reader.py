@@ -19,8 +19,8 @@ from colla.node.volumes.storage.store import CorruptStoreError, VolumeStore, Vol
 from colla.volume_format.pages import BLOCK_BYTES, ZERO_BLOCK_HASH
 from colla.volume_format.reader import StoreReader
 from colla.volume_format.rows import (
-    ANNOTATION_INODES,
     BLOCK_PAGES,
+    PROPERTY_INODES,
     ROOT,
     InodeRecord,
     InodeRow,
@@ -178,7 +178,7 @@ class PathReader:
             yield start
         total = sum(
             weigh_inode(inode, self._reader.find_inode(inode, self._number))
-            for inode in (ROOT, *ANNOTATION_INODES)
+            for inode in (ROOT, *PROPERTY_INODES)
         )
         is_whole = not top
         first_paths = ScratchTable(bytes)

@@ -35,7 +35,7 @@ from colla.volume_format.changes import (
     NameChange,
     PageChange,
     RowChange,
-    annotate,
+    make_property_change,
 )
 from colla.volume_format.limits import MalformedMessageError
 from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES, count_blocks, hash_page
@@ -136,7 +136,7 @@ class _RowBuffer:
     def flush(self) -> None:
         if self._changes:
             # No rules for local paths were applied to these rows, so the next mount has to do that.
-            self._store.write([annotate(RULES_INODE, b""), *self._changes], self._capacity_bytes)
+            self._store.write([make_property_change(RULES_INODE, b""), *self._changes], self._capacity_bytes)
         self._changes.clear()
         self._names.clear()
         self._inodes.clear()

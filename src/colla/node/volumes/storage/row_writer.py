@@ -33,7 +33,7 @@ from colla.volume_format.limits import MalformedMessageError
 from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES
 from colla.volume_format.reader import BATCH_ROWS, StoreReader
 from colla.volume_format.rows import (
-    ANNOTATION_INODES,
+    PROPERTY_INODES,
     ROOT,
     ROOT_RECORD,
     SUM_MODULUS,
@@ -164,7 +164,7 @@ class RowWriter:
 
     def _open_inode(self, number: int) -> OpenInode:
         if number not in self._inodes:
-            may_exist = number <= self._last_inode or number in ANNOTATION_INODES
+            may_exist = number <= self._last_inode or number in PROPERTY_INODES
             stored = self._reader.find_inode(number) if may_exist else None
             self._inodes[number] = OpenInode(number, stored, self._version)
         return self._inodes[number]
@@ -240,7 +240,7 @@ class RowWriter:
     def _count_inode(self, number: int, row: InodeRow, sign: int) -> None:
         self._sum += sign * weigh_inode(number, row)
         self._added_rows += sign * (1 + row.stored_blocks)
-        if number in ANNOTATION_INODES:
+        if number in PROPERTY_INODES:
             return
         self._last_inode = max(self._last_inode, number)
         record = row.record

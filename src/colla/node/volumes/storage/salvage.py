@@ -157,7 +157,7 @@ def find_last_version(connection: sqlite3.Connection) -> int:
 
 
 def find_last_inode(connection: sqlite3.Connection) -> int:
-    """Return the highest number of an inode in any version, apart from annotations."""
+    """Return the highest number of an inode in any version, apart from volume properties."""
     query = "SELECT max(inode) FROM inodes WHERE inode < ?"
     return int(connection.execute(query, (RULES_INODE,)).fetchone()[0] or ROOT)
 

@@ -8,13 +8,14 @@ collected. File names, links, modes and owners are only database values here.
 A small write does not become a version at once. It is a *record* in the write log (`write_log.py`) and the
 memtable (`memtable.py`), until a *checkpoint* commits all records as one version. Opening a store does that.
 
-A mount's server reads the newest rows, and sends its changes as *epochs*. The *generation* is its fencing
-token (Kleppmann, "How to do distributed locking", 2016).
+A mount's server reads the newest rows, and sends its changes as *write batches*. The *fencing token* is its
+fencing token (Kleppmann, "How to do distributed locking", 2016).
 
 Invariants:
 - The shared rows of every committed version are a valid tree.
-- A transaction that changes the newest rows is an epoch, sets an annotation, or changes the generation.
-- The open version never has both epochs and other writes.
+- A transaction that changes the newest rows is a write batch, sets a volume property, or changes the fencing
+  token.
+- The open version never has both write batches and other writes.
 - While the write log has records, the open version is empty, and only a checkpoint changes the metadata.
 - No metadata are stored that could not be decoded again, because that would lose all versions.
 """
@@ -46,7 +47,7 @@ from colla.node.volumes.storage.errors import (
     CorruptStoreError,
     NoRoomError,
     PageFault,
-    StaleEpochError,
+    StaleBatchError,
     translate_store_errors,
 )
 from colla.node.volumes.storage.memtable import LOG_WEIGHT_BYTES_MAX, Memtable, NotLoggableError, RecordCheck
@@ -76,9 +77,9 @@ from colla.volume_format.changes import (
     LostPageChange,
     PageChange,
     RowChange,
-    annotate,
     encode_changes,
     is_local_change,
+    make_property_change,
 )
 from colla.volume_format.limits import MalformedMessageError
 from colla.volume_format.pages import PAGE_BYTES, ZERO_BLOCK_HASH, hash_page
@@ -110,7 +111,7 @@ __all__ = [
     "NoRoomError",
     "OldContent",
     "PageKey",
-    "StaleEpochError",
+    "StaleBatchError",
     "StoreMetadata",
     "VolumeStore",
     "VolumeTotals",
@@ -173,7 +174,7 @@ class VolumeStore:
             self.chunks = ChunkTable(self._database)
             self.metadata = self._load_record(HEAD_RECORD, StoreMetadata())
             self.clock_s = self._load_record(CLOCK_RECORD, 0.0)
-            if not self.mount_state.generation:
+            if not self.mount_state.fencing_token:
                 if self.reader.read_record(MOUNT_RECORD) or self.reader.query("SELECT 1 FROM inodes LIMIT 1"):
                     raise CorruptStoreError("its metadata is missing")
                 with self.transaction():
@@ -219,7 +220,7 @@ class VolumeStore:
 
     @property
     def mount_state(self) -> MountState:
-        """The generation of the server that may send epochs, and the last one that is stored."""
+        """The fencing token of the server that may send write batches, and the last one that is stored."""
         return self.metadata.mount
 
     @property
@@ -311,18 +312,18 @@ class VolumeStore:
         with self.transaction():
             if self.metadata.changes.author != "mount":
                 self.discard()
-            self._advance_generation()
+            self._advance_fencing_token()
         return self.mount_state
 
-    def write_epoch(self, state: MountState, changes: Iterable[RowChange], capacity_bytes: int) -> None:
-        """Apply a server's epoch like `write`, but with local rows, and make `state` the `mount_state`.
+    def apply_batch(self, state: MountState, changes: Iterable[RowChange], capacity_bytes: int) -> None:
+        """Apply a server's write batch like `write`, but with local rows, and make `state` the `mount_state`.
 
         Raises:
-            StaleEpochError: `state` is not the next epoch of the current generation.
+            StaleBatchError: `state` is not the next write batch of the current fencing token.
         """
-        generation, epoch = self.mount_state
-        if state != (generation, epoch + 1) or self.metadata.changes.author not in (None, "mount"):
-            raise StaleEpochError("the epoch does not follow the stored state")
+        fencing_token, batch = self.mount_state
+        if state != (fencing_token, batch + 1) or self.metadata.changes.author not in (None, "mount"):
+            raise StaleBatchError("the write batch does not follow the stored state")
         with self.transaction():
             writer = self._start_write(capacity_bytes)
             for change in changes:
@@ -335,12 +336,12 @@ class VolumeStore:
                 written = replace(written, changes=replace(written.changes, author="mount"))
             self.metadata = replace(written, mount=state)
 
-    def set_annotation(self, inode: int, value: bytes) -> None:
-        """Set one of `ANNOTATION_INODES` in the open version, or delete it for b"". A mount stays valid."""
+    def set_property(self, inode: int, value: bytes) -> None:
+        """Set one of `PROPERTY_INODES` in the open version, or delete it for b"". A mount stays valid."""
         self._discard_abandoned()
         with self.transaction():
             writer = self._start_write(sys.maxsize)
-            writer.apply(annotate(inode, value))
+            writer.apply(make_property_change(inode, value))
             self.metadata = writer.finish()
 
     def _start_write(self, capacity_bytes: int | None) -> RowWriter:
@@ -354,10 +355,10 @@ class VolumeStore:
     def _finish_own_write(self, writer: RowWriter) -> None:
         if (written := writer.finish()) is not self.metadata:
             self.metadata = replace(written, changes=replace(written.changes, author="node"))
-            self._advance_generation()
+            self._advance_fencing_token()
 
-    def _advance_generation(self) -> None:
-        self.metadata = replace(self.metadata, mount=MountState(self.mount_state.generation + 1))
+    def _advance_fencing_token(self) -> None:
+        self.metadata = replace(self.metadata, mount=MountState(self.mount_state.fencing_token + 1))
 
     def stage(
         self,
@@ -435,7 +436,7 @@ class VolumeStore:
         """Run the steps that lead to `head`. If one fails, the open version counts as discarded."""
         while True:
             with self.transaction():
-                self._advance_generation()
+                self._advance_fencing_token()
                 if not next(steps, False):
                     self.chunks.delete_unreferenced(0)
                     self._set_head(head, local, self.metadata.last_inode)
@@ -492,8 +493,8 @@ class VolumeStore:
             raise MalformedMessageError("only a mount may have local rows")
         if not self._is_ordinary_growth(check, bytes_max):
             return None
-        epoch = (mount or self.mount_state).epoch
-        record = LogRecord(self.metadata.revision, position, epoch, int(time.time() * 1000), changes)
+        batch = (mount or self.mount_state).batch
+        record = LogRecord(self.metadata.revision, position, batch, int(time.time() * 1000), changes)
         self._memtable.add(check)
         self._last_record = record
         self._database.unwritten.append(record)
@@ -507,8 +508,8 @@ class VolumeStore:
             return False
         if mount is None:
             return self.metadata.local == LocalTotals()
-        last_epoch = (self._last_record or self.mount_state).epoch
-        return mount == (self.mount_state.generation, last_epoch + 1)
+        last_batch = (self._last_record or self.mount_state).batch
+        return mount == (self.mount_state.fencing_token, last_batch + 1)
 
     def _is_ordinary_growth(self, check: RecordCheck, bytes_max: int) -> bool:
         before = self.log_end
@@ -545,10 +546,10 @@ class VolumeStore:
         for change in self._memtable.list_changes():
             self._apply(writer, change)
         self.metadata = writer.finish()
-        if record.epoch == self.mount_state.epoch:
-            self._advance_generation()  # The records are a peer's.
+        if record.batch == self.mount_state.batch:
+            self._advance_fencing_token()  # The records are a peer's.
         else:
-            self.metadata = replace(self.metadata, mount=self.mount_state._replace(epoch=record.epoch))
+            self.metadata = replace(self.metadata, mount=self.mount_state._replace(batch=record.batch))
         head = self.commit(record.position)
         self.metadata = replace(self.metadata, head=replace(head, written_ms=record.written_ms))
         if damaged_position is not None:
@@ -590,7 +591,7 @@ class VolumeStore:
         """Record that the head is only what is left of the state at `reached`, and fence the mount."""
         head = replace(self.metadata.head, position=NO_POSITION, damaged_position=reached)
         self.metadata = replace(self.metadata, head=head)
-        self._advance_generation()
+        self._advance_fencing_token()
 
     # -- history, space and repairs -------------------------------------------------------------------------
 

@@ -30,9 +30,9 @@ from colla.volume_format.pages import (
 )
 from colla.volume_format.reader import BLOCK_COLUMNS, CorruptRowError, StoreConnection, StoreReader
 from colla.volume_format.rows import (
-    ANNOTATION_INODES,
     BLOCK_PAGES,
     NEWEST,
+    PROPERTY_INODES,
     ROOT,
     ROOT_RECORD,
     RULES_INODE,
@@ -103,7 +103,7 @@ class TreeRepair:
         # Those with a name get their paths below the others, unless they form a cycle.
         for condition in f"NOT {has_name}", "parent":
             for (inode,) in self._list(f"SELECT inode FROM inodes WHERE died IS NULL AND {condition}"):
-                if inode not in ANNOTATION_INODES and inode not in self._parents:
+                if inode not in PROPERTY_INODES and inode not in self._parents:
                     self._adopt(inode)
         return self._recount()
 
@@ -203,7 +203,7 @@ class TreeRepair:
         entries = 0
         for (inode,) in self._list("SELECT inode FROM inodes WHERE died IS NULL"):
             row = self._reader.read_inode(inode)
-            if inode not in ANNOTATION_INODES:
+            if inode not in PROPERTY_INODES:
                 row = self._correct_inode(inode, row)
                 size_bytes += measure_inode(row.record)
                 content_bytes += measure_content(row.record)

@@ -48,7 +48,7 @@ class VolumeVersion(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         number: A counter that is local to this store. Version 0 is the empty tree.
         position: The identity of the state on all nodes: the term of the primary that wrote it, and the
-            sequence number of its last batch of writes.
+            sequence number of its last transaction.
         totals: Its size, entry count and content hash.
         written_ms: When it was stored here (Unix time in milliseconds).
         last_inode: The highest inode number up to this version.
@@ -100,8 +100,8 @@ class OpenChanges(msgspec.Struct, frozen=True, array_like=True):
     """What is known about the changes in the open version.
 
     Attributes:
-        author: Whether they are a mount's epochs or the node's writes. An annotation has no author.
-            Changes that are half discarded are "abandoned", and only the rest of that may follow.
+        author: Whether they are a mount's write batches or the node's writes. A volume property has no
+            author. Changes that are half discarded are "abandoned", and only the rest of that may follow.
         has_new_shape: Whether names, link counts or parents have changed, so the tree must be validated.
         miscounted_files: How many shared files have another number of blocks than their record says.
         has_shared_rows: Whether a row that other nodes have has changed, even if the totals have not.

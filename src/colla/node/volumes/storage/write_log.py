@@ -44,14 +44,14 @@ class LogRecord(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         revision: That of the store's metadata on which the log builds.
-        epoch: The `MountState.epoch` after it.
+        batch: The `MountState.batch` after it.
         written_ms: When it was logged here (Unix time in milliseconds).
         changes: The result of `encode_changes`. On a primary, this includes local rows.
     """
 
     revision: int
     position: VolumePosition
-    epoch: int
+    batch: int
     written_ms: int
     changes: bytes
 

@@ -93,7 +93,7 @@ class StoreImporter:
             while await volume_replica.run(lambda: list(itertools.islice(steps, STEP_PATHS))):
                 pass
         markers = [FileEntry(_make_marker(target), FILE) for target in self._targets]
-        volume_replica.generation += 1
+        volume_replica.replacements += 1
         await self._commit([FileEntry(METADATA_DIR, DIRECTORY, 0o700), *markers])
 
     def _survey(self, reader: PathReader) -> Iterator[None]:
@@ -214,5 +214,5 @@ class StoreImporter:
         await run_fenceable(volume_replica, commit())
         wanted = self._position.number - unconfirmed_max
         await wait_at_gate(
-            volume_replica, volume_replica.generation, lambda: volume_replica.gate.confirmed >= wanted
+            volume_replica, volume_replica.replacements, lambda: volume_replica.gate.confirmed >= wanted
         )

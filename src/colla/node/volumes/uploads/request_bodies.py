@@ -504,7 +504,7 @@ class StreamedUpload:
                     self._extractor = None
                     return
         except CollaError as error:
-            # The content then travels with the segment, whose failure is reported if it does not fit either.
+            # The content then travels with the delta, whose failure is reported if it does not fit either.
             service = short_id(self._ingest.volume_replica.service)
             log.info("volume of %s: cannot pre-copy an upload: %s", service, error.message)
             self._extractor = None

@@ -1,4 +1,4 @@
-"""The rows that a server has changed in one epoch. Only the last value of each row is kept."""
+"""The rows that a server has changed in one write batch. Only the last value of each row is kept."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ class Inode:
 
 
 class ContentChanges:
-    """A file's content: that of the inode `base` before the epoch, less `holes`, under the pages in `blocks`.
+    """A file's content: that of the inode `base` before the write batch, less `holes`, under the pages in `blocks`.
 
     `base` is the file itself, or `NO_CONTENT` if the file is new or was emptied.
     """
@@ -121,7 +121,7 @@ class ContentChanges:
 
     @property
     def weight_bytes(self) -> int:
-        """What this adds to its epoch's weight."""
+        """What this adds to its write batch's weight."""
         return self.page_count * PAGE_BYTES + len(self.holes) * ROW_WEIGHT_BYTES
 
     def hides(self, block: int) -> bool:
@@ -157,11 +157,11 @@ class ContentChanges:
 
 
 @dataclasses.dataclass(slots=True)
-class BufferedEpoch:
-    """An epoch that is not known to be stored. `number` and the last three fields are as in `Epoch`.
+class BufferedBatch:
+    """A write batch that is not known to be stored. `number` and the last three fields are as in `WriteBatch`.
 
     Attributes:
-        created: The inodes that no earlier epoch has.
+        created: The inodes that no earlier write batch has.
         request_counts: How many changes other than writes each thread of the program has asked for.
     """
 
@@ -176,8 +176,8 @@ class BufferedEpoch:
     written_bytes: int = 0
     pause_us: int = 0
 
-    def merge(self, later: BufferedEpoch) -> None:
-        """Add the next epoch to this one, and drop the pages that it has replaced or deleted."""
+    def merge(self, later: BufferedBatch) -> None:
+        """Add the next write batch to this one, and drop the pages that it has replaced or deleted."""
         for number, changes in later.files.items():
             if number in self.files and changes.base != NO_CONTENT:
                 self.files[number].apply(changes)
@@ -199,7 +199,7 @@ class BufferedEpoch:
         )
 
     def list_changes(self) -> Iterator[RowChange]:
-        """Yield the changes that store the epoch."""
+        """Yield the changes that store the write batch."""
         deleted = {number: change for number, change in self.inodes.items() if change.record is None}
         files = {number: changes for number, changes in self.files.items() if number not in deleted}
         yield from (change for change in self.inodes.values() if change.record is not None)
@@ -219,7 +219,7 @@ class BufferedEpoch:
 
 
 def weigh_record(record: InodeRecord | Inode | None) -> int:
-    """Return what an inode's change adds to its epoch's weight."""
+    """Return what an inode's change adds to its write batch's weight."""
     if record is None:
         return ROW_WEIGHT_BYTES
     return ROW_WEIGHT_BYTES + len(record.target) + sum(len(name + value) for name, value in record.xattrs)

@@ -21,7 +21,7 @@ from .inventory import ENTRIES_MAX
 from .ledger import CaptureLedger, LedgerEntry
 from .metadata import inspect_path
 
-STAMP_LOG: Final = LOCAL_PREFIX + b"stamps"
+STAT_CACHE: Final = LOCAL_PREFIX + b"stamps"
 
 
 def _make_record(known: LedgerEntry, stamp: FileStamp) -> bytes:
@@ -32,12 +32,12 @@ def _compute_bytes_max(entry_count: int) -> int:
     return 2 * HASH_BYTES * entry_count + PAGE_BYTES
 
 
-def log_stamps(
+def cache_stamps(
     tree: FileTree, ledger: CaptureLedger, verified: Collection[LedgerEntry], on_progress: Callable[[], None]
 ) -> None:
     """Append the stamps that have just been `verified`, or rewrite the log if most of it is outdated."""
     # A full disk must not stop the capture of deletions.
-    with contextlib.suppress(OSError), tree.open(STAMP_LOG, os.O_WRONLY | os.O_CREAT) as file:
+    with contextlib.suppress(OSError), tree.open(STAT_CACHE, os.O_WRONLY | os.O_CREAT) as file:
         offset = os.fstat(file).st_size // HASH_BYTES * HASH_BYTES
         if not offset or offset + HASH_BYTES * len(verified) > _compute_bytes_max(len(ledger.entries)):
             offset = 0
@@ -53,7 +53,7 @@ def log_stamps(
 def restore_stamps(tree: FileTree, ledger: CaptureLedger, on_progress: Callable[[], None]) -> None:
     """Give each file without a stamp its present one, if the log says that the node's copy matches it."""
     records: set[bytes] = set()
-    with contextlib.suppress(OSError), tree.open(STAMP_LOG) as file:
+    with contextlib.suppress(OSError), tree.open(STAT_CACHE) as file:
         log = os.read(file, _compute_bytes_max(ENTRIES_MAX))
         records = {log[at : at + HASH_BYTES] for at in range(0, len(log), HASH_BYTES)}
     for path, known in ledger.entries.items():

@@ -1,4 +1,4 @@
-"""What a standby does with the segments of a hostile primary."""
+"""What a standby does with the deltas of a hostile primary."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from colla.volume_format.rows import ROOT, InodeRecord, NameState
 FILE = InodeRecord(stat.S_IFREG, size=8 * BLOCK_BYTES, links=1)
 DIRECTORY = InodeRecord(stat.S_IFDIR, links=1)
 VALID = [InodeChange(10, FILE), NameChange(ROOT, b"file", 10)]
-SEGMENTS = {
+DELTAS = {
     "valid": VALID,
     "cycle": [
         InodeChange(10, DIRECTORY._replace(parent=11)),
@@ -53,20 +53,20 @@ SEGMENTS = {
 }
 
 
-def build_part(plan: list[PlannedChange], size_bytes: int) -> wire.SegmentPart:
+def build_part(plan: list[PlannedChange], size_bytes: int) -> wire.DeltaPart:
     items = [change if isinstance(change, PageSpan) else encode_changes([change]) for change in plan]
-    return wire.SegmentPart(
+    return wire.DeltaPart(
         wire.compress(msgspec.msgpack.encode(items)), wire.compress(Random(0).randbytes(size_bytes))
     )
 
 
-@pytest.mark.parametrize("case", SEGMENTS)
-async def test_standby_refuses_a_bad_segment_with_the_right_digest(tmp_path: Path, case: str) -> None:
-    plan = SEGMENTS[case]
+@pytest.mark.parametrize("case", DELTAS)
+async def test_standby_refuses_a_bad_delta_with_the_right_digest(tmp_path: Path, case: str) -> None:
+    plan = DELTAS[case]
     part = build_part(plan, sum(change.size_bytes for change in plan if isinstance(change, PageSpan)))
     with closing(VolumeStore(tmp_path / "forge.db")) as forge:
-        forge.write_epoch(forge.begin_mount()._replace(epoch=1), decode_part(forge, 0, part), 1 << 30)
-        end = wire.SegmentEnd(1, forge.open_version.totals.digest)
+        forge.apply_batch(forge.begin_mount()._replace(batch=1), decode_part(forge, 0, part), 1 << 30)
+        end = wire.DeltaEnd(1, forge.open_version.totals.digest)
     async with three_hosts(tmp_path) as (a, b, _):
         b.contributed_bytes = 500_000
         await a.become_primary()
@@ -76,10 +76,10 @@ async def test_standby_refuses_a_bad_segment_with_the_right_digest(tmp_path: Pat
             await channel.send(wire.TransferStart((await channel.receive(wire.ReceiverState)).digests[0]))
             await channel.send(msgspec.structs.replace(part, end=end))
             if case == "valid":
-                assert await channel.receive(wire.SegmentAck) == wire.SegmentAck(1)
+                assert await channel.receive(wire.TransactionAck) == wire.TransactionAck(1)
                 return
             with pytest.raises(LinkError):
-                await channel.receive(wire.SegmentAck)
+                await channel.receive(wire.TransactionAck)
         assert b.volume_replica.store.metadata.head.position == NO_POSITION
         assert b.volume_replica.room.has_refused == (case == "quota")
         assert not b.volume_replica.violation and not b.events_of(VolumeReplicaFailed)
@@ -122,7 +122,7 @@ def test_mutated_part_is_applied_or_rejected(tmp_path: Path) -> None:
             plan = bytearray(wire.decompress(part.plan))
             plan[random.randrange(len(plan))] = random.choice([0, 255, random.randrange(256)])
             with suppress(MalformedMessageError), store.transaction():
-                store.write(decode_part(store, 0, wire.SegmentPart(wire.compress(plan), part.pages)), 1 << 30)
+                store.write(decode_part(store, 0, wire.DeltaPart(wire.compress(plan), part.pages)), 1 << 30)
                 store.commit(NO_POSITION)
                 store.clear()
                 accepted += 1

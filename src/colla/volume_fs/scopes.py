@@ -1,8 +1,8 @@
 """Decides which names are replicated, one component of a path at a time.
 
-The patterns mean what they mean in `capture.file_tree.VolumeScope`. A directory's *zone* is what remains of
-them after its path, so two directories with equal zones treat everything below them alike. Moving a directory
-within a zone therefore changes no row below it.
+The patterns mean what they mean in `capture.file_tree.VolumeScope`. A directory's *scope* is what remains of
+them after its path, so two directories with equal scopes treat everything below them alike. Moving a
+directory within a scope therefore changes no row below it.
 
 Source: Brzozowski, "Derivatives of Regular Expressions" (1964).
 """
@@ -28,7 +28,7 @@ NO_PATTERNS: Final[Patterns] = frozenset()
 CACHED_PATTERNS_MAX: Final = 256
 
 
-class Zone(NamedTuple):
+class DirectoryScope(NamedTuple):
     """The rules for everything below a directory, relative to that directory.
 
     Attributes:
@@ -57,24 +57,24 @@ class Zone(NamedTuple):
         """Return whether a name in the directory stays local. SQLite's other files follow their database."""
         return not self.is_anchor(name) and (not self.is_persistent or _matches(self.excluded, name))
 
-    def enter(self, name: bytes) -> Zone:
-        """Return the zone of a subdirectory."""
+    def enter(self, name: bytes) -> DirectoryScope:
+        """Return the scope of a subdirectory."""
         if self.is_excluded(name):
-            return Zone(is_persistent=self.is_persistent, excluded=EVERYTHING)
+            return DirectoryScope(is_persistent=self.is_persistent, excluded=EVERYTHING)
         if name == METADATA_DIR and name in self.folders:
-            return Zone(is_persistent=True)
+            return DirectoryScope(is_persistent=True)
         prefix = name + b"/"
-        return Zone(
+        return DirectoryScope(
             frozenset(folder.removeprefix(prefix) for folder in self.folders if folder.startswith(prefix)),
             self.is_persistent or name in self.folders,
             _derive(self.excluded, prefix),
         )
 
 
-def make_root_zone(folders: Sequence[str], ignore: Sequence[str]) -> Zone:
-    """Return the zone of a volume's root. The arguments are those of `VolumeServerConfig`."""
+def make_root_scope(folders: Sequence[str], ignore: Sequence[str]) -> DirectoryScope:
+    """Return the scope of a volume's root. The arguments are those of `VolumeServerConfig`."""
     paths = frozenset({METADATA_DIR, *map(os.fsencode, folders)})
-    return Zone(paths, False, _expand(ignore, folders))
+    return DirectoryScope(paths, False, _expand(ignore, folders))
 
 
 def hash_rules(folders: Sequence[str], ignore: Sequence[str]) -> bytes:

@@ -1,13 +1,13 @@
 """Replicates a volume between nodes: the primary streams to standbys, and a candidate fetches a state.
 
 A standby that keeps up gets the records of the write log, and makes its checkpoints where the primary does.
-Everything else travels as a *segment*, the difference between two versions. `wire.py` defines the messages.
+Everything else travels as a *delta*, the difference between two versions. `wire.py` defines the messages.
 
 Every session starts from what the receiver actually has (see `receiving.py`), and never from a remembered
-position. Each standby is served at its own pace, so a slow standby gets fewer, larger segments and does not
+position. Each standby is served at its own pace, so a slow standby gets fewer, larger deltas and does not
 delay the others. A version that changes only local rows keeps its position, and is not sent.
 
-A standby without room for a segment discards it and stays a standby. The primary sends again only once that
+A standby without room for a delta discards it and stays a standby. The primary sends again only once that
 node has more room or the volume has shrunk, and keeps no version for it meanwhile.
 """
 
@@ -22,7 +22,7 @@ from collections import deque
 from collections.abc import AsyncIterator
 from functools import partial
 
-from colla.core.contract.events import CatchUpProgressed, SegmentStored, VolumeTransferProgressed
+from colla.core.contract.events import CatchUpProgressed, TransactionStored, VolumeTransferProgressed
 from colla.model.ids import NodeId, short_id
 from colla.model.volume import VolumeBallot, VolumePosition
 from colla.node.volumes.replica import invariants
@@ -34,11 +34,11 @@ from colla.node.volumes.replica.volume_replica import SESSION_ERRORS, VolumeRepl
 from colla.node.volumes.replication import wire
 from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
 from colla.node.volumes.replication.log_stream import LogStreamCodec, iterate_record_changes
-from colla.node.volumes.replication.receiving import SegmentReceiver, free_local_files
+from colla.node.volumes.replication.receiving import DeltaReceiver, free_local_files
 from colla.node.volumes.replication.sending import (
-    SegmentSender,
+    DeltaSender,
     find_base,
-    get_committed_segment,
+    get_commit_number,
     receive_state,
     send_version,
 )
@@ -56,13 +56,13 @@ from colla.volume_format.limits import MalformedMessageError
 log = logging.getLogger(__name__)
 
 IN_FLIGHT_MAX = 16
-"""The limit on unacknowledged segments per standby. Later writes are merged into one segment."""
+"""The limit on unacknowledged deltas per standby. Later writes are merged into one delta."""
 IN_FLIGHT_DIVISOR = 16
-"""The same happens once those segments take this part of the primary's room, which keeps their versions."""
+"""The same happens once those deltas take this part of the primary's room, which keeps their versions."""
 RETRY_FIRST_S = 0.05
 RETRY_MAX_S = 2.0
 COMMIT_NOTICE_DELAY_S = 0.2
-"""The commit position is sent with the next segment, or on its own after this delay."""
+"""The commit position is sent with the next delta, or on its own after this delay."""
 SPARE_STANDBY_DELAY_S = 0.02
 """The pause after a message to a standby that the last commit did not wait for, so that records share a sync.
 
@@ -73,11 +73,11 @@ ROOM_QUERY_INTERVAL_S = 2.0
 ROOM_TOLERANCE = 1 / 256
 """A standby does not announce smaller changes of its room, because a disk's free space never rests."""
 REFUSAL_PAUSE_FACTOR = 4
-"""A full standby that no commit needs is left alone for this many times as long as its segment took."""
+"""A full standby that no commit needs is left alone for this many times as long as its delta took."""
 REFUSAL_EXPIRY_S = 3600.0
 """A full standby is tried again after this long in any case, because the changes may have become smaller."""
-SEGMENT_HONEST_MAX = 2**40
-"""A peer's segment number may exceed this by the Unix time in microseconds.
+TRANSACTION_HONEST_MAX = 2**40
+"""A peer's transaction number may exceed this by the Unix time in microseconds.
 
 As for terms (`core/volumes/ballots.py`), the limit rises, so that the next primary can always count on.
 """
@@ -122,7 +122,7 @@ class ReplicationSender:
         self._query: tuple[int, int] | None = None
         """`QuorumRoom.measurement` and `_sent_added_bytes` for the `RoomQuery` that is not answered yet."""
         self._is_room_outdated = True
-        """Whether a segment has been sent or a `RoomChanged` has arrived since the last query."""
+        """Whether a delta has been sent or a `RoomChanged` has arrived since the last query."""
         self._attempted_bytes: int | None = None
         """The largest size of the volume that the last session sent, or None if it sent nothing."""
         self._attempted_s = 0.0
@@ -243,7 +243,7 @@ class ReplicationSender:
             self._pin(base)
         head = self._pin_head()
         self._acknowledged_number = head.position.number - 1
-        sender = SegmentSender(self._volume_replica, channel, head, self._meter.advance, self._catch_up)
+        sender = DeltaSender(self._volume_replica, channel, head, self._meter.advance, self._catch_up)
         await sender.send_first(receiver, base, may_lose_pages=True)
 
         async def precopy() -> None:
@@ -288,27 +288,27 @@ class ReplicationSender:
                 self._query = (measurement, self._sent_added_bytes)
                 self._is_room_outdated = False
                 if query.must_measure:  # The standby holds the state before a write until it is committed.
-                    await channel.send(wire.CommitNotice(announced := get_committed_segment(volume_replica)))
+                    await channel.send(wire.CommitNotice(announced := get_commit_number(volume_replica)))
                 await channel.send(query)
             elif can_send():
                 if self._needs_new_stream:
                     return
-                announced = get_committed_segment(volume_replica)
+                announced = get_commit_number(volume_replica)
                 await self._send_next(channel, codec)
-            elif announced != get_committed_segment(volume_replica):
-                await channel.send(wire.CommitNotice(announced := get_committed_segment(volume_replica)))
+            elif announced != get_commit_number(volume_replica):
+                await channel.send(wire.CommitNotice(announced := get_commit_number(volume_replica)))
             else:
                 pause_s = query_due_s - time.monotonic()
                 await volume_replica.wait_until(
                     partial(
-                        lambda known: has_work() or known != get_committed_segment(volume_replica), announced
+                        lambda known: has_work() or known != get_commit_number(volume_replica), announced
                     ),
                     pause_s if pause_s > 0 else None,
                 )
 
     @property
     def _needs_new_stream(self) -> bool:
-        """Whether the next step may need a comparison, which only the first segment of a stream can have."""
+        """Whether the next step may need a comparison, which only the first delta of a stream can have."""
         if self._volume_replica.head.restore_id != self._sent[-1].restore_id:
             return True
         # A canceled task may have logged a record that no tail has.
@@ -316,10 +316,10 @@ class ReplicationSender:
         return is_abandoned and bool(self._tail.records)
 
     async def _send_next(self, channel: ReplicationChannel, codec: LogStreamCodec) -> None:
-        """Send the next log records, or else their checkpoint, or else a segment up to the head."""
+        """Send the next log records, or else their checkpoint, or else a delta up to the head."""
         is_alone = self._acknowledged_number == self._sent_number
         if unsent := self._tail.records[self._sent_number - self._sent[-1].position.number :]:
-            committed = get_committed_segment(self._volume_replica)
+            committed = get_commit_number(self._volume_replica)
             message = codec.encode(self._sent_number + 1, unsent, committed, is_alone=is_alone)
             self._note_sending(self._sent_number + len(message.sizes))
             await channel.send(message)
@@ -328,20 +328,20 @@ class ReplicationSender:
         elif self._tail.checkpoint is not None:
             await self._send_checkpoint(channel, self._tail.checkpoint)
         else:
-            await self._send_segment(channel, is_alone=is_alone)
+            await self._send_delta(channel, is_alone=is_alone)
 
     async def _send_checkpoint(self, channel: ReplicationChannel, version: VolumeVersion) -> None:
         volume_replica = self._volume_replica
         self._pin(version)
         self._unpin_acknowledged()
         self._follow(volume_replica.tail if volume_replica.head.position == version.position else LogTail())
-        await SegmentSender(volume_replica, channel, version).send_end()
+        await DeltaSender(volume_replica, channel, version).send_end()
 
-    async def _send_segment(self, channel: ReplicationChannel, *, is_alone: bool) -> None:
+    async def _send_delta(self, channel: ReplicationChannel, *, is_alone: bool) -> None:
         volume_replica = self._volume_replica
         with volume_replica.pinned(self._sent[-1]) as base:
             head = self._pin_head()
-            sender = SegmentSender(volume_replica, channel, head, self._meter.advance, is_alone=is_alone)
+            sender = DeltaSender(volume_replica, channel, head, self._meter.advance, is_alone=is_alone)
             await sender.send_next(base, self._transfer.prepared.find(base, head))
 
     def _on_room_reply(self, reply: wire.RoomReply) -> None:
@@ -362,13 +362,13 @@ class ReplicationSender:
                 self._is_room_outdated = True
                 volume_replica.notify_waiters()
                 continue
-            if not isinstance(message, wire.SegmentAck):
+            if not isinstance(message, wire.TransactionAck):
                 raise MalformedMessageError(f"unexpected {type(message).__name__} message from a standby")
             position = VolumePosition(self._ballot, message.number)
             if not self._acknowledged_number < message.number <= self._sent_number:
-                raise MalformedMessageError("the standby acknowledged a segment that was not sent")
+                raise MalformedMessageError("the standby acknowledged a delta that was not sent")
             # Of several records, the first is the one that has waited.
-            self._is_spare = get_committed_segment(volume_replica) > self._acknowledged_number
+            self._is_spare = get_commit_number(volume_replica) > self._acknowledged_number
             self._acknowledged_number = message.number
             self._unpin_acknowledged()
             self._room.refused_bytes.pop(self._node, None)
@@ -376,7 +376,7 @@ class ReplicationSender:
             self._meter.reset()
             self._catch_up.begin(0)
             self._pause_s = RETRY_FIRST_S
-            volume_replica.context.post(SegmentStored(volume_replica.service, self._node, position))
+            volume_replica.context.post(TransactionStored(volume_replica.service, self._node, position))
             volume_replica.notify_waiters()
 
 
@@ -396,7 +396,7 @@ class StandbySession:
         self._channel = channel
         self._ballot = self._volume_replica.ballot
         meter = _make_meter(self._volume_replica, self._ballot.node)
-        self._receiver = SegmentReceiver(transfer, channel, self._ballot.node, meter.advance)
+        self._receiver = DeltaReceiver(transfer, channel, self._ballot.node, meter.advance)
         self._send_lock = asyncio.Lock()
         self._codec = LogStreamCodec()
         self._reported_room: Room | None = None
@@ -406,16 +406,16 @@ class StandbySession:
         """Follow the primary until the channel closes."""
         async with _receive_within_budget(self._volume_replica):
             await self._receiver.receive_first(self._commit, timeout_s=None)
-            self._receiver.on_progress = lambda: None  # The core only waits for the first segment.
+            self._receiver.on_progress = lambda: None  # The core only waits for the first delta.
             self._advance(is_synced=False)
             await race(self._receive(), self._acknowledge(), self._announce_room_changes())
 
-    def _commit(self, end: wire.SegmentEnd) -> None:
+    def _commit(self, end: wire.DeltaEnd) -> None:
         store = self._volume_replica.store
         position = store.metadata.head.position
         if position.ballot == self._ballot and end.number < position.number:
-            raise MalformedMessageError("the segment is older than the current state")
-        _commit_segment(store, self._ballot, end)
+            raise MalformedMessageError("the delta is older than the current state")
+        _commit_delta(store, self._ballot, end)
 
     def _advance(self, *, is_synced: bool) -> None:
         volume_replica = self._volume_replica
@@ -435,7 +435,7 @@ class StandbySession:
             message = await self._channel.receive(wire.ReplicationMessage, None)
             if isinstance(message, wire.LogRecords):
                 await self._log(message)
-            elif isinstance(message, wire.SegmentPart):
+            elif isinstance(message, wire.DeltaPart):
                 await volume_replica.checkpoint()
                 await self._apply(message)
             elif isinstance(message, wire.CommitNotice):
@@ -449,7 +449,7 @@ class StandbySession:
                 async with self._send_lock:
                     await self._channel.send(wire.RoomReply(room.write_bytes, room.reserve_bytes))
             else:
-                raise MalformedMessageError(f"unexpected {type(message).__name__} message between segments")
+                raise MalformedMessageError(f"unexpected {type(message).__name__} message between deltas")
 
     async def _announce_room_changes(self) -> None:
         is_close = partial(math.isclose, rel_tol=ROOM_TOLERANCE)
@@ -513,8 +513,8 @@ class StandbySession:
             pass
         volume_replica.advance(head)
 
-    async def _apply(self, part: wire.SegmentPart) -> None:
-        """Apply a part. A lone segment is synced in the same visit, and the others share a later sync."""
+    async def _apply(self, part: wire.DeltaPart) -> None:
+        """Apply a part. A lone delta is synced in the same visit, and the others share a later sync."""
         volume_replica = self._volume_replica
         is_alone = (
             part.end is not None and part.end.is_alone and volume_replica.synced == volume_replica.latest
@@ -540,10 +540,10 @@ class StandbySession:
         while await volume_replica.wait_until(is_synced):
             if volume_replica.ballot != self._ballot:
                 return  # A fence has come first, and its cancellation has not reached this task yet.
-            ack = wire.SegmentAck(volume_replica.synced.position.number)
+            ack = wire.TransactionAck(volume_replica.synced.position.number)
             next_position = VolumePosition(self._ballot, ack.number + 1)
             with volume_replica.halt_on_violation():
-                invariants.check_segment_ack(
+                invariants.check_transaction_ack(
                     VolumePosition(self._ballot, ack.number), volume_replica.synced.position
                 )
             async with self._send_lock:
@@ -558,10 +558,10 @@ async def fetch(transfer: ChunkTransfer, source: NodeId, position: VolumePositio
     """
     volume_replica = transfer.volume_replica
 
-    def commit(end: wire.SegmentEnd) -> None:
+    def commit(end: wire.DeltaEnd) -> None:
         if end.number != position.number:
             raise MalformedMessageError("the peer sent a different state than the requested one")
-        _commit_segment(volume_replica.store, position.ballot, end)
+        _commit_delta(volume_replica.store, position.ballot, end)
 
     request = wire.FetchStateRequest(volume_replica.service, position)
     async with (
@@ -569,14 +569,14 @@ async def fetch(transfer: ChunkTransfer, source: NodeId, position: VolumePositio
         _receive_within_budget(volume_replica),
     ):
         meter = _make_meter(volume_replica, source)
-        await SegmentReceiver(transfer, channel, source, meter.advance).receive_first(commit)
+        await DeltaReceiver(transfer, channel, source, meter.advance).receive_first(commit)
         volume_replica.advance(volume_replica.store.metadata.head)
         volume_replica.room.end_refusal()
 
 
-def _commit_segment(store: VolumeStore, ballot: VolumeBallot, end: wire.SegmentEnd) -> None:
-    if end.number > SEGMENT_HONEST_MAX + max(0, time.time_ns() // 1000):
-        raise MalformedMessageError("the segment's number is excessive")
+def _commit_delta(store: VolumeStore, ballot: VolumeBallot, end: wire.DeltaEnd) -> None:
+    if end.number > TRANSACTION_HONEST_MAX + max(0, time.time_ns() // 1000):
+        raise MalformedMessageError("the delta's number is excessive")
     store.commit(VolumePosition(ballot, end.number), end.last_inode, end.restore_id)
 
 
@@ -586,5 +586,5 @@ async def _receive_within_budget(volume_replica: VolumeReplica) -> AsyncIterator
     try:
         yield
     except NoRoomError:
-        await volume_replica.room.refuse_batch()
+        await volume_replica.room.refuse_transaction()
         raise

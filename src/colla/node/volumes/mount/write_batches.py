@@ -1,11 +1,12 @@
-"""Stores the epochs of a volume's server, and commits those that end at a consistency point.
+"""Stores the write batches of a volume's server, and commits those that end at a consistency point.
 
 A small one that is a whole step from one point to the next only becomes a record in the write log.
 
 Invariants:
-- An epoch and its commit are one transaction, so a stored epoch needs no further work after a crash.
-- An epoch is stored only directly after its predecessor, and only under the server's own generation.
-- The server is not trusted to keep the size limit. An epoch that makes nothing larger is never over it.
+- A write batch and its commit are one transaction, so a stored write batch needs no further work after a
+  crash.
+- A write batch is stored only directly after its predecessor, and only under the server's own fencing token.
+- The server is not trusted to keep the size limit. A write batch that makes nothing larger is never over it.
 """
 
 from __future__ import annotations
@@ -21,43 +22,43 @@ from colla.node.volumes.replica.fencing import make_fenced_error
 from colla.node.volumes.storage.store import (
     LoggedWrite,
     NoRoomError,
-    StaleEpochError,
+    StaleBatchError,
     VolumeStore,
     VolumeVersion,
 )
 from colla.volume_format.changes import PageChange, iterate_changes
 from colla.volume_format.limits import MalformedMessageError
 from colla.volume_format.rows import MARKER_INODE, MountState
-from colla.volume_fs.protocol import Epoch, EpochLogged, EpochStored, MountMessage, ServerHello
+from colla.volume_fs.protocol import BatchLogged, BatchStored, MountMessage, ServerHello, WriteBatch
 
 OPEN_VERSION_FACTOR = 2
 """Before a point, a new file may arrive earlier than the deletion of the file that it replaces."""
 
 
-class EpochRefusal(enum.Enum):
-    """Why a valid epoch was not stored. The value is a sentence fragment for users."""
+class BatchRefusal(enum.Enum):
+    """Why a valid write batch was not stored. The value is a sentence fragment for users."""
 
     OVER_LIMIT = "the data exceeds the `size` limit in [volume]"
     NODES_FULL = NO_ROOM
 
 
-class EpochProgress(NamedTuple):
-    """The last epoch that a server need not send again, and the last one that it can read in the store."""
+class BatchProgress(NamedTuple):
+    """The last write batch that a server need not send again, and the last one that it can read in the store."""
 
     logged: int = 0
     stored: int = 0
 
 
-class EpochOverLimitError(Exception):
-    """An epoch would take the volume beyond its size limit."""
+class BatchOverLimitError(Exception):
+    """A write batch would take the volume beyond its size limit."""
 
 
-class EpochWriter:
-    """Writes one server's epochs during one session.
+class BatchWriter:
+    """Writes one server's write batches during one session.
 
     Attributes:
-        state: The server's generation and its last stored epoch.
-        refusal: Why the epoch after that was refused, or None if it was not.
+        state: The server's fencing token and its last stored write batch.
+        refusal: Why the write batch after that was refused, or None if it was not.
     """
 
     def __init__(
@@ -68,46 +69,46 @@ class EpochWriter:
         self._volume_replica = ingest.volume_replica
         self._ballot = ballot
         self.state = MountState()
-        self.refusal: EpochRefusal | None = None
-        self._reported = EpochProgress()
+        self.refusal: BatchRefusal | None = None
+        self._reported = BatchProgress()
         self._last_number = 0
-        """The number of the position after the epoch in `state`."""
+        """The number of the position after the write batch in `state`."""
 
     async def accept(self, hello: ServerHello) -> None:
         """Raise `MalformedMessageError` unless the store has exactly the state that a server builds on."""
         store = self._volume_replica.store
         self.state = await self._volume_replica.run(lambda: store.mount_state)
-        if hello.generation != self.state.generation or hello.stored_epoch > self.state.epoch:
+        if hello.fencing_token != self.state.fencing_token or hello.stored_batch > self.state.batch:
             raise MalformedMessageError("the volume has changed since it was mounted")
-        self._reported = EpochProgress(self.state.epoch, self.state.epoch)
+        self._reported = BatchProgress(self.state.batch, self.state.batch)
 
-    async def write(self, epoch: Epoch) -> bool:
-        """Store the next epoch, or set `refusal` and return False.
+    async def write(self, batch: WriteBatch) -> bool:
+        """Store the next write batch, or set `refusal` and return False.
 
         Raises:
-            MalformedMessageError: The epoch is invalid, or does not continue the store's state.
+            MalformedMessageError: The write batch is invalid, or does not continue the store's state.
             CollaError: This node was fenced, or the disk failed.
         """
         volume_replica = self._volume_replica
-        if epoch.number != self.state.epoch + 1:
-            raise MalformedMessageError("an epoch is missing")
-        state = MountState(self.state.generation, epoch.number)
+        if batch.number != self.state.batch + 1:
+            raise MalformedMessageError("a write batch is missing")
+        state = MountState(self.state.fencing_token, batch.number)
         bytes_max = add_reserve(volume_replica.context.bytes_max(volume_replica.service))
         try:
-            if not await self._try_log(state, epoch, bytes_max):
+            if not await self._try_log(state, batch, bytes_max):
                 await volume_replica.checkpoint()
                 volume_replica.advance(
-                    await volume_replica.write(partial(self._store, state, epoch, bytes_max))
+                    await volume_replica.write(partial(self._store, state, batch, bytes_max))
                 )
-                self._report(EpochProgress(epoch.number, epoch.number))
-        except StaleEpochError:
+                self._report(BatchProgress(batch.number, batch.number))
+        except StaleBatchError:
             raise MalformedMessageError("the volume has changed since it was mounted") from None
-        except EpochOverLimitError:
-            self.refusal = EpochRefusal.OVER_LIMIT
+        except BatchOverLimitError:
+            self.refusal = BatchRefusal.OVER_LIMIT
             return False
         except NoRoomError:
             await volume_replica.room.note_refusal()
-            self.refusal = EpochRefusal.NODES_FULL
+            self.refusal = BatchRefusal.NODES_FULL
             return False
         self.state = state
         self.refusal = None
@@ -115,21 +116,21 @@ class EpochWriter:
         self._last_number = volume_replica.latest.position.number
         return True
 
-    async def _try_log(self, state: MountState, epoch: Epoch, bytes_max: int) -> bool:
+    async def _try_log(self, state: MountState, batch: WriteBatch, bytes_max: int) -> bool:
         volume_replica = self._volume_replica
         position = VolumePosition(self._ballot, volume_replica.latest.position.number + 1)
 
         def log(capacity_bytes: int) -> list[LoggedWrite]:
             if volume_replica.ballot != self._ballot:
                 raise make_fenced_error()
-            write = volume_replica.store.try_log(position, epoch.changes, capacity_bytes, state, bytes_max)
+            write = volume_replica.store.try_log(position, batch.changes, capacity_bytes, state, bytes_max)
             return [write] if write else []
 
-        is_ordinary = epoch.is_point and self._ingest.trial is None and self.refusal is None
+        is_ordinary = batch.is_point and self._ingest.trial is None and self.refusal is None
         return is_ordinary and await volume_replica.log(log) > 0
 
     async def report_progress(self) -> None:
-        """Tell the server when logged epochs are durable, and when a checkpoint has them. Never returns."""
+        """Tell the server when logged write batches are durable, and when a checkpoint has them. Never returns."""
         volume_replica = self._volume_replica
         seen = volume_replica.synced
 
@@ -140,41 +141,43 @@ class EpochWriter:
             seen = volume_replica.synced
             self._report(self._measure_progress())
 
-    def _measure_progress(self) -> EpochProgress:
-        def find_epoch(position: VolumePosition) -> int:
-            # Each epoch that has not been reported as stored is one log record, and so one position.
-            return self.state.epoch - max(0, self._last_number - position.number)
+    def _measure_progress(self) -> BatchProgress:
+        def find_batch(position: VolumePosition) -> int:
+            # Each write batch that has not been reported as stored is one log record, and so one position.
+            return self.state.batch - max(0, self._last_number - position.number)
 
-        stored = max(self._reported.stored, find_epoch(self._volume_replica.head.position))
-        logged = max(self._reported.logged, stored, find_epoch(self._volume_replica.synced.position))
-        return EpochProgress(logged, stored)
+        stored = max(self._reported.stored, find_batch(self._volume_replica.head.position))
+        logged = max(self._reported.logged, stored, find_batch(self._volume_replica.synced.position))
+        return BatchProgress(logged, stored)
 
-    def _report(self, progress: EpochProgress) -> None:
+    def _report(self, progress: BatchProgress) -> None:
         if progress.stored > self._reported.stored:
-            self._send(EpochStored(progress.stored))
+            self._send(BatchStored(progress.stored))
         if progress.logged > max(progress.stored, self._reported.logged):
-            self._send(EpochLogged(progress.logged))
+            self._send(BatchLogged(progress.logged))
         self._reported = progress
 
-    def _store(self, state: MountState, epoch: Epoch, bytes_max: int, capacity_bytes: int) -> VolumeVersion:
-        """Apply and commit an epoch, and prepare its segment, in one visit of the store's thread."""
+    def _store(
+        self, state: MountState, batch: WriteBatch, bytes_max: int, capacity_bytes: int
+    ) -> VolumeVersion:
+        """Apply and commit a write batch, and prepare its delta, in one visit of the store's thread."""
         if self._volume_replica.ballot != self._ballot:
             raise make_fenced_error()
         store = self._volume_replica.store
         before = store.metadata.head
         with store.transaction():
             total_bytes = _count_all_bytes(store)
-            changes = iterate_changes(epoch.changes)
+            changes = iterate_changes(batch.changes)
             try:
-                store.write_epoch(state, changes, capacity_bytes)
+                store.apply_batch(state, changes, capacity_bytes)
             except NoRoomError as error:
                 # The store stops early, and snapshots must give way only if the rest fits too.
                 pages = (change.data for change in changes if isinstance(change, PageChange))
                 error.needed_bytes += sum(len(data.rstrip(b"\0")) for data in pages)
                 raise
             if bytes_max:
-                _check_size(store, bytes_max, total_bytes, is_point=epoch.is_point)
-            if not epoch.is_point or self._ingest.is_withholding:
+                _check_size(store, bytes_max, total_bytes, is_point=batch.is_point)
+            if not batch.is_point or self._ingest.is_withholding:
                 return before
             head = self._commit(store)
         if head.position != before.position:
@@ -184,7 +187,7 @@ class EpochWriter:
     def _commit(self, store: VolumeStore) -> VolumeVersion:
         trial = self._ingest.trial
         if trial is not None and trial.marker is not None:
-            store.set_annotation(MARKER_INODE, trial.marker.encode())
+            store.set_property(MARKER_INODE, trial.marker.encode())
         number = store.metadata.head.position.number
         if store.has_shared_changes:
             number += 1
@@ -200,4 +203,4 @@ def _check_size(store: VolumeStore, bytes_max: int, total_before_bytes: int, *, 
     total_bytes_max = max(OPEN_VERSION_FACTOR * shared_bytes_max, total_before_bytes)
     is_shared_over = is_point and store.open_version.totals.size_bytes > shared_bytes_max
     if is_shared_over or _count_all_bytes(store) > total_bytes_max:
-        raise EpochOverLimitError
+        raise BatchOverLimitError
