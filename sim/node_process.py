@@ -104,7 +104,7 @@ class SimProcess:
         self._start_core(self._core_number)
 
     def _start_core(self, core_number: int) -> None:
-        """Start the core of this number, for the first time or after a restart."""
+        """Start the core with this number, for the first time or after a restart."""
         if not self.alive or core_number != self._core_number:
             return
         if self._pause_depth:

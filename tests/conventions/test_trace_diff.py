@@ -27,7 +27,7 @@ CopyVersions = Callable[..., tuple[Any, Any]]
 
 
 class SampleTimer(msgspec.Struct, frozen=True, tag=True):
-    serial: int
+    number: int
 
 
 class RenamedTimer(msgspec.Struct, frozen=True, tag=True):

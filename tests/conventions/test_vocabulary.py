@@ -18,6 +18,17 @@ COINED_WORDS = re.compile(
     r"|catalogue|neighbour|materialiser)s?"
     r"|shelf|shelves|seated|mended|mending|stirred|mastery|masteries|entrusted|oddity|oddities|hunt|hunted"
 )
+VOLUME_PATHS = ("src/colla/capture/", "src/colla/node/volumes/", "src/colla/volume_")
+RETIRED_WORDS = {
+    "segment": (*VOLUME_PATHS, "src/colla/core/volumes/", "src/colla/model/volume.py", "sim/volume"),
+    "generation": ("src/", "sim/"),
+    "epoch": VOLUME_PATHS,
+    "zone": VOLUME_PATHS,
+    "shadow": VOLUME_PATHS,
+    "annotation": VOLUME_PATHS,
+    "stamp log": VOLUME_PATHS,
+}
+"""Words that have a standard meaning elsewhere, each with the paths that must not use it."""
 # These files explain the old words, or hold arbitrary bytes.
 EXEMPT_PATHS = (
     "CHANGELOG.md",
@@ -35,10 +46,13 @@ GENERATED_DIRECTORIES = frozenset({"__pycache__", "node_modules", "vendor"})
 BINARY_SUFFIXES = frozenset({".gif", ".png", ".webp"})
 
 
+def split_words(text: str) -> list[str]:
+    return [word.lower() for word in re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+", text)]
+
+
 def find_coined_words(text: str) -> list[str]:
     """Return the coined words in `text`, including those that are part of an identifier."""
-    words = (word.lower() for word in re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+", text))
-    return [word for word in words if COINED_WORDS.fullmatch(word)]
+    return [word for word in split_words(text) if COINED_WORDS.fullmatch(word)]
 
 
 def find_violations(text: str) -> Iterator[tuple[int, str]]:
@@ -89,6 +103,17 @@ def test_no_file_uses_a_coined_word(root: Path) -> None:
 )
 def test_coined_words_are_found_in_names_and_strings(text: str, expected: list[str]) -> None:
     assert [word for _, word in find_violations(text)] == expected
+
+
+@pytest.mark.extended
+def test_no_source_uses_a_retired_word(all_sources: list[Any]) -> None:
+    found = []
+    for source in all_sources:
+        if retired := [word for word, paths in RETIRED_WORDS.items() if source.path.startswith(paths)]:
+            text = source.text.replace("from __future__ import annotations", "")
+            words = " ".join(split_words(f"{source.path} {text}"))
+            found += [f"{source.path}: {word}" for word in retired if re.search(rf" {word}s?\b", words)]
+    assert not found, "Use the terms of docs/explanation/terms.md."
 
 
 @pytest.mark.extended

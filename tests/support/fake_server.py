@@ -42,7 +42,7 @@ def file_rows(inode: int, name: bytes, data: bytes, *, is_excluded: bool = False
 
 
 class FakeServer:
-    """The program's side of a mount session. `batch` is the number of the last write batch that it has sent."""
+    """The program's side of a mount session. `batch` is the number of its last write batch."""
 
     def __init__(self, host: VolumeHost, trial: VolumeTrial | None) -> None:
         self.host = host

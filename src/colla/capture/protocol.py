@@ -6,7 +6,7 @@ which is replicated like the rest.
 
 **Changes** (`FileEntry`, `PageWrite`, `PathDeletion`, and from the sidecar also `FileCopy`)
 are applied in order. A *transaction* is all changes up to a `ConsistencyPoint`, and only there is the tree
-crash- consistent. A transaction may have any size, stay open for a minute, and write a page several times
+crash-consistent. A transaction may have any size, stay open for a minute, and write a page several times
 (the last write wins). It may also contain unchanged pages, because the sidecar compares whole blocks; the
 node drops those before it replicates. An incomplete transaction is discarded when the connection ends.
 
@@ -183,7 +183,7 @@ class PathDeletion:
 
 @dataclass(frozen=True, slots=True)
 class ConsistencyPoint:
-    """The message that ends a transaction to a volume's files, after which the node can replicate them.
+    """The message that ends a transaction, after which the node can replicate its changes.
 
     With all changes up to here applied, the files are as they would be after a crash of the service at one
     instant. `pause_us` is how long the service's processes were suspended to capture the transaction, in

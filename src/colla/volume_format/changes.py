@@ -1,4 +1,4 @@
-"""The changes of a store's rows, which make up a server's write batches and a peer's deltas, and their encoding.
+"""The changes of a store's rows, which make up write batches and deltas, and their encoding.
 
 Changes apply in order and set absolute values. An inode's change precedes those of its content, and names may
 come at any time. All senders are untrusted: this module validates each change on its own, and the store
@@ -191,9 +191,7 @@ def _is_valid_record(inode: int, record: InodeRecord) -> bool:
 
 
 def _is_valid_local_state(inode: int, local: LocalState) -> bool:
-    if (
-        inode >= RULES_INODE
-    ):  # No total counts a volume property, so a rebuild would take its state for damage.
+    if inode >= RULES_INODE:  # No total counts a property, so a rebuild would take its state for damage.
         return not any(local)
     return 0 <= local.excluded_links < 1 << 32
 

@@ -207,7 +207,7 @@ class StoreReader:
         return MOUNT_FORMAT.unpack(value)
 
     def read_mount_state(self) -> MountState:
-        """Return which server the newest rows belong to, and the last of its write batches that they include."""
+        """Return which server the newest rows belong to, and the last of its batches that they include."""
         return MountState(*self._read_mount_record()[:2])
 
     def read_usage(self) -> StoreUsage:

@@ -43,7 +43,10 @@ RULES_INODE: Final = INODE_MAX - 2
 SETUP_INODE: Final = INODE_MAX - 1
 MARKER_INODE: Final = INODE_MAX
 PROPERTY_INODES: Final = (RULES_INODE, SETUP_INODE, MARKER_INODE)
-"""Shared inodes without a name: the rules for local names, the set-up marker and the last trial's marker."""
+"""The volume properties, which are shared inodes without a name.
+
+They hold the rules for local names, the set-up marker and the last trial's marker.
+"""
 BLOCK_PAGES: Final = BLOCK_BYTES // PAGE_BYTES
 END_BLOCK: Final = FILE_BYTES_MAX // BLOCK_BYTES
 """No file has a block with this number or a higher one."""
@@ -233,7 +236,7 @@ Overlays = dict[int, tuple[bytes, int]]
 
 
 class MountState(NamedTuple):
-    """The fencing token of the server that may change the store, and the number of its last stored write batch."""
+    """The fencing token of the server that may change the store, and its last stored write batch."""
 
     fencing_token: int = 0
     batch: int = 0

@@ -28,7 +28,7 @@ from colla.capture.protocol import LENGTH, CaptureStatus, SizeLimit, WorkloadExi
 from colla.volume_format.limits import TEXT_BYTES_MAX, MalformedMessageError
 
 MOUNT_FRAME_BYTES_MAX: Final = 32 << 20
-"""A write batch has about 4 MiB at most, but one that replaces refused write batches holds the whole write buffer."""
+"""A write batch has about 4 MiB at most, but one that replaces refused ones holds the whole write buffer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,8 +37,7 @@ class ServerHello:
 
     Attributes:
         fencing_token: That of the `MountState` which the server read at its start.
-        stored_batch: The last write batch that the server has forgotten. A store with an earlier one has a
-            gap.
+        stored_batch: The last batch that the server has forgotten. A store with an earlier one has a gap.
         written_bytes: The write count at the end of that write batch.
         bytes_max: The size limit in force.
     """
@@ -58,7 +57,7 @@ class MountAccepted:
 
 @dataclass(frozen=True, slots=True)
 class WriteBatch:
-    """Row changes that the node stores in one transaction, in the open version.
+    """A piece of a transaction: row changes that the node stores atomically, in the open version.
 
     Attributes:
         number: One more than that of the previous write batch.
@@ -87,14 +86,14 @@ class BarrierReached:
 
 @dataclass(frozen=True, slots=True)
 class BatchStored:
-    """Says that other connections to the store see all write batches up to `number`. They need not be synced."""
+    """Says that other connections to the store see all batches up to `number`. They need not be synced."""
 
     number: int
 
 
 @dataclass(frozen=True, slots=True)
 class BatchLogged:
-    """Says that all write batches up to `number` are durable, although readers of the store may not see them yet."""
+    """Says that all batches up to `number` are durable, although the store's readers may not see them yet."""
 
     number: int
 

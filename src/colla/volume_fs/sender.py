@@ -30,8 +30,7 @@ class BatchSender:
     """The server's side of `volume_fs.protocol`.
 
     Attributes:
-        retry_s: When the refused write batches are due to be sent again (monotonic), or infinity if none
-            waits.
+        retry_s: When the refused batches are due to be sent again (monotonic), or infinity if none waits.
     """
 
     def __init__(self, tree: VolumeTree, node: PolledConnection) -> None:

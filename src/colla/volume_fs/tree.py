@@ -163,8 +163,7 @@ class DirectoryIndex:
     ) -> Iterator[tuple[Link, Inode, DirectoryPlace]]:
         """Yield each name below a directory at `place`, its inode, and the place of its directory.
 
-        This skips the subtrees that `old_scope` treats in the same way. The tree may change between the
-        items.
+        This skips the subtrees that `old_scope` treats alike. The tree may change between the items.
         """
         stack = [(self._iterate_affected(directory, place.scope, old_scope), place, old_scope)]
         while stack:

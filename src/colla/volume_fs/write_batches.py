@@ -106,7 +106,7 @@ class Inode:
 
 
 class ContentChanges:
-    """A file's content: that of the inode `base` before the write batch, less `holes`, under the pages in `blocks`.
+    """A file's content: that of the inode `base` before the batch, less `holes`, under the pages in `blocks`.
 
     `base` is the file itself, or `NO_CONTENT` if the file is new or was emptied.
     """
@@ -158,7 +158,7 @@ class ContentChanges:
 
 @dataclasses.dataclass(slots=True)
 class BufferedBatch:
-    """A write batch that is not known to be stored. `number` and the last three fields are as in `WriteBatch`.
+    """A batch that is not known to be stored. `number` and the last three fields are as in `WriteBatch`.
 
     Attributes:
         created: The inodes that no earlier write batch has.

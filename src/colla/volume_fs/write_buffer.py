@@ -5,8 +5,8 @@ As with the memtables of an LSM tree, requests change only the *active* write ba
 Invariants:
 - A sealed write batch stays in the buffer until it is stored. Those that the node has only in its write log
   are merged into one layer. Changes set absolute values, so it does no harm if the store has some of them.
-- The store is read only in a transaction that began by reading its `MountState`, and by dropping the write
-  batches that it has. The remaining write batches thus lie on exactly the rows that they follow.
+- The store is read only in a SQLite transaction that began by reading its `MountState`, and by dropping the
+  batches that it has. The remaining batches thus lie on exactly the rows that they follow.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ class WriteBuffer:
         """The last name that was not found. The kernel looks up each name right before it creates it."""
 
     def read_store(self) -> StoreReader:
-        """Return the reader, in a transaction that lasts until `settle`. This may drop write batches."""
+        """Return the reader, in a SQLite transaction that lasts until `settle`. This may drop batches."""
         if self._transaction is None:
             self._transaction = contextlib.ExitStack()
             self._transaction.enter_context(self._reader.transaction())
@@ -121,7 +121,7 @@ class WriteBuffer:
 
     @property
     def stored_batch(self) -> int:
-        """The number of the last write batch that the node has stored or logged, and that cannot be sent again."""
+        """The number of the last batch that the node has stored or logged, and that cannot be sent again."""
         return self.batches[0].number - 1
 
     @property

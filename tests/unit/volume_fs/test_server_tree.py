@@ -242,11 +242,11 @@ def test_scopes_agree_with_the_patterns_of_the_fallback():
         scope = VolumeScope(["a"], [pattern])
         for _ in range(10):
             path = b"a"
-            scope = make_root_scope(["a"], [pattern]).enter(path)
+            directory = make_root_scope(["a"], [pattern]).enter(path)
             for name in rng.choices([b"a", b"b", b"ab", b"[", "é".encode()], k=3):
                 path += b"/" + name
-                assert scope.is_excluded(name) != scope.includes(path), pattern
-                scope = scope.enter(name)
+                assert directory.is_excluded(name) != scope.includes(path), pattern
+                directory = directory.enter(name)
 
 
 def test_moving_a_directory_under_a_pattern_for_suffixes_changes_nothing_below_it(served):
@@ -281,7 +281,7 @@ def test_restart_frees_a_deleted_file_that_a_killed_program_had_open(served):
     assert served.commit() == {"data/kept": b"text"} and not served.store.metadata.local.unlinked_bytes
 
 
-def test_server_reads_nothing_once_its_fencing_token_has_ended(served):
+def test_server_reads_nothing_once_its_fencing_token_is_outdated(served):
     served.write("data/file", b"text")
     served.commit()
     served.restart()

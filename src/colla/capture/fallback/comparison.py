@@ -55,7 +55,7 @@ from .wal_index import resembles_wal_index
 PATHS_MAX: Final = 100_000
 """How many paths are remembered as dirty or as too large."""
 RECHECKED_LINKS_MAX: Final = 4
-"""How many files with hard links outside the volume a transaction checks again. Removing one causes no event."""
+"""How many files with hard links outside the volume a capture checks again. Removing one causes no event."""
 SQLITE_MODE_OFFSET: Final = 19
 SQLITE_WAL_MODE: Final = b"\2"
 """The byte at that offset in the header of a database that has a WAL."""

@@ -38,7 +38,7 @@ from .stat_cache import cache_stamps
 MODE: Final = "freeze"
 REASON: Final = "its node cannot mount the volume"
 FAILED_CAPTURES_MAX: Final = 5
-"""How many consecutive transactions may end without a consistency point before barriers fail."""
+"""How many consecutive captures may end without a consistency point before barriers fail."""
 PRECOPY_GROWTH_BYTES_MIN: Final = 4 << 20
 """A file that is still being written is read only during the freeze, unless it has grown by this much."""
 

@@ -50,7 +50,7 @@ from .stat_cache import restore_stamps
 REST_S: Final = 1.0
 """The shortest time between transactions that no barrier waits for."""
 BACKGROUND_CPU_SPACING: Final = 10
-"""The idle time before a transaction that no barrier waits for, as a multiple of the last transaction's CPU time."""
+"""The idle time before a transaction that no barrier waits for, as a multiple of the last one's CPU time."""
 BACKGROUND_DELAY_S_MAX: Final = 60.0
 ACTIVE_WINDOW_S = 1.0
 """How long after a write the sidecar polls quickly."""

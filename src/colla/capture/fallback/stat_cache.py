@@ -1,8 +1,10 @@
-"""A log of the ledger's verified stamps, so that a sidecar which replaces a crashed one reads few files.
+"""Saves the ledger's verified stamps, so that a sidecar which replaces a crashed one reads few files.
 
 Reading a file would replicate what the disk has corrupted in it. A record is a hash over a stamp and the
 metadata and content that belong to it, so a record that is outdated, damaged or missing only costs a read.
-The log is never synced, because `materialize` deletes it with all other strays before a program starts.
+The cache is never synced, because `materialize` deletes it with all other strays before a program starts.
+
+Source: the stat cache in Git's index.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ def _compute_bytes_max(entry_count: int) -> int:
 def cache_stamps(
     tree: FileTree, ledger: CaptureLedger, verified: Collection[LedgerEntry], on_progress: Callable[[], None]
 ) -> None:
-    """Append the stamps that have just been `verified`, or rewrite the log if most of it is outdated."""
+    """Append the stamps that have just been `verified`, or rewrite the cache if most of it is outdated."""
     # A full disk must not stop the capture of deletions.
     with contextlib.suppress(OSError), tree.open(STAT_CACHE, os.O_WRONLY | os.O_CREAT) as file:
         offset = os.fstat(file).st_size // HASH_BYTES * HASH_BYTES
@@ -51,11 +53,11 @@ def cache_stamps(
 
 
 def restore_stamps(tree: FileTree, ledger: CaptureLedger, on_progress: Callable[[], None]) -> None:
-    """Give each file without a stamp its present one, if the log says that the node's copy matches it."""
+    """Give each file without a stamp its present one, if the cache says that the node's copy matches it."""
     records: set[bytes] = set()
     with contextlib.suppress(OSError), tree.open(STAT_CACHE) as file:
-        log = os.read(file, _compute_bytes_max(ENTRIES_MAX))
-        records = {log[at : at + HASH_BYTES] for at in range(0, len(log), HASH_BYTES)}
+        cache = os.read(file, _compute_bytes_max(ENTRIES_MAX))
+        records = {cache[at : at + HASH_BYTES] for at in range(0, len(cache), HASH_BYTES)}
     for path, known in ledger.entries.items():
         if known.stamp or known.entry.kind != FILE:
             continue

@@ -879,7 +879,7 @@ class VolumeConfig(msgspec.Struct, frozen=True):
     it only if the quorum needs it.
     """
     linger_s: float = 0.05
-    """How long, in seconds, the output gate stays open after the last transaction is confirmed, so that waiting
+    """How long, in seconds, the output gate stays open after the last write is confirmed, so that waiting
     responses can leave.
     """
     hand_over_s: float = 4.0

@@ -233,7 +233,7 @@ class BecomePrimary(VolumeEffect, frozen=True):
     """Asks the runtime to make this node's copy of a volume the primary, creating the copy if there is none.
 
     `ballot` identifies the term of office that this node has won. The effect ends once the current data, at
-    sequence number n, are durably labeled with that ballot. The program's writes are then logged in batches n
+    sequence number n, are durably labeled with that ballot. The program's writes then become transactions n
     + 1, n + 2, and so on, each reported by `TransactionStored`. If the program is already running because the
     core restarted, its files are first compared in full; the core has stopped it if another node wrote in the
     meantime.

@@ -464,7 +464,7 @@ class VolumeOperationFailed(EffectOutcome, frozen=True):
 class VolumeTransferProgressed(CoreEvent, frozen=True):
     """A transfer of the service's volume to or from `node` has got further than before, but is unfinished.
 
-    If `node` is this node, the transfer is the capture of a large batch of its program's writes.
+    If `node` is this node, the transfer is the capture of a large transaction of its program.
     """
 
     service: ServiceId
@@ -486,8 +486,8 @@ class CatchUpProgressed(CoreEvent, frozen=True):
 class TransactionStored(CoreEvent, frozen=True):
     """The copy of a service's volume on `node` has all writes up to `position` on disk.
 
-    A transaction is one numbered batch of writes. Only the volume's primary receives this event, and uses it
-    to find which writes a quorum stores. `node` may be the primary itself.
+    Only the volume's primary receives this event, and uses it to find which transactions a quorum stores.
+    `node` may be the primary itself.
     """
 
     service: ServiceId

@@ -247,7 +247,7 @@ class DeadlineTimer:
     def consume(self, serial: int) -> bool:
         """Return whether a timer that just fired is still the current one, and if so, clear the deadline.
 
-        `serial` is the serial number that the fired timer carries. Each new deadline makes earlier ones
+        `serial` is the number that the fired timer carries. Each new deadline makes earlier ones
         stale.
         """
         if serial != self._serial or self._at_s == inf:

@@ -145,11 +145,8 @@ class ServiceRecords:
         found = []
         for record in self.written_by(terms.receiver, self.versions(KIND_ADOPTED)):
             body = decode_transfer(record.body)
-            if (body.owner, body.transfer_number, body.offer) == (
-                terms.receiver,
-                terms.transfer_number,
-                offer.digest,
-            ):
+            offered = (terms.receiver, terms.transfer_number, offer.digest)
+            if (body.owner, body.transfer_number, body.offer) == offered:
                 found.append(record)
         return next((record for record in undominated(found) if record.digest not in self._replaced), None)
 

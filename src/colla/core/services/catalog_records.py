@@ -214,8 +214,7 @@ class TransferOfferBody(msgspec.Struct, frozen=True, array_like=True):
     """The body of an `offered` record. An offer to the owner withdraws the one before.
 
     Attributes:
-        transfer_number: That of the transfer which it permits, so that the offer ends with any change of
-            owner.
+        transfer_number: That of the transfer which it permits, so that any change of owner ends the offer.
     """
 
     receiver: _Member

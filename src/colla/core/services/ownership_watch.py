@@ -143,12 +143,8 @@ class OwnershipWatch:
     def _remember_transfer(self, before: Service, transfer_number: int, now: Instant) -> None:
         owners = self._list_recent_owners(before, now)
         earlier = self._losses[before.id].transfer_numbers if before.id in self._losses else {}
-        transfer_numbers = {owner: earlier.get(owner, 0) for owner in owners} | {
-            before.owner: transfer_number + 1
-        }
-        self._remember(
-            before.id, ServiceLoss(before.name, owners, now.wall_ms, transfer_numbers=transfer_numbers)
-        )
+        numbers = {owner: earlier.get(owner, 0) for owner in owners} | {before.owner: transfer_number + 1}
+        self._remember(before.id, ServiceLoss(before.name, owners, now.wall_ms, transfer_numbers=numbers))
 
     def _report_transfer(self, before: Service, transfer_number: int, records: ServiceRecords) -> None:
         if records.transfer is None or records.transfer_number < transfer_number:
@@ -208,7 +204,7 @@ class OwnershipWatch:
 
 
 def _has_given_away(records: ServiceRecords, member: MemberId, transfer_number: int) -> bool:
-    """Return whether the transfer of this number has followed an offer by the member.
+    """Return whether the transfer with this number has followed an offer by the member.
 
     Transfers get overwritten, so the offer counts unless a known transfer has taken its place.
     """

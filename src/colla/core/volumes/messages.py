@@ -345,7 +345,7 @@ class VolumeStatusQuery(PeerMessage, frozen=True, tag="vst?"):
 class ReplicationLag(msgspec.Struct, frozen=True, array_like=True):
     """How far one node's copy of a volume is behind the primary.
 
-    `transactions` counts the transactions that it lacks, and `ms` is for how many milliseconds it has been
+    `transactions` is how many it lacks, and `ms` is for how many milliseconds it has been
     behind.
     """
 

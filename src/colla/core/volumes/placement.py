@@ -241,8 +241,7 @@ def update_min_replicas(
     Only the owner's settings and a forced failover lower it.
 
     Args:
-        stored: The last transaction that each node has stored under this primary, including the primary, or
-            -1.
+        stored: The last transaction that each node, including this primary, has stored under it, or -1.
         confirmed: The last transaction that a response may have acknowledged.
     """
     full = configuration.full_replicas

@@ -222,7 +222,7 @@ class FallbackSession(CaptureSession):
     async def _skip_refused_transaction(
         self, connection: SidecarSocket, last: protocol.CaptureMessage
     ) -> None:
-        """Discard the rest of a transaction after its message `last`, and fail all barriers until files change."""
+        """Discard the rest of a transaction after `last`, and fail all barriers until files change."""
         is_complete = isinstance(last, protocol.ConsistencyPoint)
         while True:
             message = await self.receive()

@@ -27,7 +27,7 @@ LARGE_BODY_LAG_S = 1.0
 
 
 class LagTracker:
-    """Follows the bulk writes of one replica. A *transaction* is all changes up to a consistency point."""
+    """Follows the bulk writes of one replica."""
 
     def __init__(self, volume_replica: VolumeReplica, barriers: FlushBarriers) -> None:
         self._volume_replica = volume_replica
@@ -76,7 +76,7 @@ class LagTracker:
             self._capture_meter.advance()
 
     def on_committed(self, transaction: int) -> None:
-        """Note that the open transaction has become the transaction with this number."""
+        """Note that the open transaction has been committed with this number."""
         if self._transaction_bytes >= BULK_BYTES:
             self._bulk_transaction = transaction
         self.forget_transaction()

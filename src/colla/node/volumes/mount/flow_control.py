@@ -14,7 +14,7 @@ from colla.volume_format.changes import PageChange, iterate_changes
 from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES
 
 SCATTERED_RUNS_MIN: Final = 32
-"""A write batch is *scattered* if it has this many writes of less than a block, apart from the starts of files."""
+"""A write batch is *scattered* with this many writes of less than a block, apart from the starts of files."""
 SAMPLED_CHANGES_MAX: Final = 128
 WAIT_S_MAX = 2.0
 """The program must go on without a quorum too, and this is well below the longest freeze."""
@@ -26,10 +26,10 @@ class FlowControl:
     def __init__(self, volume_replica: VolumeReplica) -> None:
         self._volume_replica = volume_replica
         self._base_transaction: int | None = None
-        """The newest transaction when the last scattered write batch was admitted. The next one has that write batch."""
+        """The newest transaction when the last scattered batch was admitted. The next one has that batch."""
 
     async def admit(self, changes: bytes) -> None:
-        """Wait until a write batch with these encoded changes may be stored. Raises `MalformedMessageError`."""
+        """Wait until a batch with these encoded changes may be stored. Raises `MalformedMessageError`."""
         if not _is_scattered(changes):
             return
         volume_replica = self._volume_replica

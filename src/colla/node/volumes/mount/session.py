@@ -4,8 +4,7 @@ A flush barrier goes to the sidecar, which flushes mapped files, and then to the
 
 Invariants:
 - A barrier completes only if every write batch up to its consistency point is stored.
-- A server whose write batches can never be stored is rejected, which ends its replica. It would only repeat
-  them.
+- A server whose batches can never be stored is rejected, which ends its replica. It would only repeat them.
 """
 
 from __future__ import annotations

@@ -3,8 +3,7 @@
 A small one that is a whole step from one point to the next only becomes a record in the write log.
 
 Invariants:
-- A write batch and its commit are one transaction, so a stored write batch needs no further work after a
-  crash.
+- A write batch and its commit are one SQLite transaction, so a stored batch needs no work after a crash.
 - A write batch is stored only directly after its predecessor, and only under the server's own fencing token.
 - The server is not trusted to keep the size limit. A write batch that makes nothing larger is never over it.
 """
@@ -43,7 +42,7 @@ class BatchRefusal(enum.Enum):
 
 
 class BatchProgress(NamedTuple):
-    """The last write batch that a server need not send again, and the last one that it can read in the store."""
+    """The last batch that a server need not send again, and the last one that it can read in the store."""
 
     logged: int = 0
     stored: int = 0
@@ -130,7 +129,7 @@ class BatchWriter:
         return is_ordinary and await volume_replica.log(log) > 0
 
     async def report_progress(self) -> None:
-        """Tell the server when logged write batches are durable, and when a checkpoint has them. Never returns."""
+        """Tell the server when logged batches are durable, and when a checkpoint has them. Never returns."""
         volume_replica = self._volume_replica
         seen = volume_replica.synced
 

@@ -136,7 +136,7 @@ class NodeSpace:
 
     @property
     def usable_bytes(self) -> int:
-        """The limit, less a margin for the transactions that are being written."""
+        """The limit, less a margin for the SQLite transactions that are being written."""
         return self.limit_bytes - min(STORE_SLACK_BYTES, self.limit_bytes // 32)
 
     @property

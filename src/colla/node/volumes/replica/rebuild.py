@@ -134,7 +134,7 @@ class SalvagedStore:
 
     @property
     def transactions(self) -> int:
-        """How many transactions of the damaged store the rows reflect."""
+        """How many SQLite transactions of the damaged store the rows reflect."""
         return decode_space(self.records.get(SPACE_RECORD))[0]
 
     @property

@@ -46,7 +46,7 @@ class ReplicaRoom:
         self._estimated_usage: NodeSpace | None = None
         self._capacity_bytes = 0
         self._refused_at_bytes: int | None = None
-        """What the store could still take when it refused its latest transaction, or None if that was stored."""
+        """What the store could still take when it refused its latest transaction, or None if that fit."""
 
     def estimate_capacity(self) -> int:
         """Return the size to which the store could grow a moment ago. Only the log has a margin for that."""

@@ -177,7 +177,7 @@ class ChunkTransfer:
 
         Args:
             data: Consecutive 64 KiB blocks of a file. The last one may be shorter if it ends the file.
-                A list of such runs is staged in one transaction.
+                A list of such runs is staged in one SQLite transaction.
             backlog_s: How much transfer time may be queued for the fastest standbys. A pre-copy with a lower
                 value gives way to one with a higher value.
 

@@ -156,7 +156,7 @@ def _prepare_store(store: VolumeStore) -> int | None:
 class DeltaReceiver:
     """Applies the deltas of one stream.
 
-    The methods' argument `finish` is called on the store's thread, in the transaction of a delta's last
+    The methods' argument `finish` runs on the store's thread, in the SQLite transaction of a delta's last
     part.
 
     Raises:

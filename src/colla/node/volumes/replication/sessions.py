@@ -366,7 +366,7 @@ class ReplicationSender:
                 raise MalformedMessageError(f"unexpected {type(message).__name__} message from a standby")
             position = VolumePosition(self._ballot, message.number)
             if not self._acknowledged_number < message.number <= self._sent_number:
-                raise MalformedMessageError("the standby acknowledged a delta that was not sent")
+                raise MalformedMessageError("the standby acknowledged a transaction that was not sent")
             # Of several records, the first is the one that has waited.
             self._is_spare = get_commit_number(volume_replica) > self._acknowledged_number
             self._acknowledged_number = message.number
@@ -553,8 +553,8 @@ class StandbySession:
 async def fetch(transfer: ChunkTransfer, source: NodeId, position: VolumePosition) -> None:
     """Make the local copy of a volume identical to the one on `source`, by downloading the differences.
 
-    `position` identifies the wanted state by the primary's term and the sequence number of the last batch of
-    writes. The call fails if `source` is not at exactly that state.
+    `position` identifies the wanted state by the primary's ballot and the number of the last
+    transaction. The call fails if `source` is not at exactly that state.
     """
     volume_replica = transfer.volume_replica
 
@@ -576,7 +576,7 @@ async def fetch(transfer: ChunkTransfer, source: NodeId, position: VolumePositio
 
 def _commit_delta(store: VolumeStore, ballot: VolumeBallot, end: wire.DeltaEnd) -> None:
     if end.number > TRANSACTION_HONEST_MAX + max(0, time.time_ns() // 1000):
-        raise MalformedMessageError("the delta's number is excessive")
+        raise MalformedMessageError("the transaction number is excessive")
     store.commit(VolumePosition(ballot, end.number), end.last_inode, end.restore_id)
 
 

@@ -73,8 +73,8 @@ class StartReplication(ReplicationMessage, frozen=True, tag=0):
 class FetchStateRequest(ReplicationMessage, frozen=True, tag=1):
     """The first message of a stream on which a node downloads a peer's copy of a volume to catch up.
 
-    `position` identifies the wanted state by the primary's term and the sequence number of its last batch of
-    writes. The peer closes the stream unless it is at exactly that state and has stopped accepting writes.
+    `position` identifies the wanted state by the primary's ballot and the number of its last
+    transaction. The peer closes the stream unless it is at exactly that state and accepts no more writes.
     """
 
     service: ServiceId
@@ -138,10 +138,10 @@ class RangeReply(ReplicationMessage, frozen=True, tag=18):
 
 
 class DeltaEnd(msgspec.Struct, frozen=True, array_like=True):
-    """Marks the end of a delta, which is a batch of volume writes that a receiver applies atomically.
+    """Marks the end of a delta, which a receiver applies atomically.
 
     Attributes:
-        number: The delta's sequence number.
+        number: The number of the delta's last transaction.
         digest: The checksum that the whole volume must have afterward, or the receiver rejects the delta.
         last_inode: The highest inode number that has been used.
         is_alone: Whether no other delta is in flight, so that a sync would probably cover only this one.
@@ -156,12 +156,12 @@ class DeltaEnd(msgspec.Struct, frozen=True, array_like=True):
 
 
 class DeltaPart(ReplicationMessage, frozen=True, tag=7):
-    """One part of a delta, which is an atomic batch of volume writes sent to another node.
+    """One part of a delta, which is the difference between two versions.
 
     Attributes:
         plan: The compressed list of changed rows and page ranges.
         pages: The compressed data of those ranges.
-        end: The delta's number and resulting digest on its last part, otherwise None.
+        end: The transaction number and resulting digest on its last part, otherwise None.
         committed: The newest committed transaction number, or -1 if it is unknown.
     """
 
@@ -174,7 +174,7 @@ class DeltaPart(ReplicationMessage, frozen=True, tag=7):
 class CommitNotice(ReplicationMessage, frozen=True, tag=8):
     """Tells a standby that a quorum stores the primary's transactions up to sequence number `number`.
 
-    It is sent only if no new batch is there to carry this information. The number is -1 if it is not known
+    It is sent only if no new write is there to carry this information. The number is -1 if it is not known
     yet.
     """
 

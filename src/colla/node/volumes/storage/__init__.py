@@ -4,7 +4,7 @@
 - `database`, `content_file`, `sync_mark`: its files, their order of syncs and their disk space.
 - `write_log`, `memtable`: the small writes since the last checkpoint, on disk and in memory.
 - `row_writer`, `block_writer`: apply changes to the open version. `validation` checks it before a commit.
-- `bulk_changes`: discards or empties the open version in many short transactions.
+- `bulk_changes`: discards or empties the open version in many short SQLite transactions.
 - `chunks`: the blocks that files and versions share.
 - `collection`: measures and frees what only old versions have. `tombstones` defers large deletions to it.
 - `scrub`, `scrub_schedule`, `page_repair`, `corrupt_pages`: find and repair corruption.

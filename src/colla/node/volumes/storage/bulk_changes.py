@@ -1,4 +1,4 @@
-"""Changes any number of rows in a store's open version, in steps that can each be a transaction.
+"""Changes any number of rows in a store's open version, in steps that can each be a SQLite transaction.
 
 One transaction would need a log of up to a hundredth of the content, and these changes must work on a full
 disk. They leave committed versions as they are. The generators yield True after each step but the last.

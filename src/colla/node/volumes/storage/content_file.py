@@ -4,7 +4,7 @@ A place whose row is deleted is first *freed*. It is *released* once that deleti
 can see the row any longer. It then becomes a hole, which returns its space to the disk, and a free extent.
 
 Invariants:
-- Content is durable before the transaction that names it commits.
+- Content is durable before the SQLite transaction that names it commits.
 - A place that a durable or visible row names is written only with the data that it should have.
 - Each page of the file before `end_page` belongs to one row, one freed extent or one free extent.
 """

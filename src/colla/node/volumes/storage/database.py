@@ -64,7 +64,7 @@ CHECKPOINT_WAIT_MS: Final = 100
 LOCK_WAIT_MS = 2000
 """An honest reader holds a lock that a write needs only for an instant."""
 SPACE_FORMAT: Final = struct.Struct("<6Q")
-"""The value of `SPACE_RECORD`: the number of transactions so far, and a `ContentSpace`."""
+"""The value of `SPACE_RECORD`: the number of SQLite transactions so far, and a `ContentSpace`."""
 
 _UNKNOWN_SALT: Final = b"?"
 _PRAGMAS: Final = f"""
@@ -160,7 +160,7 @@ class StoreDatabase:
         self._closing.close()
 
     def sync(self) -> None:
-        """Make all transactions and log records durable. Any thread may call this. A failure is permanent."""
+        """Make SQLite transactions and log records durable, from any thread. A failure is permanent."""
         # The kernel reports a lost write only once, so a later or concurrent sync would prove nothing.
         with self._sync_lock:
             if self._sync_error is not None:

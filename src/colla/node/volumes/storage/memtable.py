@@ -41,7 +41,7 @@ from colla.volume_format.rows import (
 )
 
 RECORD_WEIGHT_BYTES_MAX: Final = 256 << 10
-"""A larger write gains little from the log, and a delta can send it as a delta or as known chunks."""
+"""A larger write gains little from the log, and a delta can compress it or name its known chunks."""
 LOG_WEIGHT_BYTES_MAX: Final = 4 << 20
 """This bounds the log's file and memory, and the time of a checkpoint or a replay."""
 CHANGE_WEIGHT_BYTES: Final = 1024

@@ -143,7 +143,7 @@ class _RowBuffer:
 
 
 class _TreeEditor:
-    """The operations on the open version within one transaction."""
+    """The operations on the open version within one SQLite transaction."""
 
     def __init__(self, store: VolumeStore, rows: _RowBuffer) -> None:
         self._store = store

@@ -58,7 +58,7 @@ COPIED_BLOCKS_MIN = 65536
 
 
 class RowWriter:
-    """One write within a transaction, which the caller must roll back if a method raises."""
+    """One write within a SQLite transaction, which the caller must roll back if a method raises."""
 
     def __init__(
         self,

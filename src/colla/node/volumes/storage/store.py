@@ -8,13 +8,13 @@ collected. File names, links, modes and owners are only database values here.
 A small write does not become a version at once. It is a *record* in the write log (`write_log.py`) and the
 memtable (`memtable.py`), until a *checkpoint* commits all records as one version. Opening a store does that.
 
-A mount's server reads the newest rows, and sends its changes as *write batches*. The *fencing token* is its
-fencing token (Kleppmann, "How to do distributed locking", 2016).
+A mount's server reads the newest rows, and sends its changes as *write batches*. A *fencing token* keeps an
+outdated server out (Kleppmann, "How to do distributed locking", 2016).
 
 Invariants:
 - The shared rows of every committed version are a valid tree.
-- A transaction that changes the newest rows is a write batch, sets a volume property, or changes the fencing
-  token.
+- A SQLite transaction that changes the newest rows applies a write batch, sets a volume property, or changes
+  the fencing token.
 - The open version never has both write batches and other writes.
 - While the write log has records, the open version is empty, and only a checkpoint changes the metadata.
 - No metadata are stored that could not be decoded again, because that would lose all versions.
@@ -203,7 +203,7 @@ class VolumeStore:
         self._database.abandon()
 
     def sync(self) -> None:
-        """Make all transactions and log records durable. Any thread may call this, while writes continue."""
+        """Make all SQLite transactions and log records durable, from any thread, while writes continue."""
         self._database.sync()
 
     @property
@@ -220,7 +220,7 @@ class VolumeStore:
 
     @property
     def mount_state(self) -> MountState:
-        """The fencing token of the server that may send write batches, and the last one that is stored."""
+        """The fencing token of the server that may send write batches, and the last stored batch."""
         return self.metadata.mount
 
     @property
@@ -563,7 +563,7 @@ class VolumeStore:
         self._last_record = self._memtable.replay(contents.records)
         has_unfit_record = contents.records and self._last_record is not contents.records[-1]
         try:
-            # The loss is recorded in the transaction that makes the log outdated.
+            # The loss is recorded in the SQLite transaction that makes the log outdated.
             with self.transaction():
                 self._apply_memtable()
                 if contents.has_lost_records or has_unfit_record:

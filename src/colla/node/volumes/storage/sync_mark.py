@@ -25,7 +25,7 @@ MARK_SUFFIX = "-synced"
 
 
 class SyncMark(msgspec.Struct, frozen=True):
-    """The number of a store's transactions, and the position of its head after the last of them.
+    """The number of a store's SQLite transactions, and the position of its head after the last of them.
 
     Attributes:
         checkpoint_salt: Identifies the log from which a checkpoint last began to copy pages.
