@@ -23,6 +23,7 @@ from colla.model import volume as volume_model
 from colla.model.errors import CollaError
 from colla.model.volume import VolumePosition
 from colla.node.volumes.replica.budget import NodeBudget, VolumeSpace
+from colla.node.volumes.replica.retained_versions import LogTail
 from colla.node.volumes.replica.snapshot_entries import HistoryRecord, SnapshotEntry
 from colla.node.volumes.replica.volume_replica import StorageRole
 from colla.node.volumes.snapshots import history, retention
@@ -59,6 +60,7 @@ class ModelVolume:
         self.service = name.encode()
         self.store = self
         self.head = EMPTY_VERSION
+        self.tail = LogTail()
         self.history = HistoryRecord()
         self.synced_history = self.history
         self.versions: dict[int, Blocks] = {0: Blocks()}

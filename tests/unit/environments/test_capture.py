@@ -52,12 +52,12 @@ def test_repeatedly_failing_freezes_are_reported(volume):
     (volume.data / "note").write_bytes(b"new")
     assert (
         not any(capture.capture_transaction() for _ in range(300))
-        and "new writes are not saved" in capture.error
+        and "new writes are not saved" in capture.failure.message
     )
     volume.on_freeze = lambda: "1"
     while not capture.capture_transaction():
         pass
-    assert not capture.error
+    assert not capture.failure
 
 
 def test_supervisor_crash_is_not_reported_as_program_exit(tmp_path):

@@ -11,8 +11,6 @@ from collections.abc import Iterator, Sequence
 from itertools import accumulate, pairwise
 from typing import Any, Final
 
-import zstandard
-
 from colla.node.volumes.replication import wire
 from colla.node.volumes.storage.memtable import CHANGE_WEIGHT_BYTES, RECORD_WEIGHT_BYTES_MAX
 from colla.volume_format.changes import (
@@ -44,6 +42,8 @@ class LogStreamCodec:
     """One end of a stream. It must see each `LogRecords` message once, and in order."""
 
     def __init__(self) -> None:
+        import zstandard
+
         parameters = zstandard.ZstdCompressionParameters.from_level(1, window_log=WINDOW_LOG)
         self._compressor = zstandard.ZstdCompressor(compression_params=parameters).compressobj()
         self._output = _BoundedBuffer()
@@ -55,6 +55,8 @@ class LogStreamCodec:
         self, first: int, records: Sequence[bytes], committed: int, *, is_alone: bool
     ) -> wire.LogRecords:
         """Return a message with as many of `records` as fit, and at least one."""
+        import zstandard
+
         sizes: list[int] = []
         for record in records[: wire.RECORDS_PER_MESSAGE_MAX]:
             if sum(sizes) >= RECORD_WEIGHT_BYTES_MAX:
@@ -67,6 +69,8 @@ class LogStreamCodec:
 
     def decode(self, message: wire.LogRecords) -> list[bytes]:
         """Return the encoded changes of each record. Raises `MalformedMessageError`."""
+        import zstandard
+
         self._output.seek(0)
         self._output.truncate()
         try:

@@ -23,7 +23,6 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 import msgspec
-import zstandard
 
 from colla.model.volume import NO_POSITION, VolumePosition
 from colla.platforms.files import open_descriptor, sync_directory, sync_file, write_at
@@ -100,6 +99,8 @@ class WriteLog:
     """
 
     def __init__(self, store: Path) -> None:
+        import zstandard
+
         self._path = Path(f"{store}{LOG_SUFFIX}")
         self._mark_path = Path(f"{store}{LOG_MARK_SUFFIX}")
         self._compressor = zstandard.ZstdCompressor(level=1)
@@ -181,6 +182,8 @@ def _read_sectors(path: Path) -> tuple[dict[int, LogSector], list[int]]:
 
 def read_log(store: Path, revision: int) -> LogContents:
     """Read the log of the store at a path, whose metadata have `revision`. Raises `OSError`."""
+    import zstandard
+
     marks, unread_marks = _read_sectors(Path(f"{store}{LOG_MARK_SUFFIX}"))
     sectors, unread = _read_sectors(Path(f"{store}{LOG_SUFFIX}"))
     records: list[LogRecord] = []
