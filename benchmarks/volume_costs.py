@@ -7,7 +7,8 @@ commits, run this file in a checkout of each, in turn.
 
 *Requests*: one client reads the demo's SQLite wiki through the primary's gateway, and then writes to it.
 Processor time covers all of colla's processes on the three nodes, without the program. Written bytes are what
-the kernel charges to the three nodes' processes, so they lack the file system's own journal.
+the kernel charges to the three nodes' processes, so they lack the file system's own journal. *Journal* is the
+same with SQLite's rollback journal. *Films*: a program writes twenty files of 25 MB.
 
 *Log*: a program appends a line to a file four times a second for a minute, and no response waits for that.
 
@@ -42,6 +43,7 @@ sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "support"))
 import file_program
 import large_volumes
 from databases import list_processes, measure_cpu_s
+from file_cluster import send_operations, wait_for_standbys
 from large_volumes import ResourceMeter, measure_disk_bytes, run_cli, wait_until_idle
 from media_cluster import deploy_library
 from real_nodes import RealNode
@@ -49,9 +51,11 @@ from wiki_cluster import WikiCluster, wiki_cluster
 
 from colla.model.service import VolumeSpec
 
-PARTS = ("requests", "log", "library")
+PARTS = ("requests", "journal", "log", "films", "library")
 REQUESTS = 1000
 OUTAGES = 3
+FILMS = 20
+FILM_BYTES = 25_000_000
 LOG_LINES = 240
 LOG_PROGRAM = """
 import os, threading, time
@@ -95,8 +99,24 @@ async def measure_log(cluster: WikiCluster) -> None:
     print(f"log line: {line_kb:.1f} kB written on the primary", flush=True)
 
 
-async def measure_requests(cluster: WikiCluster) -> None:
-    await cluster.deploy_wiki(VolumeSpec(consistency="consistent"))
+async def measure_films(cluster: WikiCluster) -> None:
+    await cluster.deploy_wiki(VolumeSpec(consistency="consistent"), program=file_program.__file__)
+    primary = await cluster.wait_for_primary(3)
+    await cluster.get_until_ok(primary, "/")
+    before_s = sum_by_part(cluster, primary)
+    for number in range(FILMS):
+        _, written = await send_operations(
+            cluster, primary, ("write", f"{number}.mp4", 0, FILM_BYTES, number + 1)
+        )
+        if written != [FILM_BYTES]:
+            raise RuntimeError(f"A write has failed: {written}")
+    await wait_for_standbys(cluster)
+    used_s = (sum_by_part(cluster, primary) - before_s).total()
+    print(f"films: {used_s * 1e9 / (FILMS * FILM_BYTES):.0f} CPU s per GB", flush=True)
+
+
+async def measure_requests(cluster: WikiCluster, journal_mode: str) -> None:
+    await cluster.deploy_wiki(VolumeSpec(consistency="consistent"), env={"JOURNAL": journal_mode})
     primary = await cluster.wait_for_primary(3)
     await cluster.write_until_confirmed(primary)
     await wait_until_idle(cluster)
@@ -192,7 +212,11 @@ async def measure(base: Path, part: str, files: int, outages: int) -> None:
         for node in cluster.nodes:
             await node.ask(lambda client: client.contribute(large_volumes.CONTRIBUTION))
         if part == "requests":
-            await measure_requests(cluster)
+            await measure_requests(cluster, "WAL")
+        elif part == "journal":
+            await measure_requests(cluster, "DELETE")
+        elif part == "films":
+            await measure_films(cluster)
         elif part == "log":
             await measure_log(cluster)
         else:
