@@ -632,7 +632,7 @@ AND: Final = 0x54
 AF_INET = 2
 AF_INET6 = 10
 SOCK_STREAM = 1
-SOCK_DGRAM = 2
+SOCK_SEQPACKET = 5
 SOCK_TYPE_MASK = 0xF
 IPPROTO_TCP = 6
 MSG_FASTOPEN: Final = 0x20000000
@@ -741,11 +741,12 @@ def _build_argument_check(name: str, refuse: bytes) -> list[bytes]:
                 refuse,
                 allow,
             ]
-        case "socketpair":  # A datagram socket could be connected elsewhere afterward.
+        case "socketpair":  # A datagram socket could send elsewhere, and a raw Unix socket is one too.
             return [
                 argument(1),
                 _instruction(AND, SOCK_TYPE_MASK),
-                _instruction(JUMP_EQUAL, SOCK_DGRAM, 0, 1),
+                _instruction(JUMP_EQUAL, SOCK_STREAM, 2, 0),
+                _instruction(JUMP_EQUAL, SOCK_SEQPACKET, 1, 0),
                 refuse,
                 allow,
             ]

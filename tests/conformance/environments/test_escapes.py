@@ -66,8 +66,8 @@ ATTEMPTS = r"""
             sock.settimeout(2)
             sock.connect(address)
 
-    def from_pair(address):
-        near, far = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
+    def from_pair(address, kind=socket.SOCK_DGRAM):
+        near, far = socket.socketpair(socket.AF_UNIX, kind)
         near.sendto(b"x", address)
 
     for path in [secret, "/etc/shadow", told["program"], told["other"],
@@ -135,6 +135,7 @@ ATTEMPTS = r"""
     attempt("network", "Unix socket", lambda: connect(socket.AF_UNIX, told["socket"]))
     attempt("network", "abstract socket", lambda: connect(socket.AF_UNIX, "\0" + told["abstract"]))
     attempt("network", "from a pair", lambda: from_pair(told["datagrams"]))
+    attempt("network", "from a raw pair", lambda: from_pair(told["datagrams"], socket.SOCK_RAW))
 
     attempt("terminal", "open", lambda: open("/dev/tty").close())
     for fd in range(4):
