@@ -37,8 +37,8 @@ Returns when the chunk may leave, or raises `CollaError`. An empty chunk is the 
 class OutputGateStream:
     """A `ByteStream` to a stateful replica that holds its output until its disk writes are replicated.
 
-    A client therefore never sees a success that a failover could undo. If replication fails, `read` aborts
-    the stream and raises `ConnectionResetError`.
+    If the volume requires two disks, a client thus sees no success that a failover could undo, except in a
+    relaxed read. If replication fails, `read` aborts the stream and raises `ConnectionResetError`.
 
     Args:
         program: The underlying stream to the replica.

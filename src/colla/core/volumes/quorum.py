@@ -205,7 +205,7 @@ def has_min_replicas(configuration: VolumeConfiguration, acks: Collection[NodeId
 
 
 def durable_transaction(configuration: VolumeConfiguration, stored: Mapping[NodeId, int]) -> int:
-    """Return the number of the last transaction that is on enough nodes to survive a failover.
+    """Return the number of the last transaction that is on all disks that the configuration requires.
 
     That takes a quorum and `min_replicas` disks. In `available` mode, one node is enough.
 

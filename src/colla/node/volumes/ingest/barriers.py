@@ -140,7 +140,7 @@ class FlushBarriers:
     def _send_or_defer(self) -> None:
         if self._connection is None or self.requested == self.sent or self._is_deferred.is_set():
             return
-        is_idle = self._is_stored_here() and self._is_committed()
+        is_idle = self._is_synced_here() and self._is_committed()
         if is_idle and self._connection.try_send(encode(protocol.FlushBarrier(self.requested))):
             self._mark_sent()
         else:
@@ -154,12 +154,12 @@ class FlushBarriers:
     async def _wait_for_previous(self) -> None:
         wait_until = self._volume_replica.wait_until
         stored_s = self._answered_s
-        if not self._is_stored_here():
-            await wait_until(self._is_stored_here, self._sent_s + LOCAL_COMMIT_S_MAX - time.monotonic())
+        if not self._is_synced_here():
+            await wait_until(self._is_synced_here, self._sent_s + LOCAL_COMMIT_S_MAX - time.monotonic())
             stored_s = time.monotonic()
         await wait_until(self._is_committed, stored_s + GROUP_COMMIT_S_MAX - time.monotonic())
 
-    def _is_stored_here(self) -> bool:
+    def _is_synced_here(self) -> bool:
         return self.is_answered(self.sent) and self._volume_replica.synced.position.number >= self.transaction
 
     def _is_committed(self) -> bool:

@@ -3,7 +3,7 @@
 A small one that is a whole step from one point to the next only becomes a record in the write log.
 
 Invariants:
-- A write batch and its commit are one SQLite transaction, so a stored batch needs no work after a crash.
+- A write batch and its commit are atomic. They are durable only after the next sync.
 - A write batch is stored only directly after its predecessor, and only under the server's own fencing token.
 - The server is not trusted to keep the size limit. A write batch that makes nothing larger is never over it.
 """

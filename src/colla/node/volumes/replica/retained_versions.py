@@ -44,7 +44,7 @@ class RetainedVersions(AwaitableState):
         tail: The log records after it.
         latest: The state after those.
         synced: The newest state that is durable on this node.
-        committed: The newest version that a quorum is known to store.
+        committed: The newest version that a quorum is known to store. The quorum may have later records.
         followed_tails: The tail that each sender is at. Its checkpoint stays readable.
     """
 

@@ -1,5 +1,7 @@
 """The files of a store: the only writing connection, the write-ahead log, the content and their disk space.
 
+Here, "the log" and "checkpoint" are SQLite's. The store's own log is always called the write log.
+
 A mount's server reads the file from another process, and may be stopped or hostile. So no wait for one of its
 locks is long, and the log and freed content that it keeps from being reused count as used space.
 
@@ -150,7 +152,7 @@ class StoreDatabase:
         return msgspec.msgpack.decode(value, type=StoreMetadata).head.position if value else NO_POSITION
 
     def close(self) -> None:
-        """Move the log into the file if that is possible, and close all files."""
+        """Move SQLite's log into the file if that is possible, and close all files."""
         # As in SQLite's own close, a failed checkpoint loses nothing, because the log stays.
         with self._closing, contextlib.suppress(sqlite3.Error, OSError):
             self._truncate_log()
@@ -173,14 +175,14 @@ class StoreDatabase:
                     write_at(self._mark_fd, encode_mark(mark), 0)
                     self._synced_mark = mark
                 if records:
-                    revision = records[-1].revision  # A checkpoint has the records of any earlier one.
+                    revision = records[-1].revision  # A version has the records of any earlier one.
                     self.write_log.append([record for record in records if record.revision == revision])
             except OSError as error:
                 self._sync_error = error
                 raise
 
     def delete_write_log(self) -> None:
-        """Sync the checkpoint that has all records of the write log, and then delete its files."""
+        """Sync the version that has all records of the write log, and then delete its files."""
         self.sync()
         with self._sync_lock:
             self.write_log.delete()
@@ -250,7 +252,7 @@ class StoreDatabase:
         """Raise `NoRoomError` if the transaction grows beyond `capacity_bytes` or the disk's reserve.
 
         Args:
-            capacity_bytes: None for a checkpoint, whose records have been admitted and acknowledged.
+            capacity_bytes: None for the write log's records, which have been admitted and acknowledged.
             deleted_bytes: How much smaller it makes the files. Their space is free only after the commit.
         """
         if capacity_bytes is None:
