@@ -292,3 +292,19 @@ async def test_transfer_of_low_priority_gives_way_to_writes(
     await program.commit(*file(b"film", FILM))
     await a.wait_replicated_to(b, c)
     assert is_committed and all(is_committed)
+
+
+async def test_peers_that_change_and_change_back_do_not_end_a_stream(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with three_hosts(tmp_path) as (primary, standby, other):
+        await primary.become_primary(standby)
+        sidecar = await primary.launch()
+        await sidecar.commit(*file(b"note", b"first"))
+        await eventually(lambda: primary.data._volumes[SERVICE].transfer._queues)
+        await sidecar.commit(*file(b"note", b"second"))
+        for peers in (standby.node, other.node), (standby.node,):
+            primary.volume_replica.authorized_peers = peers
+            primary.volume_replica.notify_waiters()
+        await sidecar.commit(*file(b"note", b"third"))
+    assert not [record for record in caplog.records if record.levelname == "ERROR"]

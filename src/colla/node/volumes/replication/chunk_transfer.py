@@ -334,8 +334,8 @@ class ChunkTransfer:
             if is_cascade_outdated():
                 sent = (self._chosen_s, volume_replica.authorized_peers)
                 await channel.send(wire.CascadeNotice(self._chosen_upstream, sent[1]))
-            else:
-                await channel.send(_take_notice(queue.unsent, count_sendable()))
+            elif count := count_sendable():  # The peers may have changed back since this task was woken.
+                await channel.send(_take_notice(queue.unsent, count))
 
     def _choose_upstream(self, node: NodeId, served_bytes: int) -> None:
         now_s = time.monotonic()
