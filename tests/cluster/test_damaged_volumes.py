@@ -142,6 +142,7 @@ class PhotoAlbum:
             await node.up()
             if self.layout is Layout.THREE:
                 await wait_for_standbys(self.cluster)
+                await self.list_unreadable()  # Only a service that runs again can be moved.
                 await node.ask(lambda client, node=node: client.move_service("wiki", node.name))
             assert await self.list_unreadable() == self.at_risk
             assert any("bad_sectors" in mapped.path for mapped in find_server(node).memory_maps())

@@ -112,7 +112,7 @@ async def test_photo_is_accepted_beside_unfinished_uploads_that_fill_the_volume(
             refusal = await next(asyncio.as_completed(unfinished))
             photo = await cluster.ask(other, "PUT", "/direct/photo", data=os.urandom(2_000_000))
             assert photo.status == 200, photo
-            assert refusal.status == 503 and "unfinished uploads" in refusal.text, refusal
+            assert refusal.status == 503 and refusal.headers["X-Colla-Error"] == "upload_evicted", refusal
         finally:
             for upload in unfinished:
                 upload.cancel()

@@ -675,7 +675,9 @@ def test_no_fallback_can_be_left_for_the_new_owners_restart(group: SimGroup) -> 
 @pytest.mark.parametrize("receiver", [0, 2], ids=["administrator", "member"])
 @pytest.mark.parametrize("hidden_in", ["failed update", "fallback", "conflict", "nothing"])
 def test_half_an_acceptance_runs_no_hidden_program(group: SimGroup, hidden_in: str, receiver: int) -> None:
-    eve, anna, victim = group[1], group[receiver], group[3]
+    eve = group[1]
+    anna = group[receiver]
+    victim = group[3]
     gift = create(group, eve, "gift").service
     original = eve.core.catalog.entry(gift).record
     if hidden_in == "conflict":

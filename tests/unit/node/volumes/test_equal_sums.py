@@ -12,6 +12,7 @@ import msgspec
 import pytest
 from equal_sums import FORGED_BLOCKS, FORGED_NAMES, HONEST_TREE, ZERO_SUM_PARTS, build_part, read_rows
 from link_streams import stream_pair
+from msgspec.structs import replace
 from volume_replicas import DEFINITION, SERVICE, VolumeHost, three_hosts
 
 from colla.core.contract.effects import FenceVolume, FetchVolumeState, ReplicateFromPrimary
@@ -22,13 +23,23 @@ from colla.node.volumes.replication import receiving, wire
 from colla.node.volumes.snapshots.restore import VolumeRestore, offer_snapshot
 from colla.node.volumes.storage.diff import diff_versions, load_changes
 from colla.node.volumes.storage.store import VolumeStore, VolumeVersion
+from colla.node.volumes.storage.versions import VolumeTotals
 from colla.tasks import run_all
-from colla.volume_format.changes import PageChange, RowChange
+from colla.volume_format.changes import NameChange, PageChange, RowChange
+from colla.volume_format.costs import measure_name
 from colla.volume_fs.fixed_version import _BackupReader
 
 pytestmark = pytest.mark.extended
 
 FORGERIES = {"blocks": [FORGED_BLOCKS], "names": [FORGED_NAMES[:512], FORGED_NAMES[512:]]}
+
+
+def add_names(totals: VolumeTotals, forged: list[RowChange]) -> VolumeTotals:
+    """Return the totals after a forgery, which changes only the size, by the lengths of its names."""
+    names = [change for change in forged if isinstance(change, NameChange)]
+    added_bytes = sum(measure_name(change.name) for change in names if change.inode)
+    removed_bytes = sum(measure_name(change.name) for change in names if not change.inode)
+    return replace(totals, size_bytes=totals.size_bytes + added_bytes - removed_bytes)
 
 
 async def attack(
@@ -76,7 +87,8 @@ class HonestPair:
 
     async def forge(self, victim: VolumeHost, forgery: str = "blocks") -> None:
         await attack(self.hostile, victim, FORGERIES[forgery])
-        assert victim.volume_replica.head.totals == self.snapshot.version.totals
+        names = FORGED_NAMES if forgery == "names" else []
+        assert victim.volume_replica.head.totals == add_names(self.snapshot.version.totals, names)
         assert await read(victim) != self.rows
 
     async def restore(self) -> None:
@@ -209,7 +221,7 @@ def test_forged_batch_is_a_change_and_is_replicated(tmp_path: Path, forged: list
         store.apply_batch(store.begin_mount()._replace(batch=1), forged, sys.maxsize)
         assert store.has_shared_changes
         version = store.commit(NO_POSITION)
-        assert version.totals == honest.totals
+        assert version.totals == add_names(honest.totals, forged)
         plan = filter(None, diff_versions(store, honest.number, version.number))
         assert len(load_changes(store, version.number, plan)) == len(forged)
 
