@@ -11,9 +11,11 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from real_nodes import NODE_MARKER_ENV, RealNode, fetch_front_page
+from real_nodes import NODE_MARKER_ENV, RealNode, everything, fetch_front_page
 from sandboxes import needs_bubblewrap
 from waiting import eventually
+
+from colla.api.invites import InviteRequest
 
 pytestmark = [
     pytest.mark.cluster,
@@ -66,7 +68,8 @@ async def test_create_group_and_deploy_site_with_default_answers(tmp_path: Path)
             and "Run the setup command now? [Y/n]" in output
             and "apparmor_parser" in output
         )
-        assert "What is your name" in output and "use your Internet connection? [y/N]" in output
+        assert "What is your name" in output and "use your Internet connection?" not in output
+        assert "containers" not in output and "Next, run" in output.rpartition("[Y/n]")[2]
         assert "Is this computer usually on?" in output
         assert "Use public relays?" in output and "A relay learns" in output
         assert "process" not in (await attic.ask(lambda client: client.get_node())).contribution.environments
@@ -79,3 +82,31 @@ async def test_create_group_and_deploy_site_with_default_answers(tmp_path: Path)
         await eventually(runs_programs)
     finally:
         attic.cut_power()
+
+
+@pytest.mark.parametrize("needs_internet", [False, True])
+async def test_join_asks_about_the_internet_only_for_an_app_and_ends_with_the_next_step(
+    tmp_path: Path, needs_internet: bool
+) -> None:
+    attic = RealNode(tmp_path, "attic")
+    attic.create_group("choir", "hashing", everything(("process",)))
+    laptop = RealNode(tmp_path, "laptop")
+    laptop.directory = laptop.home / "choir"
+    try:
+        await attic.up()
+        if needs_internet:
+            await attic.run_colla("node", "contribute", "--egress")
+            (project := tmp_path / "mailer").mkdir()
+            (project / "run.sh").write_text("sleep 600\n")
+            await attic.run_colla("deploy", project, "--command", "sh run.sh", "--internet", "--no-wait")
+        invite = await attic.ask(lambda client: client.create_invite(InviteRequest()))
+        words = ("join", "--no-lan", "--no-public-relays", "--gateway-port", "0", "--member", "ben")
+        keys = f"{invite.join_token}\n\n" + ("y\n" if needs_internet else "") + "\n" * 5
+        shown = await asyncio.to_thread(laptop.run_on_terminal, *words, keys=keys)
+        assert ("use your Internet connection?" in shown) == needs_internet
+        assert "Next, run" in shown.rpartition("]: ")[2]
+        node = await laptop.ask(lambda client: client.get_node())
+        assert node.contribution.allows_egress == needs_internet
+    finally:
+        attic.cut_power()
+        laptop.cut_power()

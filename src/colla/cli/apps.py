@@ -11,7 +11,7 @@ from colla.api.apps import AppCheckRequest
 from colla.api.services import ServiceInfo
 from colla.cli.command import WAIT_S, TimeoutOption, WaitOption, YesOption, parse_option
 from colla.cli.context import CommandContext
-from colla.cli.contribution_prompt import offer_increase
+from colla.cli.contribution_prompt import offer_containers, offer_egress, offer_increase
 from colla.cli.deploy import (
     AudienceOption,
     ConsistencyOption,
@@ -342,6 +342,8 @@ async def _check_needs(
     if needs:
         request = replace(request, volume_bytes=needs.volume_gib << 30, platforms=needs.platforms)
     async with context.open_client() as client:
+        if may_ask:
+            await offer_containers(out, client, app.name)
         check = await client.check_app(request)
         lacks_domain = (
             needs and needs.https == "required" and not (options.domains or await client.list_domains())
@@ -369,6 +371,10 @@ async def _check_needs(
         use = f", for {needs.internet_use}" if needs else ""
         if out.ask_yes_no(f"Allow {app.name} to reach the Internet{use}?", default=False):
             options = replace(options, internet=True)
+    if options.internet and able and may_ask:
+        async with context.open_client() as client:
+            if await offer_egress(out, client, app.name):
+                able = [node for node in (await client.check_app(request)).nodes if node.can_run]
     if options.internet:
         able = [node for node in able if node.allows_internet]
     if needs and must_fit and not able:

@@ -27,10 +27,8 @@ from colla.cli.output import (
     parse_size,
 )
 from colla.host import bubblewrap
-from colla.host.engine_probe import has_engine, probe_engine
 from colla.model.contribution import (
     ALL_AGENTS,
-    HOST_ROOT_ISOLATION,
     ISOLATIONS,
     NO_CONTRIBUTION,
     AgentKind,
@@ -70,8 +68,6 @@ class HostResources(msgspec.Struct, frozen=True):
     disk_free_bytes: int
     disk_bytes: int
     has_sandbox: bool
-    has_container_engine: bool = False
-    """Whether Podman or Docker seems to be installed. Only a probe shows whether it works."""
     has_battery: bool = False
 
 
@@ -360,7 +356,6 @@ def inspect_host(home: Path) -> HostResources:
         disk_free_bytes=disk.free,
         disk_bytes=disk.total,
         has_sandbox=not bubblewrap.find_problem(),
-        has_container_engine=has_engine(),
         has_battery=has_system_battery(),
     )
 
@@ -801,20 +796,13 @@ def choose_contribution(
     out: CommandOutput, options: InitialOptions, base: Contribution, host: HostResources, *, may_ask: bool
 ) -> Contribution:
     """Return what a new node contributes: the user's answers, or else `base`, as changed by `options`."""
-    egress = options.egress
     if may_ask:
         base = ask_contribution(out, host)
-        if egress is None and base.has_agent(AgentKind.EXECUTOR):
-            out.note(
-                "Some apps need the Internet, for example to send mail or alerts. That traffic would come "
-                "from your address. Your own network stays closed to them."
-            )
-            egress = out.ask_yes_no("May the group's apps use your Internet connection?", default=False)
     usually_on = options.usually_on
     if usually_on is None:
         usually_on = _ask_usually_on(out, host) if may_ask else not host.has_battery
     given = ContributionOptions(
-        preset=options.preset, environments=options.environments, egress=egress, usually_on=usually_on
+        preset=options.preset, environments=options.environments, egress=options.egress, usually_on=usually_on
     )
     return apply_contribution_options(given, base, host)
 
@@ -828,7 +816,7 @@ def ask_contribution(out: CommandOutput, host: HostResources) -> Contribution:
     """Ask the user how much CPU, memory and disk space a new node should offer to the group.
 
     The choices are the defaults for the computer `host` (also for an empty answer), custom limits, or
-    nothing. If a container engine works, it also asks about containers.
+    nothing.
     """
     defaults = build_default_contribution(host)
     out.note(
@@ -848,34 +836,11 @@ def ask_contribution(out: CommandOutput, host: HostResources) -> Contribution:
             case "nothing":
                 return NO_CONTRIBUTION
             case "some" | "all":
-                return _ask_about_containers(out, defaults, host)
+                return defaults
             case "choose":
-                return _ask_about_containers(out, _ask_for_limits(out, defaults, host), host)
+                return _ask_for_limits(out, defaults, host)
             case other:
                 out.note(f"{other!r} is not one of the choices.")
-
-
-def _ask_about_containers(out: CommandOutput, chosen: Contribution, host: HostResources) -> Contribution:
-    """Ask whether to add containers to `chosen`, if a test container runs on this computer."""
-    if not host.has_container_engine or "container" in chosen.environments:
-        return chosen
-    out.note("Testing whether this computer can run containers.")
-    engine = probe_engine()
-    if isinstance(engine, str):
-        out.note(f"It cannot: {engine}")
-        return chosen
-    is_host_root = engine.isolation == HOST_ROOT_ISOLATION
-    name = f"rootless {engine.engine_name}" if engine.engine_is_rootless else engine.engine_name
-    whose = "your own" if is_host_root else "the group's"
-    question = f"Run {whose} containers and Compose apps with {name}?"
-    if not out.ask_yes_no(question, default=engine.engine_name == "Podman" and engine.engine_is_rootless):
-        return chosen
-    chosen = msgspec.structs.replace(chosen, environments=(*chosen.environments, "container"))
-    if is_host_root:
-        out.warn(ROOT_CONTAINERS_WARNING)
-        if out.ask_yes_no("Run other members' containers too?", default=False):
-            return msgspec.structs.replace(chosen, root_containers=True)
-    return chosen
 
 
 def confirm_root_containers(out: CommandOutput, options: ContributionOptions) -> None:

@@ -39,6 +39,7 @@ from colla.cli.contribution import (
     describe_contribution,
     inspect_host,
 )
+from colla.cli.contribution_prompt import offer_for_active_services
 from colla.cli.host_setup import report_setup, warn_about_environments
 from colla.cli.output import format_cores
 from colla.cli.public_relays import ask_group_relays, ask_node_relays
@@ -258,6 +259,7 @@ async def create(
         await warn_about_environments(context.out, client, contribution)
         await report_setup(context.out, client, may_ask=may_ask)
         await open_dashboard_in_browser(context, client, build_dashboard_url(node.gateway))
+    _print_next_step(context, "`colla app install wiki`, `colla invite` or `colla deploy PATH`")
 
 
 async def join(
@@ -375,12 +377,15 @@ async def join_with_token(
             if directory not in before:
                 _discard_node(directory)
             raise
-    _print_node_ready(context, directory, node, contribution, next_step)
+    _print_node_ready(context, directory, node, contribution)
     async with Client(directory) as client:
         await warn_about_environments(context.out, client, contribution)
         await report_setup(context.out, client, may_ask=may_ask)
+        if may_ask:
+            await offer_for_active_services(context.out, client, asks_egress=options.egress is None)
         if may_ask and lan:
             await _offer_gateway_on_lan(context, client)
+    _print_next_step(context, next_step)
     return directory
 
 
@@ -505,11 +510,7 @@ def delete_archive(directory: Path) -> None:
 
 
 def _print_node_ready(
-    context: CommandContext,
-    directory: Path,
-    node: LocalNodeInfo | None,
-    contribution: Contribution,
-    next_step: str = "`colla app install wiki`, `colla invite` or `colla deploy PATH`",
+    context: CommandContext, directory: Path, node: LocalNodeInfo | None, contribution: Contribution
 ) -> None:
     out = context.out
     if out.json:
@@ -547,8 +548,11 @@ def _print_node_ready(
         out.note(f"The dashboard is at {build_dashboard_url(node.gateway)} (`colla dashboard`).")
     else:
         out.note("`colla dashboard` shows how to open the dashboard on your own computer.")
-    if next_step:
-        out.note(f"Next, run {next_step}.")
+
+
+def _print_next_step(context: CommandContext, next_step: str) -> None:
+    if next_step and not context.out.json:
+        context.out.note(f"Next, run {next_step}.")
 
 
 async def up(

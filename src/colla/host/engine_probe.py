@@ -1,4 +1,4 @@
-"""Finds out whether this computer can run containers, before it has a node."""
+"""Finds out whether this computer can run containers, before its owner contributes them."""
 
 from __future__ import annotations
 

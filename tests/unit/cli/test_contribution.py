@@ -26,7 +26,6 @@ from colla.cli.contribution import (
     report_contribution_changes,
 )
 from colla.cli.output import CommandOutput
-from colla.host.engine_probe import WorkingEngine
 from colla.model.contribution import ALL_AGENTS, NO_CONTRIBUTION, AgentKind
 from colla.model.errors import CollaError
 
@@ -171,53 +170,9 @@ def test_a_battery_decides_unless_the_owner_says_whether_the_computer_is_usually
         assert changed.usually_on is chosen.usually_on
 
 
-PLAIN_DOCKER = WorkingEngine("Docker", "root-container")
-
-
-@pytest.mark.parametrize(
-    ("engine", "answers", "contributed", "for_others"),
-    [
-        (WorkingEngine("Podman", "container", True), [None], True, False),
-        (WorkingEngine("Podman", "container", True), [False], False, False),
-        (WorkingEngine("Podman", "container", False), [None], False, False),
-        (WorkingEngine("Docker", "container", True), [None], False, False),
-        (WorkingEngine("Docker", "container", False), [True], True, False),
-        (PLAIN_DOCKER, [None], False, False),
-        (PLAIN_DOCKER, [True, None], True, False),
-        (PLAIN_DOCKER, [True, True], True, True),
-        ("Docker responds, but could not run a test container.", [], False, False),
-    ],
-)
-def test_containers_are_asked_about_where_an_engine_works(
-    monkeypatch: pytest.MonkeyPatch,
-    engine: WorkingEngine | str,
-    answers: list[bool | None],
-    contributed: bool,
-    for_others: bool,
-) -> None:
-    """None accepts the proposed answer."""
-    monkeypatch.setattr("colla.cli.contribution.probe_engine", lambda: engine)
-    notes: list[str] = []
-    warnings: list[str] = []
-    remaining = list(answers)
-    out: Any = SimpleNamespace(
-        note=notes.append,
-        note_choices=lambda _: None,
-        warn=warnings.append,
-        ask_text=lambda _, default: default,
-        ask_yes_no=lambda _, default: default if (answer := remaining.pop(0)) is None else answer,
-    )
-    chosen = ask_contribution(out, msgspec.structs.replace(BIG, has_container_engine=True))
-    assert not remaining and ("container" in chosen.environments) == contributed
-    assert (chosen.root_containers is True) == for_others
-    assert bool(warnings) == (len(answers) == 2)
-    assert isinstance(engine, str) == any("could not run" in note for note in notes)
-
-
 def test_no_default_adds_containers_or_root_containers() -> None:
-    host = msgspec.structs.replace(BIG, has_container_engine=True)
     for options in (ContributionOptions(preset="all"), ContributionOptions(agents="all", unsandboxed=True)):
-        chosen = apply_contribution_options(options, NO_CONTRIBUTION, host)
+        chosen = apply_contribution_options(options, NO_CONTRIBUTION, BIG)
         assert "container" not in chosen.environments and chosen.root_containers is msgspec.UNSET
 
 
