@@ -142,7 +142,7 @@ CONTRIBUTION = {
     "egress": "Whether services that use `network:internet` may reach the Internet from here. Default: no.",
     "runtimes": "Ignored here. The node finds its runtimes itself, and announces them in this field.",
     "port_25": "Whether those services may also connect to port 25, to deliver mail directly. Default: no.",
-    "usually_on": "Whether this computer is on day and night. Its real uptime corrects the answer in time.",
+    "usually_on": "Whether this computer is on day and night. After a week, its real uptime decides.",
     "awaits_sandbox": "Whether `process` is enabled automatically as soon as bubblewrap works on this node.",
     "exec": (
         "Whether a service's owner and administrators may run `colla exec` in its replicas on this node. "

@@ -534,7 +534,9 @@ WITHOUT_CASE = {
     "The problem needs a full volume. `test_volume_size.py` runs this command.": ("volume set --size",),
     "The problem needs a volume that fills its owner's share of a node.": ("node contribute --share",),
     "The problem needs a volume beyond its reserve.": ("restart",),
-    "`test_dashboard_laptops.py` runs this command.": ("node contribute --usually-on",),
+    "`test_dashboard_laptops.py` runs these commands.": (
+        "node contribute --usually-on", "node contribute --no-usually-on",
+    ),
     "The problem needs an export of a development version.": ("volume import",),
     "The problem is a denied home page. `test_directory_content.py` runs it.": ("deploy --name",),
 }  # fmt: skip

@@ -60,7 +60,7 @@ async def read_status(group: SimGroup) -> ShownStatus:
 @pytest.mark.parametrize(
     ("desktops", "promise"),
     [
-        (0, "when a lid closes"),
+        (0, "When a computer goes to sleep"),
         pytest.param(1, "n0 keeps apps running", marks=pytest.mark.standard),
         (2, "n0 and n1 copy"),
     ],

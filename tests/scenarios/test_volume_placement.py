@@ -191,7 +191,7 @@ def test_volume_is_bootstrapped_before_any_node_can_store_it() -> None:
 
 
 def test_writes_continue_when_both_non_voters_suspend() -> None:
-    group = group_of(3, downtime_allowance_s=10.0)
+    group = group_of(3, stable_window_s=130.0)
     always, *laptops = group.hosts
     laptops[0].suspend()
     laptops[1].stop()

@@ -98,6 +98,8 @@ class ContributeRequest(msgspec.Struct, frozen=True):
     contribution: Contribution
     expected: Contribution | None = None
     """If given, the request fails with `busy` unless this is still the node's contribution."""
+    restarts_uptime: bool = False
+    """Whether to believe `usually_on` for another week, even if it has not changed."""
 
 
 class ContributeResponse(msgspec.Struct, frozen=True):

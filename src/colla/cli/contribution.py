@@ -332,7 +332,7 @@ class ContributionOptions:
     usually_on: Annotated[
         bool | None,
         _declare_option(
-            "--usually-on/--no-usually-on", f"{USUALLY_ON_HELP} Its real uptime corrects the answer in time."
+            "--usually-on/--no-usually-on", f"{USUALLY_ON_HELP} After a week, its real uptime decides."
         ),
     ] = None
 

@@ -356,7 +356,8 @@ async def contribute(context: CommandContext, options: ContributionOptions) -> N
         confirm_root_containers(context.out, options)
         resources = inspect_host(context.home)
         response = await client.update_contribution(
-            lambda latest: apply_contribution_options(options, latest, resources)
+            lambda latest: apply_contribution_options(options, latest, resources),
+            restarts_uptime=options.usually_on is not None,
         )
         await warn_about_environments(context.out, client, response.contribution)
         if set(response.contribution.environments) - set(current.environments):
@@ -366,6 +367,9 @@ async def contribute(context: CommandContext, options: ContributionOptions) -> N
     if context.out.json:
         context.out.print_json(response)
         return
+    if options.usually_on is not None:
+        verdict = "usually on" if options.usually_on else "often off"
+        context.out.note(f"This computer counts as {verdict} for a week. After that, its uptime decides.")
     if response.replicas_left:
         context.out.note(f"{format_replicas(response.replicas_left)} on this node will move or stop.")
 

@@ -80,6 +80,8 @@ def _format_node_row(node: NodeSummary) -> tuple[str, ...]:
     agents = "all" if len(node.agents) == len(ALL_AGENTS) else format_list(node.agents)
     connection = f"{node.path} by {node.forwarder}" if node.forwarder else node.path
     usually_on = "yes" if node.usually_on else "no"
+    if node.is_answer_overridden:
+        usually_on += " (on 90% of the last week)" if node.usually_on else " (off over 10% of the last week)"
     if node.rtt_ms:
         connection = f"{connection} {node.rtt_ms:.0f} ms".strip()
     return (
@@ -95,7 +97,7 @@ def _format_node_row(node: NodeSummary) -> tuple[str, ...]:
         connection or "–",
         node.version or "–",
         node.site or "–",
-        f"{usually_on} (by its uptime)" if node.is_answer_overridden else usually_on,
+        usually_on,
     )
 
 

@@ -1669,12 +1669,18 @@ class Client:
         """
         return await self._call("POST", "contribute", ContributeResponse, ContributeRequest(contribution))
 
-    async def update_contribution(self, change: Callable[[Contribution], Contribution]) -> ContributeResponse:
-        """Apply `change` to this node's contribution, and start over if another command changes it first."""
+    async def update_contribution(
+        self, change: Callable[[Contribution], Contribution], *, restarts_uptime: bool = False
+    ) -> ContributeResponse:
+        """Apply `change` to this node's contribution, and start over if another command changes it first.
+
+        Args:
+            restarts_uptime: Believe `usually_on` for another week, even if it does not change.
+        """
         attempts_left = UPDATE_ATTEMPTS_MAX
         while True:
             current = (await self.get_node()).contribution
-            request = ContributeRequest(change(current), current)
+            request = ContributeRequest(change(current), current, restarts_uptime)
             try:
                 return await self._call("POST", "contribute", ContributeResponse, request)
             except CollaError as error:

@@ -133,9 +133,13 @@ class SetContribution(CoreRequest, frozen=True):
     """A request to change the resources and functions that this node offers to the group (its contribution).
 
     It works even if no other node is online. The response is `ContributionApplied`.
+
+    Attributes:
+        restarts_uptime: Whether the owner has just said whether the node is usually on, even if as before.
     """
 
     contribution: Contribution
+    restarts_uptime: bool = False
 
 
 class ContributionApplied(msgspec.Struct, frozen=True):
@@ -668,6 +672,8 @@ class Core:
     def _on_set_contribution(self, request_id: int, request: SetContribution, now: Instant) -> None:
         """Apply the owner's new contribution, without involving any other node."""
         self.own.configured = request.contribution
+        if request.restarts_uptime:
+            self.group.restart_uptime(now)
         self._dispatch(ContributionChanged, now)
         left = self.executor.count_leaving_replicas()
         self.outbox.put(Respond(request_id, ContributionApplied(request.contribution, left)))

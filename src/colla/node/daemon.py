@@ -685,9 +685,13 @@ class NodeDaemon:
 
     # -- operations of the owner ----------------------------------------------------------------------------
 
-    async def contribute(self, contribution: Contribution) -> ContributionApplied:
+    async def contribute(
+        self, contribution: Contribution, *, restarts_uptime: bool = False
+    ) -> ContributionApplied:
         """Change the resources and roles that this node offers to the group, immediately and persistently.
 
+        Args:
+            restarts_uptime: As in `SetContribution`.
         Returns:
             The contribution now in effect, and the number of replicas that must still move or stop.
         Raises:
@@ -710,7 +714,9 @@ class NodeDaemon:
             raise
         self.links.set_public_address(contribution.address)
         self.objects.quota_bytes = contribution.disk_bytes + OWN_OBJECTS_BYTES
-        result: ContributionApplied = await self.core_client.submit(SetContribution(contribution))
+        result: ContributionApplied = await self.core_client.submit(
+            SetContribution(contribution, restarts_uptime)
+        )
         await self.replicas.set_kinds(contribution.environments)
         return result
 

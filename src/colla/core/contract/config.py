@@ -908,14 +908,9 @@ class VolumeConfig(msgspec.Struct, frozen=True):
     trash_retention_s: float = 30 * 86400.0
     """How long, in seconds, data are kept after a service drops its volume or disallows this node."""
     stable_uptime_share: float = 0.9
-    """A node may vote if it was online this fraction of the last `stable_window_s`, or since it joined."""
+    """A node is stable if it ran for this fraction of the last `stable_window_s`."""
     stable_window_s: float = 7 * 86400.0
-    """The period, in seconds, over which a node's uptime is measured."""
-    downtime_allowance_s: float = 900.0
-    """Downtime, in seconds, that does not count against a node.
-
-    Without it, one restart on a node's first day would cost it its vote.
-    """
+    """The period, in seconds, over which a node's uptime is measured. Until then, its owner is believed."""
 
 
 class CoreConfig(msgspec.Struct, frozen=True):

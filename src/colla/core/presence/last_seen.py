@@ -1,7 +1,7 @@
 """Reports nodes that go online or offline, and persists when each node was last seen.
 
-The module also tracks this node's uptime over the last days, which corrects its owner's answer to whether
-it is usually on (stable). After a crash, the stored values may be up to `seen_interval_s` old.
+The module also tracks this node's uptime. A week after its owner last said whether the node is usually on
+(stable), the uptime decides instead. After a crash, the stored values may be up to `seen_interval_s` old.
 """
 
 from __future__ import annotations
@@ -104,18 +104,26 @@ class GroupAgent:
     def on_contribution_changed(self, now: Instant) -> list[InternalEvent]:
         """Apply a new answer of the owner, and return `ContributionChanged` if the stability has changed."""
         is_usually_on = self._context.own.configured.is_usually_on
-        if is_usually_on == self.uptime.is_usually_on:
-            return []
-        self.uptime.restart(now, is_usually_on=is_usually_on)
-        self._context.outbox.persist(self.uptime.to_write(now))
+        if is_usually_on != self.uptime.is_usually_on:
+            self.restart_uptime(now)
         return self._update_stability()
+
+    def restart_uptime(self, now: Instant) -> None:
+        """Believe the owner's answer for another week. The next `ContributionChanged` announces that."""
+        self.uptime.restart(now, is_usually_on=self._context.own.configured.is_usually_on)
+        self._context.outbox.persist(self.uptime.to_write(now))
 
     def _update_stability(self) -> list[InternalEvent]:
         context = self._context
         if context.own.stable == self.uptime.is_stable:
             return []
         context.own.stable = self.uptime.is_stable
-        text = f"this node now counts as {'usually on' if context.own.stable else 'often off'}"
+        verdict = "usually on" if context.own.stable else "often off"
+        if self.uptime.is_measured:
+            reason = f"it was off for {self.uptime.downtime_s / 3600:.0f} hours of the last week"
+        else:
+            reason = "its owner says so"
+        text = f"this node now counts as {verdict}, because {reason}"
         context.outbox.notify("stability_changed", text, node=context.me)
         return [ContributionChanged()]
 
@@ -164,7 +172,7 @@ class GroupAgent:
 
 
 class StoredUptime(msgspec.Struct, frozen=True, array_like=True):
-    """A node's uptime since its owner last changed the answer `is_usually_on`.
+    """A node's uptime since its owner last gave the answer `is_usually_on`.
 
     Attributes:
         wall_s: The Unix time of this entry, or 0.
@@ -203,7 +211,7 @@ class UptimeTracker:
         """Count the time since the node last ran as downtime. Call this once at startup.
 
         Returns:
-            Whether the node is stable, which means that its recent downtime is within the configured limit.
+            Whether the node is stable.
         """
         self._boot_s = now.boot_s - (max(0.0, now.wall_s - self._wall_s) if self._wall_s else 0.0)
         self.advance(now)
@@ -235,13 +243,22 @@ class UptimeTracker:
         ]
 
     @property
+    def is_measured(self) -> bool:
+        """Whether a whole window has passed since the owner's answer, so that the uptime decides."""
+        return self._age_s >= self._config.volumes.stable_window_s
+
+    @property
+    def downtime_s(self) -> float:
+        """For how many seconds of the window the node was off or asleep."""
+        return sum(gap_s for _, gap_s in self._gaps)
+
+    @property
     def is_stable(self) -> bool:
-        """Whether the node's recent downtime is within the limit. Overruling a "no" takes a whole window."""
+        """Whether the node counts as usually on."""
+        if not self.is_measured:
+            return self.is_usually_on
         config = self._config.volumes
-        if not self.is_usually_on and self._age_s < config.stable_window_s:
-            return False
-        allowed_s = (1 - config.stable_uptime_share) * min(self._age_s, config.stable_window_s)
-        return sum(gap_s for _, gap_s in self._gaps) <= max(allowed_s, config.downtime_allowance_s)
+        return self.downtime_s <= (1 - config.stable_uptime_share) * config.stable_window_s
 
     def to_write(self, now: Instant) -> StoreLocalEntry:
         """Return the write that persists the uptime history."""

@@ -172,7 +172,7 @@ async def _contribute(call: ApiCall[ContributeRequest]) -> ContributeResponse:
     async with call.node.contribution_lock:
         if call.body.expected not in (None, call.core.contribution):
             raise CollaError("busy", "Another command has just changed the contribution.", "Try again.")
-        done = await call.node.contribute(call.body.contribution)
+        done = await call.node.contribute(call.body.contribution, restarts_uptime=call.body.restarts_uptime)
     return ContributeResponse(done.contribution, done.replicas_left)
 
 

@@ -90,6 +90,7 @@ from colla.node.install.upgrades.report import (
 )
 from colla.node.links import PathInfo
 from colla.node.monitoring.dismissible import DismissalFilter
+from colla.node.monitoring.guarantees import list_overruled_answers
 from colla.node.runner import boot_to_unix_s, now
 
 JOIN_TOKEN_ID_HEX_MIN = 4
@@ -128,6 +129,7 @@ async def list_findings(call: ApiCall[None], services: tuple[ServiceInfo, ...]) 
         *node.node_events.list_warnings(),
         *diagnose_core(core),
         *check_agents(node),
+        *list_overruled_answers(core.context),
         *_check_ownership_and_writes(core),
         *await list_capture_warnings(call),
         *list_unsent_write_warnings(core),

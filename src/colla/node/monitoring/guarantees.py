@@ -1,6 +1,6 @@
 """Says what a service with a volume is promised, which depends on how many of its nodes are usually on.
 
-These findings have the status `ok`, because a small group is no fault.
+The promises have the status `ok`, because a small group is no fault.
 """
 
 from __future__ import annotations
@@ -10,12 +10,30 @@ from typing import Final
 from colla.core.contract.context import Context
 from colla.core.volumes.mode_switch import describe_full_guarantee, is_automatic
 from colla.core.volumes.placement import CONSISTENT_VOTERS_MIN
-from colla.model.findings import Finding
+from colla.model.findings import Finding, Fix
 from colla.model.service import Service
 from colla.model.volume import VolumeStatus
 
 LIMITS: Final = "If a computer fails, the writes that no other has copied yet are lost."
 OUTLOOK: Final = "Three computers that stay on get the full guarantee, so that one failure loses nothing."
+
+
+def list_overruled_answers(context: Context) -> list[Finding]:
+    """Return a warning for each node of the local member that counts as often off against her answer."""
+    member = context.membership.owner_of(context.me)
+    warnings = []
+    for node in context.membership.nodes():
+        entry = context.presence.entry(node.id)
+        if node.member != member or entry is None:
+            continue
+        if entry.announcement.contribution.is_usually_on and context.is_often_off(node.id):
+            text = (
+                f"{node.name} counts as often off, although you said that it is usually on, because colla "
+                "did not run there for more than a tenth of the last week."
+            )
+            fixes = (Fix("confirm_usually_on", node=node.name), Fix("confirm_often_off", node=node.name))
+            warnings.append(Finding("warning", "answer_overruled", text, fixes=fixes, node=node.name))
+    return warnings
 
 
 def describe_guarantee(
@@ -37,7 +55,7 @@ def describe_guarantee(
     sentences = []
     if not stable:
         sentences.append(
-            "An app passes to another laptop that is awake when a lid closes, and the one that ran it last "
+            "When a computer goes to sleep, its apps pass to one that is awake. The one that ran them last "
             "can always continue."
         )
     elif len(stable) == 1 and not needs_laptop:

@@ -106,15 +106,18 @@ def test_placement_prefers_other_members_sites_and_capable_nodes() -> None:
     assert (planned.voter_set.voters, planned.non_voters) == ((A,), (E, D, C))
 
 
-def test_node_offline_for_one_day_is_unstable_for_almost_a_week() -> None:
+def test_node_offline_for_one_day_after_its_first_week_is_unstable_for_almost_a_week() -> None:
     durable = DurableState({}, {})
     now = Instant(0.0, 1e9)
     hours = UptimeTracker(CoreConfig(), durable)
     assert hours.begin(now)
+    for _ in range(7 * 864):
+        now = now.later(100.0)
+        hours.advance(now)
     durable.apply([hours.to_write(now)])
-    assert UptimeTracker(CoreConfig(), durable).begin(Instant(0.0, 1e9 + 600))
+    assert UptimeTracker(CoreConfig(), durable).begin(Instant(0.0, now.wall_s + 600))
     hours = UptimeTracker(CoreConfig(), durable)
-    now = Instant(0.0, 1e9 + 86400)
+    now = Instant(0.0, now.wall_s + 86400)
     days = []
     assert not hours.begin(now)
     for _ in range(7):

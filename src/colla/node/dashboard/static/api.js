@@ -110,5 +110,6 @@ export const servicePath = name => `services/${encode(name)}`
 export async function updateContribution(changes) {
   const current = (await request('GET', 'status')).node.contribution
   const changed = typeof changes === 'function' ? changes(current) : changes
-  return request('POST', 'contribute', { contribution: { ...current, ...changed } })
+  return request('POST', 'contribute',
+    { contribution: { ...current, ...changed }, restarts_uptime: 'usually_on' in changed })
 }

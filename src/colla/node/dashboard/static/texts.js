@@ -382,7 +382,10 @@ export const texts = {
     uptime: 'Day and night',
     usuallyOn: 'This computer is usually on',
     usuallyOnHint: 'Apps prefer computers that are on day and night. One that sleeps still keeps copies.',
-    overridden: usuallyOn => `Its real uptime makes it count as ${usuallyOn ? 'usually on' : 'often off'}.`,
+    overridden: usuallyOn => usuallyOn
+      ? 'It counts as usually on, because colla ran here for at least nine tenths of the last week.'
+      : 'It counts as often off, because colla did not run here for more than a tenth of the last week.',
+    repeatAnswer: 'Use my answer for another week',
     subtitle: 'These settings apply to this node, and only you can change them.',
     pause: 'Pause',
     pauseHint: 'Replicas on this node stop immediately and restart on other nodes.',

@@ -69,6 +69,8 @@ const labels = {
   setAddress: 'Set the address',
   address: 'Fixed public address of this node',
   resume: ['Resume this node', 'Let this node run services again?'],
+  usuallyOn: ['It stays on now', 'Count this computer as usually on? After a week, its uptime decides again.'],
+  oftenOff: ['It is often off', 'Count this computer as often off? It still keeps copies.'],
   port25: ['Allow port 25', 'Let the services that request it send mail directly from this computer?'],
   contribute: (resource, size) =>
     ['Contribute more', `Let the group use ${size} of this computer’s ${resource}?`],
@@ -237,6 +239,8 @@ const BUTTONS = {
     ({ environments }) => ({ environments: [...new Set([...environments, kind])] }),
     `colla node contribute --environments +${kind}`)(context),
   resume_node: change(labels.resume, { paused: false }, 'colla node resume'),
+  confirm_usually_on: change(labels.usuallyOn, { usually_on: true }, 'colla node contribute --usually-on'),
+  confirm_often_off: change(labels.oftenOff, { usually_on: false }, 'colla node contribute --no-usually-on'),
   allow_public_ports: allow('public_ports', 'colla node contribute --public-ports'),
   set_address: ({ node, refresh, delegate }) => !node.me ? delegate('colla node contribute --address ADDRESS')
     : html`<${Form} class="inline" submit=${labels.setAddress} refresh=${refresh}
