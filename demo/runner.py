@@ -118,5 +118,5 @@ def _format_keep_instructions(cluster: DemoCluster) -> list[str]:
             if service.active
         ),
         f"Stop it: for home in {root}/*/{GROUP}; do colla down --home $(dirname $home); done",
-        f"Then remove it: chmod -R u+w {root} && rm -r {root}",
+        f"Then remove it: rm -rf {root}",
     ]

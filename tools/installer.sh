@@ -85,6 +85,8 @@ fi
 if [ -z "${colla_join_token:-}" ] && [ $# = 0 ]; then
   next="To create a group, run: $typed group create NAME"
   [ ! -d "$programs/nodes" ] || next="To upgrade a node that is running, run: $typed upgrade --accept"
-  echo "colla is installed. $next" >&2
+  # This prints why the data directory is missing, if it is.
+  "$directory/bin/python" -I -m colla.host.data_directory </dev/null || next=
+  echo "colla is installed.${next:+ $next}" >&2
 fi
 exit $status

@@ -147,3 +147,13 @@ def test_installer_rejects_a_program_whose_node_cannot_be_imported(
     done = run_installer(tmp_path, "2.0", missing_module="colla.node.daemon")
     assert (done.returncode, installation.read_link(CURRENT)) == (1, "1.0")
     assert "colla.node.daemon" in done.stderr and "does not run on this computer" in done.stderr
+
+
+@pytest.mark.extended
+@pytest.mark.skipif(sys.platform != "linux", reason="the installer is packed for Linux")
+def test_installer_reports_a_missing_data_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.syspath_prepend(ROOT / "tools")
+    (tmp_path / ".local/share").mkdir(parents=True)
+    (tmp_path / ".local/share/colla").symlink_to(tmp_path / "disk/colla")
+    done = run_installer(tmp_path, "1.0")
+    assert done.returncode == 0 and "is missing" in done.stderr and "group create" not in done.stderr

@@ -8,7 +8,9 @@ added if this machine joined two groups of the same name.
 from __future__ import annotations
 
 import os
+import shutil
 import time
+from contextlib import suppress
 from pathlib import Path
 
 from colla.model.errors import CollaError
@@ -23,6 +25,8 @@ CRASH_LOG_PREFIXES = ("Fatal Python error: ", "Windows fatal exception: ")
 """How Python's `faulthandler` begins its report of a crash. No other line of the log begins like this."""
 START_CHECK_LOG_NAME = "start-check.log"
 """The output of the last program that an upgrade tried to start."""
+DISK_SIZE_NAME = "disk-size"
+"""The size in bytes that the disk had when the owner last chose how much of it to contribute."""
 PID_NAME = "node.pid"
 START_ERRORS_NAME = "start.err"
 """The file that receives the stderr of a node started in the background, with the reason if it failed."""
@@ -77,6 +81,12 @@ def has_stored_data(directory: Path) -> bool:
     """Return whether a group directory or an archived one holds volumes, objects or others' backups."""
     patterns = (f"{VOLUMES_NAME}/*", "objects/held/*", f"{HOSTED_BACKUPS_NAME}/*/repository")
     return any(any(directory.glob(pattern)) for pattern in patterns)
+
+
+def record_disk_size(directory: Path) -> None:
+    """Note the size of the disk that holds a group directory, so that a move to a bigger one is noticed."""
+    with suppress(OSError):  # The file serves only a suggestion, so a full disk must not fail the command.
+        (directory / DISK_SIZE_NAME).write_text(f"{shutil.disk_usage(directory).total}\n")
 
 
 def list_archives(base: Path) -> list[Path]:

@@ -12,6 +12,7 @@ import signal
 import sys
 import threading
 from collections.abc import Awaitable, Callable
+from functools import cached_property
 from pathlib import Path
 from typing import TypeVar
 
@@ -20,6 +21,7 @@ import typer
 from colla.api import paths as directories
 from colla.cli.output import CommandOutput
 from colla.client.client import Client
+from colla.host.data_directory import check_chosen_directory, check_data_directory
 from colla.model.errors import CollaError
 from colla.platforms.files import open_descriptor
 from colla.platforms.processes import HANGUP_SIGNAL, handle_signal
@@ -35,6 +37,7 @@ INTERRUPTED = 130
 EXIT_CODES = {
     "not_running": NOT_RUNNING,
     "no_group": NOT_FOUND,
+    "data_directory_missing": NOT_FOUND,
     "unknown_group": NOT_FOUND,
     "not_found": NOT_FOUND,
     "service_unknown": NOT_FOUND,
@@ -54,26 +57,41 @@ class CommandContext:
     """The global options and the output of one command invocation.
 
     Attributes:
-        home: The data directory, which has one subdirectory per group.
         group: The value of `--group`, or None.
         out: Prints results and diagnostics.
     """
 
     def __init__(self, home: Path, group: str | None, output: CommandOutput) -> None:
-        self.home = home
+        self._home = home
         self.group = group
         self.out = output
         output.group = group
         output.home = None if home == directories.find_data_directory() else home.absolute()
         self.clients: list[Client] = []
 
+    @cached_property
+    def home(self) -> Path:
+        """The data directory, which has one subdirectory per group. A first group may have to create it.
+
+        Raises:
+            CollaError: `data_directory_missing`, so that no command puts a new one in place of the real one.
+        """
+        check_data_directory(self._home, self.group)
+        return self._home
+
+    def list_group_directories(self) -> list[Path]:
+        """Return the directories of all groups, if any. Raises `CollaError` (`data_directory_missing`)."""
+        check_chosen_directory(self.home)
+        return directories.list_group_directories(self.home)
+
     def find_group_directory(self) -> Path:
         """Return the state directory of the group that `--group` names, or of this computer's only group.
 
         Raises:
             CollaError: `no_group`, `unknown_group`, or `which_group` if there are several and none is
-                selected.
+                selected. Also `data_directory_missing`.
         """
+        check_chosen_directory(self.home)
         return directories.find_group(self.home, self.group)
 
     def find_group_directories(self) -> list[Path]:
@@ -82,7 +100,7 @@ class CommandContext:
         Raises:
             CollaError: `no_group` or `unknown_group`.
         """
-        found = directories.list_group_directories(self.home)
+        found = self.list_group_directories()
         return [self.find_group_directory()] if self.group is not None or not found else found
 
     def select_group(self, directory: Path) -> CommandContext:

@@ -655,7 +655,7 @@ async def _find_deployed(context: CommandContext, name: str) -> ServiceInfo | No
         async with context.open_client() as client:
             return await _find_service(client, name)
     except CollaError as error:
-        if error.code not in ("not_running", "no_group"):
+        if error.code not in ("not_running", "no_group", "data_directory_missing"):
             raise
         return None
 

@@ -65,9 +65,7 @@ async def show_disk_usage(context: CommandContext) -> None:
     except CollaError as error:
         images = []
         context.out.warn(f"Container images are not included. {error.message}")
-    for directory in (
-        [context.find_group_directory()] if context.group else paths.list_group_directories(context.home)
-    ):
+    for directory in [context.find_group_directory()] if context.group else context.list_group_directories():
         space = await _fetch_space(directory)
         rows += _measure_group(meter, directory, space.services if space else ())
         if space and space.used_bytes:

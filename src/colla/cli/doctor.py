@@ -15,9 +15,9 @@ from colla.api.paths import (
     LOG_NAME,
     LOG_TIME_FORMAT,
     PID_NAME,
-    list_group_directories,
 )
 from colla.cli.autostart import check_autostart
+from colla.cli.bigger_disk import check_disk_contribution
 from colla.cli.command import VerboseOption, read_node_identity
 from colla.cli.context import CommandContext
 from colla.cli.host_setup import (
@@ -30,6 +30,7 @@ from colla.cli.host_setup import (
 )
 from colla.cli.output import MIB, format_count, format_size, format_time
 from colla.client.client import Client
+from colla.host.data_directory import MISSING_CODE
 from colla.model.errors import CollaError
 from colla.model.findings import Finding
 from colla.version import build_version
@@ -53,9 +54,14 @@ async def show_version(context: CommandContext) -> None:
         colla version
     """
     nodes = {}
-    for directory in (
-        [context.find_group_directory()] if context.group else list_group_directories(context.home)
-    ):
+    try:
+        directories = [context.find_group_directory()] if context.group else context.list_group_directories()
+    except CollaError as error:
+        if error.code != MISSING_CODE:
+            raise
+        context.out.warn(str(error))
+        directories = []
+    for directory in directories:
         try:
             async with Client(directory) as client:
                 nodes[directory.name] = (await client.get_node()).version
@@ -85,8 +91,10 @@ async def doctor(context: CommandContext, verbose: VerboseOption = False) -> Non
     pid = None
     try:
         async with Client(directory) as client:
-            pid = (await client.get_node()).pid
+            node = await client.get_node()
+            pid = node.pid
             lines.append(Finding("ok", "node", f"The node is running (process {pid})."))
+            lines += check_disk_contribution(directory, node.contribution.disk_bytes)
             lines += await client.run_diagnostics()
             plans.append(await plan_containers(context.out, client, accepts_docker=False))
     except CollaError as error:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from colla.api.paths import list_group_directories
 from colla.cli.context import CommandContext
 from colla.cli.output import format_time
 from colla.cli.up import read_group_status
@@ -16,7 +15,7 @@ async def list_groups(context: CommandContext) -> None:
     Examples:
         colla group ls
     """
-    found = [await read_group_status(directory) for directory in list_group_directories(context.home)]
+    found = [await read_group_status(directory) for directory in context.list_group_directories()]
     if context.out.json:
         context.out.print_json(found)
         return

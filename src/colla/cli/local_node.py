@@ -16,7 +16,7 @@ import msgspec
 import typer
 
 from colla.api.local_node import ContributeResponse, LocalNodeInfo
-from colla.api.paths import LOG_NAME, STOPPING_LOG_PREFIX
+from colla.api.paths import LOG_NAME, STOPPING_LOG_PREFIX, record_disk_size
 from colla.cli.command import TimeoutOption, identify_node, read_node_identity, wait_for_exit
 from colla.cli.completion import complete_services
 from colla.cli.context import POLL_INTERVAL_S, CommandContext, poll_until
@@ -354,11 +354,13 @@ async def contribute(context: CommandContext, options: ContributionOptions) -> N
                 context.out.print_pairs(describe_contribution(await _resolve_member_names(client, current)))
             return
         confirm_root_containers(context.out, options)
-        resources = inspect_host(context.home)
+        resources = inspect_host(context.find_group_directory())
         response = await client.update_contribution(
             lambda latest: apply_contribution_options(options, latest, resources),
             restarts_uptime=options.usually_on is not None,
         )
+        if options.disk is not None:
+            record_disk_size(context.find_group_directory())
         await warn_about_environments(context.out, client, response.contribution)
         if set(response.contribution.environments) - set(current.environments):
             await report_setup(context.out, client, may_ask=False)

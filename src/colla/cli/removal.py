@@ -260,7 +260,9 @@ def _remove_data_directory(home: Path) -> None:
         directories.append(home.parent)
     for path in directories:
         with suppress(OSError):  # It is missing, or holds files of the user.
-            path.rmdir()
+            path.resolve().rmdir()
+    if home.is_symlink() and not any(home.glob("*")):
+        home.unlink()
 
 
 def _remove_images(installation: Installation | None) -> list[str]:

@@ -30,6 +30,7 @@ from colla.api.local_node import LocalNodeInfo
 from colla.api.paths import LOG_NAME, NODE_MODULE_ARGUMENTS, START_ERRORS_NAME, list_group_directories
 from colla.api.protocol import ApiError
 from colla.cli.autostart import AutostartOption, enable_autostart, offer_autostart
+from colla.cli.bigger_disk import check_disk_contribution, offer_disk_space
 from colla.cli.command import identify_node, wait_for_exit
 from colla.cli.context import CommandContext, poll_until
 from colla.cli.contribution import (
@@ -581,10 +582,19 @@ async def up(
     else:
         await _check_not_running(directory)
         _pause_service(context, directory)
+        _warn_about_bigger_disk(context, directory)
     words = [("--quiet", quiet), ("--verbose", verbose), ("--json", context.out.json)]
     # The node replaces this process, so that the CLI's libraries do not stay in memory.
     options = [word for word, wanted in words if wanted]
     replace_process([sys.executable, *NODE_MODULE_ARGUMENTS, str(directory), *options])
+
+
+def _warn_about_bigger_disk(context: CommandContext, directory: Path) -> None:
+    from colla.node.storage.settings import read_settings
+
+    with suppress(CollaError):  # The node reports settings that it cannot read.
+        contribution = read_settings(directory).contribution
+        context.out.warn(*check_disk_contribution(directory, contribution.disk_bytes))
 
 
 def _pause_service(context: CommandContext, directory: Path) -> None:
@@ -607,10 +617,11 @@ async def _start_all(context: CommandContext) -> None:
     if context.out.json:
         context.out.print_json(nodes[0] if len(directories) == 1 else nodes)
         return
-    for node in nodes:
+    for directory, node in zip(stopped, nodes, strict=True):
         context.out.print_text(
             f"The node {node.name} is running in the group {node.group_name} (process {node.pid})."
         )
+        await offer_disk_space(context, directory, node.contribution.disk_bytes)
 
 
 async def _check_not_running(directory: Path) -> None:

@@ -60,7 +60,8 @@ def get_image_prefix() -> str:
 
 def get_node_repository(runtime: Path) -> str:
     """Return the repository of the images that the container environment with this directory loads."""
-    return f"{get_image_prefix()}node-{_hash(str(runtime.resolve()))}"
+    # Links are not resolved, so that a node keeps its images when its data moves to another disk.
+    return f"{get_image_prefix()}node-{_hash(str(runtime.absolute()))}"
 
 
 def get_build_repository(project: str = "") -> str:

@@ -180,10 +180,23 @@ class Installation:
             entry.parent.mkdir(parents=True, exist_ok=True)
             _replace_durably(entry, path)
 
+    def unregister_node(self, directory: Path) -> None:
+        """Forget a group directory that is being removed, also under the paths that it had before a move."""
+        for entry, path in self._read_registrations().items():
+            if path.resolve() == directory.resolve():
+                entry.unlink(missing_ok=True)
+
+    def list_registered_nodes(self) -> list[Path]:
+        """Return the group directories that use this installation, including those that are missing."""
+        return list(self._read_registrations().values())
+
     def list_nodes(self) -> list[Path]:
         """Return the existing group directories, in any data directory, that have used this installation."""
+        return [path for path in self.list_registered_nodes() if path.is_dir()]
+
+    def _read_registrations(self) -> dict[Path, Path]:
         entries = sorted((self.root / NODES_DIRECTORY).glob("[!.]*"))
-        return [path for entry in entries if (path := Path(os.fsdecode(entry.read_bytes()))).is_dir()]
+        return {entry: Path(os.fsdecode(entry.read_bytes())) for entry in entries}
 
     def list_unused_programs(self) -> list[Path]:
         """Return the directories of the programs that may be deleted.

@@ -46,7 +46,7 @@ UNIT_TEMPLATE = """\
 # Written by `colla node autostart`. The node's log is shown by `colla node logs`.
 [Unit]
 Description=colla node for the group {group}
-ConditionPathExists={directory}/{settings}
+AssertPathExists={directory}/{settings}
 StartLimitIntervalSec=0
 
 [Service]

@@ -14,10 +14,11 @@ from pathlib import Path
 
 import psutil
 
-from colla.api.paths import CONTAINER_RUNTIME_NAME, SETTINGS_NAME, archive_group_directory
+from colla.api.paths import ARCHIVE_DIRECTORY, CONTAINER_RUNTIME_NAME, SETTINGS_NAME, archive_group_directory
 from colla.environments.runtime import RuntimeDirectory, kill, remove_tree
 from colla.host import engine_images, service_units
 from colla.host.container_files import take_container_files
+from colla.host.installation import find_user_installation
 from colla.model.errors import CollaError
 from colla.node.replicas.workload_api import build_workload_access
 from colla.node.shutdown import RUN_DIRECTORY
@@ -48,6 +49,10 @@ def remove_node(directory: Path, *, archive: bool) -> tuple[Path | None, list[st
         remove_tree(runtime.sockets)
     remove_tree(Path(build_workload_access(directory / RUN_DIRECTORY, "").socket).parent)
     remove_tree(directory / RUN_DIRECTORY)
+    if directory.parent.is_symlink():
+        # An empty directory behind a link would look like a disk that is not mounted.
+        (directory.parent / ARCHIVE_DIRECTORY).mkdir(mode=0o700, exist_ok=True)
+    find_user_installation().unregister_node(directory)
     if archive and IS_LINUX:
         _take_ownership(directory)
     if archive:

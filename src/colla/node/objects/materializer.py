@@ -2,7 +2,8 @@
 
 Files are written next to the target under a temporary name and then renamed, so a target is always complete.
 They are copies, because a service could modify the store through a hard link, and they are read-only by
-default.
+default. Their directories stay writable, so that the node's owner can move and delete them with `mv` and
+`rm`. It is the sandbox that keeps a program from changing them.
 
 Syncing them would take seconds. Instead, a marker in the store's directory records the boot in which they
 were written. Within that boot, a target is reused if its file sizes match and no file has been touched. After
@@ -128,7 +129,7 @@ class ObjectMaterializer:
     def materialize(
         self, object_id: ObjectId, target: Path, *, replace: bool, bytes_max: int | None, links: bool = False
     ) -> None:
-        """Atomically write the object to `target` as a read-only file or directory.
+        """Atomically write the object to `target` as a read-only file, or a directory of such files.
 
         Args:
             replace: Overwrite a `target` that has different contents. An identical one is reused.
@@ -201,7 +202,7 @@ class ObjectMaterializer:
         return intact
 
     def remove(self, target: Path) -> None:
-        """Delete the read-only file or directory that `materialize` wrote to `target`, and the record of it.
+        """Delete the file or directory that `materialize` wrote to `target`, and the record of it.
 
         The stored object is not affected. A missing target is ignored.
         """
@@ -258,22 +259,19 @@ class ObjectMaterializer:
             )
             return
         destination.mkdir(mode=0o755)
-        directories: dict[Path, None] = {destination: None}
+        directories = {destination}
         for directory in self._chunk_store.directory_manifests(object_id):
             for entry, slices in file_slices(directory):
                 check_storable(entry.path)
                 path = destination / entry.path
                 if path.parent not in directories:
                     path.parent.mkdir(parents=True, exist_ok=True)
-                    directories.update(dict.fromkeys(_directories_up_to(destination, path.parent)))
+                    directories.add(path.parent)
                 mode_of_file = mode | (0o111 if entry.executable else 0)
                 if not is_directory_marker(entry.path, entry.size):
                     _write_file(path, map(chunks.read, slices), mode_of_file)
         if links and (destination / LINKS_NAME).is_file():
             _make_links(destination)
-        if read_only and HAS_MODE_BITS:
-            for made in directories:
-                made.chmod(0o555)
 
     def _is_intact(self, object_id: ObjectId, target: Path) -> bool:
         """Return whether the target matches the object exactly, with no file missing, changed or added."""
@@ -432,11 +430,6 @@ def _same_bytes(paths: list[Path], chunks: tuple[Chunk, ...]) -> bool:
                     del buffer[: chunk.size]
                     chunk = next(expected, None)
     return chunk is None and not buffer
-
-
-def _directories_up_to(root: Path, directory: Path) -> list[Path]:
-    """Return `directory` and its parents below `root`."""
-    return [directory, *(parent for parent in directory.parents if root in parent.parents)]
 
 
 def _read_marker(path: Path) -> _TargetMarker | None:

@@ -18,7 +18,7 @@ from random import SystemRandom
 
 import msgspec
 
-from colla.api.paths import ARCHIVE_DIRECTORY, NEW_GROUP_PREFIX, list_group_directories
+from colla.api.paths import ARCHIVE_DIRECTORY, NEW_GROUP_PREFIX, list_group_directories, record_disk_size
 from colla.core.contract.effects import DurableState, LocalEvent, StoreRecord
 from colla.core.contract.events import CoreRequest
 from colla.core.contract.time import Instant
@@ -467,7 +467,7 @@ def _translate_creation_errors(directory: Path) -> Iterator[None]:
         raise CollaError(
             "bad_data_directory",
             f"Cannot create {directory}: {error.strerror}.",
-            "Choose another data directory with `--home`.",
+            "Check that its disk is mounted, or choose another data directory with `--home`.",
         ) from None
 
 
@@ -484,6 +484,7 @@ def _create_directory_atomically(data_dir: Path, name: str) -> Iterator[Path]:
     try:
         make_private(temp_directory)
         write_directory_version(temp_directory)
+        record_disk_size(temp_directory)
         yield temp_directory
         try:
             rename_over(temp_directory, directory)
