@@ -10,12 +10,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
-from colla.core.alerts.conditions import (
-    classify_tolerance,
-    find_single_disk_warning,
-)
+from colla.core.alerts.conditions import check_spare, make_service_subject
 from colla.core.contract.effects import DeliverAlert, SurveyServices
-from colla.core.contract.events import AlertDeliveryEnded, ServiceRisk, ServicesSurveyed
+from colla.core.contract.events import AlertDeliveryEnded, ServicesSurveyed
 from colla.core.services.fault_tolerance import (
     GroupObservation,
     forecast_failure,
@@ -24,7 +21,6 @@ from colla.core.services.fault_tolerance import (
 )
 from colla.core.volumes.requests import DescribeVolume
 from colla.model.ids import NodeId
-from colla.model.risks import DismissibleRisk, RiskExtent
 from colla.model.volume import VolumeStatus
 from sim.node_process import SimProcess
 
@@ -103,7 +99,7 @@ class SimAlertService:
             for node in core.presence.present()
             for forecast in forecast_failure(core.context, observed, node)
         ]
-        risks = []
+        findings = []
         for service in active:
             own = [
                 (forecast.outcome, forecast.blocked_by)
@@ -114,20 +110,20 @@ class SimAlertService:
             assert known is not None
             volume = observed.volumes.get(service)
             state = core.user.get_state(known, self._host.clock.now(), volume)
-            tolerance = classify_tolerance(own) if own else ""
-            single_disk = find_single_disk_warning(volume)
-            risk = ServiceRisk(service, tolerance, "", volume, "", single_disk, is_serving=state.is_serving)
+            subject = make_service_subject(known, known.name)
             blockers = [blocker for outcome, blocker in own if outcome == "stops"]
-            if state.phase == "down" and not state.is_progressing:
-                risk = replace(risk, missed_nodes=list_missed_nodes(core.context, observed, known, ""))
-            elif blockers and is_spare_asleep(core.context, observed, known, blockers[0]):
-                risk = replace(risk, tolerance="spare_asleep")
-            elif state.is_serving and blockers:
-                missed_nodes = list_missed_nodes(core.context, observed, known, blockers[0])
-                risk = replace(risk, missed_nodes=missed_nodes)
-                if not missed_nodes:
-                    extent = RiskExtent(0, len(core.membership.roster.former_nodes))
-                    spare = DismissibleRisk("no-spare", service, extent, known.owner)
-                    risk = replace(risk, missing_spare=spare)
-            risks.append(risk)
-        process.post(ServicesSurveyed(effect.id, tuple(risks)))
+            is_down = state.phase == "down" and not state.is_progressing
+            is_asleep = (
+                not is_down and bool(blockers) and is_spare_asleep(core.context, observed, known, blockers[0])
+            )
+            spare = check_spare(subject, own, is_asleep)
+            if is_down:
+                spare = replace(spare, offline_nodes=list_missed_nodes(core.context, observed, known, ""))
+            elif state.is_serving and blockers and not is_asleep:
+                missed = list_missed_nodes(core.context, observed, known, blockers[0])
+                spare = replace(spare, offline_nodes=missed, dismissal="" if missed else "no-spare")
+            if not state.is_serving:
+                findings.append(replace(spare, status="problem", code="service_down"))
+            if own:
+                findings.append(spare)
+        process.post(ServicesSurveyed(effect.id, tuple(findings), tuple(observed.volumes.values())))

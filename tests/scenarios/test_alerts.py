@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from sim_groups import EffectRecorder, inject_message, start_sim_group
 
 from colla.core.alerts import notification_log as logs
-from colla.core.alerts.dismissals import DismissRisks, UndoDismissals
+from colla.core.alerts.dismissals import DismissFindings, UndoDismissals
 from colla.core.alerts.notifier import AlertTestOrder, SendTestAlert
 from colla.core.alerts.problems import KIND_BACKUP_DEADLINE, KIND_PROBLEM, BackupDeadlineBody, ProblemBody
 from colla.core.alerts.subscriptions import (
@@ -47,9 +47,9 @@ from colla.core.services.requests import CreateService
 from colla.core.volumes.requests import SuspendProgram
 from colla.model.domains import DomainSettings, GroupDomain
 from colla.model.errors import CollaError
+from colla.model.findings import Finding, Subject
 from colla.model.ids import ServiceId
 from colla.model.record import TOPIC_ALERTS, RecordKey, encode_body
-from colla.model.risks import DismissibleRisk
 from colla.model.service import AllowedNodes, JobSpec, SecretText, VolumeSpec
 from colla.model.text import ELSEWHERE
 from colla.model.volume import VolumeBlocker
@@ -78,6 +78,10 @@ class ReceivedItem(NamedTuple):
     at_s: float
     sender: str
     title: str
+
+
+def make_problem(code: str, name: str = "") -> Finding:
+    return Finding("warning", code, "Its node says so.", subject=Subject(name=name))
 
 
 def start_group(count: int, seed: int = 1) -> SimGroup:
@@ -220,8 +224,14 @@ def test_reported_problems_are_sent_once_and_resolved_from_any_node() -> None:
     subscribe(group, group[0])
     group[1].post(JobOutcomeReported(web, "cleanup", "exit code 1"))
     group[1].post(BackupOutcomeReported(web, "See the log."))
-    group[0].post(NodeInspected((("upgrade", "colla 9", "Accept it."), ("certificate", "a.org", "No."))))
-    group[2].post(NodeInspected((("upgrade", "colla 9", "Accept it."), ("disk", "", "It is 95% full."))))
+    group[0].post(
+        NodeInspected(
+            (make_problem("upgrade_offered", "colla 9"), make_problem("certificate_failed", "a.org"))
+        )
+    )
+    group[2].post(
+        NodeInspected((make_problem("upgrade_offered", "colla 9"), make_problem("node_nearly_full")))
+    )
     expect(
         group,
         "Alert: The job cleanup of web failed",
@@ -251,7 +261,7 @@ def test_unsent_writes_are_reported_to_the_services_owner_while_their_node_is_of
     group = start_group(3)
     service = deploy_on(group, "wiki", group[0])
     subscribe(group, group[0], is_own_only=True)
-    group[1].post(NodeInspected((("unsent", service.hex(), "Text that the owner must not get."),)))
+    group[1].post(NodeInspected((make_problem("unsent_writes", service.hex()),)))
     group[1].stop()
     expect(group, "Alert: The last writes of wiki on n1 were not sent")
     group[1].start()
@@ -315,7 +325,7 @@ def test_group_without_a_subscription_does_nothing() -> None:
 def test_largest_log_fits_in_a_record() -> None:
     label = logs.clip_label("\U0001f600" * 500)
     entry = logs.NotificationEntry(
-        bytes(16), "c" * 12, bytes(16), label, "firing", WALL_MS_MAX, bytes(32), WALL_MS_MAX
+        bytes(16), "c" * 20, bytes(16), label, "firing", WALL_MS_MAX, bytes(32), WALL_MS_MAX
     )
     assert (
         len(encode_body(logs.NotificationLogBody((entry,) * logs.ENTRIES_MAX)))
@@ -419,7 +429,9 @@ def test_dismissed_risk_causes_no_alert_but_a_failure_does() -> None:
     web = deploy_on(group, "web", group[0], group[1])
     subscribe(group, group[2])
     group.run(20.0)
-    dismissal = DismissRisks("no-spare", (DismissibleRisk("no-spare", web),))
+    dismissal = DismissFindings(
+        (Finding("warning", "no_spare", "", subject=Subject(web), dismissal="no-spare"),)
+    )
     group[1].contribute(replace(WITH_EGRESS, environments=("process",)))
     group.call(group[0], dismissal)
     expect_silence(group)
@@ -541,9 +553,9 @@ def test_member_cannot_change_copy_or_silence_the_subscription_of_another() -> N
     attacker = group[1]
     body = attacker.core.subscriptions.get(subscription).body
     opened = encode_body(replace(body, options=replace(body.options, allows_any_node=True)))
-    problem = ProblemBody("disk", group[0].node, "", "It is full.")
-    key = ProblemBody("down", attacker.core.catalog.by_name("pinned").id).key
-    sent = logs.NotificationEntry(key, "down", b"", "pinned", "firing", WALL_MS_MAX, attacker.node)
+    problem = ProblemBody("node_nearly_full", group[0].node, "", "It is full.")
+    key = ProblemBody("service_down", attacker.core.catalog.by_name("pinned").id).key
+    sent = logs.NotificationEntry(key, "service_down", b"", "pinned", "firing", WALL_MS_MAX, attacker.node)
     forged = [
         (RecordKey(KIND_SUBSCRIPTION, subscription), opened),
         (RecordKey(KIND_SUBSCRIPTION, group.get_owner(attacker).id + bytes(16)), opened),
@@ -584,7 +596,8 @@ def test_slowest_causes_are_reported_in_time_although_the_sender_dies(cause: str
         group[3].put_object(specification.object, specification.object_bytes)
         group.call(group[3], CreateService(specification, 1, True))
     else:
-        monkeypatch.setattr("sim.alerts.classify_tolerance", lambda forecasts: "unverified")
+        unconfirmed = Finding("waiting", "no_spare", "")
+        monkeypatch.setattr("sim.alerts.check_spare", lambda about, *_: replace(unconfirmed, subject=about))
     expect_silence(group, 58.0)
     group.crash(find_sender(group, subscription))
     group.run(BOUND_S - 58.0)
@@ -619,7 +632,7 @@ def test_long_failure_of_the_server_does_not_delay_the_next_message() -> None:
     group = start_group(1)
     subscribe(group, group[0])
     fail_deliveries(group)
-    group[0].post(NodeInspected((("disk", "", "It is 95% full."),)))
+    group[0].post(NodeInspected((make_problem("node_nearly_full"),)))
     (state,) = group[0].core.alerts._states.values()
     while state.failures < 12:
         group.run(5.0)
@@ -674,9 +687,9 @@ def test_alerts_about_others_cannot_crowd_out_those_about_the_subscriber(monkeyp
     monkeypatch.setattr(logs, "FIRING_MAX", 8)
     group = start_group(2)
     subscribe(group, group[0])
-    group[1].post(NodeInspected(tuple(("certificate", f"{n}.org", "No.") for n in range(20))))
+    group[1].post(NodeInspected(tuple(make_problem("certificate_failed", f"{n}.org") for n in range(20))))
     group.run(60.0)
-    group[0].post(NodeInspected((("disk", "", "It is 95% full."),)))
+    group[0].post(NodeInspected((make_problem("node_nearly_full"),)))
     expect(group, "Alert: The disk of n0 is filling up")
 
 
@@ -768,7 +781,7 @@ def run_until_next_item(group: SimGroup) -> SimHost:
 
 DISK_FULL = "Alert: The disk of n2 is filling up"
 DISK_FINE = "Resolved: The disk of n2 has enough space again"
-FILLING = NodeInspected((("disk", "", "It is 95% full."),))
+FILLING = NodeInspected((make_problem("node_nearly_full"),))
 
 
 def test_failure_that_begins_right_after_a_delayed_message_is_reported() -> None:

@@ -297,8 +297,9 @@ async def test_a_failed_renewal_is_a_cause_for_an_alert_until_one_succeeds(tmp_p
     authority.now_s += LIFETIME_S * 0.8
     authority.down_until_s = authority.now_s + 1
     await gateways.step()
-    ((cause, host, text),) = AlertService(node)._inspect_certificates()
-    assert (cause, host) == ("certificate", name) and "the authority cannot be reached" in text
+    (finding,) = AlertService(node)._inspect_certificates()
+    assert (finding.code, finding.subject.name) == ("certificate_failed", name)
+    assert "the authority cannot be reached" in finding.text
     await gateways.run(HOUR_S)
     assert not list(AlertService(node)._inspect_certificates())
 

@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 from msgspec.structs import replace
 from sim_groups import start_sim_group
 
 from colla.api.services import FaultToleranceInfo
-from colla.core.alerts.dismissals import KIND_DISMISSAL, DismissalBody, DismissRisks, UndoDismissals
+from colla.core.alerts.dismissals import (
+    KIND_DISMISSAL,
+    DismissalBody,
+    DismissFindings,
+    Extent,
+    UndoDismissals,
+)
 from colla.core.alerts.problems import make_alert_key
 from colla.core.members.access_tokens import CreateAccessToken, RenewAccessToken, derive_token_key
 from colla.core.members.requests import RemoveNode
-from colla.model.findings import Finding, Fix, warn_about_service
+from colla.model.findings import Finding, Fix, Subject, warn_about_service
 from colla.model.record import TOPIC_ALERTS, RecordKey, encode_body
-from colla.node.monitoring.causes import RiskCause, ServiceAtRisk
 from colla.node.monitoring.dismissible import DismissalFilter, identify_missing_spare, identify_risk
 from sim.group import SimGroup
 from sim.host import SimHost
@@ -31,8 +38,7 @@ def group() -> SimGroup:
 
 
 def dismiss(group: SimGroup, host: SimHost, finding: Finding) -> None:
-    risk = identify_risk(host.core, finding)
-    group.call(host, DismissRisks(risk.kind, (risk,)))
+    group.call(host, DismissFindings((identify_risk(host.core, finding),)))
     group.run(5.0)
 
 
@@ -76,8 +82,8 @@ def test_a_forged_dismissal_hides_nothing(group: SimGroup) -> None:
         (intruder, NEW_NODE, owner.node),
     ):
         risk = identify_risk(owner.core, finding)
-        key = RecordKey(KIND_DISMISSAL, make_alert_key(KIND_DISMISSAL, holder, risk.kind))
-        body = encode_body(DismissalBody(((risk.subject, risk.extent),)))
+        key = RecordKey(KIND_DISMISSAL, make_alert_key(KIND_DISMISSAL, holder, risk.dismissal))
+        body = encode_body(DismissalBody(((risk.subject.id, Extent(0, 0)),)))
         for author in (forger, owner):
             author.core.writes.submit(TOPIC_ALERTS, [(key, body)], author.clock.now())
             group.run(30.0)
@@ -89,31 +95,33 @@ def test_a_forged_dismissal_hides_nothing(group: SimGroup) -> None:
 def test_an_accepted_lack_of_a_spare_hides_no_failure(group: SimGroup) -> None:
     core = group[0].core
     report = FaultToleranceInfo("web", "stops", "")
-    accepted = ServiceAtRisk("web", "stops", RiskCause("runtime_missing", node="n1"))
-    group.call(group[0], DismissRisks("no-spare", (identify_missing_spare(core, accepted, report),)))
+    accepted = Finding("warning", "runtime_missing", "", node="n1", subject=Subject(b"web"))
+    group.call(group[0], DismissFindings((identify_missing_spare(accepted, report),)))
 
-    def warns(cause: RiskCause, *findings: Finding) -> bool:
-        reports = {"web": replace(report, findings=findings)}
-        return bool(DismissalFilter(core).split_services([replace(accepted, cause=cause)], reports)[0])
+    def warns(code: str, *findings: Finding, **fields: object) -> bool:
+        identify = partial(identify_missing_spare, report=replace(report, findings=findings))
+        return bool(
+            DismissalFilter(core).split_findings([replace(accepted, code=code, **fields)], identify)[0]
+        )
 
-    assert not warns(RiskCause("node_unfit", node="n2"))
-    assert warns(RiskCause("nodes_offline"))
-    assert warns(RiskCause("service_down"))
-    assert warns(RiskCause("node_setting", fixes=(Fix("resume_node"),)))
-    assert warns(accepted.cause, warn_about_service("web", "single_disk", ""))
-    assert not warns(accepted.cause, Finding("ok", "single_disk", "The laptops are asleep."))
+    assert not warns("node_unfit", node="n2")
+    assert warns("nodes_offline")
+    assert warns("service_down")
+    assert warns("node_setting", fixes=(Fix("resume_node"),))
+    assert warns(accepted.code, warn_about_service("web", "single_disk", ""))
+    assert not warns(accepted.code, Finding("ok", "single_disk", "The laptops are asleep."))
     group.call(group[0], UndoDismissals("no-spare"))
-    alone = replace(accepted, cause=RiskCause("single_node"))
-    group.call(group[0], DismissRisks("no-spare", (identify_missing_spare(core, alone, report),)))
-    assert not warns(alone.cause)
-    assert warns(accepted.cause)
+    alone = replace(accepted, code="single_node")
+    one_disk = warn_about_service("web", "single_disk", "")
+    group.call(
+        group[0], DismissFindings((identify_missing_spare(alone, replace(report, findings=(one_disk,))),))
+    )
+    assert not warns(alone.code, one_disk)
+    assert warns(accepted.code)
 
 
-def test_the_planned_end_of_a_token_is_dismissed_until_it_is_renewed(
-    group: SimGroup, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_planned_end_of_a_token_is_dismissed_until_it_is_renewed(group: SimGroup) -> None:
     host = group[0]
-    monkeypatch.setattr("colla.node.monitoring.dismissible.now", host.clock.now)
     key = derive_token_key(host.core.identity.group, "sesame")
     for request in (CreateAccessToken(key, "visitor", (), 100), RenewAccessToken(key.public)):
         group.call(host, request)

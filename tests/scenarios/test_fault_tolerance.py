@@ -26,7 +26,7 @@ from colla.model.service import EGRESS_USE, AllowedNodes, VolumeSpec
 from colla.model.text import ELSEWHERE
 from colla.model.volume import SpaceState
 from colla.node.api.health import SAFETY_TEXTS, _classify
-from colla.node.monitoring.causes import _describe_refusal, group_by_cause, list_risks
+from colla.node.monitoring.causes import _describe_refusal, group_by_cause, list_causes
 from colla.node.monitoring.fault_tolerance import describe_fault_tolerance
 from colla.node.replicas import standby
 from sim.consistency import watch_active_services
@@ -373,7 +373,7 @@ def test_update_does_not_move_a_volume_to_a_standby_that_is_ready_first() -> Non
 CONSISTENT = VolumeSpec(consistency="consistent")
 
 
-async def list_causes(group: SimGroup) -> list[str]:
+async def find_causes(group: SimGroup) -> list[str]:
     """Let the group settle, and return the causes that its first node reports."""
     for _ in range(4):
         watch_active_services(group, renew=True)
@@ -383,7 +383,7 @@ async def list_causes(group: SimGroup) -> list[str]:
     node = SimpleNamespace(core=core, snapshot_service=None)
     with patch("colla.node.monitoring.fault_tolerance._check_volume", AsyncMock(side_effect=lambda *_: [])):
         reports = await describe_fault_tolerance(node, observed)
-    causes = group_by_cause(core.context, observed, list_risks(core, observed, reports).values())
+    causes = group_by_cause(core.context, observed, list_causes(core, observed, reports).values())
     return [str(cause).replace(ELSEWHERE, " ") for cause in causes]
 
 
@@ -392,17 +392,17 @@ async def test_damaged_volume_is_explained_by_its_disk_although_a_node_is_offlin
     wiki.group[1].suspend()
     wiki.group.run(15.0)
     wiki.group[0].volumes.get_replica(wiki.service).corrupt(None, loses_position=False)
-    (cause,) = await list_causes(wiki.group)
+    (cause,) = await find_causes(wiki.group)
     assert "the disk of n0" in cause and "switch on n1" in cause
 
 
 async def test_offline_nodes_are_one_cause() -> None:
     group = make_group(DEFAULT_CONTRIBUTION, DEFAULT_CONTRIBUTION, names="abcde", volume=CONSISTENT)
-    assert await list_causes(group) == []
+    assert await find_causes(group) == []
     group.crash(group[2])
-    assert await list_causes(group) == ["n2 is offline, so 5 apps have no spare. Switch it on."]
+    assert await find_causes(group) == ["n2 is offline, so 5 apps have no spare. Switch it on."]
     group.crash(group[1])
-    (cause,) = await list_causes(group)
+    (cause,) = await find_causes(group)
     assert cause.startswith("n1 and n2 are offline, so 5 apps are down. Switch them on. To keep a running")
     assert cause.count("--consistency available") == 3
     assert "Run `colla why" in cause
@@ -414,7 +414,7 @@ async def test_fix_is_for_the_used_service_that_lacks_the_spare() -> None:
     wanted = replace(group.make_specification("a", group[0]), uses=("z",))
     group[0].put_object(wanted.object, wanted.object_bytes)
     group.call(group[0], CreateService(wanted, 3, True))
-    (cause,) = await list_causes(group)
+    (cause,) = await find_causes(group)
     assert "so a and z have no spare" in cause and "set z --replicas" in cause
 
 
@@ -422,7 +422,7 @@ async def test_offline_site_is_one_cause() -> None:
     shed = replace(DEFAULT_CONTRIBUTION, labels=(("site", "shed"),))
     group = make_group(shed, shed, names="ab")
     group.crash(group[1], group[2])
-    assert await list_causes(group) == [
+    assert await find_causes(group) == [
         "The site shed (n1 and n2) is offline, so a and b have no spare. Check its power and its network."
     ]
 
@@ -430,7 +430,7 @@ async def test_offline_site_is_one_cause() -> None:
 async def test_offline_node_that_could_not_help_is_not_the_cause() -> None:
     group = make_group(replace(DEFAULT_CONTRIBUTION, environments=("container",)))
     group.crash(group[1])
-    (cause,) = await list_causes(group)
+    (cause,) = await find_causes(group)
     assert cause.startswith("Fewer than two nodes")
 
 
@@ -451,13 +451,13 @@ async def test_services_that_share_an_obstacle_share_a_finding(
     group = make_group(
         *(replace(DEFAULT_CONTRIBUTION, **changes) for changes in others), names="ab", volume=volume
     )
-    (cause,) = await list_causes(group)
+    (cause,) = await find_causes(group)
     assert cause.startswith(expected)
 
 
 async def test_restricted_service_is_not_told_to_invite_a_friend() -> None:
     group = make_group(DEFAULT_CONTRIBUTION, runs_on=AllowedNodes(nodes=("11" * 32,)))
-    (cause,) = await list_causes(group)
+    (cause,) = await find_causes(group)
     assert cause.startswith("Fewer than two of the allowed nodes") and "--my-node" in cause
 
 
@@ -467,7 +467,7 @@ def test_node_without_a_sandbox_is_not_told_to_run_programs_anyway() -> None:
     program: Any = SimpleNamespace(specification=SimpleNamespace(environment="process"))
     refusal = PolicyRefusal("environment_not_given", "")
     cause = _describe_refusal(group[0].core.context, program, group[1].node, refusal)
-    assert cause.clause == "n1 lacks the sandbox bubblewrap"
+    assert cause.text == "n1 lacks the sandbox bubblewrap"
     assert [fix.action for fix in cause.fixes] == ["run_doctor"]
 
 

@@ -56,12 +56,12 @@ class SentAlertInfo(msgspec.Struct, frozen=True):
     """The latest message about one alert.
 
     Attributes:
-        cause: Such as `down`, `offline`, `tolerance`, `volume`, `disk`, `backup`, `job` or `certificate`.
+        code: The code of its finding, such as `service_down`, `no_spare` or `backup_problem`.
         service: The name of the service that it concerns, if that exists.
         sent_s: When it was sent, in Unix seconds.
     """
 
-    cause: str
+    code: str
     title: str
     is_firing: bool
     service: str

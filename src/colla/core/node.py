@@ -376,7 +376,7 @@ class Core:
         """Build the subsystems that send alerts, and return them in dispatch order."""
         self.subscriptions = SubscriptionRegistry(self.context, self.writes)
         self.problems = ProblemRegistry(self.context, self.writes)
-        self.dismissals = DismissalRegistry(self.context, self.writes)
+        self.dismissals = DismissalRegistry(self.context, self.membership, self.writes)
         self.ownership = OwnershipWatch(self.context, self.catalog)
         conditions = ConditionEvaluator(
             self.context, self.user, self.problems, self.domains, self.ownership, self.access_tokens

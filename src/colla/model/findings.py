@@ -1,4 +1,6 @@
-"""Findings: the problems that colla reports without failing, and the fixes that it offers for them.
+"""Findings: the one type for a problem, and the fixes that colla offers for it.
+
+`status` and the dashboard list findings, an alert is a finding that has lasted, and a dismissal hides one.
 
 Invariant: a program decides only from a finding's `status`, `code`, subject and `fixes`. Its `text` and
 `hint` are for people, and may be reworded at any time (decision 0112).
@@ -10,6 +12,7 @@ from typing import Final, Literal
 
 import msgspec
 
+from colla.model.ids import MemberId, NodeId, ServiceId
 from colla.model.text import ELSEWHERE
 
 FindingStatus = Literal["ok", "waiting", "warning", "problem"]
@@ -178,6 +181,8 @@ FIX_SENTENCES: Final[dict[FixAction, str]] = {
     "undo_dismissal": "To be warned again, run `colla dismiss {value} --undo`.",
 }
 """How the CLI and alerts word a fix. The other actions have no command, so the finding's hint covers them."""
+EVENT_DISMISSALS: Final = ("new-node", "lost-service", "repaired-files", "new-port")
+"""The dismissals of past events. Each node has its own, so that an intruder cannot hide an event."""
 
 
 class Fix(msgspec.Struct, frozen=True):
@@ -207,11 +212,27 @@ class Fix(msgspec.Struct, frozen=True):
         return FIX_SENTENCES.get(self.action, "").format(where=where, **msgspec.structs.asdict(self))
 
 
+class Subject(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What a finding is about. Alerts and dismissals recognize the finding by it, whatever the wording.
+
+    Attributes:
+        id: Identifies the service, node, token or event. It is empty for the whole group.
+        name: How the title of an alert names it.
+        members: Whom it concerns. The first is its owner, whose dismissal counts for all members.
+        service: The service to which it belongs, if any.
+    """
+
+    id: bytes = b""
+    name: str = ""
+    members: tuple[MemberId, ...] = ()
+    service: ServiceId = ServiceId(b"")
+
+
 class Finding(msgspec.Struct, frozen=True):
     """A problem that did not make a request fail, or the result of a check.
 
     Attributes:
-        status: `warning` or `problem`. A check can also be `ok`, or `waiting` while colla is working on it.
+        status: `warning` or `problem`. A check can also be `ok`, or `waiting` while its result is unknown.
         code: A stable name for the cause, such as `volume_nearly_full`, or for the check, such as `clock`.
         text: What was found and why, in whole sentences.
         hint: What to do apart from the fixes. May be empty.
@@ -219,6 +240,11 @@ class Finding(msgspec.Struct, frozen=True):
         node: The name of the other node that it is about, if any.
         services: The names of all affected services, if findings were grouped by their cause.
         at_s: When this node noticed the past event that the finding reports (Unix time), or else 0.
+        subject: Set if the finding can cause an alert or be dismissed.
+        offline_nodes: The nodes whose absence is the cause, if any.
+        hold_s: For how long it must last before it is an alert.
+        dismissal: The name by which a member can dismiss it, such as `no-spare`, or "".
+        level: Grows with the danger. A dismissal ends once this exceeds the level that was accepted.
     """
 
     status: FindingStatus
@@ -230,6 +256,16 @@ class Finding(msgspec.Struct, frozen=True):
     node: str = ""
     services: tuple[str, ...] = ()
     at_s: float = 0.0
+    subject: Subject = Subject()
+    offline_nodes: tuple[NodeId, ...] = ()
+    hold_s: float = 0.0
+    dismissal: str = ""
+    level: int = 0
+
+    @property
+    def is_failing(self) -> bool | None:
+        """Whether something is wrong, or None if that is unknown."""
+        return None if self.status == "waiting" else self.status != "ok"
 
     @property
     def advice(self) -> str:
@@ -239,6 +275,13 @@ class Finding(msgspec.Struct, frozen=True):
     def __str__(self) -> str:
         """Return the finding as the CLI and alerts show it."""
         return f"{self.text} {self.advice}".strip()
+
+
+def choose_status(is_failing: bool | None) -> FindingStatus:
+    """Return the status of a check that has failed, has passed, or has no result (None)."""
+    if is_failing is None:
+        return "waiting"
+    return "warning" if is_failing else "ok"
 
 
 def warn_about_service(

@@ -632,8 +632,8 @@ class NodeDaemon:
     async def _report_unsent_writes(self) -> None:
         """Warn the owner, and tell the group while this node still can, so that others send the alert."""
         if unsent := self.alerts.inspect_volumes():
-            for _, _, text in unsent:
-                log.warning("%s%s", STOPPING_LOG_PREFIX, text)
+            for warning in unsent:
+                log.warning("%s%s", STOPPING_LOG_PREFIX, warning)
             self.runner.post(NodeInspected(await self.alerts.inspect()))
 
     async def _wait_for_stop(self) -> None:

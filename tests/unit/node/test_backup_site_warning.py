@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 from sim_groups import start_sim_group
 
-from colla.core.alerts.dismissals import DismissRisks
+from colla.core.alerts.dismissals import DismissFindings
 from colla.model.findings import Finding
 from colla.model.ids import NodeId, ServiceId
 from colla.node.api.backups import list_missing_backup_warnings
@@ -101,7 +101,7 @@ async def test_one_dismissal_covers_all_backups_to_a_destination() -> None:
     for destination in (attic, desk):
         assert await is_shown(destination)
         (warning,) = await list_warnings(desk, "web", destination)
-        group.call(desk, DismissRisks("nearby-backup", (identify_risk(desk.core, warning),)))
+        group.call(desk, DismissFindings((identify_risk(desk.core, warning),)))
         assert not await is_shown(destination)
     assert not await is_shown(sofa)
     assert await is_shown(cellar)

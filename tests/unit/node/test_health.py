@@ -14,7 +14,6 @@ from colla.model.ids import NodeId, ServiceId
 from colla.node.api.fault_tolerance import list_dependencies
 from colla.node.api.health import is_redundant, merge_findings
 from colla.node.dashboard.read_only import _redact
-from colla.node.monitoring.causes import RiskCause, ServiceAtRisk
 
 
 def test_only_findings_with_the_same_code_and_fix_are_merged() -> None:
@@ -38,9 +37,8 @@ def test_only_findings_with_the_same_code_and_fix_are_merged() -> None:
 
 def test_unconfirmed_spare_does_not_hide_that_writes_are_on_one_disk() -> None:
     finding = warn_about_service("a", "single_disk", "")
-    cause = RiskCause("spare_unconfirmed")
-    assert not is_redundant(finding, ServiceAtRisk("a", "unknown", cause))
-    assert is_redundant(finding, ServiceAtRisk("a", "stops", cause))
+    assert not is_redundant(finding, Finding("waiting", "spare_unconfirmed", ""))
+    assert is_redundant(finding, Finding("warning", "spare_unconfirmed", ""))
 
 
 def test_backups_and_phones_depend_on_nodes() -> None:
@@ -90,10 +88,8 @@ def test_read_only_dashboard_gets_nothing_about_the_owner_of_its_node() -> None:
 def test_message_explains_a_shared_cause_once() -> None:
     text = "loft is offline, so a and b are down."
     changes = [
-        AlertChange(
-            NotificationEntry(bytes(16), cause, ServiceId(b""), label, "firing", 3, NodeId(b"")), text
-        )
-        for cause, label in (("down", "a"), ("down", "b"), ("offline", "loft"))
+        AlertChange(NotificationEntry(bytes(16), code, ServiceId(b""), label, "firing", 3, NodeId(b"")), text)
+        for code, label in (("service_down", "a"), ("service_down", "b"), ("nodes_offline", "loft"))
     ]
     assert format_message("club", "attic", changes)[1].split("\n\n")[:-1] == [
         f"Alert: a is down. {text}",

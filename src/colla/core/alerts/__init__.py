@@ -6,8 +6,8 @@ of what was sent. They compare states instead of forwarding events, because an e
 
 - `subscriptions`: the encrypted URLs, and the nodes that may use them.
 - `problems`: the problems that only one node can see, such as a failed job, as records.
-- `dismissals`: the risks that members have accepted, which cause neither a warning nor an alert.
-- `conditions`: what is wrong now, as one node sees it.
+- `dismissals`: the findings that members have dismissed, which cause neither a warning nor an alert.
+- `conditions`: the findings that can become alerts, as one node sees them now.
 - `notification_log`: what a subscriber has been told, and the wording of messages.
 - `notifier`: decides when this node sends a message.
 """

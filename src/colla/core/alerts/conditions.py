@@ -1,6 +1,6 @@
-"""Evaluates the causes of alerts, as this node sees them now. It decides nothing about messages.
+"""Makes the findings that can become alerts, as this node sees them now. It decides nothing about messages.
 
-A condition is failing, fine, or unknown. Missing information is always unknown, which neither starts nor
+A finding is failing, fine, or unknown. Missing information is always unknown, which neither starts nor
 resolves an alert. A node that is offline is a cause only while a service misses it, so a sleeping laptop
 alerts nobody otherwise. Its alert then replaces those about the services' fault tolerance. Backups and
 certificates are also watched from outside, because the node that would report their failure may be the one
@@ -10,16 +10,14 @@ that is missing.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Literal
 
-import msgspec
 from msgspec.structs import replace
 
-from colla.core.alerts.problems import NODE_CAUSES, ProblemBody, ProblemRegistry, make_alert_key
+from colla.core.alerts.problems import NODE_CODES, ProblemBody, ProblemRegistry
 from colla.core.contract.context import Context
 from colla.core.contract.dispatch import handles
 from colla.core.contract.effects import SurveyServices
-from colla.core.contract.events import EffectOutcome, PresenceChanged, ServiceRisk, ServicesSurveyed
+from colla.core.contract.events import EffectOutcome, PresenceChanged, ServicesSurveyed
 from colla.core.contract.time import NEVER, Instant
 from colla.core.contract.views import PresenceChange
 from colla.core.domains.registry import DomainRegistry, IssuedCertificate
@@ -30,8 +28,8 @@ from colla.core.services.ownership_watch import OwnershipWatch
 from colla.core.volumes.mode_switch import describe_full_guarantee, is_automatic
 from colla.model.availability import CLOCK_SKEW_MS
 from colla.model.domains import GroupDomain
-from colla.model.ids import MemberId, NodeId, ServiceId
-from colla.model.risks import DismissibleRisk
+from colla.model.findings import Finding, Fix, Subject, choose_status
+from colla.model.ids import NodeId, ServiceId
 from colla.model.service import Service
 from colla.model.volume import VolumeStatus, unsent_writes_warning
 
@@ -45,11 +43,11 @@ OVERDUE_SHARE = 0.92
 """The share from which it is a cause in any case. The authority can put a renewal off until nine tenths."""
 HOUR_S = 3600
 DAY_S = 86400
-
-
-def find_single_disk_warning(volume: VolumeStatus | None) -> str | None:
-    """Return `ServiceRisk.single_disk_warning` for a service with this volume, or without one."""
-    return volume.single_disk_warning if volume and volume.consistency == "consistent" else None
+INFERRED_CODES = (
+    "service_down", "no_spare", "volume_nearly_full", "full_guarantee", "single_disk", "nodes_offline",
+    "backups_missed", "renewal_overdue",
+)  # fmt: skip
+"""The findings that a node may infer from the silence of others."""
 
 
 def _measure_age(certificate: IssuedCertificate, now_s: float) -> float:
@@ -70,45 +68,24 @@ def _format_period(seconds: float) -> str:
     return f"{max(int(seconds // size), 2)} {unit}"
 
 
-def classify_tolerance(
-    forecasts: Iterable[tuple[str, str]],
-) -> Literal["tolerant", "intolerant", "unverified"]:
-    """Return whether a service tolerates any one failure, from each `ServiceForecast`'s outcome and blocker.
+def make_service_subject(service: Service, name: str) -> Subject:
+    """Return the subject of a finding about a service that people know as `name`."""
+    return Subject(service.id, name, (service.owner, *service.delegates), service.id)
 
-    The result is `unverified` if the only doubt is a missing confirmation, as during a failover or a deploy.
+
+def check_spare(subject: Subject, forecasts: Iterable[tuple[str, str]], is_asleep: bool) -> Finding:
+    """Return `no_spare` without its wording, from the outcome and blocker of each `ServiceForecast`.
+
+    It is `waiting` if the only doubt is a missing confirmation, as during a failover or a deploy. The code is
+    `spare_asleep` instead if `is_spare_asleep` holds.
     """
     doubts = [(outcome, blocker) for outcome, blocker in forecasts if outcome != "survives"]
-    if any(
+    is_certain = not doubts or any(
         outcome == "stops" or blocker not in ("unverified", "unprepared", "not_running")
         for outcome, blocker in doubts
-    ):
-        return "intolerant"
-    return "unverified" if doubts else "tolerant"
-
-
-class AlertCondition(msgspec.Struct, frozen=True):
-    """The state of one possible cause of an alert.
-
-    Attributes:
-        label: What it concerns, for the title of a message.
-        members: The members whose service or node it concerns.
-        is_failing: None if that is unknown.
-        hold_s: For how long it must fail before a message is sent.
-        text: Sentences that explain the failure and say what to do.
-        is_doubtful: Whether it may only seem to fail, because this node is cut off from the others.
-        risk: What a member can dismiss to silence it, if anything.
-    """
-
-    key: bytes
-    cause: str
-    service: ServiceId
-    label: str
-    members: tuple[MemberId, ...]
-    is_failing: bool | None
-    hold_s: float = 0.0
-    text: str = ""
-    is_doubtful: bool = False
-    risk: DismissibleRisk | None = None
+    )
+    status = choose_status(bool(doubts) if is_certain or is_asleep else None)
+    return Finding(status, "spare_asleep" if is_asleep else "no_spare", "", subject=subject)
 
 
 class ConditionEvaluator:
@@ -130,7 +107,9 @@ class ConditionEvaluator:
         self._config = context.config.alerts
         self._user = user
         self._problems = problems
-        self._risks: dict[ServiceId, ServiceRisk] = {}
+        self._surveyed: dict[tuple[ServiceId, str], Finding] = {}
+        """The findings of the latest survey, by service and code."""
+        self._volumes: dict[ServiceId, VolumeStatus] = {}
         self._surveyed_s = self._departed_s = self._reconnected_s = NEVER
         self._is_surveying = self._is_cut_off = False
         self._first_seen_s: dict[ServiceId, float] = {}
@@ -151,8 +130,8 @@ class ConditionEvaluator:
         """Return whether a service was first seen just now, and should be assessed before any node fails."""
         return any(now.boot_s - at_s < self._config.check_interval_s for at_s in self._first_seen_s.values())
 
-    def evaluate(self, now: Instant) -> list[AlertCondition]:
-        """Return the conditions of all active services and all nodes, and the open problems."""
+    def evaluate(self, now: Instant) -> list[Finding]:
+        """Return the findings about all active services and all nodes, and the open problems."""
         context = self._context
         config = self._config
         active = [service for service in context.catalog.services() if service.active and service.replicas]
@@ -165,29 +144,30 @@ class ConditionEvaluator:
             self._reconnected_s = now.boot_s
             self._surveyed_s = NEVER
         if now.boot_s - self._surveyed_s > 3 * config.survey_interval_s:
-            self._risks = {}
+            self._surveyed = {}
+            self._volumes = {}
         is_due = now.boot_s - self._surveyed_s >= config.survey_interval_s or self.has_new_services(now)
         if active and is_due and not self._is_surveying:
             self._is_surveying = True
             context.outbox.put(SurveyServices(context.outbox.new_id(self._on_surveyed)))
-        conditions = [condition for service in active for condition in self._evaluate_service(service, now)]
-        conditions += self._evaluate_offline_nodes(active, now)
+        findings = [finding for service in active for finding in self._evaluate_service(service, now)]
+        findings += self._evaluate_offline_nodes(active, now)
         problems = self._problems.list_open()
-        conditions += self._evaluate_backups(problems, now)
-        conditions += (self._evaluate_renewal(domain, now) for domain in self._domains.list_all())
-        conditions = [self._discount_if_cut_off(condition, now) for condition in conditions]
-        conditions += self._evaluate_disks()
-        conditions += self._evaluate_purges(now)
-        conditions += self._evaluate_tokens(now)
-        conditions += filter(None, map(self._evaluate_problem, problems))
-        return list({condition.key: condition for condition in conditions}.values())
-
-    def _discount_if_cut_off(self, condition: AlertCondition, now: Instant) -> AlertCondition:
-        """Qualify a condition that this node infers from the silence of others."""
-        if now.boot_s - self._reconnected_s < self._config.settle_s:
+        findings += self._evaluate_backups(problems, now)
+        findings += (self._evaluate_renewal(domain, now) for domain in self._domains.list_all())
+        if now.boot_s - self._reconnected_s < config.settle_s:
             # This node has yet to learn what has happened on the nodes that it was missing.
-            return replace(condition, is_failing=None)
-        return replace(condition, is_doubtful=True) if self._is_cut_off else condition
+            findings = [replace(finding, status="waiting") for finding in findings]
+        findings += self._evaluate_disks()
+        findings += self._evaluate_purges(now)
+        # A node that has been off for long needs the hold time to learn of the latest uses of a token.
+        findings += (replace(warning, hold_s=config.hold_s) for _, warning in self._tokens.list_warnings(now))
+        findings += filter(None, map(self._evaluate_problem, problems))
+        return findings
+
+    def is_doubtful(self, finding: Finding) -> bool:
+        """Return whether a finding may only seem to fail, because this node is cut off from the others."""
+        return self._is_cut_off and finding.code in INFERRED_CODES
 
     def _may_be_cut_off(self) -> bool:
         """Return whether so many nodes are missing that this node has probably lost its own network."""
@@ -206,99 +186,100 @@ class ConditionEvaluator:
         assert isinstance(outcome, ServicesSurveyed)
         self._is_surveying = False
         self._surveyed_s = now.boot_s
-        self._risks = {risk.service: risk for risk in outcome.risks}
-        self._tolerant_s = {
-            service: now.boot_s if risk.tolerance == "tolerant" else self._tolerant_s.get(service, NEVER)
-            for service, risk in self._risks.items()
-        }
+        self._surveyed = {(finding.subject.service, finding.code): finding for finding in outcome.findings}
+        self._volumes = {volume.service: volume for volume in outcome.volumes}
+        self._tolerant_s = {service: self._tolerant_s.get(service, NEVER) for service, _ in self._surveyed}
+        for finding in outcome.findings:
+            if (finding.code, finding.status) == ("no_spare", "ok"):
+                self._tolerant_s[finding.subject.service] = now.boot_s
 
-    def _is_due_to_departure(self, risk: ServiceRisk) -> bool:
+    def _get_spare(self, service: ServiceId) -> Finding | None:
+        return self._surveyed.get((service, "no_spare")) or self._surveyed.get((service, "spare_asleep"))
+
+    def _is_due_to_departure(self, spare: Finding) -> bool:
         """Return whether the departure of a node took the service's spare, so that its alert says it all.
 
         Otherwise the service lost its spare later, and an alert about that node may have been sent long ago.
         """
-        before_s = self._tolerant_s.get(risk.service, NEVER) - self._config.survey_interval_s
-        entries = map(self._context.presence.entry, risk.missed_nodes)
+        before_s = self._tolerant_s.get(spare.subject.service, NEVER) - self._config.survey_interval_s
+        entries = map(self._context.presence.entry, spare.offline_nodes)
         return any((entry.since_s if entry else NEVER) >= before_s for entry in entries)
 
-    def _label(self, service: Service) -> str:
+    def _make_subject(self, service: Service) -> Subject:
         owner = self._context.membership.member(service.owner)
-        return service.name if service.has_short_name or owner is None else f"{service.name}--{owner.name}"
+        name = service.name if service.has_short_name or owner is None else f"{service.name}--{owner.name}"
+        return make_service_subject(service, name)
 
-    def _evaluate_service(self, service: Service, now: Instant) -> Iterator[AlertCondition]:
+    def _evaluate_service(self, service: Service, now: Instant) -> Iterator[Finding]:
         config = self._config
-        name = self._label(service)
-        risk = self._risks.get(service.id, ServiceRisk(service.id))
+        subject = self._make_subject(service)
+        volume = self._volumes.get(service.id)
 
-        def make(cause: str, is_failing: bool | None, hold_s: float, text: str) -> AlertCondition:
-            key = make_alert_key(cause, service.id)
-            members = (service.owner, *service.delegates)
-            dismissible = risk.missing_spare if cause in ("tolerance", "redundancy") else None
-            return AlertCondition(
-                key, cause, service.id, name, members, is_failing, hold_s, text, risk=dismissible
-            )
+        def conclude(
+            cause: Finding, code: str, is_failing: bool | None, hold_s: float = config.hold_s
+        ) -> Finding:
+            return replace(cause, status=choose_status(is_failing), code=code, subject=subject, hold_s=hold_s)
+
+        def explain(cause: Finding, text: str) -> Finding:
+            fixes = (Fix("explain_service", subject.name),)
+            return replace(cause, text=text, hint=self._describe_offline_nodes(service), fixes=fixes)
 
         self._user.watch(service.id, now)
-        state = self._user.get_state(service, now, risk.volume)
-        advice = f"{self._describe_offline_nodes(service)}Run `colla why {name}` for details."
-        text = " ".join(filter(None, (f"It cannot serve: {state.message}.", state.advice, advice)))
+        state = self._user.get_state(service, now, volume)
+        blank = Finding("waiting", "", "")
+        down = self._surveyed.get((service.id, "service_down"), blank)
         # Whoever has just started a service sees that it fails, and gets time to correct that.
         is_new = abs(state.since_ms - service.activated_ms) < CLOCK_SKEW_MS
         hold_s = config.slow_hold_s if is_new else config.hold_s
-        if risk.missed_nodes and not risk.is_serving:
-            hold_s = self._find_hold_s(risk.missed_nodes, now)
-            text = risk.cause or text
+        if down.offline_nodes:
+            hold_s = self._find_hold_s(down.offline_nodes, now)
+        if not (down.offline_nodes and down.text):
+            down = explain(down, f"It cannot serve: {state.message}. {state.advice}".strip())
         # A planned change is no failure, but it is no recovery either until a replica serves.
         is_decided = state.is_serving or state.phase == "down"
-        yield make("down", not state.is_serving if is_decided else None, hold_s, text)
-        is_assessed = bool(risk.tolerance) and state.is_serving
-        hold_s = config.slow_hold_s if risk.tolerance == "unverified" else config.hold_s
-        is_covered = risk.tolerance == "intolerant" and self._is_due_to_departure(risk)
-        is_covered = is_covered or risk.tolerance == "spare_asleep"
-        is_intolerant = risk.tolerance != "tolerant" if is_assessed and not is_covered else None
-        yield make("tolerance", is_intolerant, hold_s, risk.cause or f"{risk.summary} {advice}")
+        yield conclude(down, "service_down", not state.is_serving if is_decided else None, hold_s)
+        spare = self._get_spare(service.id) or blank
+        is_assessed = spare is not blank and state.is_serving
+        is_covered = spare.code == "spare_asleep" or (spare.is_failing and self._is_due_to_departure(spare))
+        is_missing = spare.status != "ok" if is_assessed and not is_covered else None
+        hold_s = config.slow_hold_s if spare.status == "waiting" else config.hold_s
+        yield conclude(spare if spare.advice else explain(spare, spare.text), "no_spare", is_missing, hold_s)
         if service.volume_replicas:
-            is_full = bool(risk.volume_warning) if is_assessed else None
-            yield make("volume", is_full, config.hold_s, risk.volume_warning)
+            full = self._surveyed.get((service.id, "volume_nearly_full"))
+            yield conclude(full or blank, "volume_nearly_full", full is not None if is_assessed else None)
         if service.volume_replicas and is_automatic(service):
-            volume = risk.volume
             has_begun = volume.has_full_guarantee if volume and volume.primary else None
             terms = describe_full_guarantee(self._context, volume.voters if volume else ())
-            yield make("guarantee", has_begun, config.hold_s, f"{terms}.")
-        if service.volume_replicas > 1 and not (is_assessed and risk.single_disk_warning is None):
-            is_single = bool(risk.single_disk_warning) if is_assessed else None
-            text = f"No standby is current, so {risk.single_disk_warning}. {advice}"
-            text = risk.cause if risk.missed_nodes and risk.cause else text
-            yield make("redundancy", is_single, self._find_hold_s(risk.missed_nodes, now), text)
+            yield conclude(replace(blank, text=f"{terms}."), "full_guarantee", has_begun)
+        warning = volume.single_disk_warning if volume and volume.consistency == "consistent" else None
+        if service.volume_replicas > 1 and not (is_assessed and warning is None):
+            cause = spare if spare.offline_nodes else explain(spare, f"No standby is current, so {warning}.")
+            hold_s = self._find_hold_s(spare.offline_nodes, now)
+            yield conclude(cause, "single_disk", bool(warning) if is_assessed else None, hold_s)
 
-    def _evaluate_offline_nodes(self, active: Sequence[Service], now: Instant) -> Iterator[AlertCondition]:
+    def _evaluate_offline_nodes(self, active: Sequence[Service], now: Instant) -> Iterator[Finding]:
         """Yield for each node whether it is offline while a running service has no spare without it."""
         context = self._context
-        hold_s = self._config.hold_s
-        risks = [(service, self._risks.get(service.id, ServiceRisk(service.id))) for service in active]
-        assessed = [
-            (service, risk)
-            for service, risk in risks
-            if risk.tolerance in ("tolerant", "intolerant", "spare_asleep") and risk.is_serving
-        ]
+        serving = (service.id for service in active if (service.id, "service_down") not in self._surveyed)
+        assessed = [spare for spare in map(self._get_spare, serving) if spare and spare.status != "waiting"]
         # Whoever was told of the failure must be told of its end.
         everyone = tuple(member.id for member in context.membership.members())
         for node in context.membership.nodes():
-            key = make_alert_key("offline", node.id)
-            condition = AlertCondition(key, "offline", ServiceId(b""), node.name, everyone, False, hold_s)
+            subject = Subject(node.id, node.name, everyone)
+            finding = Finding("ok", "nodes_offline", "", subject=subject, hold_s=self._config.hold_s)
             if context.presence.is_present(node.id):
-                yield condition
-            elif affected := [(service, risk) for service, risk in assessed if node.id in risk.missed_nodes]:
-                owners = (member for service, _ in affected for member in (service.owner, *service.delegates))
+                yield finding
+            elif affected := [spare for spare in assessed if node.id in spare.offline_nodes]:
+                owners = (member for spare in affected for member in spare.subject.members)
                 yield replace(
-                    condition,
-                    members=(node.member, *owners),
-                    is_failing=True,
+                    affected[0],
+                    status="warning",
+                    code="nodes_offline",
+                    subject=replace(subject, members=(node.member, *owners)),
                     hold_s=self._find_hold_s((node.id,), now),
-                    text=affected[0][1].cause,
                 )
             else:
-                yield replace(condition, is_failing=False if len(assessed) == len(risks) else None)
+                yield finding if len(assessed) == len(active) else replace(finding, status="waiting")
 
     def _find_hold_s(self, missed: Sequence[NodeId], now: Instant) -> float:
         """Return the hold time of a failure that the absence of the nodes `missed` has caused.
@@ -325,22 +306,23 @@ class ConditionEvaluator:
         names = self._name_offline_nodes(
             node.id for node in nodes if service.allows_node(node.id, node.member)
         )
-        return f"Offline nodes: {names}. " if names else ""
+        return f"Offline nodes: {names}." if names else ""
 
     def has_stopped_backups(self, service: Service, now: Instant) -> bool:
         """Return whether a transfer has ended the service's backups, and its new owner has not reacted."""
         return self._problems.find_stopped_backups(service, now) is not None
 
-    def _evaluate_backups(self, problems: Sequence[ProblemBody], now: Instant) -> Iterator[AlertCondition]:
+    def _evaluate_backups(self, problems: Sequence[ProblemBody], now: Instant) -> Iterator[Finding]:
         """Yield whether each enabled backup is overdue. A deactivated service is backed up too."""
-        failed = {problem.subject for problem in problems if problem.cause == "backup"}
+        failed = {problem.subject for problem in problems if problem.code == "backup_problem"}
         for service in self._context.catalog.services():
             stopped = self._problems.find_stopped_backups(service, now)
             deadline = stopped or self._problems.find_backup_deadline(service, now)
             if deadline is None or not deadline.interval_s or service.trashed_ms:
                 continue
             late_s = now.wall_s - deadline.due_s
-            name = self._label(service)
+            subject = self._make_subject(service)
+            name = subject.name
             text = ""
             is_overdue: bool | None = late_s >= deadline.grace_s
             if is_overdue and stopped:
@@ -357,13 +339,10 @@ class ConditionEvaluator:
                     + "The service's owner can see more with `colla backup ls`."
                 )
                 is_overdue = None if service.id in failed else True  # The failure has an alert of its own.
-            key = make_alert_key("overdue", service.id)
-            members = (service.owner, *service.delegates)
-            yield AlertCondition(
-                key, "overdue", service.id, name, members, is_overdue, self._config.hold_s, text
-            )
+            status = choose_status(is_overdue)
+            yield Finding(status, "backups_missed", text, subject=subject, hold_s=self._config.hold_s)
 
-    def _evaluate_renewal(self, domain: GroupDomain, now: Instant) -> AlertCondition:
+    def _evaluate_renewal(self, domain: GroupDomain, now: Instant) -> Finding:
         """Return whether a host name's newest certificate on any gateway has expired or is about to."""
         registry = self._domains
         gateways = () if domain.is_tunneled else domain.settings.gateways
@@ -400,82 +379,56 @@ class ConditionEvaluator:
                 + f"Run `colla domain check {domain.name}` for details."
             )
         members = (domain.owner, *filter(None, map(self._context.membership.owner_of, gateways)))
-        key = make_alert_key("renewal", b"", domain.name)
-        hold_s = self._config.hold_s
-        return AlertCondition(key, "renewal", ServiceId(b""), domain.name, members, is_failing, hold_s, text)
+        subject = Subject(domain.name.encode(), domain.name, members)
+        status = choose_status(is_failing)
+        return Finding(status, "renewal_overdue", text, subject=subject, hold_s=self._config.hold_s)
 
-    def _evaluate_purges(self, now: Instant) -> Iterator[AlertCondition]:
+    def _evaluate_purges(self, now: Instant) -> Iterator[Finding]:
         for service, loss in self._ownership.list_purges(now):
             text = (
                 f"{loss.purged_by} purged it. To get it back, run `colla restore {loss.name}` within seven "
                 f"days, or `colla backup restore {loss.name}`. The dashboard lists its snapshots too."
             )
-            key = make_alert_key("purged", service)
-            yield AlertCondition(key, "purged", service, loss.name, loss.owners, True, 0.0, text)
+            subject = Subject(service, loss.name, loss.owners, service)
+            yield Finding("warning", "service_purged", text, subject=subject)
 
-    def _evaluate_tokens(self, now: Instant) -> Iterator[AlertCondition]:
-        # A node that has been off for long needs the hold time to learn of the latest uses.
-        hold_s = self._config.hold_s
-        for token, warning in self._tokens.list_warnings(now):
-            key = make_alert_key("token", token.id, warning.code)
-            name = token.grant.name
-            yield AlertCondition(
-                key,
-                "token",
-                ServiceId(b""),
-                name,
-                (token.member,),
-                True,
-                hold_s,
-                str(warning),
-                risk=token.expiry_risk,
-            )
-
-    def _evaluate_disks(self) -> Iterator[AlertCondition]:
-        """Yield a condition for each node's disk. A full disk cannot hold the record that would report it."""
+    def _evaluate_disks(self) -> Iterator[Finding]:
+        """Yield a finding for each node's disk. A full disk cannot hold the record that would report it."""
         text = "It is full, so the node starts no replicas. Free some disk space there."
         for node in self._context.membership.nodes():
             is_full = self._context.disk_full(node.id) if self._context.presence.is_present(node.id) else None
-            key = make_alert_key("disk", node.id)
-            yield AlertCondition(key, "disk", ServiceId(b""), node.name, (node.member,), is_full, 0.0, text)
+            subject = Subject(node.id, node.name, (node.member,))
+            yield Finding(choose_status(is_full), "node_nearly_full", text, subject=subject)
 
-    def _evaluate_unsent_writes(
-        self, problem: ProblemBody, node: str, member: MemberId
-    ) -> AlertCondition | None:
-        service = next(
-            (service for service in self._context.catalog.services() if service.id.hex() == problem.name),
-            None,
-        )
-        if service is None:
-            return None
-        name = self._label(service)
-        members = (service.owner, *service.delegates, member)
-        # Any node can report this problem, so its own text is not passed on to the service's owner.
-        text = str(unsent_writes_warning(name, node))
-        return AlertCondition(
-            problem.key, "unsent", service.id, f"{name} on {node}", members, True, 0.0, text
-        )
-
-    def _evaluate_problem(self, problem: ProblemBody) -> AlertCondition | None:
-        key = problem.key
-        cause = problem.cause
-        text = problem.text
-        if cause in NODE_CAUSES and (node := self._context.membership.node(NodeId(problem.subject))):
-            if cause == "unsent":
-                return self._evaluate_unsent_writes(problem, node.name, node.member)
-            label = f"{problem.name} on {node.name}" if problem.name else node.name
-            return AlertCondition(key, cause, ServiceId(b""), label, (node.member,), True, 0.0, text)
+    def _evaluate_problem(self, problem: ProblemBody) -> Finding | None:
+        node = self._context.membership.node(NodeId(problem.subject)) if problem.code in NODE_CODES else None
         service = self._context.catalog.service(ServiceId(problem.subject))
-        if service is None or service.trashed_ms:
+        text = problem.text
+        if node and problem.code == "unsent_writes":
+            services = self._context.catalog.services()
+            if (
+                service := next((known for known in services if known.id.hex() == problem.name), None)
+            ) is None:
+                return None
+            subject = self._make_subject(service)
+            # Any node can report this problem, so its own text is not passed on to the service's owner.
+            text = str(unsent_writes_warning(subject.name, node.name))
+            subject = replace(
+                subject, name=f"{subject.name} on {node.name}", members=(*subject.members, node.member)
+            )
+        elif node:
+            name = f"{problem.name} on {node.name}" if problem.name else node.name
+            subject = Subject(name=name, members=(node.member,))
+        elif service and not service.trashed_ms:
+            subject = self._make_subject(service)
+            if problem.code == "job_failed":
+                if not (service.active and problem.name in service.specification.jobs):
+                    return None
+                if problem.is_missed:
+                    text = f"Its last run was {text}. Run `colla job ls {subject.name}` to see what to do."
+                else:
+                    text = f"Its last run failed: {text}. Run `colla logs {subject.name}` to see its output."
+                subject = replace(subject, name=f"{problem.name} of {subject.name}")
+        else:
             return None
-        if cause == "job" and not (service.active and problem.name in service.specification.jobs):
-            return None
-        label = self._label(service)
-        members = (service.owner, *service.delegates)
-        if cause == "job":
-            if problem.is_missed:
-                text = f"Its last run was {text}. Run `colla job ls {label}` to see what to do."
-            else:
-                text = f"Its last run failed: {text}. Run `colla logs {label}` to see its output."
-            label = f"{problem.name} of {label}"
-        return AlertCondition(key, cause, service.id, label, members, True, 0.0, text)
+        return Finding("warning", problem.code, text, subject=replace(subject, id=problem.subject_id))

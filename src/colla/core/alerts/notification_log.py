@@ -31,31 +31,45 @@ LABEL_CHARS_MAX = 80
 EXEMPT_MS = 1
 TOLERANT_MS = 2
 
+TOKEN_TITLES = (
+    "The access token for {} needs attention",
+    "The access token for {} was extended or has ended",
+)
 TITLES = {
-    "down": ("{} is down", "{} is up again"),
-    "offline": ("{} is offline", "{} is back or no longer needed"),
-    "tolerance": ("{} no longer tolerates a node failure", "{} tolerates a node failure again"),
-    "guarantee": ("{} now has the full guarantee", "{} does not have the full guarantee"),
-    "volume": ("The volume of {} is filling up", "The volume of {} has enough space again"),
-    "redundancy": ("The writes of {} are on only one disk", "The writes of {} are on two disks again"),
-    "disk": ("The disk of {} is filling up", "The disk of {} has enough space again"),
-    "unsent": ("The last writes of {} were not sent", "The unsent writes of {} need no more attention"),
-    "snapshot": ("A snapshot of {} was lost", "The lost snapshot of {} needs no more attention"),
-    "purged": ("{} was purged by someone else", "The purge of {} needs no more attention"),
-    "backup": ("The backup of {} failed", "The backup of {} no longer fails"),
-    "overdue": ("The backup of {} is overdue", "The backup of {} is no longer overdue"),
-    "job": ("The job {} failed", "The job {} no longer fails"),
-    "certificate": ("The certificate for {} was not renewed", "The certificate for {} no longer fails"),
-    "renewal": ("The certificates of {} are not being renewed", "The certificates of {} are renewed again"),
-    "token": ("The access token for {} needs attention", "The access token for {} was extended or has ended"),
-    "upgrade": ("An upgrade to {} is available", "The upgrade to {} is no longer pending"),
+    "service_down": ("{} is down", "{} is up again"),
+    "nodes_offline": ("{} is offline", "{} is back or no longer needed"),
+    "no_spare": ("{} no longer tolerates a node failure", "{} tolerates a node failure again"),
+    "full_guarantee": ("{} now has the full guarantee", "{} does not have the full guarantee"),
+    "volume_nearly_full": ("The volume of {} is filling up", "The volume of {} has enough space again"),
+    "single_disk": ("The writes of {} are on only one disk", "The writes of {} are on two disks again"),
+    "node_nearly_full": ("The disk of {} is filling up", "The disk of {} has enough space again"),
+    "unsent_writes": (
+        "The last writes of {} were not sent",
+        "The unsent writes of {} need no more attention",
+    ),
+    "snapshot_lost": ("A snapshot of {} was lost", "The lost snapshot of {} needs no more attention"),
+    "service_purged": ("{} was purged by someone else", "The purge of {} needs no more attention"),
+    "backup_problem": ("The backup of {} failed", "The backup of {} no longer fails"),
+    "backups_missed": ("The backup of {} is overdue", "The backup of {} is no longer overdue"),
+    "job_failed": ("The job {} failed", "The job {} no longer fails"),
+    "certificate_failed": (
+        "The certificate for {} was not renewed",
+        "The certificate for {} no longer fails",
+    ),
+    "renewal_overdue": (
+        "The certificates of {} are not being renewed",
+        "The certificates of {} are renewed again",
+    ),
+    "token_expiring": TOKEN_TITLES,
+    "token_suspended": TOKEN_TITLES,
+    "upgrade_offered": ("An upgrade to {} is available", "The upgrade to {} is no longer pending"),
 }
-"""Cause -> the titles of the firing and the resolved alert. Entries with other causes are left alone."""
-CHANGE_CAUSES = ("tolerance", "guarantee")
+"""The titles of the firing and the resolved alert, by its finding's code. Other entries are left alone."""
+CHANGE_CODES = ("no_spare", "full_guarantee")
 """The alerts that are sent only if the subscription has seen the opposite state before."""
-NOTICE_CAUSES = ("guarantee",)
+NOTICE_CODES = ("full_guarantee",)
 """The alerts that are sent once and never resolved."""
-SHARED_CAUSES = ("guarantee", "down", "offline", "tolerance", "redundancy")
+SHARED_CODES = ("full_guarantee", "service_down", "nodes_offline", "no_spare", "single_disk")
 """The alerts whose text can be about several services."""
 
 AlertKey = Annotated[bytes, Meta(min_length=ALERT_KEY_BYTES, max_length=ALERT_KEY_BYTES)]
@@ -76,7 +90,7 @@ class NotificationEntry(msgspec.Struct, frozen=True, array_like=True):
     """
 
     key: AlertKey
-    cause: Annotated[str, Meta(pattern=r"\A[a-z0-9]{1,12}\Z")]
+    code: Annotated[str, Meta(pattern=r"\A[a-z0-9_]{1,20}\Z")]
     service: Annotated[ServiceId, Meta(max_length=RANDOM_ID_BYTES)]
     label: Annotated[str, Meta(pattern=r"\A[ -~]{0,80}\Z")]
     state: Literal["firing", "ok", "ended", "exempt"]
@@ -90,7 +104,7 @@ class NotificationEntry(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def is_notice(self) -> bool:
-        return self.cause in NOTICE_CAUSES and self.state == "exempt"
+        return self.code in NOTICE_CODES and self.state == "exempt"
 
     @property
     def heading(self) -> str:
@@ -101,12 +115,12 @@ class NotificationEntry(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def is_queued(self) -> bool:
-        return bool(self.queued_ms) and self.cause in TITLES
+        return bool(self.queued_ms) and self.code in TITLES
 
     @property
     def title(self) -> str:
         """The state as a sentence without a period."""
-        firing, resolved = TITLES.get(self.cause, ("{} has a problem", "{} no longer has a problem"))
+        firing, resolved = TITLES.get(self.code, ("{} has a problem", "{} no longer has a problem"))
         if self.state == "ended":
             return f'"{firing.format(self.label)}" no longer applies'
         return (firing if self.is_firing or self.is_notice else resolved).format(self.label)
@@ -146,7 +160,7 @@ def trim_entries(
 
     def rank(entry: NotificationEntry) -> tuple[bool, bool, int, bytes]:
         is_open = entry.is_firing or entry.is_queued
-        return is_open, entry.cause in CHANGE_CAUSES and not is_removed(entry.service), entry.at_ms, entry.key
+        return is_open, entry.code in CHANGE_CODES and not is_removed(entry.service), entry.at_ms, entry.key
 
     return tuple(sorted(entries, key=rank, reverse=True)[:ENTRIES_MAX])
 
@@ -163,7 +177,7 @@ def format_message(group: str, sender: str, changes: Sequence[AlertChange]) -> t
     lines = []
     said = list[str]()
     for entry, text in changes:
-        is_repeated = entry.cause in SHARED_CAUSES and text in said
+        is_repeated = entry.code in SHARED_CODES and text in said
         said.append(text)
         body = text if text.startswith(entry.title) else f"{entry.title}. {text}"
         body = f"{entry.title}." if is_repeated else body.rstrip()

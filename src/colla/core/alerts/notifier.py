@@ -32,10 +32,10 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from colla.core.alerts import notification_log as logs
-from colla.core.alerts.conditions import AlertCondition, ConditionEvaluator
+from colla.core.alerts.conditions import ConditionEvaluator
 from colla.core.alerts.dismissals import DismissalRegistry
 from colla.core.alerts.notification_log import AlertChange, NotificationEntry
-from colla.core.alerts.problems import KIND_PROBLEM
+from colla.core.alerts.problems import KIND_PROBLEM, make_alert_key
 from colla.core.alerts.subscriptions import (
     KIND_KEYS,
     KIND_STATUS,
@@ -66,6 +66,7 @@ from colla.core.records.gossip import RecordWriter
 from colla.core.records.topic import WALL_MS_MAX, undominated
 from colla.model.contribution import PolicyRefusal
 from colla.model.errors import CollaError
+from colla.model.findings import Finding
 from colla.model.ids import NodeId
 from colla.model.record import TOPIC_ALERTS, RecordKey, encode_body
 
@@ -73,6 +74,8 @@ CHANGES_PER_MESSAGE_MAX = 20
 CHECK_PAUSE_S_MIN = 1.0
 RETRY_DELAYS_S = (15, 15, 30, 30, 60)
 """The pauses after consecutive failed deliveries. The last one leaves time to report a new cause."""
+PRIVATE_CODES = ("upgrade_offered", "token_expiring", "token_suspended")
+"""The alerts that only their own members get, because nobody else can act on them."""
 ENDED_TEXT = "It was stopped or removed, or this subscription no longer covers it."
 
 
@@ -119,7 +122,7 @@ class SendTestAlert(CoreRequest, frozen=True):
 
 
 class AlertCheckDue(Timer, frozen=True):
-    """Timer to compare the conditions with the notification logs."""
+    """Timer to compare the findings with the notification logs."""
 
     serial: int
 
@@ -177,6 +180,11 @@ class _SenderState:
     progress: dict[bytes, _HoldProgress] = field(default_factory=dict)
 
 
+def _make_entry(key: bytes, finding: Finding) -> NotificationEntry:
+    label = logs.clip_label(finding.subject.name)
+    return NotificationEntry(key, finding.code, finding.subject.service, label, "ok", 0, NodeId(b""))
+
+
 def _mark_queued(entry: NotificationEntry, now: Instant) -> NotificationEntry:
     return replace(entry, queued_ms=entry.queued_ms or min(max(now.wall_ms, 1), WALL_MS_MAX))
 
@@ -184,9 +192,9 @@ def _mark_queued(entry: NotificationEntry, now: Instant) -> NotificationEntry:
 def _suggest_details(entry: NotificationEntry) -> str:
     """Return where to find the cause of an alert that is sent without its explanation."""
     return {
-        "down": f"Run `colla stats {entry.label} --incidents` to see the cause.",
-        "tolerance": f"Run `colla why {entry.label}` to see its current state.",
-    }.get(entry.cause, "")
+        "service_down": f"Run `colla stats {entry.label} --incidents` to see the cause.",
+        "no_spare": f"Run `colla why {entry.label}` to see its current state.",
+    }.get(entry.code, "")
 
 
 class AlertNotifier:
@@ -196,14 +204,14 @@ class AlertNotifier:
         self,
         context: Context,
         subscriptions: SubscriptionRegistry,
-        conditions: ConditionEvaluator,
+        evaluator: ConditionEvaluator,
         dismissals: DismissalRegistry,
         writes: RecordWriter,
     ) -> None:
         self._context = context
         self._config = context.config.alerts
         self._subscriptions = subscriptions
-        self._conditions = conditions
+        self._evaluator = evaluator
         self._dismissals = dismissals
         self._writes = writes
         self._timer = DeadlineTimer(context.outbox, AlertCheckDue)
@@ -309,7 +317,7 @@ class AlertNotifier:
             or _SenderState(subscription.statuses.get(me, SenderStatusBody()))
             for subscription in allowing
         }
-        conditions: list[AlertCondition] | None = None
+        findings: list[Finding] | None = None
         for subscription in allowing:
             state = self._states[subscription.id]
             watchers = self.rank_senders(subscription)
@@ -322,11 +330,11 @@ class AlertNotifier:
                 if (watchers[0] == me or state.status.error) and self._is_idle(state, now):
                     self._deliver(subscription, [], now)
             else:
-                conditions = self._conditions.evaluate(now) if conditions is None else conditions
-                self._watch(subscription, conditions, watchers, passed_s, now)
+                findings = self._evaluator.evaluate(now) if findings is None else findings
+                self._watch(subscription, findings, watchers, passed_s, now)
             self._publish(subscription, now)
         if allowing:
-            pause_s = CHECK_PAUSE_S_MIN if self._conditions.has_new_services(now) else config.check_interval_s
+            pause_s = CHECK_PAUSE_S_MIN if self._evaluator.has_new_services(now) else config.check_interval_s
             self._timer.set(now.boot_s + pause_s, now)
 
     def _is_idle(self, state: _SenderState, now: Instant) -> bool:
@@ -335,7 +343,7 @@ class AlertNotifier:
     def _watch(
         self,
         subscription: AlertSubscription,
-        conditions: Sequence[AlertCondition],
+        findings: Sequence[Finding],
         watchers: Sequence[NodeId],
         passed_s: float,
         now: Instant,
@@ -344,19 +352,16 @@ class AlertNotifier:
         context = self._context
         if state.claim is not None:
             self._finish_claim_if_ready(subscription, now)
-        # Only a node's owner can accept an upgrade.
-        is_own_only = subscription.options.is_own_only
+        existing = {make_alert_key(finding.code, finding.subject.id): finding for finding in findings}
         own = {
-            condition.key: condition for condition in conditions if subscription.member in condition.members
+            key: finding
+            for key, finding in existing.items()
+            if subscription.member in finding.subject.members
         }
-        others = {
-            condition.key: condition
-            for condition in conditions
-            if not (is_own_only or condition.cause in ("upgrade", "token"))
-        }
-        relevant = {key: self._silence(subscription, condition) for key, condition in (own | others).items()}
-        existing = {condition.key for condition in conditions}
-        self._note_initial_states(subscription, list(relevant.values()), now)
+        shared = {key: finding for key, finding in existing.items() if finding.code not in PRIVATE_CODES}
+        covered = own if subscription.options.is_own_only else own | shared
+        relevant = {key: self._silence(subscription, finding) for key, finding in covered.items()}
+        self._note_initial_states(subscription, relevant, now)
         self._queue_forgotten(subscription, now)
         log = self.read_log(subscription)
         before = state.progress
@@ -368,35 +373,34 @@ class AlertNotifier:
         taken = sum(entry.is_firing or entry.is_queued for entry in log.values())
         for key in dict.fromkeys((*relevant, *log)):
             entry = log.get(key)
-            condition = relevant.get(key)
-            if (progress := self._advance(before.get(key), entry, condition, passed_s, now)) is None:
+            finding = relevant.get(key)
+            if (progress := self._advance(before.get(key), entry, finding, passed_s, now)) is None:
                 continue
             state.progress[key] = progress
             if (complete_s := progress.complete_s) is None:
                 continue
             if entry is None or not (entry.is_firing or entry.is_queued):
-                assert condition is not None
+                assert finding is not None
                 if taken >= logs.FIRING_MAX * (1 if key in own else logs.OTHERS_SHARE):
                     continue
                 taken = taken + 1
-                entry = self._queue(entry, condition, now)
-                if not condition.is_doubtful and now.boot_s >= self._settled_s:
+                entry = self._queue(key, entry, finding, now)
+                if not self._evaluator.is_doubtful(finding) and now.boot_s >= self._settled_s:
                     state.unwritten[key] = entry
             if now.boot_s < complete_s + stagger_s or (entry.is_firing and entry.node in working):
                 continue
-            if has_ended := self._differs(replace(entry, state="firing"), condition):
-                due.append(self._make_resolution(entry, condition, key in existing, now))
+            if has_ended := self._differs(replace(entry, state="firing"), finding):
+                due.append(self._make_resolution(entry, finding, key in existing, now))
             elif has_ended is False or not entry.is_firing:
-                due.append(self._make_alert(entry, condition, now))
+                due.append(self._make_alert(entry, finding, now))
         if due and self._is_idle(state, now):
             self._claim(subscription, due[:CHANGES_PER_MESSAGE_MAX], log, now)
 
-    def _silence(self, subscription: AlertSubscription, condition: AlertCondition) -> AlertCondition:
-        """Return a dismissed condition as unknown, so that it is reported neither as failing nor as over."""
-        risk = condition.risk
-        if condition.is_failing and risk and self._dismissals.is_dismissed(risk, subscription.member):
-            return replace(condition, is_failing=None)
-        return condition
+    def _silence(self, subscription: AlertSubscription, finding: Finding) -> Finding:
+        """Return a dismissed finding as unknown, so that it is reported neither as failing nor as over."""
+        if finding.is_failing and self._dismissals.is_dismissed(finding, subscription.member):
+            return replace(finding, status="waiting")
+        return finding
 
     def _queue_forgotten(self, subscription: AlertSubscription, now: Instant) -> None:
         """Queue a message where the log has reverted, because a sender is no longer allowed."""
@@ -413,7 +417,7 @@ class AlertNotifier:
         self,
         before: _HoldProgress | None,
         entry: NotificationEntry | None,
-        condition: AlertCondition | None,
+        finding: Finding | None,
         passed_s: float,
         now: Instant,
     ) -> _HoldProgress | None:
@@ -421,8 +425,8 @@ class AlertNotifier:
         at_ms = entry.at_ms if entry else 0
         is_firing = entry is not None and entry.is_firing
         known_ms, part, complete_s = before if before and before.known_ms == at_ms else (-1, 0.0, None)
-        differs = self._differs(entry, condition)
-        hold_s = self._config.resolve_hold_s if is_firing or condition is None else condition.hold_s
+        differs = self._differs(entry, finding)
+        hold_s = self._config.resolve_hold_s if is_firing or finding is None else finding.hold_s
         if entry is not None and entry.is_queued:
             differs = True
             part = 1.0
@@ -441,88 +445,76 @@ class AlertNotifier:
             complete_s = now.boot_s
         return _HoldProgress(at_ms, part, complete_s)
 
-    def _differs(self, entry: NotificationEntry | None, condition: AlertCondition | None) -> bool | None:
+    def _differs(self, entry: NotificationEntry | None, finding: Finding | None) -> bool | None:
         """Return whether the subscriber's knowledge of one alert is outdated, or None if that is unknown."""
         is_firing = entry is not None and entry.is_firing
-        if condition is None:
-            if entry is None or entry.cause not in logs.TITLES:
+        if finding is None:
+            if entry is None or entry.code not in logs.TITLES:
                 return False
             catalog = self._context.catalog
             is_known = (
                 not entry.service or catalog.service(entry.service) or catalog.is_removed(entry.service)
             )
             return is_firing if is_known else None
-        if condition.cause in logs.CHANGE_CAUSES and (entry is None or entry.state == "exempt"):
+        if finding.code in logs.CHANGE_CODES and (entry is None or entry.state == "exempt"):
             return False
-        return None if condition.is_failing is None else condition.is_failing != is_firing
+        return None if finding.is_failing is None else finding.is_failing != is_firing
 
     def _note_initial_states(
-        self, subscription: AlertSubscription, conditions: Sequence[AlertCondition], now: Instant
+        self, subscription: AlertSubscription, findings: dict[bytes, Finding], now: Instant
     ) -> None:
-        """Log which of the `CHANGE_CAUSES` have been absent, because only those can cause an alert."""
+        """Log which of the `CHANGE_CODES` have been absent, because only those can cause an alert."""
         log = self.read_log(subscription)
-        for condition in conditions:
-            if condition.cause not in logs.CHANGE_CAUSES or condition.is_failing is None:
+        for key, finding in findings.items():
+            if finding.code not in logs.CHANGE_CODES or finding.is_failing is None:
                 continue
-            entry = log.get(condition.key)
-            was_absent = not condition.is_failing or (
+            entry = log.get(key)
+            was_absent = not finding.is_failing or (
                 entry is None
-                and condition.cause == "tolerance"
-                and self._conditions.may_have_been_tolerant(condition.service, now)
+                and finding.code == "no_spare"
+                and self._evaluator.may_have_been_tolerant(finding.subject.service, now)
             )
             at_ms = logs.TOLERANT_MS if was_absent else logs.EXEMPT_MS
             if entry is None or entry.at_ms < at_ms:
-                label = logs.clip_label(condition.label)
-                node = NodeId(b"")
-                self._states[subscription.id].unwritten[condition.key] = NotificationEntry(
-                    condition.key,
-                    condition.cause,
-                    condition.service,
-                    label,
-                    "ok" if was_absent else "exempt",
-                    at_ms,
-                    node,
-                )
+                initial = _make_entry(key, finding)
+                initial = replace(initial, state="ok" if was_absent else "exempt", at_ms=at_ms)
+                self._states[subscription.id].unwritten[key] = initial
 
     def _queue(
-        self, entry: NotificationEntry | None, condition: AlertCondition, now: Instant
+        self, key: bytes, entry: NotificationEntry | None, finding: Finding, now: Instant
     ) -> NotificationEntry:
         """Return the entry with an alert queued behind it. It keeps its time, so any delivery replaces it."""
-        key = condition.key
-        cause = condition.cause
-        label = logs.clip_label(condition.label)
-        entry = entry or NotificationEntry(key, cause, condition.service, label, "ok", 0, NodeId(b""))
-        return _mark_queued(replace(entry, label=label), now)
+        initial = _make_entry(key, finding)
+        return _mark_queued(replace(entry or initial, label=initial.label), now)
 
     def _follow(self, entry: NotificationEntry, now: Instant) -> NotificationEntry:
         at_ms = min(max(now.wall_ms, entry.at_ms + 1, logs.TOLERANT_MS + 1), WALL_MS_MAX)
         return replace(entry, at_ms=at_ms, node=self._context.me, queued_ms=0)
 
-    def _make_alert(
-        self, entry: NotificationEntry, condition: AlertCondition | None, now: Instant
-    ) -> AlertChange:
-        sentences = [condition.text if condition and condition.is_failing else _suggest_details(entry)]
+    def _make_alert(self, entry: NotificationEntry, finding: Finding | None, now: Instant) -> AlertChange:
+        sentences = [str(finding) if finding and finding.is_failing else _suggest_details(entry)]
         if (minutes := (now.wall_ms - entry.queued_ms) // 60_000) > 1:
             sentences.append(f"This message was due {minutes} minutes ago, but could not be delivered.")
-        state = "exempt" if entry.cause in logs.NOTICE_CAUSES else "firing"
+        state = "exempt" if entry.code in logs.NOTICE_CODES else "firing"
         return AlertChange(replace(self._follow(entry, now), state=state), " ".join(sentences).strip())
 
     def _make_resolution(
-        self, entry: NotificationEntry, condition: AlertCondition | None, exists: bool, now: Instant
+        self, entry: NotificationEntry, finding: Finding | None, exists: bool, now: Instant
     ) -> AlertChange:
-        """Return the end of an alert. `exists` says whether it has a condition for any subscriber."""
-        # Only a problem disappears when it is repaired. Any other condition stays, and ceases to fail.
+        """Return the end of an alert. `exists` says whether it has a finding for any subscriber."""
+        # Only a problem disappears when it is repaired. Any other finding stays, and ceases to fail.
         service = self._context.catalog.service(entry.service)
         is_repaired = {
-            "job": service is not None and service.active,
-            "backup": service is not None
-            and not (service.trashed_ms or self._conditions.has_stopped_backups(service, now)),
-            "certificate": True,
-            "upgrade": True,
-            "token": True,
-            "snapshot": service is not None,
-            "unsent": service is not None,
-        }.get(entry.cause, False)
+            "job_failed": service is not None and service.active,
+            "backup_problem": service is not None
+            and not (service.trashed_ms or self._evaluator.has_stopped_backups(service, now)),
+            "certificate_failed": True,
+            "upgrade_offered": True,
+            "token_expiring": True,
+            "token_suspended": True,
+            "snapshot_lost": service is not None,
+            "unsent_writes": service is not None,
+        }.get(entry.code, False)
         text = ""
         if not entry.is_firing:
             title = replace(entry, state="firing").title
@@ -531,7 +523,7 @@ class AlertNotifier:
             text = (
                 f'The alert "{title}" was due {when}, and may not have reached you. {_suggest_details(entry)}'
             )
-        if condition is not None or (is_repaired and not exists):
+        if finding is not None or (is_repaired and not exists):
             return AlertChange(replace(self._follow(entry, now), state="ok"), text)
         return AlertChange(replace(self._follow(entry, now), state="ended"), f"{ENDED_TEXT} {text}")
 
@@ -689,9 +681,9 @@ class AlertNotifier:
         group = context.membership.group_name
         name = context.node_name(context.me)
         title, text = logs.format_message(group, name, changes) if changes else ("", "")
-        firing = [change.entry.cause for change in changes if change.entry.is_firing]
+        firing = [change.entry.code for change in changes if change.entry.is_firing]
         kind: AlertSeverity
-        if "down" in firing:
+        if "service_down" in firing:
             kind = "failure"
         elif firing:
             kind = "warning"

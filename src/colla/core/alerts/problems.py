@@ -40,6 +40,7 @@ from colla.core.contract.views import RecordChange
 from colla.core.records.gossip import RecordWriter
 from colla.core.records.topic import undominated
 from colla.model.errors import CollaError
+from colla.model.findings import Finding
 from colla.model.ids import KEY_BYTES, NodeId, ServiceId, digest
 from colla.model.record import TOPIC_ALERTS, Record, RecordKey, encode_body
 from colla.model.service import Service
@@ -47,8 +48,8 @@ from colla.model.volume import Count
 
 KIND_PROBLEM = "problem"
 KIND_BACKUP_DEADLINE = "deadline"
-NODE_CAUSES = ("disk", "certificate", "upgrade", "unsent")
-SERVICE_CAUSES = ("job", "backup", "snapshot")
+NODE_CODES = ("node_nearly_full", "certificate_failed", "upgrade_offered", "unsent_writes")
+SERVICE_CODES = ("job_failed", "backup_problem", "snapshot_lost")
 ALERT_KEY_BYTES = 16
 NAME_CHARS_MAX = 253
 DISK_TEXT_CHARS_MAX = 1600
@@ -60,26 +61,31 @@ CLOCK_SKEW_S = 3600
 """A backup that is due more than this plus its interval from now was scheduled by a wrong clock."""
 
 
-def make_alert_key(cause: str, subject: bytes, name: str = "") -> bytes:
-    """Return the id of one alert. `subject` is a service or node, and `name` a job, host name or version."""
-    return digest(msgspec.msgpack.encode((cause, subject, name)))[:ALERT_KEY_BYTES]
+def make_alert_key(code: str, subject: bytes, name: str = "") -> bytes:
+    """Return the id of one alert. `subject` is the `Subject.id` of its finding."""
+    return digest(msgspec.msgpack.encode((code, subject, name)))[:ALERT_KEY_BYTES]
 
 
 class ProblemBody(msgspec.Struct, frozen=True):
     """The body of a `problem` record. `text` describes the problem to all members, or is "" once it is over.
 
-    `is_missed` is as in `JobOutcomeReported`. The other fields are the arguments of `make_alert_key`.
+    This stores a finding. `subject` is a service or node, and `name` a job, host name or version.
+    `is_missed` is as in `JobOutcomeReported`.
     """
 
-    cause: Annotated[str, Meta(max_length=12)]
+    code: Annotated[str, Meta(max_length=20)]
     subject: Annotated[bytes, Meta(max_length=KEY_BYTES)]
     name: Annotated[str, Meta(max_length=NAME_CHARS_MAX)] = ""
     text: Annotated[str, Meta(max_length=DISK_TEXT_CHARS_MAX)] = ""
     is_missed: bool = False
 
     @property
+    def subject_id(self) -> bytes:
+        return self.subject + self.name.encode()
+
+    @property
     def key(self) -> bytes:
-        return make_alert_key(self.cause, self.subject, self.name)
+        return make_alert_key(self.code, self.subject_id)
 
 
 class BackupDeadlineBody(msgspec.Struct, frozen=True):
@@ -179,12 +185,12 @@ class ProblemRegistry:
         node = record.log.node
         if author is None:
             return False
-        if body.cause in NODE_CAUSES:
+        if body.code in NODE_CODES:
             return body.subject == node and self._context.membership.node(node) is not None
         service = self._context.catalog.service(ServiceId(body.subject))
-        if service is None or body.cause not in SERVICE_CAUSES:
+        if service is None or body.code not in SERVICE_CODES:
             return False
-        if body.cause in ("backup", "snapshot"):
+        if body.code in ("backup_problem", "snapshot_lost"):
             return author.member == service.owner
         return author.role.has_permission(Permission.OFFER) and service.allows_node(node, author.member)
 
@@ -197,15 +203,15 @@ class ProblemRegistry:
     def on_job_outcome(
         self, service: ServiceId, job: str, failure: str, is_missed: bool, now: Instant
     ) -> None:
-        self._publish([ProblemBody("job", service, job, failure, is_missed)], now)
+        self._publish([ProblemBody("job_failed", service, job, failure, is_missed)], now)
 
     @handles(BackupOutcomeReported)
     def on_backup_outcome(self, service: ServiceId, failure: str, now: Instant) -> None:
-        self._publish([ProblemBody("backup", service, "", failure)], now)
+        self._publish([ProblemBody("backup_problem", service, "", failure)], now)
 
     @handles(SnapshotLossReported)
     def on_snapshot_loss(self, service: ServiceId, snapshot: str, text: str, now: Instant) -> None:
-        self._publish([ProblemBody("snapshot", service, snapshot, text)], now)
+        self._publish([ProblemBody("snapshot_lost", service, snapshot, text)], now)
 
     @handles(BackupScheduled)
     def on_backup_scheduled(
@@ -229,14 +235,14 @@ class ProblemRegistry:
                     context.outbox.notify("alert_failed", text, service=service)
 
     @handles(NodeInspected)
-    def on_node_inspected(self, problems: Sequence[tuple[str, str, str]], now: Instant) -> None:
+    def on_node_inspected(self, findings: Sequence[Finding], now: Instant) -> None:
         """Publish the problems of this node, and resolve its earlier ones that are not among them."""
         me = self._context.me
         earlier = [
             problem for problem in (*self.list_open(), *self._unwritten.values()) if problem.subject == me
         ]
-        resolved = [ProblemBody(problem.cause, me, problem.name) for problem in earlier]
-        current = [ProblemBody(cause, me, name, text) for cause, name, text in problems]
+        resolved = [ProblemBody(problem.code, me, problem.name) for problem in earlier]
+        current = [ProblemBody(finding.code, me, finding.subject.name, str(finding)) for finding in findings]
         self._publish([*resolved, *current[:PROBLEMS_PER_NODE_MAX]], now)
 
     @handles(ProblemWriteDue)
@@ -246,7 +252,7 @@ class ProblemRegistry:
 
     def _publish(self, problems: Sequence[ProblemBody], now: Instant) -> None:
         for problem in problems:
-            chars_max = DISK_TEXT_CHARS_MAX if problem.cause == "disk" else REASON_CHARS_MAX
+            chars_max = DISK_TEXT_CHARS_MAX if problem.code == "node_nearly_full" else REASON_CHARS_MAX
             body = msgspec.structs.replace(
                 problem, name=problem.name[:NAME_CHARS_MAX], text=problem.text[:chars_max]
             )

@@ -12,10 +12,10 @@ import msgspec
 from colla.core.contract.codec import NO_PROOF, LivenessProof, PeerMessage, Timer
 from colla.core.contract.views import PresenceChange, RecordChange
 from colla.model.failures import FailureCode
+from colla.model.findings import Finding
 from colla.model.ids import MemberId, NodeId, ObjectId, ReplicaId, ServiceId
 from colla.model.pod_health import PodHealth
 from colla.model.record import TOPIC_CATALOG
-from colla.model.risks import DismissibleRisk
 from colla.model.runtimes import InstalledRuntimes
 from colla.model.volume import VolumeContents, VolumePosition, VolumeStatus
 
@@ -157,11 +157,11 @@ class BackupScheduled(CoreEvent, frozen=True):
 class NodeInspected(CoreEvent, frozen=True):
     """The runtime has looked for problems of this node itself. Earlier ones that it omits are resolved.
 
-    Each problem is (cause, name, text): `disk`, `certificate` or `upgrade`, the host name or version that it
-    concerns, and sentences that all members may read.
+    Each finding has one of the `NODE_CODES`, and all members may read it. The name of its subject is the host
+    name, version or service id that it concerns, if any.
     """
 
-    problems: tuple[tuple[str, str, str], ...]
+    findings: tuple[Finding, ...]
 
 
 class LinkOpened(CoreEvent, frozen=True):
@@ -561,40 +561,18 @@ class AlertDeliveryEnded(EffectOutcome, frozen=True):
     restriction: str = ""
 
 
-class ServiceRisk(msgspec.Struct, frozen=True):
-    """What a survey found out about one active service.
+class ServicesSurveyed(EffectOutcome, frozen=True):
+    """A survey of the active services has ended. Both fields are empty if it failed.
 
     Attributes:
-        tolerance: The result of `classify_tolerance`, or "" if the service could not be assessed. It is
-            `spare_asleep` instead of `intolerant` if `is_spare_asleep` holds.
-        summary: The same as a sentence.
-        volume: The status of its volume, if it has one.
-        volume_warning: A sentence that says that its volume is nearly full, or "".
-        single_disk_warning: Says that its volume acknowledges writes from one disk, or is "". It is None
-            unless the volume is in `consistent` mode.
-        cause: Sentences that say why it is down or has no spare, and what to do, or "". Services with the
-            same cause have the same sentences.
-        missed_nodes: The offline nodes that are that cause.
-        is_serving: Whether it served during the survey.
-        missing_spare: The risk that it has no spare, if a member can dismiss that.
+        findings: The subject of each has a service. One that did not serve has `service_down`. One that could
+            be assessed has the result of `check_spare`, and `volume_nearly_full` if that is so. Services with
+            the same cause have the same sentences.
+        volumes: The status of their volumes.
     """
 
-    service: ServiceId
-    tolerance: str = ""
-    summary: str = ""
-    volume: VolumeStatus | None = None
-    volume_warning: str = ""
-    single_disk_warning: str | None = None
-    cause: str = ""
-    missed_nodes: tuple[NodeId, ...] = ()
-    is_serving: bool = True
-    missing_spare: DismissibleRisk | None = None
-
-
-class ServicesSurveyed(EffectOutcome, frozen=True):
-    """A survey of the active services has ended. `risks` is empty if it failed."""
-
-    risks: tuple[ServiceRisk, ...] = ()
+    findings: tuple[Finding, ...] = ()
+    volumes: tuple[VolumeStatus, ...] = ()
 
 
 class Dialed(EffectOutcome, frozen=True):

@@ -42,11 +42,10 @@ from colla.core.records.record_set import RecordSet
 from colla.core.records.topic import RecordQuota, undominated
 from colla.core.services.state_causes import format_period
 from colla.model.errors import DECODE_ERRORS, CollaError
-from colla.model.findings import Finding, Fix
+from colla.model.findings import Finding, Fix, Subject
 from colla.model.ids import KEY_BYTES, GroupId, MemberId, NodeId, ServiceId, digest
 from colla.model.keys import SecretKey, verify
 from colla.model.record import TOPIC_ACCESS_TOKENS, Record, RecordKey, encode_body
-from colla.model.risks import DismissibleRisk, RiskExtent
 from colla.model.service import ALL_MEMBERS, Service
 
 KIND_ISSUED = "issued"
@@ -163,13 +162,6 @@ class AccessToken(msgspec.Struct, frozen=True):
     def lifetime_s(self) -> int:
         """The lifetime with which it was issued."""
         return min(max(self.grant.expires_s - self.record.stamp.wall_ms // 1000, 1), LIFETIME_S_MAX)
-
-    @property
-    def expiry_risk(self) -> DismissibleRisk | None:
-        """What its issuer dismisses to let it end as planned. The end of a later lifetime is a new risk."""
-        if self.state != "valid":
-            return None
-        return DismissibleRisk("token-expiry", self.id, RiskExtent(self.expires_s), self.member)
 
     @property
     def opens_dashboard(self) -> bool:
@@ -361,6 +353,7 @@ class AccessTokens:
         # Another member could create a token that shares a shorter prefix.
         prefix = token.id.hex()[:16]
         fixes = (Fix("renew_token", value=prefix), Fix("revoke_token", value=prefix))
+        subject = Subject(token.id, name, (token.member,))
         if token.state == "suspended":
             node = self._membership.name_of(self._list_removed(token.nodes, token.member)[0])
             text = (
@@ -369,13 +362,15 @@ class AccessTokens:
             hint = (
                 f"If {node} may have been stolen, a thief may have this token: revoke it and make a new one."
             )
-            return Finding("warning", "token_suspended", text, hint, fixes)
+            return Finding("warning", "token_suspended", text, hint, fixes, subject=subject)
         left_s = token.expires_s - now.wall_s
         if token.state != "valid" or left_s > min(token.lifetime_s * NOTICE_SHARE, NOTICE_S_MAX):
             return None
         condition = " unless it is used" if token.grant.sliding else ""
         text = f"The access token for {name} expires in {format_period(left_s)}{condition}."
-        return Finding("warning", "token_expiring", text, fixes=fixes)
+        warning = Finding("warning", "token_expiring", text, fixes=fixes, subject=subject)
+        # Its issuer may let it end as planned. The end of a later lifetime is a new risk.
+        return msgspec.structs.replace(warning, dismissal="token-expiry", level=token.expires_s)
 
     def verify_gateway_proof(
         self, proof: bytes, gateway: NodeId, service: ServiceId, now: Instant, *, by_https_key: bool = False

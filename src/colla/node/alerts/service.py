@@ -20,22 +20,19 @@ from typing import Final, Protocol
 from msgspec.structs import replace
 
 from colla.api.health import UNSPECIFIC_CODES
-from colla.core.alerts.conditions import (
-    classify_tolerance,
-    find_single_disk_warning,
-)
+from colla.core.alerts.conditions import check_spare, make_service_subject
 from colla.core.contract.context import Context
 from colla.core.contract.effects import DeliverAlert, SurveyServices
-from colla.core.contract.events import AlertDeliveryEnded, NodeInspected, ServiceRisk, ServicesSurveyed
+from colla.core.contract.events import AlertDeliveryEnded, NodeInspected, ServicesSurveyed
 from colla.core.services.fault_tolerance import GroupObservation
 from colla.http.destinations import PORTS_REFUSED
 from colla.model.errors import CollaError
-from colla.model.findings import Fix
+from colla.model.findings import Finding, Fix, Subject
 from colla.model.ids import MemberId, ServiceId
 from colla.model.volume import unsent_writes_warning
 from colla.node.domains.service import HttpsService
 from colla.node.install.upgrades.report import UpgradingNode, check_upgrade, describe_upgrade
-from colla.node.monitoring.causes import ServiceAtRisk, group_by_cause, list_risks
+from colla.node.monitoring.causes import group_by_cause, list_causes
 from colla.node.monitoring.connectivity import NAMED_MAX
 from colla.node.monitoring.dismissible import identify_missing_spare
 from colla.node.monitoring.fault_tolerance import ObservingNode, describe_fault_tolerance, observe_group
@@ -67,31 +64,28 @@ def is_filling(total_bytes: int, free_bytes: int, was_filling: bool) -> bool:
     return total_bytes > 0 and free_bytes <= total_bytes * (1 - share) and free_bytes < ample_bytes
 
 
-def _add_causes(
-    risks: list[ServiceRisk],
-    context: Context,
-    observed: GroupObservation,
-    found: dict[ServiceId, ServiceAtRisk],
-) -> tuple[ServiceRisk, ...]:
-    """Return `risks` with the sentences that `colla status` has for their causes."""
-    states = {at.name: observed.states[service] for service, at in found.items() if at.cause.offline}
-    texts: dict[str, str] = {}
-    for cause in group_by_cause(context, observed, found.values()):
+def _word_causes(context: Context, observed: GroupObservation, causes: list[Finding]) -> dict[str, Finding]:
+    """Return the findings that `colla status` has for `causes`, by the name of each affected service."""
+    states = {
+        cause.service: observed.states[cause.subject.service] for cause in causes if cause.offline_nodes
+    }
+    worded: dict[str, Finding] = {}
+    for cause in group_by_cause(context, observed, causes):
         first = cause.services[0]
-        sentences = [str(cause)]
+        details = [cause.hint]
         if len(cause.services) > NAMED_MAX:
-            sentences.append(f"Affected: {', '.join(cause.services)}.")
+            details.append(f"Affected: {', '.join(cause.services)}.")
         # The state may say how to continue if the nodes are lost for good.
         if first in states and states[first].phase == "down":
-            sentences.append(states[first].describe(first))
+            details.append(states[first].describe(first))
         if cause.code not in UNSPECIFIC_CODES:
-            texts |= dict.fromkeys(cause.services, " ".join(sentences))
-    return tuple(
-        replace(risk, cause=texts.get(at.name, ""), missed_nodes=at.cause.offline)
-        if (at := found.get(risk.service))
-        else risk
-        for risk in risks
-    )
+            worded |= dict.fromkeys(cause.services, replace(cause, hint=" ".join(details).strip()))
+    return worded
+
+
+def _file_under(finding: Finding, code: str, name: str = "") -> Finding:
+    """Return a problem of this node as `NodeInspected` has it."""
+    return replace(finding, code=code, subject=Subject(name=name))
 
 
 class InspectedNode(ObservingNode, UpgradingNode, Protocol):
@@ -115,7 +109,7 @@ class AlertService:
     async def execute(self, effect: DeliverAlert | SurveyServices) -> AlertDeliveryEnded | ServicesSurveyed:
         """Perform an effect and return its outcome."""
         if isinstance(effect, SurveyServices):
-            return ServicesSurveyed(effect.id, await self._survey())
+            return await self._survey(effect.id)
         from colla.node.alerts.delivery import DeliveryJob, run_delivery
 
         job = DeliveryJob(
@@ -134,33 +128,37 @@ class AlertService:
             result = await run_delivery(job)
         return AlertDeliveryEnded(effect.id, result.error, result.restriction)
 
-    async def _survey(self) -> tuple[ServiceRisk, ...]:
+    async def _survey(self, effect_id: int) -> ServicesSurveyed:
         core = self._node.core
         observed, shortages = await run_all(observe_group(self._node), self._node.space.list_warnings())
         reports = {report.service: report for report in await describe_fault_tolerance(self._node, observed)}
-        at_risk = list_risks(core, observed, reports.values())
-        risks = []
+        causes = list_causes(core, observed, reports.values())
+        worded = _word_causes(core.context, observed, list(causes.values()))
+        findings = []
         for service in (listed for listed in core.catalog.services() if listed.active):
-            report = reports.get(core.display_name(service))
-            volume = observed.volumes.get(service.id)
-            is_serving = observed.states[service.id].is_serving if service.id in observed.states else False
-            if report is None or (service.volume_replicas and volume is None):
-                risks.append(ServiceRisk(service.id, volume=volume, is_serving=is_serving))
-                continue
-            tolerance: str = classify_tolerance(
-                (forecast.outcome, forecast.blocked_by) for forecast in report.forecasts.values()
+            name = core.display_name(service)
+            subject = make_service_subject(service, name)
+            report = reports.get(name)
+            cause = causes.get(service.id)
+            finding = replace(
+                worded.get(name) or Finding("problem", "", report.summary if report else ""),
+                subject=subject,
+                offline_nodes=cause.offline_nodes if cause else (),
             )
-            if report.cause is not None and report.cause.code == "spare_asleep":
-                tolerance = "spare_asleep"
-            findings = [finding for finding in report.findings if finding.code in FULLNESS_CODES]
-            findings += [finding for finding in shortages if report.service in finding.services]
-            fullness = " ".join(map(str, findings))
-            single_disk = find_single_disk_warning(volume)
-            risk = ServiceRisk(service.id, tolerance, report.summary, volume, fullness, single_disk)
-            if service.id in at_risk:
-                risk = replace(risk, missing_spare=identify_missing_spare(core, at_risk[service.id], report))
-            risks.append(replace(risk, is_serving=is_serving))
-        return _add_causes(risks, core.context, observed, at_risk)
+            if service.id not in observed.states or not observed.states[service.id].is_serving:
+                findings.append(replace(finding, code="service_down"))
+            if report is None or (service.volume_replicas and service.id not in observed.volumes):
+                continue
+            forecasts = ((forecast.outcome, forecast.blocked_by) for forecast in report.forecasts.values())
+            spare = check_spare(subject, forecasts, cause is not None and cause.code == "spare_asleep")
+            if cause and (risk := identify_missing_spare(cause, report)):
+                finding = replace(finding, dismissal=risk.dismissal, level=risk.level)
+            findings.append(replace(finding, status=spare.status, code=spare.code))
+            fullness = [warning for warning in report.findings if warning.code in FULLNESS_CODES]
+            fullness += [warning for warning in shortages if name in warning.services]
+            if text := " ".join(map(str, fullness)):
+                findings.append(Finding("warning", "volume_nearly_full", text, subject=subject))
+        return ServicesSurveyed(effect_id, tuple(findings), tuple(observed.volumes.values()))
 
     async def inspect_periodically(self) -> None:
         """Tell the core about this node's problems. Runs until canceled."""
@@ -178,52 +176,62 @@ class AlertService:
                 except (OSError, CollaError) as error:
                     log.warning("inspecting this node for alerts failed: %s", error)
 
-    async def inspect(self) -> tuple[tuple[str, str, str], ...]:
+    async def inspect(self) -> tuple[Finding, ...]:
         """Return this node's problems as in `NodeInspected`."""
         usage = await asyncio.to_thread(shutil.disk_usage, self._node.directory)
         # Blocks that are reserved for root are neither used nor free.
         disk = list(self._inspect_disk(usage.used + usage.free, usage.free))
         if shortage := await self._node.space.find_own_shortage():
             core = self._node.core
-            disk = [("disk", "", str(describe_shortage(core.node_name(core.context.me), shortage)))]
+            disk = [
+                _file_under(describe_shortage(core.node_name(core.context.me), shortage), "node_nearly_full")
+            ]
         return (*disk, *self.inspect_volumes(), *self._inspect_upgrade(), *self._inspect_certificates())
 
-    def inspect_volumes(self) -> list[tuple[str, str, str]]:
+    def inspect_volumes(self) -> list[Finding]:
         """Return a problem for each volume with unsent writes, until they are sent or deleted."""
         core = self._node.core
         found = []
         for service in core.catalog.services():
             if (controller := core.volumes.controllers.get(service.id)) and controller.has_abandoned_writes:
                 warning = unsent_writes_warning(core.display_name(service), core.node_name(core.context.me))
-                found.append(("unsent", service.id.hex(), str(warning)))
+                found.append(_file_under(warning, warning.code, service.id.hex()))
         return found
 
-    def _inspect_disk(self, total_bytes: int, free_bytes: int) -> Iterator[tuple[str, str, str]]:
+    def _inspect_disk(self, total_bytes: int, free_bytes: int) -> Iterator[Finding]:
         core = self._node.core
         was = any(
-            problem.cause == "disk" and problem.subject == core.context.me
+            problem.code == "node_nearly_full" and problem.subject == core.context.me
             for problem in core.problems.list_open()
         )
         offered_bytes = core.contribution.disk_bytes
         unused_bytes = core.executor.capacity_for_update(ServiceId(b"")).disk_free_bytes
         if is_filling(total_bytes, free_bytes, was):
             used = f"It is {1 - free_bytes / total_bytes:.0%} full, with {free_bytes / 2**30:.1f} GiB free."
-            yield "disk", "", f"{used} {Fix('show_disk_usage', node=core.node_name(core.context.me))}"
+            yield Finding(
+                "warning",
+                "node_nearly_full",
+                f"{used} {Fix('show_disk_usage', node=core.node_name(core.context.me))}",
+            )
         elif is_filling(offered_bytes, unused_bytes, was):
             used = f"The space that it contributes is {1 - unused_bytes / offered_bytes:.0%} full."
-            yield "disk", "", f"{used} Run `colla node contribute --disk SIZE` there to add more."
+            yield Finding(
+                "warning",
+                "node_nearly_full",
+                f"{used} Run `colla node contribute --disk SIZE` there to add more.",
+            )
 
-    def _inspect_upgrade(self) -> Iterator[tuple[str, str, str]]:
+    def _inspect_upgrade(self) -> Iterator[Finding]:
         core = self._node.core
         status = describe_upgrade(self._node)
         for finding in check_upgrade(status, core.node_name(core.context.me)):
-            yield "upgrade", f"colla {status.offered_version}", str(finding)
+            yield _file_under(finding, "upgrade_offered", f"colla {status.offered_version}")
         daily_check = self._node.releases.daily_check
         if version := daily_check.find_new_version():
             for finding in daily_check.list_findings(core.node_name(core.context.me)):
-                yield "upgrade", f"colla {version}", str(finding)
+                yield _file_under(finding, "upgrade_offered", f"colla {version}")
 
-    def _inspect_certificates(self) -> Iterator[tuple[str, str, str]]:
+    def _inspect_certificates(self) -> Iterator[Finding]:
         manager = self._node.https.certificates
         registry = self._node.core.domains
         for domain in registry.list_served_here():
@@ -231,4 +239,5 @@ class AlertService:
                 if reason := manager.find_failure(name):
                     # The fix comes first, because a long reason is cut off.
                     fix = Fix("check_domain", domain=domain.name)
-                    yield "certificate", name, f"{fix} The last attempt failed: {reason}."
+                    text = f"{fix} The last attempt failed: {reason}."
+                    yield Finding("warning", "certificate_failed", text, subject=Subject(name=name))

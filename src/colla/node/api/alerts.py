@@ -177,7 +177,7 @@ def describe_subscription(core: Core, subscription: AlertSubscription) -> AlertS
     entries.sort(key=lambda entry: (entry.is_firing, entry.at_ms), reverse=True)
     alerts = [
         SentAlertInfo(
-            entry.cause,
+            entry.code,
             entry.title,
             entry.is_firing,
             core.display_name(service) if (service := core.catalog.service(entry.service)) else "",

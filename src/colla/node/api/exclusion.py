@@ -38,7 +38,7 @@ async def warn_about_removal(call: ApiContext, nodes: Collection[NodeId]) -> tup
     findings = list(await _warn_about_writers(call, core.catalog.services(), nodes, IF_REMOVED))
     names = {service.id.hex(): core.display_name(service) for service in core.catalog.services()}
     for problem in core.problems.list_open():
-        if problem.cause == "unsent" and problem.subject in nodes and problem.name in names:
+        if problem.code == "unsent_writes" and problem.subject in nodes and problem.name in names:
             name = names[problem.name]
             node = core.node_name(NodeId(problem.subject))
             text = f"Some writes to {name} are only on {node}. {IF_REMOVED}"

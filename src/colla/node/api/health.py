@@ -8,18 +8,17 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterable, Iterator
-from typing import Final, get_args
+from typing import Final
 
 from msgspec.structs import replace
 
 from colla.api.health import HealthResponse, SafetyLevel, ServiceSafety
 from colla.api.protocol import EmptyResponse
 from colla.api.services import FaultToleranceInfo
-from colla.core.alerts.dismissals import DismissRisks, UndoDismissals
+from colla.core.alerts.dismissals import DismissFindings, UndoDismissals
 from colla.core.services.fault_tolerance import OFFLINE_CAUSES
 from colla.model.errors import CollaError
-from colla.model.findings import Finding
-from colla.model.risks import EVENT_KINDS, RiskKind
+from colla.model.findings import EVENT_DISMISSALS, Finding, Subject
 from colla.model.service import Service
 from colla.model.service_state import ServicePhase, ServiceState
 from colla.model.volume import VolumeStatus
@@ -29,9 +28,9 @@ from colla.node.api.missing_tools import is_explained_by, list_tool_warnings
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
 from colla.node.api.services import list_services
 from colla.node.api.volumes import fetch_volume_status, list_disk_warnings
-from colla.node.monitoring.causes import ServiceAtRisk, group_by_cause, list_risks
+from colla.node.monitoring.causes import group_by_cause, list_causes
 from colla.node.monitoring.connectivity import describe_relayed_links, format_names
-from colla.node.monitoring.dismissible import DismissalFilter
+from colla.node.monitoring.dismissible import DISMISSALS, NO_SPARE, DismissalFilter, identify_missing_spare
 from colla.node.monitoring.fault_tolerance import describe_fault_tolerance, observe_group
 from colla.tasks import run_all
 
@@ -95,42 +94,37 @@ async def _get_health(call: ApiCall[None]) -> HealthResponse:
 @routes.post("node/dismissals/{name}", "not_found", *WRITE_ERRORS, dashboard="local")
 async def _dismiss(call: ApiCall[None]) -> tuple[Finding, ...]:
     """Dismiss the current warnings with this name until they get worse, and return them."""
-    kind = _parse_kind(call.path["name"])
+    name = _check_name(call.path["name"])
     dismissals = DismissalFilter(call.core)
     health = await _assess_health(call, dismissals)
-    risks = tuple(risk for risk in dismissals.open_risks if risk.kind == kind)
+    risks = tuple(finding for finding in dismissals.dismissible if finding.dismissal == name)
     if not risks:
-        raise CollaError("not_found", f"There is no warning {kind} now.", NAMES_HINT)
-    await call.submit(DismissRisks(kind, risks))
-    return tuple(
-        cause
-        for cause in health.causes
-        if any(fix.action == "dismiss" and fix.value == kind for fix in cause.fixes)
-    )
+        raise CollaError("not_found", f"There is no warning {name} now.", NAMES_HINT)
+    await call.submit(DismissFindings(risks))
+    return tuple(cause for cause in health.causes if cause.dismissal == name)
 
 
 @routes.post("dismissals/{name}", "not_found", "not_allowed", *WRITE_ERRORS, dashboard="write")
 async def _dismiss_risks(call: ApiCall[None]) -> tuple[Finding, ...]:
     """Dismiss warnings, except for those about past events. Another device may do this too."""
     # An intruder can issue himself an operator token.
-    if (kind := _parse_kind(call.path["name"])) in EVENT_KINDS:
+    if (name := _check_name(call.path["name"])) in EVENT_DISMISSALS:
         text = "This warning can be dismissed only at the computer that shows it."
-        raise CollaError("not_allowed", text, f"Run `colla dismiss {kind}` there.")
+        raise CollaError("not_allowed", text, f"Run `colla dismiss {name}` there.")
     return await _dismiss(call)
 
 
 @routes.delete("dismissals/{name}", "not_found", *WRITE_ERRORS, dashboard="write")
 async def _undo_dismissals(call: ApiCall[None]) -> EmptyResponse:
     """Show the warnings with this name again."""
-    await call.submit(UndoDismissals(_parse_kind(call.path["name"])))
+    await call.submit(UndoDismissals(_check_name(call.path["name"])))
     return EmptyResponse()
 
 
-def _parse_kind(name: str) -> RiskKind:
-    kinds: dict[str, RiskKind] = {kind: kind for kind in get_args(RiskKind)}
-    if name not in kinds:
+def _check_name(name: str) -> str:
+    if name != NO_SPARE and name not in DISMISSALS.values():
         raise CollaError("not_found", f"No warning that can be dismissed is called {name!r}.", NAMES_HINT)
-    return kinds[name]
+    return name
 
 
 async def _check_all_disks(call: ApiCall[None], active: Iterable[VolumeStatus]) -> list[Finding]:
@@ -163,7 +157,7 @@ async def _assess_health(call: ApiCall[None], dismissals: DismissalFilter) -> He
     )
     findings = [*own, *disks, *(finding for report in reports for finding in report.findings)]
     explained = [finding.service for finding in findings if finding.code in CAUSE_CODES]
-    risks = {risk.name: risk for risk in list_risks(core, observed, reports).values()}
+    risks = {risk.service: risk for risk in list_causes(core, observed, reports).values()}
     unexplained = [risk for name, risk in risks.items() if name not in explained]
     states = {service.hex(): state for service, state in observed.states.items()}
     by_name = {report.service: report for report in reports}
@@ -176,7 +170,9 @@ async def _assess_health(call: ApiCall[None], dismissals: DismissalFilter) -> He
     if relayed is not None and not any(finding.code == "relay_needed" for finding in shown):
         shown.append(relayed)
     shown, dismissed = dismissals.split_findings(shown)
-    unexplained, accepted = dismissals.split_services(unexplained, by_name)
+    unexplained, accepted = dismissals.split_findings(
+        unexplained, lambda cause: identify_missing_spare(cause, by_name.get(cause.service))
+    )
     causes = group_by_cause(core.context, observed, unexplained)
     here = core.node_name(core.identity.node)
     causes = [*tools, *(cause for cause in causes if not is_explained_by(cause, tools, here))]
@@ -202,12 +198,12 @@ def _list_guarantees(reports: Iterable[FaultToleranceInfo]) -> Iterator[Finding]
             yield report.guarantee
 
 
-def is_redundant(finding: Finding, risk: ServiceAtRisk | None) -> bool:
+def is_redundant(finding: Finding, risk: Finding | None) -> bool:
     """Return whether a finding adds nothing to what is shown about the `risk` of its service."""
-    if risk is not None and risk.cause.code == "spare_asleep":
+    if risk is not None and risk.code == "spare_asleep":
         return finding.code in DETAIL_CODES  # That cause is not shown.
     # A mere doubt about the spare is shown calmly, so it must not replace a known danger to the data.
-    if risk is None or (risk.effect == "unknown" and finding.code == "single_disk"):
+    if risk is None or (risk.status == "waiting" and finding.code == "single_disk"):
         return finding.code in DETAIL_CODES
     return finding.code in (*DETAIL_CODES, *SYMPTOM_CODES)
 
@@ -252,7 +248,7 @@ def merge_findings(findings: Iterable[Finding]) -> Iterator[Finding]:
         names = tuple(sorted({finding.service for finding in group if finding.service}))
         if len(names) > 1:
             text = SHARED_TEXTS[first.code].format(format_names(names, "apps"))
-            yield replace(first, text=text, service="", services=names)
+            yield replace(first, text=text, service="", services=names, subject=Subject())
         else:
             yield from (replace(finding, services=names) for finding in group)
 

@@ -224,7 +224,7 @@ def list_unsent_write_warnings(core: Core) -> list[Finding]:
     return [
         unsent_writes_warning(names[problem.name], core.node_name(NodeId(problem.subject)))
         for problem in core.problems.list_open()
-        if problem.cause == "unsent" and problem.name in names
+        if problem.code == "unsent_writes" and problem.name in names
     ]
 
 

@@ -39,7 +39,7 @@ from colla.model.runtimes import explain_runtime_search
 from colla.model.service import Service
 from colla.model.volume import VolumeStatus
 from colla.node.links import Links
-from colla.node.monitoring.causes import find_risk, group_by_cause
+from colla.node.monitoring.causes import find_cause, group_by_cause
 from colla.node.monitoring.connectivity import describe_relayed_links, diagnose_offline_nodes
 from colla.node.monitoring.guarantees import describe_guarantee
 from colla.node.monitoring.standbys import describe_standbys, list_standbys, list_volume_nodes
@@ -386,7 +386,7 @@ async def _describe_tolerance(
     findings += _check_runtimes(local.core, service)
     findings += [_describe_unstable(name, unstable, without_unstable, volume)] if unstable else []
     findings += _check_jobs(local, service)
-    risk = find_risk(local.core.context, observed, service, name, infos.values())
+    risk = find_cause(local.core.context, observed, service, name, infos.values())
     standbys = list_standbys(local.core, observed, service)
     return FaultToleranceInfo(
         name,

@@ -23,6 +23,7 @@ from colla.core.contract.effects import DeliverAlert
 from colla.core.contract.events import NodeInspected
 from colla.http.destinations import DestinationGuard
 from colla.model.contribution import NO_CONTRIBUTION
+from colla.model.findings import Finding
 from colla.model.service import SecretText
 from colla.node.alerts.delivery import DeliveryJob, DeliveryResult, run_delivery
 from colla.node.alerts.service import AlertService, is_filling
@@ -287,7 +288,7 @@ async def test_problem_is_resolved_although_the_group_has_no_subscription(monkey
     """Otherwise a later subscriber would be told about it."""
     group = SimGroup()
     posted = asyncio.Queue[NodeInspected]()
-    group[0].post(NodeInspected((("certificate", "a.org", "No."),)))
+    group[0].post(NodeInspected((Finding("warning", "certificate_failed", "No."),)))
     group.run(6.0)
     runner = SimpleNamespace(post=posted.put_nowait)
     service = AlertService(SimpleNamespace(core=group[0].core, runner=runner))

@@ -7,6 +7,7 @@ from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
+from colla.model.volume import unsent_writes_warning
 from colla.node.alerts.service import AlertService
 
 
@@ -17,7 +18,7 @@ async def test_writes_that_a_handover_is_still_sending_are_not_reported(
     node = MagicMock()
     node.core.own.must_hurry = is_handing_over
     service = AlertService(node)
-    problems = (("unsent", "wiki", "The last writes were not sent."),)
+    problems = (unsent_writes_warning("wiki", "attic"),)
     monkeypatch.setattr(service, "inspect", AsyncMock(side_effect=[problems, asyncio.CancelledError]))
     monkeypatch.setattr("colla.node.alerts.service.INSPECTION_INTERVAL_S", 0.0)
     with pytest.raises(asyncio.CancelledError):

@@ -41,7 +41,7 @@ const labels = {
   alertList: 'Latest alerts',
   noAlerts: 'Nothing has been reported.',
   sent: one =>
-    `${one.is_firing ? 'Firing' : one.cause === 'guarantee' ? 'Notice' : 'Resolved'}, `
+    `${one.is_firing ? 'Firing' : one.code === 'full_guarantee' ? 'Notice' : 'Resolved'}, `
       + `sent by ${one.sender} ${formatTime(one.sent_s)}`,
   open: name => `Open ${name}`,
   change: 'Add or change a URL',
@@ -80,7 +80,7 @@ function Subscription({ subscription, status, refresh }) {
         ${alerts.map(one => html`<${Item} key=${one.title} title=${one.title} detail=${labels.sent(one)}>
           ${one.is_firing && one.service
             && html`<a href=${serviceHref(one.service)}>${labels.open(one.service)}</a>`}
-          ${one.is_firing && one.cause === 'purged' && html`<${SnapshotsLink} />`}
+          ${one.is_firing && one.code === 'service_purged' && html`<${SnapshotsLink} />`}
         <//>`)}
       </ul>`}`}
     <h3>${labels.senderList}</h3>

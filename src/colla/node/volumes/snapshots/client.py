@@ -63,7 +63,7 @@ class SnapshotClient:
         """
         core = self._core()
         me = core.identity.node
-        unsent = [problem.subject for problem in core.problems.list_open() if problem.cause == "unsent"]
+        unsent = [problem.subject for problem in core.problems.list_open() if problem.code == "unsent_writes"]
         peers = [peer for peer in core.context.online_peers() if may_keep(core, peer) or peer in unsent]
 
         async def ask(node: NodeId) -> NodeReport | None:

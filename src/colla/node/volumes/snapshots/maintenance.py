@@ -54,7 +54,7 @@ def list_reported_losses(core: Core, service: ServiceId) -> list[str]:
     """Return the IDs of the service's manual snapshots that a node of its owner has reported as lost."""
     problems = core.problems.list_open()
     return [
-        problem.name for problem in problems if problem.cause == "snapshot" and problem.subject == service
+        problem.name for problem in problems if problem.code == "snapshot_lost" and problem.subject == service
     ]
 
 
