@@ -414,6 +414,85 @@ async def back_up_at_bens(cluster: BackupCluster) -> tuple[RealNode, RealNode, s
     return attic, desk, key
 
 
+async def type_into(node: RealNode, command: str, keys: str, code: int = 0) -> str:
+    shown = await asyncio.to_thread(node.run_on_terminal, *command.split(), keys=f"{keys}\x04", code=code)
+    return " ".join(shown.split())
+
+
+async def test_removing_the_friend_who_stores_the_backups_names_them_before_and_after(
+    cluster: BackupCluster,
+) -> None:
+    attic, desk, _ = await back_up_at_bens(cluster)
+    await attic.run_colla("member", "role", "anna", "administrator")
+
+    async def is_listed() -> bool:
+        return (
+            "Your backups of wiki, which attic" in (await desk.run_colla("member", "rm", "ben", code=1)).text
+        )
+
+    await eventually(is_listed)
+    await type_into(desk, "member rm ben", "y\n", code=1)
+    await type_into(desk, "member rm ben", "remove\n")
+    await desk.run_colla("backup", "run", "wiki", code=1)
+    assert "Your backups on attic are gone" in (await desk.run_colla("status")).text
+
+    async def is_removed() -> bool:
+        return not (await attic.ask(lambda client: client.get_node())).joined
+
+    await eventually(is_removed)
+    assert "The backups of anna" in await type_into(attic, "uninstall", "uninstall\n")
+    assert not attic.directory.exists()
+
+
+async def test_a_friend_who_leaves_sees_the_backups_of_an_offline_member(cluster: BackupCluster) -> None:
+    attic, desk, _ = await back_up_at_bens(cluster)
+    await desk.stop()
+    for command in ("group leave", "group leave --force", "uninstall --force"):
+        assert "The backups of anna" in await type_into(attic, command, "y\n", code=1)
+    await type_into(attic, "group leave", "leave\n")
+    assert list(attic.home.glob("left/*/*/*/repository/config"))
+
+
+async def test_uninstalling_the_last_computer_says_that_the_data_are_deleted(cluster: BackupCluster) -> None:
+    desk = await cluster.found("desk", everything(("process",)))
+    await cluster.deploy(desk)
+    assert "All data of wiki" in await type_into(desk, "uninstall --force", "y\n", code=1)
+    assert await cluster.request(desk, None) == cluster.acknowledged
+    await type_into(desk, "uninstall", "uninstall\n")
+    assert not desk.directory.exists()
+
+
+async def test_removing_a_dead_computer_is_short_and_keeps_the_phones(cluster: BackupCluster) -> None:
+    desk = await cluster.found("desk", everything(("process",)))
+    laptop = await cluster.join("laptop", desk, everything(("process",)))
+    await desk.run_colla("token", "create", "phone", "--no-lan-gateway")
+    await cluster.deploy(desk)
+
+    async def is_copied() -> bool:
+        volume = await desk.ask(lambda client: client.get_volume("wiki"))
+        return [replica.role for replica in volume.replicas] == ["voter", "voter"]
+
+    await eventually(is_copied)
+    desk.cut_power()
+    await eventually(lambda: cluster.write(laptop))
+    # Enter is no answer to the question about the computer.
+    shown = await type_into(laptop, "node rm desk", "\nno\ny\n")
+    assert len(shown.split()) < 120
+    assert [token.status for token in await laptop.ask(lambda client: client.list_tokens())] == ["valid"]
+
+
+async def test_removing_a_dead_computer_with_the_only_copy_says_so(cluster: BackupCluster) -> None:
+    attic = await cluster.found("attic", everything(("process",)), "ben")
+    desk = await cluster.join("desk", attic, everything(("process",)), "anna")
+    await eventually(lambda: sees_nodes(desk, 2))
+    await cluster.deploy(desk, "--runs-on mine")
+    for node, command in ((attic, "node rm desk --retire"), (desk, "group leave")):
+        assert "All data of wiki" in await type_into(node, command, "y\n", code=1)
+    desk.cut_power()
+    await eventually(lambda: sees_nodes(attic, 1))
+    assert "All data of wiki" in await type_into(attic, "node rm desk --retire", "y\n", code=1)
+
+
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("is_same_member", [True, False])
 async def test_a_service_is_restored_from_a_friends_node_after_all_of_its_owners_nodes_are_destroyed(
@@ -548,7 +627,7 @@ async def test_a_friend_returns_the_repository_to_an_earlier_time_and_ends_it(cl
     ).split()[-1] == key
     await desk.run_colla("rm", "earlier", "--purge", "--yes")
 
-    assert "the backups of anna" in (await attic.run_colla("group", "leave", "--yes", code=1)).output
+    assert "The backups of anna" in (await attic.run_colla("group", "leave", "--yes", code=1)).output
     async with serve_alerts() as servers:
         await desk.run_colla(*f"alert add {servers.make_http_url()}".split())
         await attic.run_colla("backup", "hosted", "anna", "--remove", "--yes")

@@ -421,6 +421,7 @@ async def test_admin_takes_over_orphaned_service_and_leaves(club: DashboardGroup
     await club.visit("settings")
     # Without pausing, leaving would wait for a third node to take over the replicas.
     await button(tab, "Pause").click()
-    await confirm(tab, "Leave group")
-    await confirm(tab, "Leave anyway")
+    await button(tab, "Leave group").click()
+    await tab.get_by_label("I accept this loss").check()
+    await button(tab, "Leave group").click()
     await wait_for_text(tab, "This node has left the group.")

@@ -540,13 +540,15 @@ async def test_a_node_is_confirmed_and_each_option_of_a_removal_applies(tmp_path
 
         await club.visit("settings/nodes")
         await club.button("Remove desktop").click()
+        await tab.get_by_label("Yes. It was lost").check()
         await club.wait_for_text("the remaining nodes of anna")
-        await tab.get_by_label("It was never in the wrong hands").check()
+        await tab.get_by_label("No. It is broken").check()
         await tab.get_by_text("the remaining nodes of anna").wait_for(state="detached")
         await club.button("Remove").click()
         await wait_for_nodes(laptop, eve, attic)
 
         await club.button("Remove laptop").click()
+        await tab.get_by_label("Yes. It was lost").check()
         await club.wait_for_text("the administrator eve, whom it invited")
         await tab.get_by_label("Also remove the members whom it invited").check()
         await club.wait_for_text("the retired node desktop of anna")

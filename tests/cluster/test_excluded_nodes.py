@@ -20,6 +20,7 @@ from demo import wiki
 pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly]
 
 WARNING = "home2 is not responding. If it is only cut off, it may go on acknowledging writes to wiki"
+REMOVAL_WARNING = "If home2 has saved changes to wiki while cut off"
 
 
 async def share_wiki(cluster: WikiCluster) -> tuple[RealNode, RealNode]:
@@ -60,7 +61,7 @@ async def test_owner_gets_the_writes_of_a_disallowed_node_back(tmp_path: Path, c
         (branch,) = await cluster.wait_for_snapshots(owner, reason="diverged")
         assert [holder.node for holder in branch.holders] == [friend.name] and branch.acknowledged_writes
         plan = await owner.ask(lambda client: client.plan_node_removal(friend.name, RemovalRequest()))
-        assert [finding.code for finding in plan.findings] == ["unsent_writes"]
+        assert [loss.key for loss in plan.losses if loss.is_permanent] == ["writes:wiki"]
 
         reference = f"wiki@{branch.id}"
         await owner.run_colla(
@@ -88,9 +89,8 @@ async def test_each_change_that_excludes_a_possible_writer_warns(tmp_path: Path)
         async def warns(command: str) -> bool:
             return WARNING in (await owner.run_colla(*command.split(), prefix=())).text
 
-        assert not (
-            await owner.ask(lambda client: client.plan_node_removal(friend.name, RemovalRequest()))
-        ).findings
+        plan = await owner.ask(lambda client: client.plan_node_removal(friend.name, RemovalRequest()))
+        assert not [loss for loss in plan.losses if loss.is_permanent or loss.kind == "writes"]
         assert not await warns("service set wiki --owner ben")
         await friend.accept_transfer("wiki")
         await friend.run_colla("service", "runs-on", "wiki", "anna", prefix=())
@@ -111,11 +111,11 @@ async def test_each_change_that_excludes_a_possible_writer_warns(tmp_path: Path)
         assert await warns("service runs-on wiki anna")
         assert not await warns("service runs-on wiki any")
         plan = await owner.ask(lambda client: client.plan_member_removal("ben", RemovalRequest()))
-        assert [finding.code for finding in plan.findings] == ["excluded_writer"]
+        assert f"writes:{friend.name}" in [loss.key for loss in plan.losses]
         output = (
             await owner.run_colla("node", "rm", friend.name, "--retire", "--yes", prefix=(), merge=True)
         ).text
-        assert output.count(WARNING) == 1 and "never receives" in output
+        assert output.count(REMOVAL_WARNING) == 1
 
 
 @needs_browser
@@ -137,7 +137,7 @@ async def test_dashboard_warns_when_it_excludes_a_possible_writer(tmp_path: Path
         friend.cut_power()
         async with open_dashboard(owner, "members") as browser:
             await browser.button("Remove member-of-home2").click()
-            await browser.wait_for_text(WARNING)
+            await browser.wait_for_text(REMOVAL_WARNING)
             await browser.button("Cancel").click()
             await browser.tab.get_by_label("Role of member-of-home2").select_option("guest")
             await browser.confirm("Change role")

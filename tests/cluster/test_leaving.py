@@ -24,7 +24,7 @@ async def test_only_copy_of_a_volume_is_handed_over_or_the_node_stays(tmp_path: 
         await cluster.write_until_confirmed(first)
         (tmp_path / "letter").write_text("Dear Ben")
         await first.ask(lambda client: client.put_object(tmp_path / "letter", name="letter"))
-        with pytest.raises(CollaError, match=r"the volume of wiki.*'letter'") as refusal:
+        with pytest.raises(CollaError, match=r"All data of wiki.*'letter'") as refusal:
             await first.ask(lambda client: client.leave())
         assert refusal.value.code == "last_copy"
 
@@ -33,7 +33,7 @@ async def test_only_copy_of_a_volume_is_handed_over_or_the_node_stays(tmp_path: 
         await cluster.wait_until_connected()
         # The second node still looks online, so the refusal comes only after the program has stopped.
         signal_all(second.find_processes(), signal.SIGSTOP)
-        with pytest.raises(CollaError, match="the volume of wiki"):
+        with pytest.raises(CollaError, match=r"data of wiki|changes to wiki"):
             await first.ask(lambda client: client.leave(skip_drain=True))
         signal_all(second.find_processes(), signal.SIGCONT)
         await cluster.wait_until_connected()
@@ -70,8 +70,8 @@ async def test_last_manual_snapshot_is_refused_at_once_with_advice_that_works(tm
         primary = await cluster.wait_for_primary(1)
         await primary.ask(lambda client: client.create_snapshot("wiki"))
         await cluster.write_until_confirmed(primary)
-        with pytest.raises(CollaError, match="the snapshot wiki@") as refusal:
-            await primary.ask(lambda client: client.check_leave())
+        with pytest.raises(CollaError, match="The snapshot wiki@") as refusal:
+            await primary.ask(lambda client: client.leave())
         export, remove = (command.split()[1:] for command in re.findall("`(.*?)`", refusal.value.hint))
         for words in ([*export, "saved.tar"], [*remove, "--yes"]):
             await primary.run_colla(*words, cwd=tmp_path, prefix=())

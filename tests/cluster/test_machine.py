@@ -315,7 +315,7 @@ async def test_uninstall_refuses_the_last_copy_and_then_leaves_nothing(group: Ma
         await node.stop()
     await eventually(lambda: group.shell("colla node ls | grep -c online | grep -x 1 || true"))
     refused = await asyncio.to_thread(group.machine.attempt, "colla uninstall --yes")
-    assert refused.returncode == 1 and "the volume of wiki" in refused.stderr
+    assert refused.returncode == 1 and "All data of wiki" in refused.stderr
     await assert_runs_as_unit(group)
 
     for node in group.nodes:

@@ -129,11 +129,13 @@ class LeaveRequest(msgspec.Struct, frozen=True):
             wait for the last writes of programs.
         archive_directory: After the node stops, move its group directory out of this machine's list of
             groups.
+        accepted: The permanent losses that do not prevent the departure, each as `KIND:NAME`.
     """
 
     skip_drain: bool = False
     force: bool = False
     archive_directory: bool = False
+    accepted: tuple[str, ...] = ()
 
 
 class ShutdownRequest(msgspec.Struct, frozen=True):

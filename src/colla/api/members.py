@@ -6,6 +6,7 @@ import msgspec
 
 from colla.api.health import HealthResponse
 from colla.api.local_node import LocalNodeInfo
+from colla.api.losses import Loss
 from colla.api.services import ServiceInfo
 from colla.api.upgrades import UpgradeStatus
 from colla.model.findings import Finding
@@ -153,12 +154,14 @@ class RemovalPlan(msgspec.Struct, frozen=True):
     """What a removal removes, and what stays although the removed nodes made it or could have changed it.
 
     Attributes:
-        findings: Warnings about writes to volumes that the removal may put out of the group's reach.
+        findings: Warnings about the access tokens and recovery files that end.
+        losses: What goes with the removed nodes, the permanent losses first.
     """
 
     removed: tuple[RemovalItem, ...] = ()
     to_review: tuple[RemovalItem, ...] = ()
     findings: tuple[Finding, ...] = ()
+    losses: tuple[Loss, ...] = ()
 
 
 class TransferServiceRequest(msgspec.Struct, frozen=True):

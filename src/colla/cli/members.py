@@ -19,6 +19,7 @@ from colla.cli.command import (
 )
 from colla.cli.completion import complete_members, complete_nodes
 from colla.cli.context import CommandContext
+from colla.cli.losses import confirm_losses, show_losses
 from colla.cli.output import format_cores, format_duration, format_list, format_size, format_time
 
 MemberArgument = Annotated[
@@ -152,7 +153,7 @@ async def remove_member(
     """Remove a member and all of their nodes permanently. Only administrators can do this.
 
     The nodes that the member added for others are removed too, and the open invites, access tokens
-    and releases of all those nodes end. The command first lists them, and what stays for you to review.
+    and releases of all those nodes end. The command first lists what would be lost, and what to review.
     It also works for a member who has already left. The member's other changes remain valid, and later ones
     are ignored. Their services stop until `colla service set` gives them a new owner. A person removed by
     mistake can be invited again as a new member.
@@ -184,13 +185,24 @@ async def run_removal(
         fetch_plan = client.plan_member_removal if kind == "members" else client.plan_node_removal
         plan = await fetch_plan(name, request)
     subject = name if kind == "members" else f"the node {name}"
-    show("This removes:", plan.removed)
+    show_losses(context, plan.losses)
+    # The question names a lone node.
+    if [item.name for item in plan.removed] != [name]:
+        show("This removes:", plan.removed)
     show(f"These stay. Review them if you do not trust {subject}:", plan.to_review)
     context.out.warn(*plan.findings)
-    context.confirm(f"Remove {subject} from the group permanently?", yes)
+    confirm_losses(context, plan.losses, f"Remove {subject} from the group permanently?", "remove", yes)
     async with context.open_client() as client:
         response = await (client.remove_member if kind == "members" else client.remove_node)(name, request)
     report_group_change(context, response, f"Removed {subject} from the group.")
+    shown = [loss.key for loss in plan.losses]
+    context.out.warn(
+        *(
+            f"This is lost too: {loss.text}"
+            for loss in response.plan.losses
+            if loss.is_permanent and loss.key not in shown
+        )
+    )
     context.out.warn(*(finding for finding in response.plan.findings if finding not in plan.findings))
     show("These were added meanwhile, and are removed too:", _subtract(response.plan.removed, plan.removed))
     show("These changed meanwhile. Review them too:", _subtract(response.plan.to_review, plan.to_review))

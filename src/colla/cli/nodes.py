@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Sequence
 from typing import Annotated
@@ -123,7 +124,7 @@ async def remove_node(
     reason: ReasonOption = "",
     retire: Annotated[
         bool,
-        typer.Option("--retire", help="The computer was never in the wrong hands, so keep what it made."),
+        typer.Option("--retire", help="Nobody else can have the computer, so keep what it made."),
     ] = False,
     with_invited: WithInvitedOption = False,
     keep: KeepOption = None,
@@ -131,11 +132,11 @@ async def remove_node(
 ) -> None:
     """Remove a lost, stolen or old node from the group permanently.
 
-    You can remove your own nodes, and administrators can remove any node. The nodes that it added are removed
-    too, except for this one, and the open invites, access tokens and releases of all those nodes
-    end. The command first lists them, and what stays for you to review. It also works for a node that has
-    already left. With --retire, only the node itself and its open invites end. A recovery file with which
-    the node joined is revoked, unless the node was yours and you pass --retire.
+    You can remove your own nodes, and administrators can remove any node. The command asks whether somebody
+    else could have the computer, and lists what would be lost. If nobody could, or with --retire, only the
+    node and its open invites end. Otherwise, and with --yes, the nodes that it added are removed too, except
+    for this one, and their access tokens and releases end. That also works for a node that has already left.
+    A recovery file with which the node joined is revoked, unless the node was yours and you retire it.
 
     Its owner stays a member and can add a new node with `colla invite --my-node`. If they have no node left,
     an administrator runs `colla invite --member MEMBER`.
@@ -145,5 +146,24 @@ async def remove_node(
         colla node rm laptop --keep nas
         colla node rm old-desktop --retire
     """
+    if sys.stdin.isatty() and not (yes or retire or with_invited or keep):
+        retire = await _ask_whether_to_retire(context, name)
     request = NodeRemovalRequest(reason, with_invited, ",".join(keep or ()), retire)
     await run_removal(context, "nodes", name, request, yes)
+
+
+async def _ask_whether_to_retire(context: CommandContext, name: str) -> bool:
+    """Ask who may have the computer. Neither answer is safe for everybody, so there is no default."""
+    async with context.open_client() as client:
+        if not any(name in (node.name, node.node) and not node.me for node in await client.list_nodes()):
+            return False  # A former node can only be removed, and the plan explains any other name.
+    context.out.note_choices(
+        {
+            "no": "It is broken or erased. Phones stay signed in.",
+            "yes": "It was lost, stolen or given away. The phones that it added are signed out.",
+        }
+    )
+    while True:
+        reply = context.out.ask_text(f"Could somebody else have {name}? [yes/no]", "").lower()
+        if reply in ("y", "yes", "n", "no"):
+            return reply.startswith("n")

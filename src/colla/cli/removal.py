@@ -1,22 +1,24 @@
 """`colla group leave` and `colla uninstall`, which remove only what colla created.
 
 Invariants:
-- Without `--force`, a group directory is deleted only after its running node has verified that it holds no
-  last copy and has left its group.
+- Without `--force`, a group directory is deleted only after its running node has left its group, and has
+  verified that it holds no last copy other than those whose loss the user has confirmed.
 - A directory that colla shares with the user is removed only if it is empty.
 """
 
 from __future__ import annotations
 
 import shutil
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Annotated
 
 import typer
+from msgspec.structs import replace
 
 from colla.api import paths
+from colla.api.losses import Loss
 from colla.cli.command import YesOption, identify_node, read_node_identity
 from colla.cli.context import CommandContext
 from colla.cli.local_node import (
@@ -24,8 +26,8 @@ from colla.cli.local_node import (
     follow_last_writes,
     relay_shutdown_progress,
     wait_or_kill,
-    warn_about_absence,
 )
+from colla.cli.losses import confirm_losses, fetch_departure_losses, show_losses
 from colla.cli.output import StatusLine
 from colla.cli.up import delete_archive, read_group_status, remove_node, start_in_background, stop_node
 from colla.client.client import Client
@@ -45,8 +47,8 @@ ForceOption = Annotated[
     bool,
     typer.Option(
         "--force",
-        help="Go ahead even with the last copy of some data, such as a program's last writes, or as the only "
-        "administrator. The longest-standing member then becomes administrator.",
+        help="Go ahead even if the handover fails, and let --yes accept the loss of data or of the only "
+        "administrator.",
     ),
 ]
 
@@ -58,7 +60,8 @@ async def leave(
         bool | None,
         typer.Option(
             "--delete/--archive",
-            help="What happens to the node's keys and files. They are deleted, except with --force.",
+            help="What happens to the node's keys and files. They are deleted, except after a loss or with "
+            "--force.",
         ),
     ] = None,
     force: ForceOption = False,
@@ -66,10 +69,10 @@ async def leave(
 ) -> None:
     """Remove this node from the group permanently. This needs no approval.
 
-    The node first hands over its replicas, volumes and objects. It refuses to leave with the last copy of any
-    data, or as the only administrator. Then it stops, and its files, service unit and container images are
-    removed. Your other nodes stay in the group. If this is your last node, your membership ends, and your
-    services stop until `colla service set` gives them a new owner.
+    The command lists what would be lost, such as a friend's backups, and asks. The node then hands over its
+    replicas, volumes and objects, and stays if that fails. Afterward it stops, and its files, service unit
+    and container images are removed. Your other nodes stay in the group. If this is your last node, your
+    membership ends, and your services stop until `colla service set` gives them a new owner.
 
     Examples:
         colla group leave
@@ -79,13 +82,19 @@ async def leave(
     if not paths.is_node_directory(directory):
         text = f"{directory} is not the directory of a node, because it has neither a key nor a database."
         raise CollaError("no_group", text, "Check the data directory, or delete this directory yourself.")
-    archive = force if delete is None else not delete
-    outcome = f"moved to {context.home / paths.ARCHIVE_DIRECTORY}" if archive else "deleted"
-    context.out.note(f"This node will leave {directory.name} and stop. Its keys and files will be {outcome}.")
-    await _warn_if_running(context)
-    context.confirm("Leave the group?", yes)
-    async with _start_and_check([context], force):
-        await _depart(context, now, force)
+    async with _start_nodes([context], force):
+        losses = await _fetch_losses(context, force)
+        archive = (force or _has_permanent(losses)) if delete is None else not delete
+        outcome = f"moved to {context.home / paths.ARCHIVE_DIRECTORY}" if archive else "deleted"
+        show_losses(context, losses)
+        context.out.note(
+            f"This node will leave {directory.name} and stop. Its keys and files will be {outcome}."
+        )
+        # A node that was removed takes nothing from the group, and its archive keeps everything.
+        if yes and not force and not (archive and await _is_removed(context)):
+            _refuse_permanent(losses)
+        confirm_losses(context, losses, "Leave the group?", "leave", yes)
+        await _depart(context, now, force, losses)
     archived, problems = remove_node(directory, archive=archive)
     for problem in problems:
         context.out.warn(problem)
@@ -95,15 +104,45 @@ async def leave(
     )
 
 
-async def _warn_if_running(context: CommandContext) -> None:
-    if (await read_group_status(context.find_group_directory())).running:
-        async with context.open_client() as client:
-            await warn_about_absence(context, client)
+def _has_permanent(losses: Sequence[Loss]) -> bool:
+    return any(loss.is_permanent for loss in losses)
+
+
+def _refuse_permanent(losses: Sequence[Loss]) -> None:
+    """Raise if a loss is permanent, because a script that passes only --yes has not read the list."""
+    if _has_permanent(losses):
+        is_administrator = any(loss.kind == "administrator" for loss in losses)
+        raise CollaError(
+            "last_administrator" if is_administrator else "last_copy",
+            "Nothing was changed, because --yes does not accept a permanent loss.",
+            "Run the command in a terminal without --yes, or add --force.",
+        )
+
+
+async def _is_removed(context: CommandContext) -> bool:
+    async with context.open_client() as client:
+        return not (await client.get_node()).joined
+
+
+async def _fetch_losses(context: CommandContext, force: bool) -> tuple[Loss, ...]:
+    """Return what goes with the selected group's node. With `force`, that node need not respond."""
+    try:
+        return await fetch_departure_losses(context, force=force)
+    except CollaError:
+        if not force:
+            raise
+    directory = context.find_group_directory()
+    return _list_unchecked(directory, f"All data in {directory}, whose node cannot check for other copies.")
+
+
+def _list_unchecked(directory: Path, text: str, hint: str = "") -> tuple[Loss, ...]:
+    loss = Loss("volume", directory.name, text, hint, is_permanent=True)
+    return (loss,) if paths.has_stored_data(directory) else ()
 
 
 @asynccontextmanager
-async def _start_and_check(groups: Sequence[CommandContext], force: bool) -> AsyncIterator[None]:
-    """Start the stopped nodes of the groups, and raise if one must stay. Stop them again at the end."""
+async def _start_nodes(groups: Sequence[CommandContext], force: bool) -> AsyncIterator[None]:
+    """Start the stopped nodes of the groups, and stop them again at the end. With `force`, one may fail."""
     started = []
     try:
         for context in groups:
@@ -118,25 +157,13 @@ async def _start_and_check(groups: Sequence[CommandContext], force: bool) -> Asy
                 if not force:
                     raise CollaError(error.code, text, f"{error.hint} Pass --force to skip this.") from None
                 context.out.warn(f"{text} The group will see it as offline.")
-            if not force:
-                await _check_departure(context)
         yield
     finally:
         for directory in started:
             await stop_node(directory)
 
 
-async def _check_departure(context: CommandContext) -> None:
-    name = context.find_group_directory().name
-    try:
-        with context.out.show_progress(f"looking for data of {name} that only this node has"):
-            async with context.open_client() as client:
-                await client.check_leave()
-    except CollaError as error:
-        raise CollaError(error.code, f"This node cannot leave {name}. {error.message}", error.hint) from None
-
-
-async def _depart(context: CommandContext, now: bool, force: bool) -> None:
+async def _depart(context: CommandContext, now: bool, force: bool, accepted: Sequence[Loss] = ()) -> None:
     """Make the node of the selected group leave, and wait until its process has ended."""
     directory = context.find_group_directory()
     process = read_node_identity(directory)
@@ -148,7 +175,7 @@ async def _depart(context: CommandContext, now: bool, force: bool) -> None:
                 nodes = await client.list_nodes()
                 async with TaskScope() as scope:
                     scope.spawn(_follow_departure(context, client, progress))
-                    await client.leave(skip_drain=now, force=force)
+                    await client.leave(skip_drain=now, force=force, accepted=accepted)
             statuses = [node.status for node in nodes if not node.me]
             # A node that the group has removed is not among its nodes.
             name = next((node.name for node in nodes if node.me), None)
@@ -196,7 +223,8 @@ async def uninstall(
 
     Each node first hands over its replicas, volumes and objects, as with `colla group leave`. The command
     then deletes colla's files, service units and container images, and the program if an invite installed it.
-    Your own files, images and backups stay. With --home, only that data directory is removed.
+    It first lists what would be lost. Your own files and images stay. With --home, only that data directory
+    is removed.
 
     Examples:
         colla uninstall
@@ -209,22 +237,16 @@ async def uninstall(
     directories = list_node_directories(context.home, installation)
     homes = list(dict.fromkeys((context.home.absolute(), *(directory.parent for directory in directories))))
     archives = [archive for home in homes for archive in paths.list_archives(home)]
-    for archive in () if force else archives:
-        if paths.has_stored_data(archive):
-            text = f"The archive {archive} holds data of a former group, and they may be the last copy."
-            raise CollaError("last_copy", text, "Move it elsewhere to keep it, or pass --force to delete it.")
     doomed = [*directories, *archives, *([installation.root] if installation else [])]
-    context.out.note("This computer will leave its groups. colla's units and images will be deleted, and:")
-    for path in doomed:
-        context.out.note_verbatim(f"  {path}")
     groups = [context.select_group(directory) for directory in directories]
-    for group in groups:
-        await _warn_if_running(group)
-    context.confirm("Uninstall colla?", yes)
     problems = []
-    async with _start_and_check(groups, force):
-        for group, directory in zip(groups, directories, strict=True):
-            await _depart(group, now, force)
+    async with _start_nodes(groups, force):
+        by_group = [await _fetch_losses(group, force) for group in groups]
+        _confirm_uninstall(
+            context, dict(zip(directories, by_group, strict=True)), archives, doomed, yes, force
+        )
+        for group, directory, losses in zip(groups, directories, by_group, strict=True):
+            await _depart(group, now, force, losses)
             problems += remove_node(directory, archive=False)[1]
             context.out.note(f"Left {directory.name}.")
     for archive in archives:
@@ -244,6 +266,32 @@ async def uninstall(
     if is_complete and installation is None:
         text += " This program is from a checkout or a wheel, so remove that yourself."
     context.out.print_result({"removed": list(map(str, doomed))}, text)
+
+
+def _confirm_uninstall(
+    context: CommandContext,
+    by_group: Mapping[Path, Sequence[Loss]],
+    archives: Sequence[Path],
+    doomed: Sequence[Path],
+    yes: bool,
+    force: bool,
+) -> None:
+    """Show what each group and archive loses and which directories are deleted, and ask."""
+    losses = [
+        replace(loss, text=f"In {directory.name}: {loss.text}") if len(by_group) > 1 else loss
+        for directory, found in by_group.items()
+        for loss in found
+    ]
+    for archive in archives:
+        text = f"The data of a former group in {archive}, which may be the last copy."
+        losses += _list_unchecked(archive, text, "To keep an archive, move it elsewhere first.")
+    show_losses(context, losses)
+    context.out.note("This computer will leave its groups. colla's units and images will be deleted, and:")
+    for path in doomed:
+        context.out.note_verbatim(f"  {path}")
+    if yes and not force:
+        _refuse_permanent(losses)
+    confirm_losses(context, losses, "Uninstall colla?", "uninstall", yes)
 
 
 def _remove_data_directory(home: Path) -> None:

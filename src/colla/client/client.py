@@ -62,6 +62,7 @@ from colla.api.local_node import (
     NodeEventInfo,
     ShutdownRequest,
 )
+from colla.api.losses import Loss
 from colla.api.members import (
     AuditEntry,
     DelegatesRequest,
@@ -1709,21 +1710,30 @@ class Client:
         request = PublicRelaysRequest(relays, allowed)
         return await self._call("POST", "public-relays", PublicRelaysInfo, request)
 
-    async def leave(self, *, skip_drain: bool = False, force: bool = False) -> None:
+    async def leave(
+        self, *, skip_drain: bool = False, force: bool = False, accepted: Sequence[Loss] = ()
+    ) -> None:
         """Hand over this node's replicas and data, leave the group permanently, and stop the node.
 
         Args:
             skip_drain: Do not wait for the replicas and volumes to move to other nodes.
             force: Leave even as the only administrator, or with the last copy of some data.
+            accepted: The losses from `list_losses` that do not prevent it, even without `force`.
         Raises:
             CollaError: `last_administrator` or `last_copy`. The node then stays.
         """
-        request = LeaveRequest(skip_drain, force)
+        request = LeaveRequest(
+            skip_drain, force, accepted=tuple(loss.key for loss in accepted if loss.is_permanent)
+        )
         await self._call("POST", "leave", EmptyResponse, request, timeout_s=TRANSFER_TIMEOUT_S)
 
-    async def check_leave(self) -> None:
-        """Raise the error with which `leave` would be refused before any handover. Nothing changes."""
-        await self._call("GET", "leave-check", EmptyResponse, timeout_s=TRANSFER_TIMEOUT_S)
+    async def list_losses(self, *nodes: str, force: bool = False) -> tuple[Loss, ...]:
+        """Return what would be lost or stop if `nodes` were destroyed, or without any, if this node left.
+
+        With `force`, a departure does not count on handing data over.
+        """
+        query = {"nodes": ",".join(nodes), "force": str(force).lower()}
+        return await self._call("GET", "losses", tuple[Loss, ...], query=query, timeout_s=TRANSFER_TIMEOUT_S)
 
     async def shut_down(self, *, keep_replicas: bool = False, force: bool = False) -> None:
         """Begin to stop the local node until the next `colla up`.

@@ -448,7 +448,7 @@ class Core:
         return self.membership.node(self.identity.node) is not None
 
     def node_name(self, node: NodeId) -> str:
-        """Return the node's name, or a prefix of its id if the node is unknown."""
+        """Return the name of a current or former node, or a prefix of its id if the node is unknown."""
         return self.context.node_name(node)
 
     def display_name(self, service: Service) -> str:

@@ -755,17 +755,15 @@ class NodeDaemon:
             await asyncio.sleep(NAMES_POLL_S)
             waited_s += NAMES_POLL_S if self.core.joined else 0.0
 
-    async def leave(self, *, skip_drain: bool, force: bool, operation: ApiOperation) -> None:
+    async def leave(
+        self, *, skip_drain: bool, force: bool, operation: ApiOperation, accepted: tuple[str, ...] = ()
+    ) -> None:
         """Remove this node from the group permanently, and make the daemon stop.
 
-        The arguments and errors are those of `GroupDeparture.run`.
+        The arguments and errors are those of `GroupDeparture` and its `run`.
         """
-        await GroupDeparture(self).run(skip_drain=skip_drain, force=force, operation=operation)
+        await GroupDeparture(self, accepted).run(skip_drain=skip_drain, force=force, operation=operation)
         self.request_stop()
-
-    async def check_leave(self) -> None:
-        """Raise the error with which `leave` would be refused at once. See `GroupDeparture.check`."""
-        await GroupDeparture(self).check()
 
     def _has_votes(self) -> bool:
         return bool(self.core.volumes.controllers)

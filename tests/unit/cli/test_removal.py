@@ -7,10 +7,12 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from typer.testing import Result
 
+from colla.api.losses import Loss
 from colla.api.paths import VOLUMES_NAME
 from colla.api.protocol import ApiError
 from colla.cli import removal
@@ -31,7 +33,7 @@ def user_home(home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pa
 
 @pytest.fixture
 def leaving(node: Any) -> Any:
-    return node.respond("GET leave-check", {}).respond("POST leave", {})
+    return node.respond("GET losses", ()).respond("POST leave", {})
 
 
 def write(path: Path, text: str = "") -> Path:
@@ -47,7 +49,9 @@ def test_leave_needs_confirmation_and_deletes_the_directory(
     (home / "club/link").symlink_to(outside.parent)
     assert colla("group", "leave").exit_code == 1 and not leaving.bodies("POST leave")
     assert colla("group", "leave", "--yes").exit_code == 0
-    assert leaving.bodies("POST leave") == [{"skip_drain": False, "force": False, "archive_directory": False}]
+    assert leaving.bodies("POST leave") == [
+        {"skip_drain": False, "force": False, "archive_directory": False, "accepted": []}
+    ]
     assert list(home.iterdir()) == [outside.parent] and outside.exists()
 
 
@@ -79,20 +83,43 @@ def test_leave_never_removes_a_directory_of_the_user(colla: RunColla, user_home:
 
 def test_leave_can_skip_the_drain_and_force_the_deletion(colla: RunColla, leaving: Any, home: Path) -> None:
     assert colla("group", "leave", "--yes", "--now", "--delete", "--force").exit_code == 0
-    assert leaving.bodies("POST leave") == [{"skip_drain": True, "force": True, "archive_directory": False}]
+    assert leaving.bodies("POST leave") == [
+        {"skip_drain": True, "force": True, "archive_directory": False, "accepted": []}
+    ]
     assert not list(home.iterdir())
 
 
 @pytest.mark.parametrize("command", [("group", "leave"), ("uninstall",)])
 @pytest.mark.parametrize(
     ("route", "code"),
-    [("GET leave-check", "last_copy"), ("GET leave-check", "internal"), ("POST leave", "last_copy")],
+    [("GET losses", "internal"), ("POST leave", "last_copy")],
 )
 def test_nothing_is_deleted_unless_the_node_has_verified_the_handover(
     colla: RunColla, leaving: Any, home: Path, command: tuple[str, ...], route: str, code: str
 ) -> None:
     leaving.respond(route, ApiError(code, "No.", ""))
     assert colla(*command, "--yes").exit_code == 1 and (home / "club/node.key").exists()
+
+
+@pytest.mark.parametrize("command", [("group", "leave"), ("uninstall",)])
+def test_a_permanent_loss_is_accepted_only_by_typing(
+    colla: RunColla, leaving: Any, home: Path, command: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("colla.cli.losses.sys", Mock())  # Its stdin is a terminal.
+    losses = (Loss("backups", "anna", "Her backups.", is_permanent=True), Loss("phones", "", "No phones."))
+    leaving.respond("GET losses", losses)
+    write(home / "kept")
+    refused = colla(*command, "--yes", "--json")
+    assert (
+        json.loads(refused.stderr.splitlines()[-1])["code"] == "last_copy" and "Her backups" in refused.stderr
+    )
+    for force in ((), ("--force",)):
+        assert colla(*command, *force, input="y\n").exit_code == 1
+    assert not leaving.bodies("POST leave")
+    assert colla(*command, input=f"{command[-1]}\n").exit_code == 0
+    (body,) = leaving.bodies("POST leave")
+    assert (body["force"], body["accepted"]) == (False, ["backups:anna"])
+    assert not (home / "club").exists() and (home / "left").exists() == (command[-1] == "leave")
 
 
 def test_node_that_cannot_start_is_removed_only_by_force(

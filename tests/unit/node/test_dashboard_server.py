@@ -120,6 +120,7 @@ WRITE_ROUTES = {
     "DELETE members/{name}",
     "DELETE nodes/{name}",
     "POST nodes/{id}/confirmation",
+    "GET losses",
     "GET members/{name}/removal",
     "GET nodes/{name}/removal",
     "GET invites",

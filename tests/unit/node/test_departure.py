@@ -17,7 +17,7 @@ from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId
 from colla.model.volume import VolumeBallot, VolumeContents, VolumePosition, VolumeReplicaStatus, VolumeStatus
-from colla.node.api.departure import has_other_copy
+from colla.node.api.losses import has_other_copy, list_departure_losses
 from colla.node.daemon import NodeDaemon
 from colla.node.operations import ApiOperation
 from colla.node.storage.group_directory import create_group
@@ -78,12 +78,15 @@ async def test_data_that_the_node_has_not_opened_count_as_the_last_copy(
     node: NodeDaemon, monkeypatch: pytest.MonkeyPatch, is_joined: bool, name: str
 ) -> None:
     monkeypatch.setattr(Core, "joined", is_joined)
-    await node.check_leave()
+    assert not any(loss.is_permanent for loss in await list_departure_losses(node, hands_over=True))
     (node.directory / name).parent.mkdir(parents=True, exist_ok=True)
     (node.directory / name).touch()
     with pytest.raises(CollaError) as refusal:
-        await node.check_leave()
+        await node.leave(skip_drain=False, force=False, operation=ApiOperation(), accepted=("backups:ben",))
     assert refusal.value.code == "last_copy"
+    accepted = tuple(loss.key for loss in await list_departure_losses(node, hands_over=True))
+    await node.leave(skip_drain=False, force=False, operation=ApiOperation(), accepted=accepted)
+    assert node.stop_requested.is_set()
 
 
 async def test_node_that_becomes_the_last_administrator_during_the_handover_stays(
@@ -94,8 +97,9 @@ async def test_node_that_becomes_the_last_administrator_during_the_handover_stay
             raise CollaError("last_administrator", "The other administrator has left meanwhile.")
 
     monkeypatch.setattr(type(node.core.administering), "leave", refuse_once_draining)
-    with pytest.raises(CollaError, match="has left meanwhile"):
+    with pytest.raises(CollaError) as refusal:
         await node.leave(skip_drain=False, force=False, operation=ApiOperation())
+    assert refusal.value.code == "last_administrator"
     assert not node.stop_requested.is_set() and not node.core.contribution.draining
 
 
@@ -107,4 +111,4 @@ async def test_an_offline_administrator_does_not_count(
         patch.setattr(type(node.core.membership), "members", lambda _: (own, replace(own, id=b"ben")))
         patch.setattr(type(node.core.administering), "leave", lambda *_: None)
         with pytest.raises(CollaError, match="No other node of an administrator is online"):
-            await node.check_leave()
+            await node.leave(skip_drain=False, force=False, operation=ApiOperation())

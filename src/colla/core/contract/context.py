@@ -25,7 +25,7 @@ from colla.model.contribution import (
     Contribution,
 )
 from colla.model.errors import CollaError
-from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId, short_id
+from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
 from colla.model.rendezvous import rank_nodes_by_hash, spread_nodes
 from colla.model.runtimes import InstalledRuntimes
@@ -364,6 +364,5 @@ class Context:
         return owner
 
     def node_name(self, node: NodeId) -> str:
-        """Return the node's name, or a prefix of its id if the node is unknown."""
-        info = self.membership.node(node)
-        return info.name if info is not None else short_id(node)
+        """Return the name of a current or former node, or a prefix of its id if the node is unknown."""
+        return self.membership.name_of(node)

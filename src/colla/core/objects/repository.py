@@ -111,6 +111,10 @@ class RepositoryAgent:
         sizes = self._references.members_objects()
         return {object_id: size for object_id, size in sizes.items() if self._local_objects.holds(object_id)}
 
+    def list_used_objects(self) -> list[ObjectId]:
+        """Return the objects that a service or a name uses, wherever they are stored."""
+        return list(self._references.members_objects())
+
     def is_program(self, object_id: ObjectId) -> bool:
         """Return whether an object holds the files of a service."""
         return object_id in self._references.service_objects()

@@ -4,10 +4,7 @@ The node drains, waits until other nodes have its volumes and objects, gives up 
 volumes, checks again, and only then tells the group.
 
 Invariants:
-- A copy counts only if an online node reports it now. A draining node's copy does not count, because that
-  node may be leaving at the same time and counting on this one.
-- A volume's store that this node has not read counts as the last copy, because its content is unknown.
-- Snapshots are never copied. One that would be kept forever refuses the departure at once.
+- Without `force`, it is refused for every permanent loss (see `losses.py`) that the user has not accepted.
 - Without `force`, the last check happens after this node's programs with volumes have stopped.
 - A departure that is refused or canceled leaves the node's contribution as it was.
 """
@@ -17,31 +14,23 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 import msgspec
 
-from colla.api.paths import STOPPING_LOG_PREFIX, VOLUMES_NAME, has_stored_data
-from colla.core.contract.roles import Permission
+from colla.api.losses import Loss
+from colla.api.paths import STOPPING_LOG_PREFIX
 from colla.core.members.requests import LeaveGroup
 from colla.core.node import SetContribution
-from colla.core.objects.requests import CopyCountResult, CountCopies, ObjectPlaced, PlaceObject
-from colla.core.volumes.requests import DescribeVolume, HandOverVolumes
-from colla.core.volumes.status import is_draining
+from colla.core.objects.requests import ObjectPlaced, PlaceObject
+from colla.core.volumes.requests import HandOverVolumes
 from colla.model.errors import CollaError
-from colla.model.ids import NodeId, ObjectId, ServiceId, short_id
-from colla.model.service import Service
-from colla.model.volume import VolumePosition, VolumeStatus
+from colla.model.ids import NodeId, ServiceId
+from colla.node.api.losses import LossFinder, list_departure_losses
 from colla.node.api.routes import NodeComponents
 from colla.node.objects.service import PLACE_TIMEOUT_S
 from colla.node.operations import ApiOperation
-from colla.node.runner import now
 from colla.node.shutdown import ShutdownTimer
-from colla.node.volumes.replica.store_recovery import list_store_directories
-from colla.node.volumes.snapshots import retention
-from colla.node.volumes.snapshots.client import may_keep
-from colla.node.volumes.snapshots.rpc import SnapshotRef
-from colla.node.volumes.snapshots.timeline import shorten_id
 
 log = logging.getLogger(__name__)
 
@@ -51,129 +40,43 @@ STALL_S = 60.0
 SETTLE_S = 5.0
 """How long standbys may take to report the last writes."""
 HANDOVER_S_MAX = 12 * 3600.0
-PEERS_WAIT_S = 20.0
-"""A node that has run for less than this may not have found the other nodes yet."""
 DEPART_WAIT_S = 10.0
 POLL_S = 0.5
-LISTED_MAX = 5
 
 
-def has_other_copy(
-    status: VolumeStatus, wanted: VolumePosition, others: Sequence[NodeId], *, as_voter: bool
-) -> bool:
-    """Return whether one of the nodes `others` stores the volume's state `wanted`, or one that follows it.
-
-    Args:
-        as_voter: Count only nodes with a vote. Without any, the volume would need a forced failover.
-    """
-    return any(
-        volume_replica.node in others
-        and (volume_replica.role == "voter" or (volume_replica.role == "non_voter" and not as_voter))
-        and volume_replica.contents is not None
-        and volume_replica.contents.position.number > 0
-        and volume_replica.contents.position >= wanted
-        for volume_replica in status.replicas
-    )
-
-
-def _make_refusal(
-    last_copies: Sequence[str], snapshots: Sequence[str] = (), hosted: Sequence[str] = ()
-) -> CollaError:
-    """Return the `last_copy` error.
-
-    Args:
-        last_copies: Descriptions of data that other nodes could take over.
-        snapshots: Snapshots, written as SERVICE@ID.
-        hosted: The names of the members whose backups this node stores.
-    """
-    listed = [*last_copies, *(f"the snapshot {snapshot}" for snapshot in snapshots)]
-    hints = []
-    listed += [f"the backups of {member}" for member in hosted]
-    more = f" and {len(listed) - LISTED_MAX} more" if len(listed) > LISTED_MAX else ""
-    if last_copies:
+def _make_refusal(losses: Sequence[Loss]) -> CollaError:
+    """Return the `last_administrator` or `last_copy` error for permanent losses."""
+    hints = [loss.hint for loss in losses if loss.hint]
+    if any(loss.kind in ("volume", "objects") for loss in losses):
         hints.append(
-            "Start or invite a node that contributes disk space and is not draining, or remove what you no "
-            "longer need."
+            "Another node can take data over if it is online, may store them, and contributes disk space."
         )
-    if snapshots:
-        service, _, name = snapshots[0].rpartition("@")
-        hints.append(
-            f"A snapshot stays on its node. Save it with `colla volume export {service}@{name}` if you "
-            f"need it, and delete it with `colla snapshot rm {snapshots[0]}`."
-        )
-    if hosted:
-        hints.append(f"Tell the owner of the backups, then run `colla backup hosted {hosted[0]} --remove`.")
     return CollaError(
-        "last_copy",
-        f"No other online node has a copy of {', '.join(listed[:LISTED_MAX])}{more}.",
-        " ".join([*hints, "Pass --force to go ahead anyway; the group may then lose these data."]),
+        "last_administrator" if any(loss.kind == "administrator" for loss in losses) else "last_copy",
+        f"This would be lost if this node left: {' '.join(loss.text for loss in losses)}",
+        " ".join([*dict.fromkeys(hints), "Pass --force to go ahead anyway."]),
     )
 
 
 class GroupDeparture:
-    """One attempt of this node to leave its group."""
+    """One attempt of this node to leave its group. It may cause the losses whose keys are `accepted`."""
 
-    def __init__(self, node: NodeComponents) -> None:
+    def __init__(self, node: NodeComponents, accepted: Collection[str] = ()) -> None:
         self._node = node
         self._submit = node.core_client.submit
-        self._wanted: dict[ServiceId, VolumePosition] = {}
-        """The state of each volume that others must reach. It is fixed, so that writes cannot outrun them."""
+        self._accepted = accepted
+        self._finder = LossFinder(node, [node.core.identity.node], is_departure=True)
         self._received: dict[tuple[ServiceId, NodeId], int] = {}
         """The most bytes that each node has been seen to store of a volume that is being handed over."""
-        self._last_copies: list[str] = []
+        self._last_copies: list[Loss] = []
+        self._unplaced_count = 0
 
-    async def check(self) -> None:
-        """Refuse a departure that cannot succeed without `force`. This changes nothing.
+    def _list_unaccepted(self, losses: Sequence[Loss]) -> list[Loss]:
+        return [loss for loss in losses if loss.is_permanent and loss.key not in self._accepted]
 
-        Raises:
-            CollaError: `last_administrator`, or `last_copy` if no online node could take over such data.
-        """
-        node = self._node
-        if not node.core.joined:
-            # The group does not answer a node that it has removed, so nothing can be verified.
-            if has_stored_data(node.directory):
-                raise _make_refusal(["its data, as far as a node outside the group can tell"])
-            return
-        while (  # noqa: ASYNC110 - the core announces no such event
-            len(node.core.context.online_peers()) + 1 < len(node.core.membership.nodes())
-            and time.time() - node.started_s < PEERS_WAIT_S
-        ):
-            await asyncio.sleep(POLL_S)
-        snapshots = await self._list_last_snapshots()
-        hosted = sorted(map(node.core.member_name, node.backup_host.store.used_bytes.copy()))
-        try:
-            self._check_administrators()
-        except CollaError as error:
-            # The user may answer with --force, and must know everything that it overrides.
-            if (last_copies := await self._list_last_copies(copy=False)) or snapshots or hosted:
-                text = f"{error.message} {_make_refusal(last_copies, snapshots, hosted).message}"
-                raise CollaError(error.code, text, error.hint) from None
-            raise
-        last_copies = [] if self._has_receiver() else await self._list_last_copies(copy=False)
-        if last_copies or snapshots or hosted:
-            raise _make_refusal(last_copies, snapshots, hosted)
-
-    def _check_administrators(self) -> None:
-        """Raise `last_administrator` unless the other members verifiably keep an administrator's key."""
-        core = self._node.core
-        core.administering.leave(now())
-
-        def is_administrator(node: NodeId) -> bool:
-            role = core.membership.role_of(node)
-            return role is not None and role.has_permission(Permission.ADMINISTER)
-
-        if (
-            len(core.membership.members()) > 1
-            and is_administrator(core.identity.node)
-            and not any(map(is_administrator, self._list_staying_nodes()))
-        ):
-            raise CollaError(
-                "last_administrator",
-                "No other node of an administrator is online and not draining, so this one may have the last "
-                "administrator key.",
-                "Start such a node, or run `colla member role NAME administrator` for a member who is "
-                "online. Pass --force to go ahead anyway.",
-            )
+    def _refuse_unaccepted(self, losses: Sequence[Loss]) -> None:
+        if unaccepted := self._list_unaccepted(losses):
+            raise _make_refusal(unaccepted)
 
     async def run(self, *, skip_drain: bool, force: bool, operation: ApiOperation) -> None:
         """Hand over replicas and data, and remove this node from the group. The caller stops the node.
@@ -185,27 +88,27 @@ class GroupDeparture:
             operation: Can cancel the departure until the handover is complete.
 
         Raises:
-            CollaError: `canceled`, or an error of `check` unless `force` is set. The node then stays.
+            CollaError: `canceled`, or unless `force` is set, `last_administrator` or `last_copy`. The node
+                then stays.
         """
         node = self._node
         if not force:
-            await self.check()
+            self._refuse_unaccepted(await list_departure_losses(node, hands_over=True))
         if not node.core.joined:
             return
         try:
             await operation.wait_unless_canceled(self._hand_over(skip_drain, force))
             if not force and node.core.joined:
                 # The handover may take hours, during which the other administrators can leave.
-                self._check_administrators()
+                self._refuse_unaccepted(self._finder.list_last_administrator())
             operation.commit()
         except CollaError:
             await self._submit(HandOverVolumes(leaving=False))
             await self._submit(SetContribution(node.settings.current.contribution))
             raise
         # The node leaves even if this fails. The others then see an offline node and can remove it.
-        await ShutdownTimer().wait_for(
-            "the group to be notified", self._submit(LeaveGroup(force)), DEPART_WAIT_S
-        )
+        request = LeaveGroup(force or Loss("administrator", "", "").key in self._accepted)
+        await ShutdownTimer().wait_for("the group to be notified", self._submit(request), DEPART_WAIT_S)
 
     async def _hand_over(self, skip_drain: bool, force: bool) -> None:
         node = self._node
@@ -223,27 +126,32 @@ class GroupDeparture:
             await ShutdownTimer().wait_for("the volume handover", handover, DRAIN_WAIT_S)
         if not (force and skip_drain):
             await self._wait_for_copies(SETTLE_S, force)
-        snapshots = await self._list_last_snapshots()  # The handover itself may have made one.
-        if snapshots and not force:
-            raise _make_refusal((), snapshots)
-        if self._last_copies or snapshots:
-            log.warning("%s%s", STOPPING_LOG_PREFIX, _make_refusal(self._last_copies, snapshots).message)
+        # The handover itself may have made a snapshot.
+        snapshots = await self._finder.list_snapshots([loss.name for loss in self._last_copies])
+        if not force:
+            self._refuse_unaccepted(snapshots)
+        if lost := self._list_unaccepted([*self._last_copies, *snapshots]):
+            log.warning(
+                "%sleaving without a copy of: %s", STOPPING_LOG_PREFIX, " ".join(loss.text for loss in lost)
+            )
 
     async def _wait_for_copies(self, stall_s: float, force: bool) -> None:
         """Wait until others have all that this node stores now. Raise `last_copy` if not, unless `force`."""
-        self._wanted.clear()
+        self._finder.wanted.clear()
         began_s = progress_s = time.monotonic()
         before = None
         while True:
-            last_copies = self._last_copies = await self._list_last_copies(copy=True)
+            self._last_copies = await self._offer_last_copies()
+            last_copies = self._list_unaccepted(self._last_copies)
             if not last_copies:
                 return
             if before is None:
-                log.info("%swaiting for other nodes to copy %s", STOPPING_LOG_PREFIX, last_copies[0])
-            if (progress := (len(last_copies), sum(self._received.values()))) != before:
+                what = last_copies[0].name or "stored files"
+                log.info("%swaiting for other nodes to copy %s", STOPPING_LOG_PREFIX, what)
+            if (progress := (len(last_copies), self._unplaced_count, sum(self._received.values()))) != before:
                 before = progress
                 progress_s = time.monotonic()
-            if not self._has_receiver() or time.monotonic() > min(
+            if not self._finder.list_receivers() or time.monotonic() > min(
                 progress_s + stall_s, began_s + HANDOVER_S_MAX
             ):
                 if force:
@@ -251,106 +159,26 @@ class GroupDeparture:
                 raise _make_refusal(last_copies)
             await asyncio.sleep(POLL_S)
 
-    def _list_staying_nodes(self) -> list[NodeId]:
-        context = self._node.core.context
-        return [peer for peer in context.online_peers() if not is_draining(context, peer)]
-
-    def _has_receiver(self) -> bool:
-        entries = map(self._node.core.context.presence.entry, self._list_staying_nodes())
-        return any(entry and entry.announcement.contribution.disk_bytes for entry in entries)
-
-    async def _list_last_copies(self, *, copy: bool) -> list[str]:
-        """Describe the data that only this node stores. With `copy`, first offer them to other nodes."""
-        core = self._node.core
-        found = []
-        unread = self._list_unread_volumes()
-        for service in core.catalog.services():
-            if service.id in unread:
-                found.append(f"the volume of {service.name}")
-            elif service.id in core.volumes.controllers or service.id in self._node.volumes.services():
-                found += await self._list_last_volume_copies(service)
-        found += [
-            f"the volume {short_id(service_id)}"
-            for service_id in unread
-            if core.catalog.service(service_id) is None
-        ]
-        found += [core.repository.describe(object_id) for object_id in await self._list_last_objects(copy)]
-        return list(dict.fromkeys(found))
-
-    def _list_unread_volumes(self) -> list[ServiceId]:
-        """Return the services whose store is on disk, but is still being opened or cannot be opened."""
-        node = self._node
-        found = []
-        for path in list_store_directories(node.directory / VOLUMES_NAME):
-            try:
-                service = ServiceId(bytes.fromhex(path.name))
-            except ValueError:
-                continue  # colla did not create this directory.
-            controller = node.core.volumes.controllers.get(service)
-            is_read = service in node.volumes.services() and (controller is None or controller.voter.surveyed)
-            if not is_read and not node.core.catalog.is_removed(service):
-                found.append(service)
-        return found
-
-    async def _list_last_snapshots(self) -> list[str]:
-        """Return the snapshots that do not expire and that only this node stores, each as SERVICE@ID."""
-        node = self._node
-        others = [peer for peer in self._list_staying_nodes() if may_keep(node.core, peer)]
-        found = []
-        for history in node.volumes.histories.list_histories():
-            service = node.core.catalog.service(history.service)
-            if service is None:
-                continue
-            for snapshot_id in dict.fromkeys(entry.id for entry in history.entries if entry.is_lasting):
-                if not await node.snapshots.is_kept_on(others, SnapshotRef(service.id, snapshot_id)):
-                    found.append(f"{node.core.display_name(service)}@{shorten_id(snapshot_id)}")
-        return found
-
-    async def _list_last_volume_copies(self, service: Service) -> list[str]:
-        node = self._node
-        found = []
-        status: VolumeStatus = await self._submit(DescribeVolume(service.id))
-        others = self._list_staying_nodes()
-        reported = {
-            volume_replica.node: volume_replica.contents
-            for volume_replica in status.replicas
-            if volume_replica.contents
-        }
-        # This node does not take part in the query if the service may no longer run on it.
-        own = reported.get(node.core.identity.node)
-        controller = node.core.volumes.controllers.get(service.id)
-        if own is None and controller:
-            own = controller.voter.contents
-        if own is None:
-            has_only_snapshots = retention.is_removed(node.volumes.get_history(service.id).entries)
-            return [] if has_only_snapshots else [f"the volume of {service.name}"]
-        wanted = self._wanted.setdefault(service.id, own.position)
-        # A primary keeps the only vote of a volume with one replica until it has stopped the program.
-        if wanted.number and not has_other_copy(status, wanted, others, as_voter=node.core.own.leaving):
-            found.append(f"the volume of {service.name}")
-        elif node.core.own.leaving and controller and controller.voter.has_unsent_writes:
-            # A successor's state has a higher position even if it lacks these writes.
-            found.append(f"the last writes of {service.name}")
-        for peer, contents in reported.items() if found else ():
-            if peer in others:
-                key = (service.id, peer)
-                self._received[key] = max(self._received.get(key, 0), contents.disk_bytes)
-        return found
-
-    async def _list_last_objects(self, copy: bool) -> list[ObjectId]:
-        core = self._node.core
-        found = []
-        sizes = core.repository.list_members_objects()
-        objects = tuple(sizes)
-        step = core.config.copies.counted_per_request_max
-        for first in range(0, len(objects), step):
-            counted: CopyCountResult = await self._submit(CountCopies(objects[first : first + step]))
-            others = self._list_staying_nodes()
-            for object_id, holders in counted.holders.items():
-                if copy and self._has_receiver() and not any(peer in others for peer in holders):
-                    request = PlaceObject(object_id, sizes[object_id])
-                    placed: ObjectPlaced = await self._submit(request, PLACE_TIMEOUT_S)
-                    holders = placed.holders
-                if not any(peer in others for peer in holders):
-                    found.append(object_id)
-        return found
+    async def _offer_last_copies(self) -> list[Loss]:
+        """Offer other nodes the objects that only this node stores, and return what they still lack."""
+        finder = self._finder
+        volumes = await finder.list_volumes()
+        awaited = [loss.name for loss in self._list_unaccepted(volumes)]
+        for service, status in finder.statuses.items():
+            for replica in status.replicas if finder.name_service(service) in awaited else ():
+                if replica.contents and replica.node in finder.list_staying_nodes():
+                    key = (service, replica.node)
+                    self._received[key] = max(self._received.get(key, 0), replica.contents.disk_bytes)
+        sizes = self._node.core.repository.list_members_objects()
+        unplaced = []
+        for object_id in await finder.list_last_objects():
+            holders: tuple[NodeId, ...] = ()
+            if finder.list_receivers() and object_id in sizes:
+                placed: ObjectPlaced = await self._submit(
+                    PlaceObject(object_id, sizes[object_id]), PLACE_TIMEOUT_S
+                )
+                holders = placed.holders
+            if not any(node in holders for node in finder.list_staying_nodes()):
+                unplaced.append(object_id)
+        self._unplaced_count = len(unplaced)
+        return [*volumes, *finder.describe_objects(unplaced, [loss.name for loss in volumes])]

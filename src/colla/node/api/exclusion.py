@@ -1,7 +1,7 @@
 """Warnings for the changes that exclude a node which may still be acknowledging writes to a volume.
 
-A node that is cut off cannot learn that it was removed or disallowed, and a switch to `consistent` mode no
-longer waits for it. The change is not refused, because a stolen computer must be removable at once. Call each
+A node that is cut off cannot learn that it was disallowed, and a switch to `consistent` mode no
+longer waits for it. The change is not refused, because a stolen computer must be excluded at once. Call each
 function before its change is submitted, because afterward the volume's other nodes forget the excluded one.
 """
 
@@ -21,47 +21,12 @@ from colla.model.ids import MemberId, NodeId
 from colla.model.service import AllowedNodes, Service
 from colla.model.volume import VolumeStatus
 from colla.node.api.routes import ApiContext
-from colla.node.volumes.snapshots.rpc import SnapshotRef
-from colla.node.volumes.snapshots.timeline import shorten_id
 from colla.tasks import run_all
 
-IF_REMOVED = "The group never receives such writes from a removed node."
 IF_DISALLOWED = (
     "When the node is back, it keeps such writes as a snapshot, and `colla status` reports them. They are "
     "lost if you remove the node first."
 )
-
-
-async def warn_about_removal(call: ApiContext, nodes: Collection[NodeId]) -> tuple[Finding, ...]:
-    """Return a warning for each volume of which one of `nodes` has, or may have, writes that others lack."""
-    core = call.core
-    findings = list(await _warn_about_writers(call, core.catalog.services(), nodes, IF_REMOVED))
-    names = {service.id.hex(): core.display_name(service) for service in core.catalog.services()}
-    for problem in core.problems.list_open():
-        if problem.code == "unsent_writes" and problem.subject in nodes and problem.name in names:
-            name = names[problem.name]
-            node = core.node_name(NodeId(problem.subject))
-            text = f"Some writes to {name} are only on {node}. {IF_REMOVED}"
-            hint = f"Run `colla snapshot ls {name}` while that node is online."
-            findings.append(Finding("warning", "unsent_writes", text, hint, service=name, node=node))
-    return (*findings, *await _warn_about_manual_snapshots(call, nodes))
-
-
-async def _warn_about_manual_snapshots(call: ApiContext, removed: Collection[NodeId]) -> list[Finding]:
-    core = call.core
-    findings = []
-    for service in core.catalog.services():
-        name = core.display_name(service)
-        for manual in core.manual_snapshots.read(service.id).listed:
-            if not any(node in removed for node in manual.nodes):
-                continue
-            others = [node for node in manual.nodes if node not in removed and core.presence.is_present(node)]
-            if not await call.node.snapshots.is_kept_on(others, SnapshotRef(service.id, manual.id)):
-                reference = f"{name}@{manual.name or shorten_id(manual.id)}"
-                text = f"No other online node has the manual snapshot {reference}."
-                hint = f"To keep its data, first run `colla volume export {reference}`."
-                findings.append(Finding("warning", "last_snapshot_copy", text, hint, service=name))
-    return findings
 
 
 async def warn_about_role(call: ApiContext, member: MemberId, role: Role) -> tuple[Finding, ...]:
@@ -69,7 +34,7 @@ async def warn_about_role(call: ApiContext, member: MemberId, role: Role) -> tup
     if role.allows_agent(AgentKind.REPOSITORY):
         return ()
     nodes = call.core.membership.nodes_of(member)
-    return await _warn_about_writers(call, call.core.catalog.services(), nodes, IF_DISALLOWED)
+    return await _warn_about_writers(call, call.core.catalog.services(), nodes)
 
 
 async def warn_about_allowed_nodes(
@@ -87,11 +52,11 @@ async def warn_about_transfer(call: ApiContext, service: Service, owner: MemberI
 
 async def _warn_about_change(call: ApiContext, before: Service, after: Service) -> tuple[Finding, ...]:
     nodes = [node.id for node in call.core.membership.nodes() if not after.allows_node(node.id, node.member)]
-    return await _warn_about_writers(call, [before], nodes, IF_DISALLOWED)
+    return await _warn_about_writers(call, [before], nodes)
 
 
 async def _warn_about_writers(
-    call: ApiContext, services: Iterable[Service], excluded: Collection[NodeId], outcome: str
+    call: ApiContext, services: Iterable[Service], excluded: Collection[NodeId]
 ) -> tuple[Finding, ...]:
     core = call.core
     affected = [
@@ -110,7 +75,7 @@ async def _warn_about_writers(
             text = (
                 f"{node} is not responding. If it is only cut off, it may go on acknowledging writes to "
                 f"{name} until it learns of this change, even while the volume is reported as consistent. "
-                f"{outcome}"
+                f"{IF_DISALLOWED}"
             )
             findings.append(Finding("warning", "excluded_writer", text, service=name, node=node))
     return tuple(findings)

@@ -183,17 +183,15 @@ async def _connect_to_address(call: ApiCall[ConnectRequest]) -> EmptyResponse:
     return EmptyResponse()
 
 
-@routes.get("leave-check", "last_administrator", "last_copy")
-async def _check_leave(call: ApiCall[None]) -> EmptyResponse:
-    """Fail if this node is the last administrator, or has data that no online node could take over."""
-    await call.node.check_leave()
-    return EmptyResponse()
-
-
 @routes.post("leave", "last_administrator", "last_copy", "canceled", dashboard="write")
 async def _leave_group(call: ApiCall[LeaveRequest]) -> EmptyResponse:
     """Remove this node from the group permanently and stop it."""
-    await call.node.leave(skip_drain=call.body.skip_drain, force=call.body.force, operation=call.operation)
+    await call.node.leave(
+        skip_drain=call.body.skip_drain,
+        force=call.body.force,
+        operation=call.operation,
+        accepted=call.body.accepted,
+    )
     call.node.archive_on_exit = call.body.archive_directory
     return EmptyResponse()
 

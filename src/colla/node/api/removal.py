@@ -1,6 +1,7 @@
 """API routes that remove a member or a node, and that list beforehand what the removal affects.
 
-The lists come from signed records only, so the removed node cannot hide anything that is in effect.
+Apart from the losses, the lists come from signed records only,
+so the removed node cannot hide anything that is in effect.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from colla.model.findings import Finding
 from colla.model.ids import MemberId, NodeId
 from colla.model.record import TOPIC_ALERTS, TOPIC_CATALOG, TOPIC_DOMAINS
 from colla.node.api.audit import secret_rotation_warnings
-from colla.node.api.exclusion import warn_about_removal
+from colla.node.api.losses import LossFinder
 from colla.node.api.members import REMOVAL_ERRORS, describe_invite
 from colla.node.api.recovery import describe_ended_file, warn_about_removed_files
 from colla.node.api.routes import ApiCall, RouteTable
@@ -103,7 +104,8 @@ def _resolve_any_node(call: ApiCall[Any], name: str) -> NodeId:
 async def _remove(call: ApiCall[Any], request: RemoveMember | RemoveNode) -> RemovalResponse:
     plan = await _plan(call, request)
     changed: GroupChanged = await call.submit(request)
-    return RemovalResponse(changed.copies, secret_rotation_warnings(call.core), plan)
+    is_retired = isinstance(request, RemoveNode) and request.retire
+    return RemovalResponse(changed.copies, () if is_retired else secret_rotation_warnings(call.core), plan)
 
 
 async def _plan(call: ApiCall[Any], request: RemoveMember | RemoveNode) -> RemovalPlan:
@@ -114,7 +116,7 @@ async def _plan(call: ApiCall[Any], request: RemoveMember | RemoveNode) -> Remov
         raise CollaError("own_node", text, "Run `colla group leave` to take this node out of the group.")
     removed = [*_list_members_and_nodes(core, scope), *_list_invites(call, scope), *_list_files(core, scope)]
     to_review: tuple[RemovalItem, ...] = ()
-    findings = await warn_about_removal(call, scope.nodes)
+    findings: tuple[Finding, ...] = ()
     if not (isinstance(request, RemoveNode) and request.retire):
         removed += _list_credentials(core, scope)
         to_review = tuple(dict.fromkeys((*_list_people(core, scope), *_list_settings(core, scope))))
@@ -122,7 +124,8 @@ async def _plan(call: ApiCall[Any], request: RemoveMember | RemoveNode) -> Remov
     if isinstance(request, RemoveNode):
         findings = (*findings, *warn_about_removed_files(core, scope.nodes))
     findings = (*findings, *(describe_ended_file(core, file) for file in scope.files))
-    return RemovalPlan(tuple(removed), to_review, findings)
+    losses = await LossFinder(call.node, scope.nodes, scope.members).list_all()
+    return RemovalPlan(tuple(removed), to_review, findings, losses)
 
 
 def _list_members_and_nodes(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:
@@ -238,9 +241,7 @@ def _list_settings(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:
     affected = _list_affected_members(core, scope)
     for service in core.catalog.services():
         name = core.display_name(service)
-        if service.owner in scope.members:
-            yield RemovalItem("service", name, f"the service {name}, which stops until someone takes it over")
-        elif any(subject.startswith(service.id) for subject in changed):
+        if service.owner not in scope.members and any(subject.startswith(service.id) for subject in changed):
             yield RemovalItem(
                 "service", name, f"the service {name}, which it deployed, changed or had a key for"
             )

@@ -110,6 +110,18 @@ class HostedRepository:
         hint = f"If this repeats{scope}, ask its owner to check the disk and {remedy}. Then back up again."
         return CollaError("backup_failed", text, hint)
 
+    def explain_absence(self) -> CollaError:
+        """Return the `repository_lost` error for a repository that does not exist."""
+        core = self._core()
+        if core.membership.node(self.node) is None:
+            name = core.node_name(self.node)
+            text = f"Your backups on {name} are gone: that computer is no longer in the group."
+            hint = "To back up somewhere else, run `colla backup enable --all --to REPOSITORY`."
+        else:
+            text = f"Your backups on {self.address} are gone: that node has no repository of yours."
+            hint = "Ask its owner why, and run `colla backup enable SERVICE --to REPOSITORY` to start anew."
+        return CollaError("repository_lost", text, hint)
+
     def explain(self, error: CollaError, read_file: HostedFile | None = None) -> CollaError:
         """Return the error for a failed call, whose code and text the host may have chosen."""
         if read_file and error.code == "disk_failed":

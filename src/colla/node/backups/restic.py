@@ -186,9 +186,7 @@ class ResticRepository:
     async def open(self) -> None:
         """Verify that the key opens the repository."""
         if self._hosted and not await self._hosted.exists():
-            text = f"Your backups on {self._address} are gone: that node has no repository of yours."
-            hint = "Ask its owner why, and run `colla backup enable SERVICE --to REPOSITORY` to start anew."
-            raise CollaError("repository_lost", text, hint)
+            raise self._hosted.explain_absence()
         await self._run_briefly("cat", "config", "--no-lock")
 
     async def create(self) -> None:

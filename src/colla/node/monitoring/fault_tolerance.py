@@ -239,6 +239,13 @@ def _describe_forecast(core: Core, name: str, forecast: ServiceForecast) -> Fail
     )
 
 
+def describe_outage(forecast: ServiceForecast) -> str:
+    """Return what a failure does to a service, as a verb phrase, or "" if the service survives it."""
+    if forecast.outcome == "survives":
+        return ""
+    return f"{'stops' if forecast.outcome == 'stops' else 'may stop'}: {_explain(forecast)}"
+
+
 def describe_absence(
     core: Core, forecast: ServiceForecast, volume: VolumeStatus | None, stays_online: bool
 ) -> str:
@@ -269,7 +276,7 @@ def describe_absence(
     is_handed_over = forecast.blocked_by == "quorum" and needed == 1
     is_spared = forecast.blocked_by not in PAUSE_BLOCKERS if stays_online else is_handed_over
     if forecast.outcome != "survives" and not is_spared:
-        return f"{'stops' if forecast.outcome == 'stops' else 'may stop'}: {_explain(forecast)}"
+        return describe_outage(forecast)
     if needed and needed == len(online):
         return f"has no spare: it stops if {' or '.join(online)} fails before another node has its volume"
     return ""

@@ -25,9 +25,8 @@ from colla.model.record import TOPIC_SNAPSHOTS, RecordKey, encode_body
 from colla.model.service import SecretText
 from colla.model.service_settings import ServiceSettings
 from colla.node.api import restore, snapshots
-from colla.node.api.departure import GroupDeparture
-from colla.node.api.exclusion import warn_about_removal
-from colla.node.api.routes import ApiCall, ApiContext
+from colla.node.api.losses import LossFinder
+from colla.node.api.routes import ApiCall
 from colla.node.api.volumes import read_secrets
 from colla.node.volumes.snapshots.retention import HOUR_S, correct_times
 from colla.node.volumes.snapshots.rpc import (
@@ -244,20 +243,19 @@ async def test_a_manual_snapshot_that_disappears_is_reported_until_it_is_deleted
 
 
 async def test_leaving_or_removing_the_last_holder_says_so_first(wiki: Wiki) -> None:
-    created = await wiki.create("first")
-    departure = GroupDeparture(wiki.eve)
-    assert await departure._list_last_snapshots() == []
-    assert await warn_about_removal(ApiContext(wiki.anna), [wiki.eve.host.node]) == ()
+    await wiki.create("first")
+    finders = [LossFinder(node, [wiki.eve.host.node]) for node in (wiki.eve, wiki.anna)]
+    for finder in finders:
+        assert await finder.list_snapshots() == []
     await wiki.lose(wiki.anna, wiki.ben)
-    assert await departure._list_last_snapshots() == [f"wiki@{created.snapshot}"]
-    (warning,) = await warn_about_removal(ApiContext(wiki.anna), [wiki.eve.host.node])
-    assert "wiki@first" in warning.text
+    for finder in finders:
+        assert [loss.key for loss in await finder.list_snapshots()] == ["snapshot:wiki@first"]
 
 
 @pytest.mark.parametrize("until_ms", [0, 2**45])
 async def test_only_a_branch_that_does_not_expire_holds_up_a_departure(wiki: Wiki, until_ms: int) -> None:
     await wiki.eve.history.save_branch("it lost", 1, until_ms)
-    assert bool(await GroupDeparture(wiki.eve)._list_last_snapshots()) == (until_ms == 0)
+    assert bool(await LossFinder(wiki.eve, [wiki.eve.host.node]).list_snapshots()) == (until_ms == 0)
 
 
 async def test_a_rollback_ignores_the_state_of_a_standby_that_heard_of_the_update_late(wiki: Wiki) -> None:

@@ -1,4 +1,4 @@
-// The button that removes a member or a node, after it has shown what the removal affects.
+// The buttons that remove a member or a node, or leave the group, after they have shown what goes with it.
 
 import { request, session } from './api.js'
 import { ErrorNotice, useAction, Warning } from './components.js'
@@ -11,7 +11,11 @@ const labels = {
   question: name => `Remove ${name} from the group permanently?`,
   removed: 'This removes:',
   toReview: 'These stay. Review them if you do not trust what you are removing:',
-  retire: 'It was never in the wrong hands, so keep what it made',
+  whoHasIt: name => `Could somebody else have ${name}?`,
+  nobody: 'No. It is broken or erased, so phones stay signed in.',
+  somebody: 'Yes. It was lost, stolen or given away, so the phones that it added are signed out.',
+  lost: 'This would be lost:',
+  accept: 'I accept this loss',
   with_invited: 'Also remove the members whom it invited',
   keep: 'To keep single nodes, use the command line, which has the option --keep.',
 }
@@ -19,17 +23,68 @@ const labels = {
 const ItemList = ({ title, items }) => items.length > 0 && html`<div class="removal-list">${title}
   <ul>${items.map(({ text }) => html`<li>${text}</li>`)}</ul></div>`
 
+/** What goes with a computer (`api/losses.py`): the permanent losses, how to avoid them, and the rest. */
+export function LossList({ losses }) {
+  const permanent = losses.filter(loss => loss.is_permanent)
+  const hints = [...new Set(permanent.map(loss => loss.hint).filter(Boolean))]
+  return html`${permanent.length > 0 && html`<div class="removal-list losses">
+      <${ItemList} title=${html`<b>${labels.lost}</b>`} items=${permanent} />
+      ${hints.map(hint => html`<p class="muted">${
+        hint.split('`').map((part, index) => index % 2 ? html`<samp>${part}</samp>` : part)}</p>`)}</div>`}
+    ${losses.map(loss => !loss.is_permanent && html`<p class="removal-list">${loss.text}</p>`)}`
+}
+
+/** The button that confirms `losses`. If one is permanent, it works only after a checkbox is checked. */
+function LossConfirmation({ losses, label, disabled, onConfirm }) {
+  const keys = listPermanentKeys(losses).join()
+  const [acceptedKeys, setAcceptedKeys] = useState('')
+  return html`${keys && html`<label class="choice removal-list"><input type="checkbox"
+      checked=${acceptedKeys === keys}
+      onChange=${event => setAcceptedKeys(event.target.checked ? keys : '')} />${labels.accept}</label>`}
+    <button type="button" class="danger" disabled=${disabled || Boolean(keys) && acceptedKeys !== keys}
+      onClick=${onConfirm}>${label}</button>`
+}
+
+const listPermanentKeys = losses =>
+  losses.filter(loss => loss.is_permanent).map(loss => `${loss.kind}:${loss.name}`)
+
+/**
+ * The button that takes this node out of the group. It calls `leave` with the fields of the request that
+ * accept the losses. With `force`, the node leaves even if it cannot hand its data over.
+ */
+export function LeaveButton({ label, question, force = false, busy, leave }) {
+  const [losses, setLosses] = useState()
+  const focusTarget = useRef(null)
+  const [load, loading, error] = useAction(async () => {
+    setLosses(await request('GET', `losses?force=${force}`))
+  })
+  useLayoutEffect(() => { if (losses !== undefined) focusTarget.current?.focus() }, [Boolean(losses)])
+  if (!losses) {
+    return html`<button type="button" ref=${focusTarget} aria-disabled=${loading || busy}
+      onClick=${() => loading || busy || load()}>${label}</button><${ErrorNotice} error=${error} />`
+  }
+  return html`<div class="confirm" role="group" aria-label=${question}>
+    <b>${question}</b>
+    <${LossList} losses=${losses} />
+    <${LossConfirmation} ...${{ losses, label }}
+      onConfirm=${() => { setLosses(null); leave({ force, accepted: listPermanentKeys(losses) }) }} />
+    <button type="button" ref=${focusTarget} onClick=${() => setLosses(null)}>${texts.cancel}</button>
+  </div>`
+}
+
 /** `path` is the API path of the member or node. Only a node can be retired. */
 export function RemovalButton({ path, name, mayRetire, refresh }) {
-  // `option` is the query parameter that is turned on, if any. The two exclude each other.
+  // `option` is the query parameter that is turned on, if any. The two exclude each other. For a node, it is
+  // undefined, and there is no plan, until the user has said whether somebody else could have the computer.
   const [shown, setShown] = useState()
-  // A checkbox follows the click at once. It goes back if the plan for its option cannot be loaded.
+  // An input follows the click at once. It goes back if the plan for its option cannot be loaded.
   const [requested, setRequested] = useState('')
   const focusTarget = useRef(null)
   const query = option => option ? `?${option}=true` : ''
   const [load, loading, loadError] = useAction(async option => {
     setRequested(option)
-    setShown({ option, plan: await request('GET', `${path}/removal${query(option)}`) })
+    const plan = await request('GET', `${path}/removal${query(option)}`)
+    setShown(before => mayRetire && !before ? before : { option, plan })
   })
   const [remove, removing, error] = useAction(option => request('DELETE', path + query(option)), refresh)
   useLayoutEffect(() => { if (shown !== undefined) focusTarget.current?.focus() }, [Boolean(shown)])
@@ -37,25 +92,32 @@ export function RemovalButton({ path, name, mayRetire, refresh }) {
   const errors = html`<${ErrorNotice} error=${loadError || error} />`
   if (!shown) {
     return html`<button type="button" ref=${focusTarget} aria-label=${`${labels.remove} ${name}`}
-      aria-disabled=${loading || removing} onClick=${() => load('')}>${labels.remove}</button>${errors}`
+      aria-disabled=${loading || removing}
+      onClick=${() => mayRetire ? setShown({}) : load('')}>${labels.remove}</button>${errors}`
   }
   const { option, plan } = shown
-  const choice = key => html`<label class="choice"><input type="checkbox"
-    checked=${(loading ? requested : option) === key}
-    onChange=${() => load(option === key ? '' : key)} />${labels[key]}</label>`
+  const chosen = loading ? requested : option
+  const answer = (label, value, checked) => html`<label class="choice"><input type="radio" name=${path}
+    checked=${checked} disabled=${loading && !checked} onChange=${() => load(value)} />${label}</label>`
   const count = (items, kind) => items.filter(item => item.kind === kind).length
   return html`<div class="confirm" role="group" aria-label=${labels.question(name)}>
     <b>${labels.question(name)}</b>
-    <${ItemList} title=${labels.removed} items=${plan.removed} />
-    <${ItemList} title=${labels.toReview} items=${plan.to_review} />
-    ${plan.findings.map(finding => html`<${Warning} text=${describeFinding(finding)} />`)}
-    <div class="removal-list">
-      ${mayRetire && choice('retire')}
-      ${(option === 'with_invited' || count(plan.to_review, 'member') > 0) && choice('with_invited')}
-      ${count(plan.removed, 'node') > 1 && html`<p class="muted">${labels.keep}</p>`}
-    </div>
-    <button type="button" class="danger" disabled=${loading}
-      onClick=${() => { setShown(null); remove(option) }}>${labels.remove}</button>
+    ${mayRetire && html`<div class="removal-list" role="radiogroup" aria-label=${labels.whoHasIt(name)}>
+      ${labels.whoHasIt(name)}
+      ${answer(labels.nobody, 'retire', chosen === 'retire')}
+      ${answer(labels.somebody, '', chosen !== undefined && chosen !== 'retire')}</div>`}
+    ${plan && html`<${LossList} losses=${plan.losses} />
+      ${plan.removed.length > 1 && html`<${ItemList} title=${labels.removed} items=${plan.removed} />`}
+      <${ItemList} title=${labels.toReview} items=${plan.to_review} />
+      ${plan.findings.map(finding => html`<${Warning} text=${describeFinding(finding)} />`)}
+      <div class="removal-list">
+        ${(option === 'with_invited' || count(plan.to_review, 'member') > 0) && html`<label class="choice">
+          <input type="checkbox" checked=${chosen === 'with_invited'}
+            onChange=${() => load(option ? '' : 'with_invited')} />${labels.with_invited}</label>`}
+        ${count(plan.removed, 'node') > 1 && html`<p class="muted">${labels.keep}</p>`}
+      </div>
+      <${LossConfirmation} losses=${plan.losses} label=${labels.remove} disabled=${loading}
+        onConfirm=${() => { setShown(null); remove(option) }} />`}
     <button type="button" ref=${focusTarget} onClick=${() => setShown(null)}>${texts.cancel}</button>
   </div>${errors}`
 }

@@ -1,13 +1,15 @@
 // The nodes on the home page, grouped by site, and the forecast of what the failure of one would do.
 
-import { session } from './api.js'
+import { encode, session } from './api.js'
 import { ServiceIcon } from './app-icon.js'
-import { describeNodeStatus, isUp, runningNodes, serviceHref } from './components.js'
+import { describeNodeStatus, ErrorNotice, isUp, runningNodes, serviceHref, usePoll } from './components.js'
+import { LossList } from './removal.js'
 import { capitalize, texts } from './texts.js'
 import { html, useEffect, useLayoutEffect, useRef } from './vendor/preact-htm.js'
 
 const labels = texts.diagram
 const ANIMATION = { duration: 700, easing: 'cubic-bezier(.3,.9,.3,1)' }
+const LOSSES_INTERVAL_MS = 30_000
 const SEVERITIES = ['bad', 'warn', 'good']
 
 const acceptsReplicas = node => isUp(node) && !node.paused && !node.draining
@@ -99,7 +101,7 @@ export function SiteDiagram({ nodes, apps, tolerance, dependencies = [], clicked
     </div>
     <div class="sites">${sites.map(renderSite)}</div>
     <div role="status">
-      ${forecasts && html`<${Forecast} nodeName=${selected} ...${{ forecasts, lost }} />`}</div>
+      ${forecasts && html`<${Forecast} nodeName=${selected} ...${{ forecasts, lost, failed }} />`}</div>
   </section>`
 }
 
@@ -110,7 +112,11 @@ function forecastSeverity({ outcome, remaining_nodes, blocked_by, capacity_conte
 }
 
 /** The forecasts, the worst first. Services with the same outcome share a line. `lost` is what else stops. */
-function Forecast({ nodeName, forecasts, lost }) {
+function Forecast({ nodeName, forecasts, lost, failed }) {
+  // The node asks all others for their copies, and the answer names private data.
+  const path = !session.readOnly && `losses?nodes=${encode(failed.map(node => node.name).join())}`
+  const [losses] = usePoll(path, LOSSES_INTERVAL_MS)
+  const permanent = Array.isArray(losses) ? losses.filter(loss => loss.is_permanent) : []
   const card = useRef(null)
   useEffect(() => { card.current.scrollIntoView({ block: 'nearest' }) }, [nodeName])
   const lines = SEVERITIES.flatMap(severity =>
@@ -121,7 +127,9 @@ function Forecast({ nodeName, forecasts, lost }) {
       </li>`))
   return html`<section class="card forecast" ref=${card}>
     <h2>${texts.forecast.title(nodeName)}</h2>
-    ${lines.length ? html`<ul>${lines}</ul>` : texts.forecast.empty}
+    <${LossList} losses=${permanent} />
+    ${losses instanceof Error && html`<${ErrorNotice} error=${losses} />`}
+    ${lines.length ? html`<ul>${lines}</ul>` : !permanent.length && texts.forecast.empty}
     ${lost.length > 0 && html`<p>${texts.forecast.lost([...new Set(lost.map(one => one.effect))])}</p>`}
   </section>`
 }

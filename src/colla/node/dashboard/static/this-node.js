@@ -1,9 +1,8 @@
 // The Settings tab of this node: the resources that it contributes, pausing it, and leaving the group.
 
 import { request, updateContribution } from './api.js'
-import {
-  Card, ConfirmButton, ErrorNotice, listOrEmpty, serviceHref, useAction, usePoll,
-} from './components.js'
+import { Card, ErrorNotice, listOrEmpty, serviceHref, useAction, usePoll } from './components.js'
+import { LeaveButton } from './removal.js'
 import { formatSize, texts } from './texts.js'
 import { UpgradeNotice, VersionCard } from './upgrade.js'
 import { html, useEffect, useRef, useState } from './vendor/preact-htm.js'
@@ -152,9 +151,9 @@ function AllowedWorkloads({ contribution, environments, update }) {
 }
 
 function LeaveGroup({ group }) {
-  const [leave, busy, error, hasLeft] = useAction(async force => {
+  const [leave, busy, error, hasLeft] = useAction(async fields => {
     try {
-      return await request('POST', 'leave', { archive_directory: true, force })
+      return await request('POST', 'leave', { archive_directory: true, ...fields })
     } catch (failure) {
       // The node shuts down after leaving, which can happen before the response arrives.
       if (failure.code === 'unreachable') return {}
@@ -166,7 +165,7 @@ function LeaveGroup({ group }) {
     ${hasLeft ? html`<p role="status">${labels.left}</p>` : html`
       <p class="muted">${busy ? labels.leaving : labels.leaveHint}</p>
       <${ErrorNotice} error=${error} />
-      <${ConfirmButton} key=${force ? 'force' : 'leave'} label=${force ? labels.leaveAnyway : labels.leave}
-        question=${labels.confirmLeave(group)} busy=${busy} onConfirm=${() => leave(force)} />`}
+      <${LeaveButton} key=${force ? 'force' : 'leave'} label=${force ? labels.leaveAnyway : labels.leave}
+        question=${labels.confirmLeave(group)} ...${{ force, busy, leave }} />`}
   <//>`
 }

@@ -1,0 +1,517 @@
+"""Answers "what goes with these computers?" for the forecast, a removal, a departure and an uninstallation.
+
+Invariants:
+- A copy counts only if an online node reports it now. A draining node's copy does not count, because that
+  node may be leaving at the same time and counting on this one.
+- A volume's store that this node has not read counts as the last copy, because its content is unknown.
+- Snapshots and hosted backups are never handed over.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Collection, Iterator, Sequence
+from datetime import datetime
+
+from colla.api.losses import Loss, LossQuery
+from colla.api.paths import VOLUMES_NAME
+from colla.core.contract.roles import Permission
+from colla.core.objects.requests import CopyCountResult, CountCopies
+from colla.core.services.fault_tolerance import forecast_failure, is_current_replica
+from colla.core.volumes import quorum
+from colla.core.volumes.requests import DescribeVolume
+from colla.core.volumes.status import find_possible_writers, is_draining
+from colla.model.errors import CollaError
+from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId, short_id
+from colla.model.service import Service
+from colla.model.text import format_size
+from colla.model.volume import VolumeContents, VolumePosition, VolumeStatus
+from colla.node.api.fault_tolerance import list_dependencies
+from colla.node.api.routes import ApiCall, NodeComponents, RouteTable
+from colla.node.backups.host_client import make_hosted_address
+from colla.node.backups.plan_store import BACKUP_NAMES
+from colla.node.monitoring.fault_tolerance import describe_absence, describe_outage, observe_group
+from colla.node.runner import now
+from colla.node.volumes.replica.store_recovery import list_store_directories
+from colla.node.volumes.snapshots import retention
+from colla.node.volumes.snapshots.client import may_keep
+from colla.node.volumes.snapshots.rpc import SnapshotRef
+from colla.node.volumes.snapshots.timeline import shorten_id
+from colla.tasks import run_all
+
+PEERS_WAIT_S = 20.0
+"""A node that has run for less than this may not have found the other nodes yet."""
+POLL_S = 0.5
+NAMED_MAX = 8
+
+routes = RouteTable()
+
+
+@routes.get("losses", "not_found", dashboard="write")
+async def _list_losses(call: ApiCall[LossQuery]) -> tuple[Loss, ...]:
+    """List what would be lost, and what would stop, if this node left or the named nodes were destroyed."""
+    if call.body.nodes:
+        nodes = [call.resolve_node(name) for name in call.body.nodes.split(",")]
+        return await LossFinder(call.node, nodes).list_all()
+    return await list_departure_losses(call.node, hands_over=not call.body.force)
+
+
+async def list_departure_losses(node: NodeComponents, *, hands_over: bool) -> tuple[Loss, ...]:
+    """Return what goes with this node if it leaves, the permanent losses first.
+
+    Args:
+        hands_over: Leave out the volumes and objects that another node can take over first.
+    """
+    core = node.core
+    me = core.identity.node
+    if not core.joined:
+        return tuple(LossFinder(node, [me]).list_unverifiable())
+    while (  # noqa: ASYNC110 - the core announces no such event
+        len(core.context.online_peers()) + 1 < len(core.membership.nodes())
+        and time.time() - node.started_s < PEERS_WAIT_S
+    ):
+        await asyncio.sleep(POLL_S)
+    member = core.context.require_member()
+    is_last = not any(other.member == member and other.id != me for other in core.membership.nodes())
+    finder = LossFinder(node, [me], [member] if is_last else [], is_departure=True)
+    return await finder.list_all(hands_over=hands_over)
+
+
+def has_other_copy(
+    status: VolumeStatus, wanted: VolumePosition, others: Sequence[NodeId], *, as_voter: bool
+) -> bool:
+    """Return whether one of the nodes `others` stores the volume's state `wanted`, or one that follows it.
+
+    Args:
+        as_voter: Count only nodes with a vote. Without any, the volume would need a forced failover.
+    """
+    return any(
+        volume_replica.node in others
+        and (volume_replica.role == "voter" or (volume_replica.role == "non_voter" and not as_voter))
+        and volume_replica.contents is not None
+        and volume_replica.contents.position.number > 0
+        and volume_replica.contents.position >= wanted
+        for volume_replica in status.replicas
+    )
+
+
+def _join_names(names: Collection[str]) -> str:
+    listed = sorted(names)
+    if len(listed) > NAMED_MAX:
+        listed[NAMED_MAX:] = [f"{len(listed) - NAMED_MAX} more"]
+    return " and ".join(filter(None, (", ".join(listed[:-1]), listed[-1])))
+
+
+class LossFinder:
+    """Finds what the group would lose with the nodes `gone`, and with the members who go with them.
+
+    Attributes:
+        wanted: The state of each volume that others must have. It is fixed when the volume is first looked
+            at, so that writes cannot outrun a handover.
+        statuses: The status of each volume when it was last looked at.
+    """
+
+    def __init__(
+        self,
+        node: NodeComponents,
+        gone: Collection[NodeId],
+        members: Collection[MemberId] = (),
+        *,
+        is_departure: bool = False,
+    ) -> None:
+        self._node = node
+        self._core = node.core
+        self._gone = gone
+        self._members = members
+        self._is_departure = is_departure
+        self._is_local = node.core.identity.node in gone
+        self.wanted: dict[ServiceId, VolumePosition] = {}
+        self.statuses: dict[ServiceId, VolumeStatus] = {}
+
+    async def list_all(self, *, hands_over: bool = False) -> tuple[Loss, ...]:
+        """Return the permanent losses, and then what would stop. See `list_departure_losses`."""
+        receivers = self.list_receivers() if hands_over else []
+        volumes = await self.list_volumes(receivers)
+        lost = [loss.name for loss in volumes]
+        objects = [] if receivers else self.describe_objects(await self.list_last_objects(), lost)
+        backups = list(self._list_backups())
+        found = [*volumes, *backups, *await self.list_snapshots(lost), *self._list_unsent_writes(), *objects]
+        found += self.list_last_administrator() if self._is_departure else []
+        found += self._list_memberships()
+        if any(node.id not in self._gone for node in self._core.membership.nodes()):
+            found += await self._list_outages(lost)
+            found += [*self._list_possible_writes(lost), *self._list_dependencies(bool(backups))]
+        return tuple(sorted(found, key=lambda loss: not loss.is_permanent))
+
+    def list_staying_nodes(self) -> list[NodeId]:
+        """Return the online nodes whose copies count."""
+        context = self._core.context
+        online = [context.me, *context.online_peers()]
+        return [node for node in online if node not in self._gone and not is_draining(context, node)]
+
+    def list_receivers(self) -> list[NodeId]:
+        """Return the staying nodes that contribute disk space."""
+        entries = map(self._core.presence.entry, self.list_staying_nodes())
+        return [entry.node for entry in entries if entry and entry.announcement.contribution.disk_bytes]
+
+    def _name_nodes(self, nodes: Collection[NodeId]) -> str:
+        return _join_names([self._core.node_name(node) for node in nodes])
+
+    def name_service(self, service_id: ServiceId) -> str:
+        """Return the name under which losses refer to a service."""
+        service = self._core.catalog.service(service_id)
+        return self._core.display_name(service) if service else f"the app {short_id(service_id)}"
+
+    # Volumes.
+
+    async def list_volumes(self, receivers: Sequence[NodeId] = ()) -> list[Loss]:
+        """Return the volumes whose newest state no staying node has, and none of `receivers` may store."""
+        core = self._core
+        unread = self._list_unread_volumes() if self._is_local else []
+        services = [
+            service
+            for service in core.catalog.services()
+            if service.id not in unread and self._may_store(service)
+        ]
+        checked = await run_all(*map(self._check_volume, services))
+        found = {service.id: loss for service, loss in zip(services, checked, strict=True) if loss}
+        for service_id in unread:
+            name = self.name_service(service_id)
+            text = f"The data of {name}, which this computer has not been able to read yet."
+            found[service_id] = Loss("volume", name, text, is_permanent=True)
+        return [
+            loss
+            for service_id, loss in found.items()
+            if not any(quorum.is_eligible_voter(core.context, service_id, node) for node in receivers)
+        ]
+
+    def _may_store(self, service: Service) -> bool:
+        if self._is_local and self._is_stored_here(service):
+            return True
+        has_others = any(node != self._core.identity.node for node in self._gone)
+        return has_others and service.specification.volume is not None
+
+    def _is_stored_here(self, service: Service) -> bool:
+        return service.id in self._core.volumes.controllers or service.id in self._node.volumes.services()
+
+    def _list_stores(self) -> Iterator[ServiceId]:
+        for path in list_store_directories(self._node.directory / VOLUMES_NAME):
+            try:
+                service = ServiceId(bytes.fromhex(path.name))
+            except ValueError:
+                continue  # colla did not create this directory.
+            if not self._core.catalog.is_removed(service):
+                yield service
+
+    def _list_unread_volumes(self) -> list[ServiceId]:
+        """Return the services whose store is on disk, but is still being opened or cannot be opened."""
+
+        def is_read(service: ServiceId) -> bool:
+            controller = self._core.volumes.controllers.get(service)
+            return service in self._node.volumes.services() and (
+                controller is None or controller.voter.surveyed
+            )
+
+        return [service for service in self._list_stores() if not is_read(service)]
+
+    async def _check_volume(self, service: Service) -> Loss | None:
+        core = self._core
+        me = core.identity.node
+        status: VolumeStatus = await self._node.core_client.submit(DescribeVolume(service.id))
+        self.statuses[service.id] = status
+        staying = self.list_staying_nodes()
+        copies = {at.node: at.contents for at in status.replicas if at.contents and at.node in self._gone}
+        controller = core.volumes.controllers.get(service.id) if self._is_local else None
+        if controller:
+            # This node does not take part in the query if the service may no longer run on it.
+            copies.setdefault(me, controller.voter.contents)
+        is_unreported = self._is_local and me not in copies and self._is_stored_here(service)
+        if is_unreported and not retention.is_removed(self._node.volumes.get_history(service.id).entries):
+            return self._describe_volume(service, status, None)
+        if copies:
+            newest = max(copies.values(), key=lambda contents: contents.position)
+            wanted = self.wanted.setdefault(service.id, newest.position)
+            # A primary keeps the only vote of a volume with one replica until it has stopped the program.
+            is_copied = has_other_copy(status, wanted, staying, as_voter=core.own.leaving)
+            if wanted.number and not is_copied and not self._is_only_in_flight(status, staying):
+                return self._describe_volume(service, status, newest)
+        if core.own.leaving and controller and controller.voter.has_unsent_writes:
+            # A successor's state has a higher position even if it lacks these writes.
+            name = core.display_name(service)
+            return Loss("volume", name, f"The last changes to {name}.", is_permanent=True)
+        has_copy = any(
+            at.node in staying and at.contents and at.contents.position.number for at in status.replicas
+        )
+        is_serving = status.primary in staying or not service.active
+        if any(node in self._gone for node in _list_silent_holders(status)) and not (has_copy and is_serving):
+            return self._describe_volume(service, status, None)
+        return None
+
+    def _is_only_in_flight(self, status: VolumeStatus, staying: Sequence[NodeId]) -> bool:
+        """Return whether a standby lacks only what a busy primary is sending. A departure needs that too."""
+        return (
+            not self._is_departure
+            and bool(status.primary)
+            and any(
+                at.node in staying
+                and at.contents
+                and at.contents.position.number
+                and is_current_replica(status, at)
+                for at in status.replicas
+            )
+        )
+
+    def _describe_volume(self, service: Service, status: VolumeStatus, copy: VolumeContents | None) -> Loss:
+        """Describe the loss of a volume. `copy` is the newest one that goes, if its node has reported it."""
+        name = self._core.display_name(service)
+        older = [
+            at.node
+            for at in status.replicas
+            if at.node in self.list_staying_nodes() and at.contents and at.contents.position.number
+        ]
+        if older:
+            text = f"Any changes to {name} that have not reached {self._name_nodes(older)}."
+        elif copy:
+            text = f"All data of {name} ({format_size(copy.size_bytes)}), with its snapshots."
+        else:
+            text = f"All data of {name}, of which no other online computer has a copy."
+        text += self._mention_offline_copies(_list_silent_holders(status))
+        for schedule in self._node.backups.list_schedules():
+            if schedule.service == name and schedule.last_backup_s and not self._is_backup_lost(service.id):
+                day = datetime.fromtimestamp(schedule.last_backup_s)
+                text += f" It was last backed up on {day:%Y-%m-%d}."
+        hint = "To save an app's data first, run `colla volume export APP`." if copy else ""
+        return Loss("volume", name, text, hint, is_permanent=True)
+
+    def _list_unsent_writes(self) -> Iterator[Loss]:
+        """Yield the writes that other nodes have set aside. This node lists its own among its snapshots."""
+        core = self._core
+        names = {service.id.hex(): core.display_name(service) for service in core.catalog.services()}
+        others = [node for node in self._gone if node != core.identity.node]
+        for problem in core.problems.list_open():
+            if problem.code == "unsent_writes" and problem.subject in others and problem.name in names:
+                name = names[problem.name]
+                text = f"Some changes to {name} that only {core.node_name(NodeId(problem.subject))} has."
+                hint = f"Run `colla snapshot ls {name}` while that node is online."
+                yield Loss("writes", name, text, hint, is_permanent=True)
+
+    def _list_possible_writes(self, lost: Collection[str]) -> Iterator[Loss]:
+        """Yield the writes that a node may still acknowledge, because it cannot learn that it was removed."""
+        by_node: dict[NodeId, list[str]] = {}
+        for service_id, status in self.statuses.items():
+            if (name := self.name_service(service_id)) not in lost:
+                for node in find_possible_writers(self._core.context, status, self._gone):
+                    by_node.setdefault(node, []).append(name)
+        for node, services in by_node.items():
+            name = self._core.node_name(node)
+            apps = _join_names(services)
+            text = f"If {name} has saved changes to {apps} while cut off, the group never receives them."
+            yield Loss("writes", name, text)
+
+    # Snapshots, objects and backups.
+
+    async def list_snapshots(self, lost: Collection[str] = ()) -> list[Loss]:
+        """Return the lasting snapshots that no staying node has, except those of the apps `lost`."""
+        core = self._core
+        me = core.identity.node
+        histories = self._node.volumes.histories.list_histories() if self._is_local else ()
+        own = {history.service: history.entries for history in histories}
+        found = []
+        for service in core.catalog.services():
+            name = core.display_name(service)
+            if name in lost:
+                continue
+            manual = core.manual_snapshots.read(service.id).listed
+            labels = {snapshot.id: snapshot.name for snapshot in manual}
+            held = [entry.id for entry in own.get(service.id, ()) if entry.is_lasting]
+            held += [at.id for at in manual if any(node in self._gone and node != me for node in at.nodes)]
+            keepers = [node for node in self.list_staying_nodes() if may_keep(core, node)]
+            for snapshot_id in dict.fromkeys(held):
+                if not await self._node.snapshots.is_kept_on(keepers, SnapshotRef(service.id, snapshot_id)):
+                    reference = f"{name}@{labels.get(snapshot_id) or shorten_id(snapshot_id)}"
+                    hint = (
+                        f"Save it with `colla volume export {reference}` if you need it, and delete it with "
+                        f"`colla snapshot rm {reference}`."
+                    )
+                    found.append(
+                        Loss("snapshot", reference, f"The snapshot {reference}.", hint, is_permanent=True)
+                    )
+        return found
+
+    async def list_last_objects(self) -> list[ObjectId]:
+        """Return the members' objects that no staying node has, and that a node which goes may have."""
+        core = self._core
+        is_only_local = all(node == core.identity.node for node in self._gone)
+        objects = tuple(
+            core.repository.list_members_objects() if is_only_local else core.repository.list_used_objects()
+        )
+        is_any_offline = not all(map(core.presence.is_present, self._gone))
+        step = core.config.copies.counted_per_request_max
+        found = []
+        for first in range(0, len(objects), step):
+            request = CountCopies(objects[first : first + step])
+            counted: CopyCountResult = await self._node.core_client.submit(request)
+            staying = self.list_staying_nodes()
+            for object_id, holders in counted.holders.items():
+                is_held = is_only_local or any(node in self._gone for node in holders)
+                may_be_held = is_any_offline and bool(self._name_uses([object_id]))
+                if not any(node in staying for node in holders) and (is_held or may_be_held):
+                    found.append(object_id)
+        return found
+
+    def _name_uses(self, objects: Collection[ObjectId], except_for: Collection[str] = ()) -> list[str]:
+        """Name the current programs and the shared files among `objects`. colla's own have no names."""
+        core = self._core
+        apps = [core.display_name(at) for at in core.catalog.services() if at.specification.object in objects]
+        bindings = filter(None, (entry.current.binding for entry in core.names.entries()))
+        paths = [at.path for at in bindings if at.object in objects and not at.path.startswith(".")]
+        return [*(f"the app {name}" for name in apps if name not in except_for), *map(repr, paths)]
+
+    def describe_objects(self, objects: Collection[ObjectId], lost: Collection[str] = ()) -> list[Loss]:
+        """Return one loss for all of `objects`, if there are any. It does not name the apps `lost` again."""
+        if not objects:
+            return []
+        names = self._name_uses(dict.fromkeys(objects), lost)
+        text = f"The files of {_join_names(names)}." if names else "Stored programs and settings of apps."
+        core = self._core
+        offline = [node.id for node in core.membership.nodes() if not core.presence.is_present(node.id)]
+        return [Loss("objects", "", text + self._mention_offline_copies(offline), is_permanent=True)]
+
+    def _mention_offline_copies(self, nodes: Sequence[NodeId]) -> str:
+        """Return a sentence, after a space, about those of the offline `nodes` that stay, or ""."""
+        staying = [node for node in nodes if node not in self._gone]
+        return f" Switch on {self._name_nodes(staying)} first, which may have a copy." if staying else ""
+
+    def _is_backup_lost(self, service: ServiceId) -> bool:
+        plan = self._node.backups.store.plans.get(service)
+        return plan is not None and plan.target.repository in map(make_hosted_address, self._gone)
+
+    def _list_backups(self) -> Iterator[Loss]:
+        """Yield the backups on the nodes. Only their host and their owner know where backups are."""
+        core = self._core
+        if self._is_local:
+            for owner, size_bytes in sorted(self._node.backup_host.store.used_bytes.copy().items()):
+                name = core.member_name(owner)
+                text = f"The backups of {name} ({format_size(size_bytes)}), which this computer stores."
+                hint = f"Ask {name} to back up somewhere else first." if core.membership.member(owner) else ""
+                yield Loss("backups", name, text, hint, is_permanent=True)
+        others = [node for node in self._gone if node != core.identity.node]
+        if not others:
+            return
+        me = core.context.require_member()
+        plans = self._node.backups.store.plans
+        for host in others:
+            planned = [
+                key for key, plan in plans.items() if plan.target.repository == make_hosted_address(host)
+            ]
+            if planned and core.membership.node(host):
+                apps = [core.display_name(at) for at in map(core.catalog.service, planned) if at]
+                subject = _join_names(apps or ["earlier apps"])
+                text = f"Your backups of {subject}, which {core.node_name(host)} stores."
+                hint = "To back up somewhere else first, run `colla backup enable --all --to REPOSITORY`."
+                yield Loss("backups", core.member_name(me), text, hint, is_permanent=True)
+        hosts = [core.membership.owner_of(node) for node in others]
+        planners = {
+            entry.current.member for entry in core.names.entries(BACKUP_NAMES) if entry.current.binding
+        }
+        unknown = [
+            member.name
+            for member in core.membership.members()
+            if member.id in planners
+            and member.id != me
+            and any(host not in (None, member.id) for host in hosts)
+        ]
+        if unknown:
+            names = _join_names(unknown)
+            text = f"Backups of {names} may be on {self._name_nodes(others)}. Only their owner can tell."
+            yield Loss("backups", names, text)
+
+    def list_unverifiable(self) -> Iterator[Loss]:
+        """Yield all that a node outside the group stores, because the group no longer answers it."""
+        for name in sorted(map(self.name_service, self._list_stores())):
+            text = f"This computer's copy of {name}. colla cannot check whether the group has another."
+            hint = "To save an app's data first, run `colla volume export APP`."
+            yield Loss("volume", name, text, hint, is_permanent=True)
+        yield from self._list_backups()
+        if any(self._node.directory.glob("objects/held/*")):
+            text = "This computer's copies of the group's programs and shared files."
+            yield Loss("objects", "", text, is_permanent=True)
+
+    # People and services.
+
+    def list_last_administrator(self) -> list[Loss]:
+        """Return a loss unless the other members verifiably keep an administrator's key without this node."""
+        core = self._core
+
+        def is_administrator(node: NodeId) -> bool:
+            role = core.membership.role_of(node)
+            return role is not None and role.has_permission(Permission.ADMINISTER)
+
+        try:
+            core.administering.leave(now())
+        except CollaError as error:
+            if error.code != "last_administrator":
+                raise
+            text = "The group's only administrator. The longest-standing member takes over that role."
+            hint = "To choose who does, run `colla member role NAME administrator`."
+            return [Loss("administrator", "", text, hint, is_permanent=True)]
+        if (
+            len(core.membership.members()) > 1
+            and is_administrator(core.identity.node)
+            and not any(map(is_administrator, self.list_staying_nodes()))
+        ):
+            text = "Perhaps the last administrator key. No other node of an administrator is online."
+            hint = "Start one, or run `colla member role NAME administrator` for a member who is online."
+            return [Loss("administrator", "", text, hint, is_permanent=True)]
+        return []
+
+    def _list_memberships(self) -> Iterator[Loss]:
+        core = self._core
+        if self._is_departure and self._members:
+            name = core.member_name(core.context.require_member())
+            text = f"Your membership as {name} ends, because this is your last computer in the group."
+            if len(core.membership.nodes()) == 1:
+                text = "The group ends, because this is its last computer."
+            if self._node.backups.store.plans:
+                text += " Your backups can then be opened only with your recovery file or their keys."
+            yield Loss("membership", name, text)
+
+    async def _list_outages(self, lost: Collection[str]) -> list[Loss]:
+        """Return what happens to the running services other than `lost`, with one loss for each effect."""
+        core = self._core
+        observed = await observe_group(self._node)
+        effects: dict[ServiceId, str] = {}
+        online = list(filter(core.presence.is_present, self._gone))
+        for forecast in forecast_failure(core.context, observed, *online) if online else ():
+            if self._is_departure:
+                volume = observed.volumes.get(forecast.service)
+                effects[forecast.service] = describe_absence(core, forecast, volume, stays_online=False)
+            else:
+                effects[forecast.service] = describe_outage(forecast)
+        for service in core.catalog.services():
+            if service.owner in self._members and not service.trashed_ms:
+                effects[service.id] = "stops until another member takes it over"
+        by_effect: dict[str, list[str]] = {}
+        for service_id, effect in effects.items():
+            if effect and (name := self.name_service(service_id)) not in lost:
+                by_effect.setdefault(effect, []).append(name)
+        found = []
+        for effect, names in by_effect.items():
+            subject = f"Each of {_join_names(names)}" if len(names) > 1 else f"The app {names[0]}"
+            found.append(Loss("services", ",".join(sorted(names)), f"{subject} {effect}."))
+        return found
+
+    def _list_dependencies(self, has_backups: bool) -> Iterator[Loss]:
+        names = [self._core.node_name(node) for node in self._gone]
+        for dependency in list_dependencies(self._node):
+            is_told = dependency.kind == "backups" and has_backups
+            if not is_told and all(name in names for name in dependency.nodes):
+                yield Loss(dependency.kind, "", f"{dependency.effect[0].upper()}{dependency.effect[1:]}.")
+
+
+def _list_silent_holders(status: VolumeStatus) -> list[NodeId]:
+    """Return the nodes that did not respond and store the volume, or may if no online node knows who does."""
+    if not status.voter_sets:
+        return list(status.silent_nodes)
+    return [at.node for at in status.replicas if at.contents is None and at.role in ("voter", "non_voter")]
