@@ -457,7 +457,7 @@ WITHOUT_CASE = {
     ),
     "The problem needs a third node, or a lost node, member or volume, which would spoil the shared group.": (
         "group leave --force",
-        "group recovery restore", "group recovery restore --with-invite", "invite create --member",
+        "join --member", "join --with-invite", "invite create --member",
         "node drain", "service set --owner",
         "failover --force", "restore --from",
     ),

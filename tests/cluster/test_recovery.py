@@ -33,7 +33,7 @@ pytestmark = [
 ]
 
 PROGRAMS = everything(("process",))
-RESTORE = ("group", "recovery", "restore", "--no-lan", "--gateway-port", "0", "--node-name", "laptop")
+RESTORE = ("join", "--no-lan", "--gateway-port", "0", "--node-name", "laptop")
 
 
 @pytest.fixture

@@ -36,7 +36,7 @@ async def test_administrator_returns_on_a_new_computer(tmp_path: Path) -> None:
     laptop.directory = laptop.home / "circle"
     revoked = tmp_path / "revoked.recovery"
     file = tmp_path / "circle.recovery"
-    restore = ("group", "recovery", "restore", "--no-lan", "--gateway-port", "0", "--node-name", "laptop")
+    restore = ("join", "--no-lan", "--gateway-port", "0", "--node-name", "laptop")
     try:
         (site := tmp_path / "site").mkdir()
         (site / "index.html").write_text("hello")
@@ -100,7 +100,7 @@ async def test_a_recovery_names_the_phones_that_it_signs_out_and_brings_them_bac
             await anna.ask(lambda client, name=name: client.create_token(TokenCreateRequest(name)))
         await anna.run_colla("group", "recovery", "export", file)
         anna.cut_power()
-        await laptop.run_colla("group", "recovery", "restore", "--no-lan", "--gateway-port", "0", file)
+        await laptop.run_colla("join", "--no-lan", "--gateway-port", "0", file)
         await eventually(lambda: laptop.ask(lambda client: client.list_tokens()))
         removal = await laptop.run_colla("node", "rm", anna.name, "--yes")
         assert "signs out these phones and devices: grandma, tablet, unknown" in removal.text
@@ -136,7 +136,7 @@ async def test_the_owner_shuts_out_the_finder_of_her_file(tmp_path: Path) -> Non
         thief.marks_commands = True
         thief.directory = thief.home / "circle"
         options = ("--no-lan", "--gateway-port", "0", "--node-name", thief.name)
-        return (await thief.run_colla("group", "recovery", "restore", str(file), *options, **expected)).text
+        return (await thief.run_colla("join", str(file), *options, **expected)).text
 
     async def follow(pattern: str, *options: str) -> str:
         (command,) = re.findall(pattern, (await anna.run_colla("status")).text)

@@ -117,6 +117,7 @@ PARTS: dict[str, tuple[str, ...]] = {
         "tests/cluster/test_quiet_status.py",
         "tests/cluster/test_recovery.py",
         "tests/cluster/test_recovery_file.py",
+        "tests/cluster/test_rejoining.py",
     ),
     "sites": ("tests/cluster/test_sites.py", "tests/scenarios/test_sites.py"),
     "kubernetes": ("tests/cluster/test_kubernetes.py", "tests/cluster/test_node_image.py"),

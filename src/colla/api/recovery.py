@@ -21,7 +21,7 @@ FORMAT_VERSION: Final = 2
 FILE_BYTES_MAX: Final = 256 << 10
 NOTE: Final = (
     "Anyone who has this file can act as this member, and read their secrets and backups. To use it, run "
-    "`colla group recovery restore FILE`."
+    "`colla join FILE`."
 )
 FILE_HINT: Final = "Choose a file that the dashboard or `colla group recovery export FILE` saved."
 

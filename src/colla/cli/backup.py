@@ -298,8 +298,11 @@ async def list_backups(
     async with context.open_client() as client:
         schedules = await client.list_backup_schedules()
         default = await client.get_default_backup_schedule()
+        is_recovering = not schedules and (await client.get_recovery()).progress is not None
     if default.interval_s:
         context.out.note(_describe_schedule("Your new services", default))
+    elif is_recovering:
+        context.out.note("This node has found no schedule yet. `colla dashboard` looks for your backups.")
     elif not schedules:
         context.out.note("You have no backups. Enable them with `colla backup enable --all --to REPOSITORY`.")
     context.out.print_rows(
@@ -339,7 +342,7 @@ async def restore_backup(
     """Create a service from a backup, in any group. No existing service is changed.
 
     SERVICE is needed if the repository holds several services, and --id if several have had that name. This
-    node tries every backup key that it has had, including those from `colla group recovery restore`. If such
+    node tries every backup key that it has had, including those from a recovery file. If such
     a key opens the repository and the original service is gone, the new one continues its backups.
 
     Examples:

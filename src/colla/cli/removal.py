@@ -104,18 +104,48 @@ async def leave(
     )
 
 
+async def confirm_replacement(context: CommandContext, member: str, yes: bool) -> tuple[Loss, ...]:
+    """Ask whether the selected group's running node may leave, so that one of `member` takes its place.
+
+    Returns:
+        The losses that the user has accepted.
+    Raises:
+        CollaError: `not_confirmed`, or an error with which `leave` refuses `--yes`.
+    """
+    async with context.open_client() as client:
+        name = (await client.get_node()).member_name
+    losses = await fetch_departure_losses(context)
+    context.out.note(f"This computer has joined as {name}. To become {member}, it must leave as {name}.")
+    show_losses(context, losses)
+    if yes:
+        _refuse_permanent(losses, "Run the command in a terminal without --yes.")
+    confirm_losses(context, losses, f"Leave as {name}, and come back as {member}?", "leave", yes)
+    return losses
+
+
+async def leave_for_replacement(context: CommandContext, accepted: Sequence[Loss]) -> None:
+    """Make the selected group's running node leave. Its directory is archived if it has a last copy."""
+    await _depart(context, now=False, force=False, accepted=accepted)
+    archived, problems = remove_node(context.find_group_directory(), archive=_has_permanent(accepted))
+    context.out.warn(*problems)
+    if archived:
+        context.out.note(f"The files of the former membership are in {archived}.")
+
+
 def _has_permanent(losses: Sequence[Loss]) -> bool:
     return any(loss.is_permanent for loss in losses)
 
 
-def _refuse_permanent(losses: Sequence[Loss]) -> None:
+def _refuse_permanent(
+    losses: Sequence[Loss], hint: str = "Run the command in a terminal without --yes, or add --force."
+) -> None:
     """Raise if a loss is permanent, because a script that passes only --yes has not read the list."""
     if _has_permanent(losses):
         is_administrator = any(loss.kind == "administrator" for loss in losses)
         raise CollaError(
             "last_administrator" if is_administrator else "last_copy",
             "Nothing was changed, because --yes does not accept a permanent loss.",
-            "Run the command in a terminal without --yes, or add --force.",
+            hint,
         )
 
 

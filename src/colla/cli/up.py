@@ -1,7 +1,7 @@
-"""Commands that start a node: `colla group create`, `colla join` and `colla up`.
+"""Starts a node: `colla group create`, `colla up`, and the steps with which `colla join` adds a node.
 
-These are the only commands that import `colla.node`, and they do so lazily. Creating or joining a group
-either ends with a running node and a complete group directory, or leaves nothing new behind.
+These commands import `colla.node` lazily. Creating or joining a group either ends with a running node and a
+complete group directory, or leaves nothing new behind.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import time
 import unicodedata
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Annotated
@@ -48,7 +49,6 @@ from colla.cli.service_access import build_dashboard_url, open_dashboard_in_brow
 from colla.cli.ssh_session import find_ssh_session
 from colla.cli.tokens import offer_lan_gateway
 from colla.client.client import Client
-from colla.files.text_files import read_stdin_lines
 from colla.host import service_units
 from colla.model.contribution import NO_CONTRIBUTION, Contribution
 from colla.model.errors import CollaError, disk_full_error
@@ -112,7 +112,13 @@ NodeRelaysOption = Annotated[
     ),
 ]
 JoinTimeoutOption = Annotated[
-    float, typer.Option("--timeout", metavar="SECONDS", min=1.0, help="The maximum time to wait.")
+    float | None,
+    typer.Option(
+        "--timeout",
+        metavar="SECONDS",
+        min=1.0,
+        help="The maximum time to wait. Default: 600, or 120 with a recovery file.",
+    ),
 ]
 LanOption = Annotated[
     bool,
@@ -122,6 +128,20 @@ LanOption = Annotated[
         "--no-lan also turns the default public relays off on this node.",
     ),
 ]
+
+
+@dataclass(frozen=True)
+class JoinOptions:
+    """The options of `colla join` that describe the new node, apart from its contribution."""
+
+    member: MemberOption = None
+    node_name: NodeNameOption = None
+    port: PortOption = 0
+    gateway_port: GatewayPortOption = None
+    lan: LanOption = True
+    timeout: JoinTimeoutOption = None
+    public_relays: NodeRelaysOption = None
+    autostart: AutostartOption = None
 
 
 class LocalGroupStatus(msgspec.Struct, frozen=True):
@@ -176,7 +196,7 @@ async def _take_turn(directory: Path, on_wait: Callable[[], None] = lambda: None
         yield
 
 
-def _lock_data_directory(context: CommandContext) -> AbstractAsyncContextManager[None]:
+def lock_data_directory(context: CommandContext) -> AbstractAsyncContextManager[None]:
     """Keep other commands from choosing the same gateway port, or taking over a join that is under way."""
     from colla.node.storage.group_directory import create_data_directory
 
@@ -229,7 +249,7 @@ async def create(
     defaults = build_default_contribution(resources)
     contribution = choose_contribution(context.out, options, defaults, resources, may_ask=may_ask)
     uses_relays = ask_group_relays(context.out, public_relays, may_ask=may_ask)
-    async with _lock_data_directory(context):
+    async with lock_data_directory(context):
         directory = create_group(
             context.home,
             name,
@@ -253,7 +273,7 @@ async def create(
     except BaseException:
         # No other node knows this group yet, so it is safe to delete.
         await stop_node(directory)
-        _discard_node(directory)
+        discard_node(directory)
         raise
     _print_node_ready(context, directory, node, contribution)
     async with Client(directory) as client:
@@ -263,131 +283,99 @@ async def create(
     _print_next_step(context, "`colla app install wiki`, `colla invite` or `colla deploy PATH`")
 
 
-async def join(
-    context: CommandContext,
-    options: InitialOptions,
-    words: Annotated[list[str] | None, typer.Argument(hidden=True, metavar="< TOKEN")] = None,
-    member: MemberOption = None,
-    node_name: NodeNameOption = None,
-    port: PortOption = 0,
-    gateway_port: GatewayPortOption = None,
-    lan: LanOption = True,
-    timeout: JoinTimeoutOption = JOIN_TIMEOUT_S,
-    public_relays: NodeRelaysOption = None,
-    autostart: AutostartOption = None,
-) -> None:
-    """Join a group with a join token, and start this node.
-
-    The token is read from stdin or from a prompt, because other users of this computer can see command-line
-    arguments. The command asks for your name, what the node should contribute, whether it is usually on, and
-    whether it serves phones on its LAN. With --contribute or --environments, or without a terminal, it asks
-    nothing. You then join under your login name, and the node contributes only what the options say.
-    `colla node contribute` has all settings.
-
-    Examples:
-        colla join
-        colla join --member ben --node-name nas --contribute all --egress < invite.txt
-    """
-    if words:
-        raise CollaError(
-            "bad_usage",
-            "Do not pass the join token as an argument, because other users of this computer can "
-            "see arguments.",
-            "Run `colla join` and paste the token. If someone may have seen it, have it revoked and ask "
-            "for a new one.",
-        )
-    text = read_join_token(context)
-    await join_with_token(
-        context,
-        text,
-        options,
-        member,
-        node_name,
-        port,
-        gateway_port,
-        lan,
-        timeout,
-        public_relays,
-        autostart=autostart,
-    )
-
-
-def read_join_token(context: CommandContext) -> str:
-    """Read an invite from stdin, with a prompt on a terminal. Raises as `extract_join_token`."""
-    from colla.node.storage.group_directory import extract_join_token
-
-    if sys.stdin.isatty():
-        context.out.note("Paste the invite, then press Enter:")
-    return extract_join_token(read_stdin_lines())
-
-
 async def join_with_token(
     context: CommandContext,
     text: str,
     options: InitialOptions,
-    member: str | None,
-    node_name: str | None,
-    port: int,
-    gateway_port: int | None,
-    lan: bool,
-    timeout: float,
-    public_relays: bool | None,
-    contacts_from: str = "",
-    autostart: bool | None = None,
-    next_step: str = "`colla status` to see the group's apps",
+    given: JoinOptions,
+    resolve_taken_name: Callable[[str], tuple[str, str]] | None = None,
 ) -> Path:
-    """Join a group with the join token `text`, start this node, and return its directory. See also `join`.
+    """Join a group with the join token `text`, start this node, and return its directory.
 
     Args:
-        next_step: What to advise running next, or nothing.
-        contacts_from: A join token whose addresses are used instead of those in `text`.
+        resolve_taken_name: Is called on a terminal with a member name that is taken. It returns the join
+            token and the member name for the next attempt.
+    Raises:
+        CollaError: `name_taken`, `join_refused`, `timeout`, or as `prepare_join`.
     """
-    from colla.node.storage.group_directory import prepare_join, read_valid_join_token, use_contacts_of_invite
+    from colla.node.storage.group_directory import prepare_join, read_valid_join_token
 
-    text = use_contacts_of_invite(text, contacts_from) if contacts_from else text
     join_token = read_valid_join_token(text)  # Nobody should answer questions for an expired invite.
     may_ask = not (options.is_specified or context.out.json) and _attach_terminal()
-    member = member or _choose_member_name(context, may_ask=may_ask and not join_token.own_node)
+    member = given.member or _choose_member_name(context, may_ask=may_ask and not join_token.own_node)
     resources = inspect_host(context.home)
     contribution = choose_contribution(context.out, options, NO_CONTRIBUTION, resources, may_ask=may_ask)
-    uses_relays = ask_node_relays(context.out, join_token.public_relays, public_relays, may_ask=may_ask)
-    async with _lock_data_directory(context):
+    prepare = partial(
+        prepare_join,
+        context.home,
+        node_name=given.node_name or _get_default_node_name(),
+        contribution=contribution,
+        port=given.port,
+        gateway_port=given.gateway_port,
+        lan_discovery=given.lan,
+        public_relays=ask_node_relays(
+            context.out, join_token.public_relays, given.public_relays, may_ask=may_ask
+        ),
+    )
+    async with lock_data_directory(context):
         before = list_group_directories(context.home)
-        directory = prepare_join(
-            context.home,
-            text,
-            member,
-            node_name or _get_default_node_name(),
-            contribution,
-            port,
-            gateway_port,
-            lan,
-            uses_relays,
-        )
-        try:
-            offer_autostart(context.out, directory, autostart, may_ask=not options.is_specified)
-            text = f"joining {directory.name}"
-            with context.out.show_progress(text) as progress:
-                await start_in_background(directory)
-                node = await _wait_until_joined(
-                    context, directory, timeout, lambda why: progress.update(f"{text}: {why}")
-                )
-        except BaseException:
-            # An earlier, interrupted attempt may have been admitted, so its directory and keys are kept.
-            await stop_node(directory)
-            if directory not in before:
-                _discard_node(directory)
-            raise
+        directory = prepare(text, member)
+        # An earlier, interrupted attempt may have been admitted, so its directory and keys are kept.
+        async with undo_on_failure(directory, keep_files=directory in before):
+            offer_autostart(context.out, directory, given.autostart, may_ask=not options.is_specified)
+            while (node := await start_and_join(context, directory, given.timeout)) is None:
+                if not may_ask or resolve_taken_name is None:
+                    raise _name_taken_error(join_token.group_name, member)
+                await stop_node(directory)
+                text, member = resolve_taken_name(member)
+                prepare(text, member)
+    if not join_token.own_node and node.member_name.startswith(f"{member}-"):
+        context.out.warn(f"Somebody else joined as {member} at the same time, so you are {node.member_name}.")
     _print_node_ready(context, directory, node, contribution)
     async with Client(directory) as client:
         await warn_about_environments(context.out, client, contribution)
         await report_setup(context.out, client, may_ask=may_ask)
         if may_ask:
             await offer_for_active_services(context.out, client, asks_egress=options.egress is None)
-        if may_ask and lan:
+        if may_ask and given.lan:
             await _offer_gateway_on_lan(context, client)
-    _print_next_step(context, next_step)
     return directory
+
+
+@asynccontextmanager
+async def undo_on_failure(directory: Path, *, keep_files: bool) -> AsyncIterator[None]:
+    """If the block fails, stop the joining node in `directory`, and remove it unless `keep_files`."""
+    try:
+        yield
+    except BaseException:
+        await stop_node(directory)
+        if not keep_files:
+            discard_node(directory)
+        raise
+
+
+async def start_and_join(
+    context: CommandContext, directory: Path, timeout_s: float | None
+) -> LocalNodeInfo | None:
+    """Start a node that `prepare_join` has prepared. Return its status, or None if its name is taken.
+
+    Raises:
+        CollaError: `join_refused`, `timeout`, or as `start_in_background`.
+    """
+    text = f"joining {directory.name}"
+    with context.out.show_progress(text) as progress:
+        await start_in_background(directory)
+        return await _wait_until_joined(
+            context, directory, timeout_s or JOIN_TIMEOUT_S, lambda why: progress.update(f"{text}: {why}")
+        )
+
+
+def _name_taken_error(group: str, member: str) -> CollaError:
+    hint = (
+        "If that is you, run `colla join FILE` with your recovery file. Otherwise, use the same invite with "
+        "`colla join --member NAME` and another name."
+    )
+    return CollaError("name_taken", f"The group {group} already has a member named {member}.", hint)
 
 
 async def _offer_gateway_on_lan(context: CommandContext, client: Client) -> None:
@@ -413,7 +401,7 @@ def _attach_terminal() -> bool:
 
 async def _wait_until_joined(
     context: CommandContext, directory: Path, timeout_s: float, on_error: Callable[[str], None]
-) -> LocalNodeInfo:
+) -> LocalNodeInfo | None:
     shown = ""
 
     def is_settled(report: LocalNodeInfo) -> bool:
@@ -432,6 +420,8 @@ async def _wait_until_joined(
         node = await poll_until(client.get_node, is_settled, timeout_s)
     if node.joined:
         return node
+    if node.join_error_code == "name_taken":
+        return None
     if node.join_error and not node.join_retrying:
         raise CollaError("join_refused", node.join_error)  # The text already ends with a hint.
     if node.join_error and not node.join_advice:
@@ -497,7 +487,7 @@ def remove_node(directory: Path, *, archive: bool) -> tuple[Path | None, list[st
     return cleanup.remove_node(directory, archive=archive)
 
 
-def _discard_node(directory: Path) -> None:
+def discard_node(directory: Path) -> None:
     """Remove a node that never became a member, with the environments that it may have been starting."""
     with suppress(CollaError, OSError):  # The caller is about to report why the node failed.
         remove_node(directory, archive=False)
@@ -758,11 +748,14 @@ def _choose_member_name(context: CommandContext, *, may_ask: bool) -> str:
         name = make_valid_name(getpass.getuser(), "member")
     except (OSError, KeyError):
         name = "member"
-    while may_ask:
-        if answer := make_valid_name(context.out.ask_text("What is your name in the group?", name), ""):
-            return answer
+    return ask_member_name(context, "What is your name in the group?", name) if may_ask else name
+
+
+def ask_member_name(context: CommandContext, question: str, default: str) -> str:
+    """Ask `question` until the answer can be made a valid name, and return that."""
+    while not (answer := make_valid_name(context.out.ask_text(question, default), "")):
         context.out.note("A name consists of the letters a to z, digits and hyphens.")
-    return name
+    return answer
 
 
 def _get_default_node_name() -> str:

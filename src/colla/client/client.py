@@ -1480,7 +1480,7 @@ class Client:
         """Recover the secrets and backups that the recovery file with this text opens.
 
         Raises:
-            CollaError: `bad_recovery_file`, among others.
+            CollaError: `bad_recovery_file`, or `other_member` if the file admits another member's nodes.
         """
         body = RecoveryFileText(text)
         return await self._call("POST", "recovery/start", RecoveryStatus, body, timeout_s=TRANSFER_TIMEOUT_S)

@@ -314,6 +314,12 @@ def _name_login_command(directory: Path) -> str:
     return f"colla-{directory.name}-{_hash_path(directory)}"
 
 
+def has_autostart(directory: Path) -> bool:
+    """Return whether anything starts the node of a group directory automatically."""
+    has_agent = platforms.IS_MACOS and find_launchd_agent(directory).exists()
+    return has_agent or find_login_command(directory) is not None or find_unit(directory) is not None
+
+
 def remove_autostart(directory: Path) -> list[Path]:
     """Delete what starts the node of a group directory automatically, and return the deleted files.
 

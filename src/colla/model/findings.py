@@ -137,7 +137,7 @@ FIX_SENTENCES: Final[dict[FixAction, str]] = {
     "invite_own_node": "To add a node of your own, run `colla invite --my-node`{where}.",
     "add_administrator": "To add an administrator, run `colla member role NAME administrator`{where}.",
     "export_recovery": "To save a recovery file, run `colla group recovery export FILE`{where}.",
-    "use_recovery_file": "If they are lost, run `colla group recovery restore FILE`.",
+    "use_recovery_file": "If they are lost, run `colla join FILE` with your recovery file.",
     "finish_recovery": "Restore lost apps in the dashboard, under Recovery. Then run `colla node rm NODE` "
     "for each lost node, and `colla group recovery export FILE`.",
     "remove_intruder": "To shut them out, run `colla node rm {value}`. With --with-invited, an "

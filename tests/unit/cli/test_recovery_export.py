@@ -68,7 +68,7 @@ def test_export_does_not_follow_a_link(colla: Any, node: Any, tmp_path: Path) ->
         ),
     ],
 )
-def test_restore_refuses_a_bad_file(colla: Any, tmp_path: Path, content: str, message: str) -> None:
+def test_join_refuses_a_bad_file(colla: Any, tmp_path: Path, content: str, message: str) -> None:
     (file := tmp_path / "file").write_text(content)
-    result = colla("group", "recovery", "restore", file)
+    result = colla("join", file)
     assert result.exit_code and message in result.stderr

@@ -13,12 +13,15 @@ import tomllib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, call
 
 import msgspec
 import pytest
 from typer.testing import Result
 
+from colla.api.recovery import RecoveryFile
 from colla.cli import up
+from colla.client.client import Client
 from colla.core.members.join_tokens import JoinContact, JoinTokenPayload, encode_join_token
 from colla.model.ids import GroupId, NodeId
 from colla.node.logs import configure_logging
@@ -250,6 +253,44 @@ def test_an_owner_can_refuse_the_relays_of_an_invite(
     assert result.exit_code == 0 and "A relay learns" in result.stderr
     settings = tomllib.loads((home / "choir" / "settings.toml").read_text())
     assert (settings["initial_relays"], settings["public_relays"]) == (["default"], allowed)
+
+
+@pytest.mark.parametrize("spawned", [RUNS], indirect=True)
+def test_a_namesake_chooses_another_name(
+    colla: RunColla, home: Path, spawned: list[Path], samples: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    keys, terminal = pty.openpty()
+    monkeypatch.setattr(up, "STOP_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(up, "_wait_until_joined", AsyncMock(side_effect=[None, samples.node]))
+    monkeypatch.setattr(up, "offer_for_active_services", AsyncMock())
+    with os.fdopen(keys, "wb", 0) as typing, os.fdopen(terminal) as stdin:
+        monkeypatch.setattr(up, "_attach_terminal", lambda: setattr(sys, "stdin", stdin) is None)
+        typing.write(b"anna\nnothing\nn\n\nAnna B\n")
+        text = join_token(time.time() + 99)
+        assert colla("join", "--no-autostart", "--no-lan", input=text).exit_code == 0
+    settings = tomllib.loads((home / "choir" / "settings.toml").read_text())
+    assert (settings["member_name"], settings["join_token"]) == ("anna-b", text)
+
+
+@pytest.mark.parametrize("spawned", [RUNS], indirect=True)
+@pytest.mark.parametrize("source", ["invite file", "recovery file", "recovery file on stdin"])
+def test_join_takes_an_invite_or_a_recovery_file(
+    colla: RunColla,
+    home: Path,
+    spawned: list[Path],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    source: str,
+) -> None:
+    is_invite = source == "invite file"
+    token = join_token(time.time() + 99, own_node=not is_invite)
+    recovery = RecoveryFile(group="choir", member="anna", id="abcdef", join_token=token).encode()
+    monkeypatch.setattr(Client, "start_recovery", start_recovery := AsyncMock())
+    (file := tmp_path / "file").write_text(f"echo {token} | colla join\n" if is_invite else recovery)
+    result = colla("join", input=recovery) if source.endswith("stdin") else colla("join", file)
+    assert result.exit_code == 0
+    assert tomllib.loads((home / "choir" / "settings.toml").read_text())["join_token"] == token
+    assert start_recovery.await_args_list == ([] if is_invite else [call(recovery)])
 
 
 @pytest.mark.parametrize("spawned", [RUNS], indirect=True)

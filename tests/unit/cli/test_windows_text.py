@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from colla.api.recovery import RecoveryFile
-from colla.cli import backup, domains, up
+from colla.cli import backup, domains, join
 from colla.cli.recovery import read_recovery_file
 from colla.cli.secret import read_secret_values
 from colla.core.members.join_tokens import JoinContact, JoinTokenPayload, encode_join_token
@@ -69,7 +69,7 @@ def test_stdin(encode: Encode, monkeypatch: pytest.MonkeyPatch) -> None:
         JoinTokenPayload(GroupId(b"g" * 32), "choir", b"s" * 32, node, False, 0, contacts)
     )
     pipe(f"{token[:40]}\n{token[40:]}\n")
-    assert up.read_join_token(Mock()) == token
+    assert join.read_invite_or_file(Mock()) == token
 
 
 def test_colla_toml_and_procfile(write: Any, tmp_path: Path) -> None:

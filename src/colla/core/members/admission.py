@@ -84,6 +84,7 @@ NODE_REMOVED = "node_removed"
 BAD_SIGNATURE = "bad_signature"
 GROUP_FULL = "group_full"
 TOO_MANY_NODES = "too_many_computers"
+NAME_TAKEN = "name_taken"
 NOT_ADMITTING = "not_admitting"
 NOT_READY = "not_ready"
 UNPROVEN_GROUP = "false_group"
@@ -97,6 +98,7 @@ FINAL_CODES: tuple[str, ...] = (
     BAD_SIGNATURE,
     GROUP_FULL,
     TOO_MANY_NODES,
+    NAME_TAKEN,
 )
 """Rejections that every other node of the group would repeat, so a retry is pointless."""
 TRANSIENT_CODES: tuple[str, ...] = (
@@ -963,7 +965,8 @@ def validate_join(
 
     The signatures must be valid, and the invite must be known, unexpired, unrevoked and not used up. The
     inviter must still be allowed to invite, the node must not have been removed before, and the limits on the
-    number of nodes must hold. A repeated request of an admitted node is granted.
+    number of nodes must hold. A new member's name must be free. A repeated request of an admitted node is
+    granted.
 
     Args:
         peer: The authenticated sender, which must be the node that `claim` names.
@@ -1007,6 +1010,9 @@ def validate_join(
         return JoinDecision(
             TOO_MANY_NODES, f"The member has reached the limit of {nodes_max} nodes, including removed ones."
         )
+    is_name_taken, _ = membership.roster.name_conflicts(claim)
+    if is_name_taken and membership.role(claim.member) is None:
+        return JoinDecision(NAME_TAKEN, f"The group already has a member named {claim.member_name}.")
     return JoinDecision()
 
 

@@ -162,8 +162,8 @@ class Roster:
     def name_conflicts(self, claim: JoinClaim) -> tuple[bool, bool]:
         """Return (member name is taken, node name is taken) for the names in the join request `claim`.
 
-        A name is taken if a current member or node, respectively, has it or asked for it. The joining node is
-        still admitted, but a name that is taken gets a suffix.
+        A name is taken if a current member or node, respectively, has it or asked for it. A request with a
+        member's name is rejected. In an admission record, a name that is taken gets a suffix.
         """
         return (
             any(

@@ -119,7 +119,7 @@ async def _record_token(call: ApiCall[RecoveryFileText], file: RecoveryFile, key
         raise CollaError("unreachable", text, "Save a new one when another node is online.")
 
 
-@routes.post("recovery/start", *_FILE_ERRORS, "disk_full", dashboard="local")
+@routes.post("recovery/start", *_FILE_ERRORS, "other_member", "disk_full", dashboard="local")
 async def _start_recovery(call: ApiCall[RecoveryFileText]) -> RecoveryStatus:
     """Recover the secrets, backup keys and backup schedules that a recovery file opens, in any group."""
     file = decode_recovery_file(call.body.text)
@@ -127,8 +127,27 @@ async def _start_recovery(call: ApiCall[RecoveryFileText]) -> RecoveryStatus:
     if decode_join_token(file.join_token).author == call.core.identity.node:
         text = "This node saved that file, so it already has all that the file opens."
         raise CollaError("bad_recovery_file", text, "Use it on a new computer if this one is lost.")
+    if _gives_other_identity(call.core, file):
+        text = f"That file belongs to {file.member}, but this computer has joined as somebody else."
+        hint = f"To become {file.member} again, run `colla join FILE` with that file in a terminal."
+        raise CollaError("other_member", text, hint)
     await call.node.recovery.begin(file)
     return _describe_recovery(call.node)
+
+
+def _gives_other_identity(core: Core, file: RecoveryFile) -> bool:
+    """Return whether `file` may still admit a node to this group for another member than the local one."""
+    if decode_join_token(file.join_token).group != core.identity.group:
+        return False
+    me = core.membership.owner_of(core.identity.node)
+    if me is None:
+        return True
+    key = SecretKey(read_seed(file)).public
+    for token in list_recovery_tokens(core.membership, time.time()):
+        if token.key == key:
+            return token.is_valid and token.member != me
+    # A node that has just joined lacks most records.
+    return file.member != core.member_name(me)
 
 
 @routes.delete("recovery/warnings/{id}", "not_found", "disk_full", dashboard="local")

@@ -460,7 +460,7 @@ class ResticRepository:
             return output
         address = self._address
         if "wrong password" in errors:
-            hint = "Run `colla group recovery restore FILE` first, or pass its backup key with `--key-file`."
+            hint = "Run `colla join RECOVERY_FILE` first, or pass its backup key with `--key-file`."
             raise CollaError("wrong_key", f"The backup key does not open the repository {address}.", hint)
         if self._hosted and DAMAGED_CONFIG.search(errors):
             raise self._hosted.explain_damage(HostedFile("config"))

@@ -147,7 +147,7 @@ class BackupService:
         return await self._try_keys(target, keys)
 
     async def _try_keys(self, target: BackupTarget, keys: Sequence[str]) -> ResticRepository:
-        hint = "Run `colla group recovery restore FILE` first, or pass the backup key with `--key-file FILE`."
+        hint = "Run `colla join RECOVERY_FILE` first, or pass the backup key with `--key-file FILE`."
         failure = CollaError("wrong_key", "This node has no key for that repository.", hint)
         for key in dict.fromkeys(keys):
             repository = self.open_repository(replace(target, backup_key=key))

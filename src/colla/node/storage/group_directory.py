@@ -422,7 +422,8 @@ def _find_unfinished_join(data_dir: Path, group: str) -> Path | None:
             raise CollaError(
                 "already_joined",
                 f"This node already belongs to the group {settings.group_name} (directory {directory}).",
-                "Run `colla up` to start the node, or `colla status` to inspect it.",
+                "Run `colla up` to start the node. To be another member instead, run `colla join FILE` with "
+                "that member's recovery file, or run `colla group leave` before you use an invite.",
             )
         return directory
     return None

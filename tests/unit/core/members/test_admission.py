@@ -304,6 +304,22 @@ def test_expired_used_and_unknown_join_tokens_are_rejected() -> None:
         joiner.power_off()
 
 
+def test_a_taken_member_name_is_rejected_and_leaves_the_invite_unused() -> None:
+    group, ears = make_connected_group(1)
+    invite = group.invite()
+    namesake = group.prepare_join(invite)
+    namesake.settings.join = msgspec.structs.replace(
+        namesake.settings.join, member_name=group.get_owner(group[0]).name
+    )
+    namesake.start()
+    group.run(3.0)
+    assert (namesake.name, "name_taken") in final_join_errors(ears)
+    assert len(group[0].core.membership.members()) == 1
+    joiner = group.prepare_join(invite)
+    joiner.start()
+    group.run_until(lambda: group.has_joined(joiner), 10.0)
+
+
 def test_join_succeeds_through_another_node_when_one_clock_is_wrong() -> None:
     group, ears = make_connected_group()
     ada, bob = group.hosts

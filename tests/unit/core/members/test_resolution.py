@@ -91,7 +91,9 @@ class SyncedGroup:
         joiner = MembershipNode(world, f"n{len(self.people)}", world.generate_key(), world.generate_key())
         claim = create_join_token.make_claim(joiner.id, joiner.name, joiner.member, f"m{len(self.people)}")
         claim = add_node_signature(world.group, claim, joiner.core.identity.secret)
-        if validate_join(by.membership, claim, joiner.id, MembershipConfig(), world.now).code:
+        code = validate_join(by.membership, claim, joiner.id, MembershipConfig(), world.now).code
+        # A modified node can admit a taken name, so the records must be resolved in that case too.
+        if code not in ("", "name_taken"):
             return None
         by.write(
             AdmissionBody(

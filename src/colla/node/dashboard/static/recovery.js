@@ -35,8 +35,8 @@ const labels = {
   onlyLocal: 'Only a browser on this node’s own computer can save or use a recovery file.',
   useTitle: 'Have you lost a computer?',
   useHint: 'Choose the recovery file that you saved on it. This computer then gets your secrets and backups.',
-  rejoinHint: 'If other members’ nodes still run, first join that group again with '
-    + '“colla group recovery restore FILE”.',
+  rejoinHint: 'If other members’ nodes still run, leave this new group instead, and run '
+    + '“colla join FILE” with the file.',
   use: 'Use a recovery file',
   progressSubtitle: 'Take these steps in order. You can leave this page and come back.',
   keysTitle: '1. Get your secrets back',

@@ -1,0 +1,419 @@
+"""`colla join`, which takes an invite or a recovery file.
+
+Invariants:
+- Only a join token gives an identity. A name that is taken merely leads to the recovery file.
+- A node that has joined as somebody else leaves only after the group has admitted its replacement.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import os
+import re
+import shutil
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Annotated
+
+import typer
+from msgspec.structs import replace
+
+from colla.api.local_node import LocalNodeInfo
+from colla.api.losses import Loss
+from colla.api.paths import NEW_GROUP_PREFIX, list_group_directories
+from colla.api.recovery import FILE_BYTES_MAX, RecoveryFile, decode_recovery_file
+from colla.cli import up
+from colla.cli.autostart import offer_autostart
+from colla.cli.command import YesOption
+from colla.cli.context import CommandContext, poll_until
+from colla.cli.contribution import InitialOptions, choose_contribution, inspect_host
+from colla.cli.recovery import read_recovery_file
+from colla.cli.removal import confirm_replacement, leave_for_replacement
+from colla.client.client import Client
+from colla.files.text_files import decode_text, read_stdin_lines
+from colla.host import service_units
+from colla.host.installation import find_user_installation
+from colla.model.contribution import NO_CONTRIBUTION
+from colla.model.errors import CollaError
+from colla.model.keys import SecretKey
+from colla.model.text import ELSEWHERE
+from colla.platforms import IS_WINDOWS, quote_argument
+from colla.platforms.files import rename_over, sync_directory
+
+RECOVERY_TIMEOUT_S = 120.0
+"""This is shorter than for an invite, because the whole group may be gone."""
+RENAME_TIMEOUT_S = 10.0
+TOKEN_START = re.compile(r"colla[0-9][a-z0-9]{20}", re.IGNORECASE)
+
+FileArgument = Annotated[
+    list[str] | None, typer.Argument(metavar="[FILE]", help="Your recovery file, or a file with an invite.")
+]
+WithInviteOption = Annotated[
+    bool,
+    typer.Option(
+        "--with-invite",
+        help="With a recovery file: find the group at the addresses in any member's invite, read from stdin.",
+    ),
+]
+
+
+async def join(
+    context: CommandContext,
+    options: InitialOptions,
+    given: up.JoinOptions,
+    words: FileArgument = None,
+    with_invite: WithInviteOption = False,
+    yes: YesOption = False,
+) -> None:
+    """Join a group with an invite, or come back to it with your recovery file, and start this node.
+
+    Paste the invite when asked, because other users of this computer can see command-line arguments. The
+    command asks for your name, what the node should contribute, whether it is usually on, and whether it
+    serves phones on its LAN. With --contribute or --environments, or without a terminal, it asks nothing. You
+    then join under your login name unless that is taken, and the node contributes only what the options say.
+
+    A recovery file brings back your membership, secrets and backups. Another node must be online. If none is
+    left, first create a group with the same name. If this computer has joined as somebody else, that
+    membership ends after you have confirmed what it loses.
+
+    Examples:
+        colla join
+        colla join --member ben --node-name nas --contribute all --egress < invite.txt
+        colla join club.recovery
+    """
+    source = _read_argument(words) if words else read_invite_or_file(context)
+    if isinstance(source, str):
+        await _join_with_invite(context, source, options, given)
+        return
+    join_token = _select_join_token(source, _read_invite(context) if with_invite else source.join_token)
+    given = dataclasses.replace(given, member=source.member, timeout=given.timeout or RECOVERY_TIMEOUT_S)
+    path = quote_argument(words[0]) if words else "FILE"
+    if (directory := _find_joined_directory(context, source)) is None:
+        last_resort = (
+            f"If no node is left, run `colla group create {quote_argument(source.group)}`, and then this "
+            "command again."
+        )
+        with _explain_failed_join(source, path, last_resort):
+            directory = await up.join_with_token(context, join_token, options, given)
+        await _start_recovery(context, directory, source)
+        return
+    await up.start_in_background(directory)
+    try:
+        await _start_recovery(context, directory, source)
+    except CollaError as error:
+        if error.code != "other_member":
+            raise
+        context.group = directory.name
+        accepted = await confirm_replacement(context, source.member, yes)
+        async with up.lock_data_directory(context):
+            with _explain_failed_join(source, path, "This computer has kept its membership."):
+                replacement = await _admit_replacement(context, directory, join_token, given)
+            await _replace_node(context, replacement, accepted, options, given)
+        await _start_recovery(context, directory, source)
+
+
+# -- reading the invite or the file --------------------------------------------------------------------------
+
+
+def _read_argument(words: list[str]) -> str | RecoveryFile:
+    if len(words) > 1 or TOKEN_START.match(words[0]):
+        raise CollaError(
+            "bad_usage",
+            "Pass only one file. Do not pass an invite as an argument, because other users of this computer "
+            "can see arguments.",
+            "Run `colla join` and paste the invite. If someone may have seen it, have it revoked and ask "
+            "for a new one.",
+        )
+    return _read_file(Path(words[0]))
+
+
+def _read_file(path: Path) -> str | RecoveryFile:
+    """Return the recovery file at `path`, or the join token of an invite there. Raises the former's error."""
+    from colla.node.storage.group_directory import extract_join_token
+
+    with suppress(CollaError, OSError), path.open("rb") as stream:
+        return extract_join_token(decode_text(stream.read(FILE_BYTES_MAX), "replace").splitlines())
+    return read_recovery_file(path)
+
+
+def read_invite_or_file(context: CommandContext) -> str | RecoveryFile:
+    """Read the join token of an invite, or a recovery file, from stdin. A terminal also takes a file's name.
+
+    Raises:
+        CollaError: As `extract_join_token` or `decode_recovery_file`.
+    """
+    from colla.node.storage.group_directory import extract_join_token
+
+    if sys.stdin.isatty():
+        context.out.note("Paste the invite, or drag your recovery file here. Then press Enter:")
+    lines = read_stdin_lines()
+    first = next((line for line in lines if line.strip()), "")
+    if first.startswith("{"):
+        # A terminal has no end of input, so a pasted file ends at its closing brace.
+        inner = [] if first.rstrip().endswith("}") else [*itertools.takewhile(_is_inside_file, lines), "}"]
+        return decode_recovery_file(first + "".join(inner))
+    with suppress(OSError, ValueError):  # An invite can be too long for a file's name.
+        if sys.stdin.isatty() and (path := _parse_typed_path(first)).is_file():
+            return _read_file(path)
+    return extract_join_token(itertools.chain([first], lines))
+
+
+def _is_inside_file(line: str) -> bool:
+    return line.rstrip() != "}"
+
+
+def _read_invite(context: CommandContext) -> str:
+    from colla.node.storage.group_directory import extract_join_token
+
+    if sys.stdin.isatty():
+        context.out.note("Paste the invite, then press Enter:")
+    return extract_join_token(read_stdin_lines())
+
+
+def _parse_typed_path(text: str) -> Path:
+    """Return the path that a user typed, or that a terminal quoted when a file was dragged into it."""
+    text = text.strip().strip("'\"")
+    if not IS_WINDOWS:
+        text = text.replace("\\", "")
+    return Path(os.path.expanduser(text))  # noqa: PTH111 (`Path.expanduser` raises for an unknown user)
+
+
+def _select_join_token(file: RecoveryFile, invite: str) -> str:
+    """Return the file's join token with the invite's addresses. Raises `bad_recovery_file`, `other_group`."""
+    from colla.node.backups.recovery import read_seed
+    from colla.node.storage.group_directory import use_contacts_of_invite
+
+    read_seed(file)
+    return use_contacts_of_invite(file.join_token, invite)
+
+
+# -- an invite -----------------------------------------------------------------------------------------------
+
+
+async def _join_with_invite(
+    context: CommandContext, invite: str, options: InitialOptions, given: up.JoinOptions
+) -> None:
+    file: RecoveryFile | None = None
+
+    def resolve_taken_name(name: str) -> tuple[str, str]:
+        nonlocal file
+        context.out.note(f"The group already has a member named {name}.")
+        if not context.out.ask_yes_no(f"Are you that {name}?", default=True):
+            return invite, up.ask_member_name(context, "Which other name do you want?", "")
+        file = _ask_for_file(context, name, invite)
+        return _select_join_token(file, invite), file.member
+
+    try:
+        directory = await up.join_with_token(context, invite, options, given, resolve_taken_name)
+    except CollaError as error:
+        if file is not None and error.code == "join_refused":
+            raise _refused_file_error(file, error) from None
+        raise
+    if file is not None:
+        await _start_recovery(context, directory, file)
+    elif not context.out.json:
+        context.out.note("Next, run `colla status` to see the group's apps.")
+
+
+def _ask_for_file(context: CommandContext, name: str, invite: str) -> RecoveryFile:
+    """Ask for a recovery file of the invite's group. Raises `name_taken` if the user has none."""
+    question = "Your recovery file proves that. Drag it here or type its path (Enter if you have none)"
+    while answer := context.out.ask_text(question, ""):
+        try:
+            file = read_recovery_file(_parse_typed_path(answer))
+            _select_join_token(file, invite)
+        except CollaError as error:
+            is_foreign = error.code == "other_group"
+            context.out.warn("That file is for another group." if is_foreign else error.message)
+        else:
+            return file
+    raise CollaError(
+        "name_taken",
+        f"This computer has not joined, because a name alone does not prove that you are {name}.",
+        f"If you have another computer in the group, run `colla invite --my-node`{ELSEWHERE}on that one. If "
+        f"not, ask an administrator to remove your lost computers and to run `colla invite --member {name}`"
+        f"{ELSEWHERE}on theirs. You can also use this invite under another name, and run `colla join FILE` "
+        "when you find your recovery file.",
+    )
+
+
+# -- a recovery file -----------------------------------------------------------------------------------------
+
+
+def _find_joined_directory(context: CommandContext, file: RecoveryFile) -> Path | None:
+    """Return this computer's node in the file's group, or else in the group that has succeeded a lost one."""
+    from colla.node.storage.group_directory import read_valid_join_token
+    from colla.node.storage.settings import read_settings
+
+    if context.group is not None and context.home / context.group in list_group_directories(context.home):
+        return context.find_group_directory()
+    successor = None
+    for directory in list_group_directories(context.home):
+        with suppress(CollaError):  # Another group's corrupt settings must not block this one.
+            settings = read_settings(directory)
+            if settings.group == read_valid_join_token(file.join_token).group.hex():
+                return None if settings.join_token else directory
+            if directory.name == file.group and not settings.join_token:
+                successor = directory
+    return successor
+
+
+async def _start_recovery(context: CommandContext, directory: Path, file: RecoveryFile) -> None:
+    from colla.node.storage.group_directory import read_valid_join_token
+
+    async with Client(directory) as client:
+        await client.start_recovery(file.encode())
+        node = await client.get_node()
+    if shutil.which("restic") is None:
+        context.out.warn("Backups need restic, so install it if you have any: `sudo apt install restic`.")
+    is_same_group = node.group == read_valid_join_token(file.join_token).group.hex()
+    if not is_same_group:
+        context.out.warn(
+            f"This computer stays in its new group {node.group_name}. If a node of the file's group still "
+            "runs, and you want to go back to it, run `colla group leave` and then this command again."
+        )
+    elif node.member_name != file.member:
+        context.out.warn(
+            f"The file admits no more computers, so you stay {node.member_name}. To become {file.member}, "
+            f"leave, and use an administrator's `colla invite --member {file.member}`{ELSEWHERE}on their "
+            "node. The file still opens your backups. If a member stores them, that member first runs `colla "
+            f"backup hosted {file.member} --transfer-to {node.member_name}`{ELSEWHERE}on that node."
+        )
+        context.out.note("Next, run `colla dashboard`, and choose Recovery.")
+        return
+    context.out.note(
+        "This node now fetches the keys of your secrets and backups. Next, run `colla dashboard`, which "
+        "leads you through the rest: restore lost apps, remove the lost nodes, and save a new recovery file."
+    )
+
+
+@contextmanager
+def _explain_failed_join(file: RecoveryFile, path: str, ending: str) -> Iterator[None]:
+    try:
+        yield
+    except CollaError as error:
+        if error.code == "timeout":
+            hint = (
+                "Another node must be online. If its address has changed, ask any member for an invite, and "
+                f"run `colla join {path} --with-invite`. {ending}"
+            )
+            raise CollaError(error.code, error.message, hint) from None
+        if error.code == "join_refused":
+            raise _refused_file_error(file, error) from None
+        raise
+
+
+def _refused_file_error(file: RecoveryFile, refusal: CollaError) -> CollaError:
+    hint = (
+        "A recovery file admits no node once it is revoked or its node is removed. Ask an administrator to "
+        f"run `colla invite --member {quote_argument(file.member)}`, and join with that invite. Then `colla "
+        "join FILE` gets your secrets and backups."
+    )
+    return CollaError(refusal.code, f"The group refused the recovery file: {refusal.message}", hint)
+
+
+# -- replacing a node that joined as somebody else -----------------------------------------------------------
+
+
+async def _admit_replacement(
+    context: CommandContext, directory: Path, join_token: str, given: up.JoinOptions
+) -> Path:
+    """Have the group admit a second node beside that in `directory`. Stop it, and return its directory.
+
+    It stays hidden and contributes nothing. If an interrupted command has left one, that one is used.
+    """
+    from colla.node.storage.group_directory import prepare_join, read_valid_join_token
+    from colla.node.storage.settings import SettingsStore, read_settings
+
+    old = read_settings(directory)
+    key = SecretKey(read_valid_join_token(join_token).seed).public
+    home = context.home / f"{NEW_GROUP_PREFIX}{key.hex()[:8]}"
+    if (found := list_group_directories(home)) and not read_settings(found[0]).join_token:
+        return found[0]
+    replacement = prepare_join(
+        home,
+        join_token,
+        given.member or "",
+        given.node_name or old.node_name,
+        NO_CONTRIBUTION,
+        gateway_port=0,
+        lan_discovery=old.lan_discovery,
+        public_relays=old.public_relays,
+    )
+    # The addresses in the invite with which this computer joined are probably newer than those in the file.
+    settings = SettingsStore(replacement)
+    settings.update(port_mapping=False, peers=(*old.peers, *settings.current.peers))
+    try:
+        async with up.undo_on_failure(replacement, keep_files=bool(found)):
+            await up.start_and_join(context, replacement, given.timeout)
+    finally:
+        with suppress(OSError):  # It holds the replacement.
+            home.rmdir()
+    await up.stop_node(replacement)
+    return replacement
+
+
+async def _replace_node(
+    context: CommandContext,
+    replacement: Path,
+    accepted: Sequence[Loss],
+    options: InitialOptions,
+    given: up.JoinOptions,
+) -> None:
+    """Make the selected node leave, and start `replacement` in its directory and with its settings."""
+    from colla.node.storage.settings import read_settings, write_settings
+
+    directory = context.find_group_directory()
+    old = read_settings(directory)
+    new = read_settings(replacement)
+    contribution = old.contribution
+    if options.is_specified:
+        host = inspect_host(context.home)
+        contribution = choose_contribution(context.out, options, contribution, host, may_ask=False)
+    autostart = service_units.has_autostart(directory) if given.autostart is None else given.autostart
+    try:
+        await leave_for_replacement(context, accepted)
+    except CollaError as error:
+        hint = "This computer has kept its membership. Try again when the other nodes are online."
+        raise CollaError(error.code, error.message, hint) from None
+    settings = replace(
+        old,
+        node=new.node,
+        node_name=new.node_name,
+        member_name=new.member_name,
+        peers=new.peers,
+        contribution=contribution,
+    )
+    write_settings(replacement, settings)
+    find_user_installation().unregister_node(replacement)
+    rename_over(replacement, directory)
+    sync_directory(context.home)
+    replacement.parent.rmdir()
+    offer_autostart(context.out, directory, autostart, may_ask=False)
+    with context.out.show_progress(f"starting the node for {directory.name}"):
+        await up.start_in_background(directory)
+        node = await _take_over_name(directory, old.node, new.node_name)
+    context.out.print_result(
+        node, f"The node {node.name} is running in the group {node.group_name} (member: {node.member_name})."
+    )
+
+
+async def _take_over_name(directory: Path, former_id: str, name: str) -> LocalNodeInfo:
+    """Drop the suffix that the node's name got while the former node had it. Return the node's status."""
+    async with Client(directory) as client:
+
+        async def try_rename() -> bool:
+            if any(node.node == former_id for node in await client.list_nodes()):
+                return False
+            try:
+                await client.rename_node((await client.get_node()).node, name)
+            except CollaError as error:
+                # The suffix does no harm, and stays if another node has the name too.
+                return error.code not in ("not_ready", "busy")
+            return True
+
+        await poll_until(try_rename, bool, RENAME_TIMEOUT_S)
+        return await client.get_node()

@@ -1,0 +1,123 @@
+"""Anna's only computer is dead, and she comes back with `colla join`, on real nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import shutil
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+from real_nodes import FAILURE, RealNode, everything, make_group, sees_nodes
+from waiting import eventually
+
+from colla import Client
+from colla.api.invites import InviteRequest
+from colla.api.paths import has_stored_data, list_archives
+from colla.cli.context import TIMED_OUT
+from colla.model.errors import CollaError
+from demo import wiki
+
+pytestmark = [pytest.mark.cluster, pytest.mark.nightly, pytest.mark.timeout(600)]
+
+JOIN = ("join", "--no-lan", "--gateway-port", "0", "--node-name", "laptop")
+
+
+@dataclass
+class Household:
+    """Anna's `desk` with her recovery `file`, her new `laptop`, and Ben's node with his `invite`."""
+
+    desk: RealNode
+    laptop: RealNode
+    ben: RealNode
+    file: Path
+    invite: str
+
+    async def list_members(self) -> dict[str, int]:
+        """Return how many nodes each member has, as Ben sees it."""
+        return {member.name: len(member.nodes) for member in await self.ben.ask(Client.list_members)}
+
+
+@pytest.fixture
+async def household(tmp_path: Path) -> AsyncIterator[Household]:
+    desk, ben = await make_group(tmp_path, "hashing", 2)
+    laptop = RealNode(tmp_path, "laptop")
+    laptop.marks_commands = True
+    laptop.directory = laptop.home / "circle"
+    with contextlib.ExitStack() as stack:
+        for node in (desk, ben, laptop):
+            stack.callback(node.cut_power)
+        await desk.run_colla("group", "recovery", "export", file := tmp_path / "my circle.recovery")
+        invite = await ben.ask(lambda client: client.create_invite(InviteRequest()))
+        yield Household(desk, laptop, ben, file, invite.join_token)
+
+
+async def test_a_taken_name_leads_to_the_recovery_file(household: Household) -> None:
+    laptop = household.laptop
+    household.desk.cut_power()
+    before = await household.list_members()
+    refused = await laptop.run_colla(
+        *JOIN, "--member", "anna", "--json", stdin=household.invite, code=FAILURE
+    )
+    assert json.loads(refused.stderr.splitlines()[-1])["code"] == "name_taken"
+
+    # Like the installer, a shell pipes the invite in, and the answers come from the controlling terminal.
+    laptop.prefix = ["setsid", "--ctty", "sh", "-c", f'echo {household.invite} | "$@"', "sh"]
+    answers = "anna\nnothing\n\ny\n"
+    shown = await asyncio.to_thread(laptop.run_on_terminal, *JOIN, keys=f"{answers}\n", code=1)
+    assert "--member anna" in " ".join(shown.split())
+    assert await household.list_members() == before and not laptop.directory.exists()
+
+    await asyncio.to_thread(laptop.run_on_terminal, *JOIN, keys=f"{answers}missing\n'{household.file}' \n")
+    assert (await laptop.ask(Client.get_node)).member_name == "anna"
+    assert "recovery_unfinished" in (await laptop.run_colla("status", "--json", prefix=(), code=None)).stdout
+    assert await household.list_members() == before | {"anna": 2}
+
+
+@pytest.mark.skipif(not shutil.which("restic"), reason="restic is not installed")
+async def test_a_stranger_becomes_herself_and_finds_her_backups(household: Household, tmp_path: Path) -> None:
+    desk, laptop, file = household.desk, household.laptop, household.file
+    await desk.run_colla("group", "recovery", "export", revoked := tmp_path / "revoked.recovery")
+    await desk.run_colla("invite", "revoke", json.loads(revoked.read_text())["id"])
+    (unknown := tmp_path / "unknown.recovery").write_text(await desk.ask(Client.draft_recovery_file))
+    await desk.run_colla("node", "contribute", "--environments", "process")
+    (program := tmp_path / "program").mkdir()
+    shutil.copy(wiki.__file__, program / "app.py")
+    await desk.run_colla("deploy", program, "--name", "wiki", "--volume", "/data", "--runs-on", "mine")
+    await desk.run_colla("backup", "enable", "wiki", "--to", "member:member-of-home2")
+    await desk.run_colla("backup", "run", "wiki")
+    await desk.run_colla("group", "recovery", "export", tmp_path / "publishes-the-keys.recovery")
+    desk.cut_power()
+    laptop.prepare_to_join(household.invite, everything(), member="annie")
+    stranger = await laptop.up()
+    await eventually(lambda: sees_nodes(laptop, 2))
+
+    with pytest.raises(CollaError) as raised:
+        await laptop.ask(lambda client: client.start_recovery(file.read_text()))
+    assert raised.value.code == "other_member"
+    unconfirmed = await laptop.run_colla("join", file, "--json", code=FAILURE)
+    assert json.loads(unconfirmed.stderr.splitlines()[-1])["code"] == "not_confirmed"
+    await laptop.run_colla("join", unknown, "--yes", "--timeout", "3", code=TIMED_OUT)
+    # An ended file still opens backups, but gives no identity.
+    await laptop.run_colla("join", revoked, "--yes")
+    assert (await laptop.ask(Client.get_node)).node == stranger.node
+
+    await laptop.run_colla("node", "contribute", "--environments", "+process")
+    await laptop.run_colla("deploy", program, "--name", "diary", "--volume", "/data", "--runs-on", "mine")
+    stranger = await laptop.ask(Client.get_node)
+    assert "diary" in (await laptop.run_colla("join", file, "--yes", code=FAILURE)).text
+    await asyncio.to_thread(laptop.run_on_terminal, "join", file, keys="leave\n")
+    (archive,) = list_archives(laptop.home)
+    assert has_stored_data(archive)
+    node = await laptop.ask(Client.get_node)
+    assert (node.member_name, node.name, node.contribution) == ("anna", "laptop", stranger.contribution)
+    assert not list(laptop.home.glob(".new-*"))
+    assert "You have no backups" not in (await laptop.run_colla("backup", "ls")).text
+    (schedule,) = await eventually(lambda: laptop.ask(Client.list_backup_schedules))
+    assert schedule.service == "wiki"
+    assert json.loads((await laptop.run_colla("backup", "ls", "wiki", "--json")).stdout)
+    assert await household.list_members() == {"anna": 2, "member-of-home2": 1}
+    await laptop.run_colla("node", "rm", desk.name, "--yes")
