@@ -71,6 +71,29 @@ def test_ordinary_use_within_a_default_size_causes_no_warning(can_mount: bool) -
         assert find_shortage(make_node(mounted if can_mount else volume)) is None
 
 
+@pytest.mark.parametrize("volumes", [(), (make_volume(1),)], ids=["empty", "small"])
+@pytest.mark.parametrize(("filled_by", "action"), [("backups", "contribute"), ("other files", "free_disk")])
+def test_nearly_full_node_is_short_until_it_has_clearly_more_room(
+    volumes: tuple[VolumeFacts, ...], filled_by: str, action: str
+) -> None:
+    actions = []
+    shortage = None
+    for free in (110, 50, 110, 50, 200, 110):
+        node = make_node(*volumes, disk=free, foreign=5000)
+        if filled_by == "backups":
+            node = make_node(*volumes, disk=5000)._replace(object_bytes=(1000 - free) * MIB)
+        shortage = find_shortage(node, was_short=shortage is not None)
+        actions.append(shortage and shortage.advice.action)
+    assert actions == [None, action, action, action, None, None]
+
+
+def test_advised_contribution_ends_the_shortage_of_a_node_without_volumes() -> None:
+    node = make_node(disk=5000)._replace(object_bytes=1000 * MIB)
+    shortage = find_shortage(node)
+    assert describe_shortage("attic", shortage).code == "node_nearly_full"
+    assert find_shortage(node._replace(contribution_bytes=shortage.advice.setting), was_short=True) is None
+
+
 def test_volumes_that_outgrow_the_room_for_rewriting_together_are_reported_early() -> None:
     volumes = [make_volume(80, name, protected=80) for name in ("mail", "shop")]
     assert find_shortage(make_node(volumes[0])) is None

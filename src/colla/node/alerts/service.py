@@ -11,10 +11,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import shutil
 from collections import defaultdict
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Final, Protocol
 
 from msgspec.structs import replace
@@ -28,7 +26,7 @@ from colla.core.services.fault_tolerance import GroupObservation
 from colla.http.destinations import PORTS_REFUSED
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix, Subject
-from colla.model.ids import MemberId, ServiceId
+from colla.model.ids import MemberId
 from colla.model.volume import unsent_writes_warning
 from colla.node.domains.service import HttpsService
 from colla.node.install.upgrades.report import UpgradingNode, check_upgrade, describe_upgrade
@@ -47,21 +45,8 @@ log = logging.getLogger(__name__)
 INSPECTION_INTERVAL_S: Final = 15.0
 DELIVERIES_MAX: Final = 2
 """The most child processes for the owner's URLs, and again for those of all other members."""
-FILLING_SHARE = 0.90
-"""A disk counts as filling up from this share of use."""
-RECOVERED_SHARE = 0.85
-"""A disk that was filling up has recovered once its use falls below this share."""
-AMPLE_BYTES: Final = 100 << 30
-"""A disk with this much free space is not filling up, however large it is."""
 FULLNESS_CODES: Final = ("volume_nearly_full", "over_limit", "unsaved_writes")
 """The findings that cause an alert about a volume."""
-
-
-def is_filling(total_bytes: int, free_bytes: int, was_filling: bool) -> bool:
-    """Return whether a disk is nearly full. The threshold is lower if it was, so that alerts do not flap."""
-    share = RECOVERED_SHARE if was_filling else FILLING_SHARE
-    ample_bytes = AMPLE_BYTES * (1 - share) / (1 - FILLING_SHARE)
-    return total_bytes > 0 and free_bytes <= total_bytes * (1 - share) and free_bytes < ample_bytes
 
 
 def _word_causes(context: Context, observed: GroupObservation, causes: list[Finding]) -> dict[str, Finding]:
@@ -91,7 +76,6 @@ def _file_under(finding: Finding, code: str, name: str = "") -> Finding:
 class InspectedNode(ObservingNode, UpgradingNode, Protocol):
     """The components of the running node that `AlertService` uses."""
 
-    directory: Path
     runner: CoreRunner
     https: HttpsService
     monitoring: MonitoringService
@@ -178,9 +162,7 @@ class AlertService:
 
     async def inspect(self) -> tuple[Finding, ...]:
         """Return this node's problems as in `NodeInspected`."""
-        usage = await asyncio.to_thread(shutil.disk_usage, self._node.directory)
-        # Blocks that are reserved for root are neither used nor free.
-        disk = list(self._inspect_disk(usage.used + usage.free, usage.free))
+        disk = []
         if shortage := await self._node.space.find_own_shortage():
             core = self._node.core
             disk = [
@@ -197,29 +179,6 @@ class AlertService:
                 warning = unsent_writes_warning(core.display_name(service), core.node_name(core.context.me))
                 found.append(_file_under(warning, warning.code, service.id.hex()))
         return found
-
-    def _inspect_disk(self, total_bytes: int, free_bytes: int) -> Iterator[Finding]:
-        core = self._node.core
-        was = any(
-            problem.code == "node_nearly_full" and problem.subject == core.context.me
-            for problem in core.problems.list_open()
-        )
-        offered_bytes = core.contribution.disk_bytes
-        unused_bytes = core.executor.capacity_for_update(ServiceId(b"")).disk_free_bytes
-        if is_filling(total_bytes, free_bytes, was):
-            used = f"It is {1 - free_bytes / total_bytes:.0%} full, with {free_bytes / 2**30:.1f} GiB free."
-            yield Finding(
-                "warning",
-                "node_nearly_full",
-                f"{used} {Fix('show_disk_usage', node=core.node_name(core.context.me))}",
-            )
-        elif is_filling(offered_bytes, unused_bytes, was):
-            used = f"The space that it contributes is {1 - unused_bytes / offered_bytes:.0%} full."
-            yield Finding(
-                "warning",
-                "node_nearly_full",
-                f"{used} Run `colla node contribute --disk SIZE` there to add more.",
-            )
 
     def _inspect_upgrade(self) -> Iterator[Finding]:
         core = self._node.core

@@ -126,7 +126,8 @@ class SpaceMonitor:
             [self._describe_volume(service, volume) for service, volume in space.volumes.items()],
             core.contribution.disk_bytes,
             object_bytes,
-            int(min(budget.disk_limit_bytes, disk.total)),
+            # The budget does not measure the disk of a node without volumes.
+            int(min(budget.disk_limit_bytes, space.used_bytes + disk.free)),
             max(0, disk.used - space.used_bytes - object_bytes),
         )
         is_storing = facts.contribution_bytes > 0 and not core.contribution.draining

@@ -26,6 +26,11 @@ WARNING_SHARE: Final = 0.75
 """The share of its limit from which a node's forecast is a shortage. Writes stop at about 0.88."""
 RECOVERED_SHARE: Final = 0.7
 """The share below which a shortage is over, so that alerts do not flap."""
+HEADROOM_SHARE: Final = 0.09
+"""The share of its contribution that a node needs even without volumes, for deployed files and backups."""
+HEADROOM_BYTES_MAX: Final = 1536 << 20
+HEADROOM_WARNING_SHARE: Final = 2 / 3
+"""Only this share of the headroom counts until there is a shortage, because other files come and go."""
 TARGET_SHARE: Final = 0.6
 """The share at which the advice aims."""
 FULL_SHARE: Final = 0.02
@@ -184,7 +189,10 @@ def find_shortage(node: NodeFacts, *, was_short: bool = False) -> SpaceShortage 
     """Return the node's shortage with the least harmful action that helps, or None if it has room."""
     threshold = RECOVERED_SHARE if was_short else WARNING_SHARE
     needed_bytes = sum(map(forecast_bytes, node.volumes))
-    if needed_bytes > threshold * node.limit_bytes:
+    headroom_bytes = min(int(HEADROOM_SHARE * node.contribution_bytes), HEADROOM_BYTES_MAX)
+    counted_bytes = headroom_bytes * (1 if was_short else HEADROOM_WARNING_SHARE)
+    if max(needed_bytes, counted_bytes) > threshold * node.limit_bytes:
+        needed_bytes = max(needed_bytes, headroom_bytes)
         advice = _advise_more_space(node, needed_bytes) or _advise_deletion(node, needed_bytes)
         return _build_shortage(node, node.volumes, node.limit_bytes, advice)
     shares = {volume.space.creator: volume.space.share_bytes for volume in node.volumes}
@@ -314,6 +322,8 @@ def describe_shortage(node_name: str, shortage: SpaceShortage) -> Finding:
         f"{node_name} {state}: {whose} volumes have {format_size(shortage.limit_bytes)}, and may need "
         f"{format_size(shortage.needed_bytes)} and a reserve. There, {'; '.join(parts)}."
     )
+    if not shortage.largest:
+        text = f"{node_name} {state}: only {format_size(shortage.limit_bytes)} is left for apps and backups."
     hint, fixes = _describe_advice(node_name, shortage.advice)
     if shortage.is_full:
         return Finding("problem", "node_full", text, hint, tuple(fixes), node=node_name)

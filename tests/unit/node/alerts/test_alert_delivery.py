@@ -6,6 +6,7 @@ import asyncio
 import importlib.metadata
 import importlib.util
 import ipaddress
+import math
 import socket
 import ssl
 import subprocess
@@ -14,6 +15,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import MagicMock
 from urllib.parse import quote
 
 import pytest
@@ -22,12 +24,14 @@ from alert_servers import AlertServers, serve_alerts
 from colla.core.contract.effects import DeliverAlert
 from colla.core.contract.events import NodeInspected
 from colla.http.destinations import DestinationGuard
-from colla.model.contribution import NO_CONTRIBUTION
+from colla.model.contribution import NO_CONTRIBUTION, Contribution
 from colla.model.findings import Finding
 from colla.model.service import SecretText
 from colla.node.alerts.delivery import DeliveryJob, DeliveryResult, run_delivery
-from colla.node.alerts.service import AlertService, is_filling
+from colla.node.alerts.service import AlertService
 from colla.node.alerts.worker import DeliveryGuard
+from colla.node.monitoring.space import SpaceMonitor
+from colla.node.volumes.replica.budget import NodeSpace
 from sim.group import SimGroup
 
 GIB = 2**30
@@ -256,32 +260,23 @@ async def test_slow_servers_of_one_member_do_not_delay_another_member(monkeypatc
             task.cancel()
 
 
-@pytest.mark.parametrize(
-    ("total_gib", "free_gib", "was_filling", "expected"),
-    [
-        (100, 11, False, False),
-        (100, 9, False, True),
-        (100, 14, True, True),
-        (100, 16, True, False),
-        (8000, 500, False, False),
-        (0, 0, False, False),
-    ],
-)
-def test_disk_threshold_has_hysteresis(
-    total_gib: int, free_gib: int, was_filling: bool, expected: bool
+async def test_nearly_full_disk_is_one_problem_until_it_has_clearly_more_room(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    assert is_filling(total_gib * GIB, free_gib * GIB, was_filling) == expected
-
-
-def test_disk_stays_a_problem_until_it_is_clearly_below_the_threshold() -> None:
-    group = SimGroup()
-    service = AlertService(SimpleNamespace(core=group[0].core))
-    texts = []
-    for free_gib in (12, 5, 12, 20):
-        group[0].post(NodeInspected(tuple(service._inspect_disk(100 * GIB, free_gib * GIB))))
+    group = SimGroup(contribution=Contribution(disk_bytes=50 * GIB))
+    budget = SimpleNamespace(usage=NodeSpace(50 * GIB, 50 * GIB, {}), disk_limit_bytes=math.inf)
+    space = SpaceMonitor(tmp_path, lambda: group[0].core, SimpleNamespace(budget=budget), None, MagicMock())
+    service = AlertService(SimpleNamespace(core=group[0].core, space=space))
+    monkeypatch.setattr(service, "_inspect_upgrade", list)
+    monkeypatch.setattr(service, "_inspect_certificates", list)
+    codes = []
+    for free_gib in (2, 1, 2, 3):
+        usage = SimpleNamespace(used=(100 - free_gib) * GIB, free=free_gib * GIB)
+        monkeypatch.setattr("shutil.disk_usage", lambda path, usage=usage: usage)
+        group[0].post(NodeInspected(await service.inspect()))
         group.run(6.0)
-        texts.append([problem.text[:15] for problem in group[0].core.problems.list_open()])
-    assert texts == [[], ["It is 95% full,"], ["It is 95% full,"], []]
+        codes.append([problem.code for problem in group[0].core.problems.list_open()])
+    assert codes == [[], ["node_nearly_full"], ["node_nearly_full"], []]
 
 
 async def test_problem_is_resolved_although_the_group_has_no_subscription(monkeypatch) -> None:
