@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import re
 import shutil
 import time
 from collections.abc import AsyncIterator
@@ -17,6 +16,7 @@ import pytest
 from alert_servers import AlertServers, serve_alerts
 from dashboard_browser import needs_browser, open_dashboard
 from dashboard_group import make_site
+from finding_texts import Alert, read_alerts
 from msgspec.structs import replace
 from real_nodes import RealNode, deploy, everything, get_replica_locations, sees_nodes
 from release_bundles import write_failing_bundle
@@ -37,13 +37,13 @@ command = ["test", "-e", "/data/ok"]
 """
 
 
-def list_items(messages: list[tuple[str, str]]) -> list[str]:
-    """Return the title of each alert and resolution in the messages."""
-    paragraphs = [paragraph for _, text in messages for paragraph in text.split("\n\n")]
+def list_items(messages: list[tuple[str, str]]) -> list[Alert]:
+    """Return each alert and resolution in the messages."""
     return [
-        re.split(r"\.( |$)|, so ", paragraph)[0]
-        for paragraph in paragraphs
-        if paragraph.startswith(("Alert", "Resolved"))
+        alert
+        for title, text in messages
+        if not title.endswith("] Test")
+        for alert in read_alerts(text.strip())
     ]
 
 
@@ -55,7 +55,7 @@ class AlertCluster:
         self.stack = stack
         self.servers = servers
         self.nodes: list[RealNode] = []
-        self.expected: list[str] = []
+        self.expected: list[Alert] = []
 
     async def add(self, name: str, contribution: Contribution, member: str = "anna") -> RealNode:
         node = RealNode(self.base, name)
@@ -73,7 +73,7 @@ class AlertCluster:
             await eventually(lambda joined=joined: sees_nodes(joined, len(self.nodes)))
         return node
 
-    async def expect(self, inboxes: list[list[tuple[str, str]]], *items: str) -> None:
+    async def expect(self, inboxes: list[list[tuple[str, str]]], *items: Alert) -> None:
         """Wait until each inbox has these further items, and check that it has each once and no others."""
         self.expected += items
         began_s = time.monotonic()
@@ -137,16 +137,16 @@ async def test_five_node_kills_miss_no_alert(cluster: AlertCluster) -> None:
         await eventually(lambda: has_logged(0))  # A sender that dies before that may repeat its message.
         victim.cut_power()
         beats = sum(request.path == "/beat" for request in servers.requests)
-        offline = [f"Alert: {victim.name} is offline"] if is_paired else []
-        await cluster.expect(inboxes, f"Alert: on-{victim.name} is down", *offline)
+        offline = [Alert("nodes_offline", victim.name)] if is_paired else []
+        await cluster.expect(inboxes, Alert("service_down", f"on-{victim.name}"), *offline)
         await eventually(lambda count=1 + is_paired: has_logged(count))
         assert f"on-{victim.name} is down" in (await survivor.run_colla("alert", "ls")).output
         await eventually(
             lambda beats=beats: sum(request.path == "/beat" for request in servers.requests) > beats
         )
         await victim.up()
-        back = [f"Resolved: {victim.name} is back or no longer needed"] if is_paired else []
-        await cluster.expect(inboxes, f"Resolved: on-{victim.name} is up again", *back)
+        back = [Alert("nodes_offline", victim.name, "ok")] if is_paired else []
+        await cluster.expect(inboxes, Alert("service_down", f"on-{victim.name}", "ok"), *back)
     files = [path for node in cluster.nodes for path in node.home.rglob("*") if path.is_file()]
     assert not [path for path in files if b"secret-path" in path.read_bytes()]
 
@@ -170,7 +170,7 @@ async def test_dead_node_with_five_services_is_one_cause_everywhere(cluster: Ale
     await attic.run_colla("alert", "add", cluster.servers.make_http_url("hook"))
     assert "spare" not in (await attic.run_colla("status")).output
     loft.cut_power()
-    await cluster.expect([cluster.servers.hooks], "Alert: loft is offline")
+    await cluster.expect([cluster.servers.hooks], Alert("nodes_offline", "loft"))
     await eventually(lambda: has_level("no_spare"))
     status = (await attic.run_colla("status", merge=True)).output
     sentence = "loft is offline, so 5 apps have no spare. Switch it on."
@@ -217,10 +217,10 @@ async def test_jobs_backups_disks_and_upgrades_are_reported(cluster: AlertCluste
     await eventually(lambda: cellar.ask(lambda client: client.publish_release([bundle])))
     await cluster.expect(
         inboxes,
-        "Alert: The backup of wiki failed",
-        "Alert: The job check of wiki failed",
-        "Alert: The volume of wiki is filling up",
-        "Alert: An upgrade to colla 99.0.0 on attic is available",
+        Alert("backup_problem", "wiki"),
+        Alert("job_failed", "check of wiki"),
+        Alert("volume_nearly_full", "wiki"),
+        Alert("upgrade_offered", "colla 99.0.0 on attic"),
     )
     unmounted.rename(repository)
     await attic.run_colla("backup", "run", "wiki")
@@ -229,16 +229,16 @@ async def test_jobs_backups_disks_and_upgrades_are_reported(cluster: AlertCluste
     await attic.ask(lambda client: client.set_upgrade_policy("never"))
     await cluster.expect(
         inboxes,
-        "Resolved: The backup of wiki no longer fails",
-        "Resolved: The job check of wiki no longer fails",
-        "Resolved: The volume of wiki has enough space again",
-        "Resolved: The upgrade to colla 99.0.0 on attic is no longer pending",
+        Alert("backup_problem", "wiki", "ok"),
+        Alert("job_failed", "check of wiki", "ok"),
+        Alert("volume_nearly_full", "wiki", "ok"),
+        Alert("upgrade_offered", "colla 99.0.0 on attic", "ok"),
     )
 
     (project := cluster.base / "broken").mkdir()
     (project / "colla.toml").write_text('command = ["sh", "-c", "exit 7"]\n')
     await attic.run_colla("deploy", project, "--timeout", 300, code=1)
-    await cluster.expect(inboxes, "Alert: broken is down")
+    await cluster.expect(inboxes, Alert("service_down", "broken"))
     assert "exited with code 7" in servers.hooks[-1][1]
     await attic.run_colla("alert", "rm", "webhook")
     assert "You get no alerts" in (await attic.run_colla("alert", "ls")).output
@@ -264,9 +264,9 @@ async def test_overdue_backup_is_reported_and_a_slow_first_start_is_not(cluster:
     assert "with no incident" in (await attic.run_colla("stats", "slow", "--incidents")).output
     assert "cellar is offline" in (await attic.run_colla("events")).output
     await eventually(lambda: cluster.servers.hooks, "an alert", 360)
-    await cluster.expect(inboxes, "Alert: The backup of wiki is overdue")
+    await cluster.expect(inboxes, Alert("backups_missed", "wiki"))
     await cellar.up()
-    await cluster.expect(inboxes, "Resolved: The backup of wiki is no longer overdue")
+    await cluster.expect(inboxes, Alert("backups_missed", "wiki", "ok"))
 
 
 async def test_advice_for_a_private_address_gives_a_second_sender(cluster: AlertCluster) -> None:

@@ -14,7 +14,7 @@ from typing import Any, Literal
 
 import psutil
 import pytest
-from finding_texts import join_findings
+from finding_texts import list_codes
 from hardware_faults import record_low_uptime
 from msgspec.structs import replace
 from real_nodes import RealNode, get_replica_locations
@@ -226,9 +226,7 @@ async def test_witness_enables_automatic_failover_with_two_copies(tmp_path: Path
         )
         async with writes_during(cluster, witness, "the first one dies"):
             await fail_power(first, destroyed=first)
-        await cluster.wait_for_volume(
-            witness, lambda data: "on only one disk" in join_findings(data.findings)
-        )
+        await cluster.wait_for_volume(witness, lambda data: "single_disk" in list_codes(data.findings))
 
 
 @both_modes

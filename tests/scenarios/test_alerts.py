@@ -6,7 +6,7 @@ from random import Random
 from typing import Any, NamedTuple
 
 import pytest
-from finding_texts import join_findings
+from finding_texts import Alert, join_findings, read_alerts
 from msgspec.structs import replace
 from sim_groups import EffectRecorder, inject_message, start_sim_group
 
@@ -51,7 +51,6 @@ from colla.model.findings import Finding, Subject
 from colla.model.ids import ServiceId
 from colla.model.record import TOPIC_ALERTS, RecordKey, encode_body
 from colla.model.service import AllowedNodes, JobSpec, SecretText, VolumeSpec
-from colla.model.text import ELSEWHERE
 from colla.model.volume import VolumeBlocker
 from colla.node.api.alerts import describe_subscription
 from sim.environment import ReplicaBehavior
@@ -65,19 +64,12 @@ WITH_EGRESS = replace(
     environments=("process", "static"),
 )
 BOUND_S = 120.0
-DOWN = "Alert: {} is down"
-UP = "Resolved: {} is up again"
-AT_RISK = "Alert: {} no longer tolerates a node failure"
-SAFE = "Resolved: {} tolerates a node failure again"
-
-OFFLINE = "Alert: {} is offline"
-BACK = "Resolved: {} is back or no longer needed"
 
 
 class ReceivedItem(NamedTuple):
     at_s: float
     sender: str
-    title: str
+    alert: Alert
 
 
 def make_problem(code: str, name: str = "") -> Finding:
@@ -116,32 +108,32 @@ def deploy_with_job(group: SimGroup, name: str, owner: SimHost, **fields: Any) -
 def list_items(group: SimGroup, url: str = URL) -> list[ReceivedItem]:
     """Return each alert and resolution that the server has received, in order."""
     return sorted(
-        ReceivedItem(delivery.at_s, delivery.sender, paragraph.partition(". ")[0].rstrip("."))
+        ReceivedItem(delivery.at_s, delivery.sender, alert)
         for host in group.hosts
         for delivery in host.alerts.delivered
-        for paragraph in delivery.effect.text.split("\n\n")[:-1]
         if delivery.effect.url.text == url
+        for alert in read_alerts(delivery.effect.text)
     )
 
 
-def list_titles(group: SimGroup, url: str = URL) -> list[str]:
-    return [item.title for item in list_items(group, url)]
+def list_alerts(group: SimGroup, url: str = URL) -> list[Alert]:
+    return [item.alert for item in list_items(group, url)]
 
 
-def expect(group: SimGroup, *titles: str) -> None:
+def expect(group: SimGroup, *alerts: Alert) -> None:
     """Run until the server has received these further items, and check that it has received no others."""
-    count = len(list_titles(group))
+    count = len(list_alerts(group))
     for _ in range(int(BOUND_S)):
         group.run(1.0)
-        if len(list_titles(group)) >= count + len(titles):
+        if len(list_alerts(group)) >= count + len(alerts):
             break
-    assert sorted(list_titles(group)[count:]) == sorted(titles)
+    assert sorted(list_alerts(group)[count:]) == sorted(alerts)
 
 
 def expect_silence(group: SimGroup, seconds: float = BOUND_S) -> None:
-    before = list_titles(group)
+    before = list_alerts(group)
     group.run(seconds)
-    assert list_titles(group) == before
+    assert list_alerts(group) == before
 
 
 def find_sender(group: SimGroup, subscription: bytes) -> SimHost:
@@ -175,7 +167,7 @@ def check_kill(seed: int) -> None:
         host.power_off()
         deaths.append((group.world.now_s, host.name))
 
-    def run_phase(wanted: list[str], may_die: list[SimHost]) -> None:
+    def run_phase(wanted: list[Alert], may_die: list[SimHost]) -> None:
         since_s = group.world.now_s
         count = len(list_items(group))
         moment = rng.choice(("", "early", "sending"))
@@ -192,17 +184,17 @@ def check_kill(seed: int) -> None:
             kill(sender)
         group.run(since_s + BOUND_S - group.world.now_s)
         items = list_items(group)[count:]
-        assert sorted({item.title for item in items}) == sorted(wanted), (seed, items, deaths)
-        for title in wanted:
-            for repeated in [item for item in items if item.title == title][:-1]:
+        assert sorted({item.alert for item in items}) == sorted(wanted), (seed, items, deaths)
+        for alert in wanted:
+            for repeated in [item for item in items if item.alert == alert][:-1]:
                 died = [at_s - repeated.at_s for at_s, name in deaths if name == repeated.sender]
                 assert any(0 <= after_s < 10 for after_s in died), (seed, "duplicate", items, deaths)
 
     bystanders = [host for host in group.hosts if host not in (victim, partner)]
     kill(victim)
-    run_phase([DOWN.format("pinned"), OFFLINE.format(victim.name)], bystanders)
+    run_phase([Alert("service_down", "pinned"), Alert("nodes_offline", victim.name)], bystanders)
     group.restart(*group.hosts)
-    run_phase([UP.format("pinned"), BACK.format(victim.name)], bystanders)
+    run_phase([Alert("service_down", "pinned", "ok"), Alert("nodes_offline", victim.name, "ok")], bystanders)
 
 
 @pytest.mark.standard
@@ -234,11 +226,11 @@ def test_reported_problems_are_sent_once_and_resolved_from_any_node() -> None:
     )
     expect(
         group,
-        "Alert: The job cleanup of web failed",
-        "Alert: The backup of web failed",
-        "Alert: An upgrade to colla 9 on n0 is available",
-        "Alert: The certificate for a.org on n0 was not renewed",
-        "Alert: The disk of n2 is filling up",
+        Alert("job_failed", "cleanup of web"),
+        Alert("backup_problem", "web"),
+        Alert("upgrade_offered", "colla 9 on n0"),
+        Alert("certificate_failed", "a.org on n0"),
+        Alert("node_nearly_full", "n2"),
     )
     group[2].post(JobOutcomeReported(web, "cleanup", "exit code 2"))
     group[2].post(BackupOutcomeReported(web))  # Only the service's owner makes backups.
@@ -249,11 +241,11 @@ def test_reported_problems_are_sent_once_and_resolved_from_any_node() -> None:
         host.post(NodeInspected(()))
     expect(
         group,
-        "Resolved: The job cleanup of web no longer fails",
-        "Resolved: The backup of web no longer fails",
-        "Resolved: The upgrade to colla 9 on n0 is no longer pending",
-        "Resolved: The certificate for a.org on n0 no longer fails",
-        "Resolved: The disk of n2 has enough space again",
+        Alert("job_failed", "cleanup of web", "ok"),
+        Alert("backup_problem", "web", "ok"),
+        Alert("upgrade_offered", "colla 9 on n0", "ok"),
+        Alert("certificate_failed", "a.org on n0", "ok"),
+        Alert("node_nearly_full", "n2", "ok"),
     )
 
 
@@ -263,11 +255,11 @@ def test_unsent_writes_are_reported_to_the_services_owner_while_their_node_is_of
     subscribe(group, group[0], is_own_only=True)
     group[1].post(NodeInspected((make_problem("unsent_writes", service.hex()),)))
     group[1].stop()
-    expect(group, "Alert: The last writes of wiki on n1 were not sent")
+    expect(group, Alert("unsent_writes", "wiki on n1"))
     group[1].start()
     group.run(10.0)
     group[1].post(NodeInspected(()))
-    expect(group, "Resolved: The unsent writes of wiki on n1 need no more attention")
+    expect(group, Alert("unsent_writes", "wiki on n1", "ok"))
 
 
 def test_the_end_of_a_token_is_announced_only_to_its_issuer_whose_node_is_off() -> None:
@@ -280,12 +272,12 @@ def test_the_end_of_a_token_is_announced_only_to_its_issuer_whose_node_is_off() 
     expect_silence(group)
     for host in group.hosts:
         host.clock.jump(7 * 86400)
-    expect(group, "Alert: The access token for visitor needs attention")
+    expect(group, Alert("token_expiring", "visitor"))
     group[0].start()
     group.run(10.0)
     group.call(group[0], RenewAccessToken(key.public))
-    expect(group, "Resolved: The access token for visitor was extended or has ended")
-    assert not list_titles(group, f"{URL}-other")
+    expect(group, Alert("token_expiring", "visitor", "ok"))
+    assert not list_alerts(group, f"{URL}-other")
 
 
 def test_only_allowed_nodes_can_read_and_use_the_url() -> None:
@@ -345,9 +337,9 @@ def test_laptops_cause_an_alert_only_when_their_copies_are_a_week_old() -> None:
     expect_silence(group, 300.0)
     for host in group.hosts:
         host.clock.jump(7 * 86400.0)
-    expect(group, *(OFFLINE.format(laptop.name) for laptop in laptops))
+    expect(group, *(Alert("nodes_offline", laptop.name) for laptop in laptops))
     laptops[0].resume()
-    expect(group, *(BACK.format(laptop.name) for laptop in laptops))
+    expect(group, *(Alert("nodes_offline", laptop.name, "ok") for laptop in laptops))
 
 
 def test_beginning_of_the_full_guarantee_is_announced_once() -> None:
@@ -356,11 +348,11 @@ def test_beginning_of_the_full_guarantee_is_announced_once() -> None:
     subscribe(group, group[0])
     expect_silence(group)
     group.join(WITH_EGRESS)
-    expect(group, "Notice: wiki now has the full guarantee")
+    expect(group, Alert("full_guarantee", "wiki", "exempt"))
     assert "two of these computers must be on: n0, n1, n2" in group[0].alerts.delivered[-1].effect.text
     subscribe(group, group[1], f"{URL}-later")
     expect_silence(group)
-    assert not list_titles(group, f"{URL}-later")
+    assert not list_alerts(group, f"{URL}-later")
 
 
 def test_sleeping_laptop_alerts_only_if_a_service_is_at_risk() -> None:
@@ -379,9 +371,9 @@ def test_sleeping_laptop_alerts_only_if_a_service_is_at_risk() -> None:
     group.crash(group[2])
     expect_silence(group)
     laptop.suspend()
-    expect(group, OFFLINE.format(laptop.name), OFFLINE.format(group[2].name))
+    expect(group, Alert("nodes_offline", laptop.name), Alert("nodes_offline", group[2].name))
     laptop.resume()
-    expect(group, BACK.format(laptop.name), BACK.format(group[2].name))
+    expect(group, Alert("nodes_offline", laptop.name, "ok"), Alert("nodes_offline", group[2].name, "ok"))
     expect_silence(group)
 
 
@@ -395,7 +387,7 @@ def test_dead_node_with_five_services_causes_one_message(seed: int) -> None:
     subscribe(group, group[0])
     group.run(20.0)
     group.crash(group[2])
-    expect(group, OFFLINE.format(group[2].name), DOWN.format("pinned"))
+    expect(group, Alert("nodes_offline", group[2].name), Alert("service_down", "pinned"))
     expect_silence(group)
     assert sum(len(host.alerts.delivered) for host in group.hosts) == 1
 
@@ -407,10 +399,10 @@ def test_alert_about_an_offline_node_does_not_hide_a_later_loss_of_a_spare() -> 
     subscribe(group, group[0])
     group.run(20.0)
     group[2].kill()
-    expect(group, OFFLINE.format("n2"))
+    expect(group, Alert("nodes_offline", "n2"))
     expect_silence(group, 30.0)
     group[1].contribute(replace(WITH_EGRESS, paused=True))
-    expect(group, AT_RISK.format("web"))
+    expect(group, Alert("no_spare", "web"))
 
 
 def test_service_that_loses_its_spare_to_a_setting_is_reported() -> None:
@@ -419,9 +411,9 @@ def test_service_that_loses_its_spare_to_a_setting_is_reported() -> None:
     subscribe(group, group[0])
     group.run(20.0)
     group[1].contribute(replace(WITH_EGRESS, paused=True))
-    expect(group, AT_RISK.format("web"))
+    expect(group, Alert("no_spare", "web"))
     group[1].contribute(WITH_EGRESS)
-    expect(group, SAFE.format("web"))
+    expect(group, Alert("no_spare", "web", "ok"))
 
 
 def test_dismissed_risk_causes_no_alert_but_a_failure_does() -> None:
@@ -436,11 +428,11 @@ def test_dismissed_risk_causes_no_alert_but_a_failure_does() -> None:
     group.call(group[0], dismissal)
     expect_silence(group)
     group.call(group[0], UndoDismissals("no-spare"))
-    expect(group, AT_RISK.format("web"))
+    expect(group, Alert("no_spare", "web"))
     group.call(group[0], dismissal)
     expect_silence(group)  # Accepting a risk does not resolve it.
     group[0].kill()
-    expect(group, DOWN.format("web"))
+    expect(group, Alert("service_down", "web"))
 
 
 def test_lost_quorum_is_reported_as_down() -> None:
@@ -449,7 +441,7 @@ def test_lost_quorum_is_reported_as_down() -> None:
     group.run(20.0)
     subscribe(group, group[0])
     group.crash(group[0], group[1])
-    expect(group, DOWN.format("wiki"))
+    expect(group, Alert("service_down", "wiki"))
 
 
 def test_writes_on_one_disk_are_reported() -> None:
@@ -460,9 +452,9 @@ def test_writes_on_one_disk_are_reported() -> None:
     subscribe(group, primary)
     expect_silence(group, 60.0)
     standby.stop()
-    expect(group, "Alert: The writes of wiki are on only one disk", OFFLINE.format(standby.name))
+    expect(group, Alert("single_disk", "wiki"), Alert("nodes_offline", standby.name))
     standby.start()
-    expect(group, "Resolved: The writes of wiki are on two disks again", BACK.format(standby.name))
+    expect(group, Alert("single_disk", "wiki", "ok"), Alert("nodes_offline", standby.name, "ok"))
 
 
 def test_crash_loop_is_reported_and_stopping_the_service_ends_the_alert() -> None:
@@ -472,10 +464,10 @@ def test_crash_loop_is_reported_and_stopping_the_service_ends_the_alert() -> Non
     for _ in range(int(BOUND_S)):
         group[0].environment.crash(web)
         group.run(1.0)
-    assert list_titles(group) == [DOWN.format("web")]
+    assert list_alerts(group) == [Alert("service_down", "web")]
     assert "exit status 1" in group[0].alerts.delivered[0].effect.text
     group.set_active(web, False)
-    expect(group, 'Resolved: "web is down" no longer applies')
+    expect(group, Alert("service_down", "web", "ended"))
 
 
 def test_another_node_sends_if_the_first_cannot_and_failures_are_retried() -> None:
@@ -487,7 +479,7 @@ def test_another_node_sends_if_the_first_cannot_and_failures_are_retried() -> No
     expect_silence(group)
     for host in group.hosts[1:]:
         host.alerts.error = ""
-    expect(group, "Alert: The job cleanup of web failed")
+    expect(group, Alert("job_failed", "cleanup of web"))
     expect_silence(group)
 
 
@@ -501,7 +493,7 @@ def test_senders_that_are_due_at_once_send_one_message(seed: int) -> None:
     web = deploy_with_job(group, "web", group[0])
     subscribe(group, group[0])
     group[1].post(JobOutcomeReported(web, "cleanup", "exit code 1"))
-    expect(group, "Alert: The job cleanup of web failed")
+    expect(group, Alert("job_failed", "cleanup of web"))
     expect_silence(group, 30.0)
 
 
@@ -510,11 +502,11 @@ def test_last_message_is_true_after_a_partition_and_a_restart_repeats_nothing() 
     deploy_on(group, "pinned", group[0])
     subscribe(group, group[0])
     group.partition([group[0]], group.hosts[1:])
-    expect(group, DOWN.format("pinned"))
+    expect(group, Alert("service_down", "pinned"))
     group.heal()
-    expect(group, UP.format("pinned"))
+    expect(group, Alert("service_down", "pinned", "ok"))
     group.crash(group[0])
-    expect(group, DOWN.format("pinned"))
+    expect(group, Alert("service_down", "pinned"))
     group.run(10.0)
     group.crash(*group.hosts)
     group.restart(*group.hosts[1:])
@@ -528,10 +520,10 @@ def test_node_that_joins_later_takes_over_and_a_full_disk_is_reported() -> None:
     late = group.join()
     group.run(10.0)
     group[0].disk.free_bytes = 0
-    expect(group, "Alert: The disk of n0 is filling up")
+    expect(group, Alert("node_nearly_full", "n0"))
     assert list_items(group)[-1].sender == late.name
     group.crash(group[0])
-    expect(group, DOWN.format("pinned"))
+    expect(group, Alert("service_down", "pinned"))
 
 
 def test_heartbeat_continues_until_the_last_node_dies() -> None:
@@ -571,7 +563,7 @@ def test_member_cannot_change_copy_or_silence_the_subscription_of_another() -> N
         None
     ]
     group.crash(group[2])
-    expect(group, DOWN.format("pinned"))
+    expect(group, Alert("service_down", "pinned"))
 
 
 def test_subscription_can_leave_out_the_services_of_others() -> None:
@@ -581,7 +573,7 @@ def test_subscription_can_leave_out_the_services_of_others() -> None:
     subscribe(group, group[0], is_own_only=True)
     for service in (mine, theirs):
         group[1].post(JobOutcomeReported(service, "cleanup", "exit code 1"))
-    expect(group, "Alert: The job cleanup of mine failed")
+    expect(group, Alert("job_failed", "cleanup of mine"))
     expect_silence(group, 30.0)
 
 
@@ -601,7 +593,9 @@ def test_slowest_causes_are_reported_in_time_although_the_sender_dies(cause: str
     expect_silence(group, 58.0)
     group.crash(find_sender(group, subscription))
     group.run(BOUND_S - 58.0)
-    assert list_titles(group) == [DOWN.format("new") if cause == "start" else AT_RISK.format("pair")]
+    assert list_alerts(group) == [
+        Alert("service_down", "new") if cause == "start" else Alert("no_spare", "pair")
+    ]
 
 
 @pytest.mark.parametrize("count", [2, 5])
@@ -622,7 +616,7 @@ def test_causes_that_end_while_deliveries_fail_are_reported_later(count: int) ->
     group.restart(*group.hosts)
     expect_silence(group, 60.0)
     fail_deliveries(group, "")
-    expect(group, UP.format("pinned"), "Resolved: The backup of web no longer fails")
+    expect(group, Alert("service_down", "pinned", "ok"), Alert("backup_problem", "web", "ok"))
     (message,) = [delivery.effect.text for host in group.hosts for delivery in host.alerts.delivered]
     assert 'The alert "pinned is down" was due' in message and "`colla stats pinned --incidents`" in message
     expect_silence(group)
@@ -637,7 +631,7 @@ def test_long_failure_of_the_server_does_not_delay_the_next_message() -> None:
     while state.failures < 12:
         group.run(5.0)
     fail_deliveries(group, "")
-    expect(group, "Alert: The disk of n0 is filling up")
+    expect(group, Alert("node_nearly_full", "n0"))
 
 
 @pytest.mark.parametrize("offline_s", [100, 103])
@@ -669,8 +663,8 @@ def test_job_that_succeeds_right_after_a_failure_is_reported() -> None:
         group.run(2.0)
         group[1].post(JobOutcomeReported(web, "cleanup"))
         group.run(61.0)
-    job = ["Alert: The job cleanup of web failed", "Resolved: The job cleanup of web no longer fails"]
-    assert list_titles(group) == job * 3
+    job = [Alert("job_failed", "cleanup of web"), Alert("job_failed", "cleanup of web", "ok")]
+    assert list_alerts(group) == job * 3
 
 
 def test_alert_that_is_no_longer_watched_is_not_called_repaired() -> None:
@@ -678,9 +672,9 @@ def test_alert_that_is_no_longer_watched_is_not_called_repaired() -> None:
     deploy_on(group, "theirs", group[1])
     subscribe(group, group[0])
     group.crash(group[1])
-    expect(group, DOWN.format("theirs"))
+    expect(group, Alert("service_down", "theirs"))
     subscribe(group, group[0], is_own_only=True)
-    expect(group, 'Resolved: "theirs is down" no longer applies')
+    expect(group, Alert("service_down", "theirs", "ended"))
 
 
 def test_alerts_about_others_cannot_crowd_out_those_about_the_subscriber(monkeypatch) -> None:
@@ -690,23 +684,23 @@ def test_alerts_about_others_cannot_crowd_out_those_about_the_subscriber(monkeyp
     group[1].post(NodeInspected(tuple(make_problem("certificate_failed", f"{n}.org") for n in range(20))))
     group.run(60.0)
     group[0].post(NodeInspected((make_problem("node_nearly_full"),)))
-    expect(group, "Alert: The disk of n0 is filling up")
+    expect(group, Alert("node_nearly_full", "n0"))
 
 
 def test_subscriber_with_one_sender_is_told_what_to_do() -> None:
     group = start_group(3)
     group[1].contribute(DEFAULT_CONTRIBUTION)
 
-    def warn(**options: Any) -> str:
+    def list_fixes(**options: Any) -> list[tuple[str, str, str]]:
         subscription = group[0].core.subscriptions.get(subscribe(group, group[0], **options))
-        return join_findings(describe_subscription(group[0].core, subscription).findings)
+        findings = describe_subscription(group[0].core, subscription).findings
+        return [(finding.code, fix.action, fix.node) for finding in findings for fix in finding.fixes]
 
-    alone = warn(allows_any_node=False)
-    assert "if n0 fails or sleeps, you get no alerts" in alone
-    assert "`colla alert add URL --via n2`" in alone and "`colla alert add --heartbeat URL`" in alone
-    closed = warn(allows_any_node=False, senders=AllowedNodes(nodes=(group[1].node.hex(),)))
-    assert f"`colla node contribute --egress`{ELSEWHERE}on n1" in closed
-    assert warn() == ""
+    heartbeat = ("single_sender", "add_heartbeat", "")
+    assert list_fixes(allows_any_node=False) == [("single_sender", "add_alert_sender", "n2"), heartbeat]
+    closed = list_fixes(allows_any_node=False, senders=AllowedNodes(nodes=(group[1].node.hex(),)))
+    assert closed == [("single_sender", "allow_egress", "n1"), heartbeat]
+    assert list_fixes() == []
 
 
 @pytest.mark.parametrize("has_egress", [True, False])
@@ -728,7 +722,7 @@ def test_private_address_needs_a_second_node_of_the_subscriber(has_egress: bool)
     group.crash(group[0])
     group[2].post(FILLING)
     group.run(30.0)
-    assert list_titles(group, url) == [DISK_FULL]
+    assert list_alerts(group, url) == [DISK_FULL]
 
 
 def test_sender_is_ready_only_while_it_can_reach_the_server() -> None:
@@ -763,10 +757,10 @@ def test_alert_that_is_sent_after_its_cause_has_ended_says_so() -> None:
     group[1].contribute(WITH_EGRESS)
     group.run(30.0)
     group[0].alerts.error = ""
-    expect(group, SAFE.format("web"))
+    expect(group, Alert("no_spare", "web", "ok"))
     assert 'The alert "web no longer tolerates a node failure"' in group[0].alerts.delivered[0].effect.text
     group[1].kill()
-    expect(group, OFFLINE.format("n1"))
+    expect(group, Alert("nodes_offline", "n1"))
 
 
 def run_until_next_item(group: SimGroup) -> SimHost:
@@ -779,8 +773,8 @@ def run_until_next_item(group: SimGroup) -> SimHost:
     raise AssertionError("No message has arrived.")
 
 
-DISK_FULL = "Alert: The disk of n2 is filling up"
-DISK_FINE = "Resolved: The disk of n2 has enough space again"
+DISK_FULL = Alert("node_nearly_full", "n2")
+DISK_FINE = Alert("node_nearly_full", "n2", "ok")
 FILLING = NodeInspected((make_problem("node_nearly_full"),))
 
 
@@ -797,7 +791,7 @@ def test_failure_that_begins_right_after_a_delayed_message_is_reported() -> None
     fail_deliveries(group, "")
     run_until_next_item(group)
     group.crash(group[1])
-    expect(group, DOWN.format("pinned"))
+    expect(group, Alert("service_down", "pinned"))
 
 
 @pytest.mark.parametrize("fault", ["death", "restart", "lost_response"])
@@ -807,19 +801,19 @@ def test_failure_that_follows_an_unrecorded_resolution_is_reported(fault: str, m
     subscribe(group, group[0], allows_any_node=fault == "death")
     group.run(20.0)
     group.crash(group[2])
-    expect(group, DOWN.format("pinned"))
+    expect(group, Alert("service_down", "pinned"))
     group.run(10.0)
     group.restart(group[2])
     with monkeypatch.context() as patch:
         if fault == "lost_response":
             patch.setattr("sim.alerts.AlertDeliveryEnded", lambda id, *_: AlertDeliveryEnded(id, "timeout"))
         sender = run_until_next_item(group)
-    assert list_titles(group)[-1] == UP.format("pinned")
+    assert list_alerts(group)[-1] == Alert("service_down", "pinned", "ok")
     group.crash(group[2], *([] if fault == "lost_response" else [sender]))
     if fault == "restart":
         group.restart(sender)
     group.run(BOUND_S)
-    assert list_titles(group)[-1] == DOWN.format("pinned")
+    assert list_alerts(group)[-1] == Alert("service_down", "pinned")
     expect_silence(group, 60.0)
 
 
@@ -836,7 +830,7 @@ def test_alert_of_a_sender_that_is_no_longer_allowed_is_resolved() -> None:
     group.run(3.0)
     subscribe(group, group[0], allows_any_node=False)
     group.run(BOUND_S)
-    assert list_titles(group) == [DISK_FULL, DISK_FINE]
+    assert list_alerts(group) == [DISK_FULL, DISK_FINE]
 
 
 def start_slowly(group: SimGroup, step: str, release: str = "true") -> ServiceId:
@@ -918,7 +912,7 @@ def test_slow_first_start_is_reported_when_it_fails(step: str) -> None:
     expect_silence(group, 195.0)
     for host in group.hosts:
         host.environment.crash(new)
-    expect(group, DOWN.format("new"))
+    expect(group, Alert("service_down", "new"))
     assert not is_shown_as_starting(group, new)
 
 
@@ -928,7 +922,7 @@ def test_first_start_that_never_ends_is_reported() -> None:
     start_slowly(group, "release")
     group[0].environment.behavior = ReplicaBehavior(release_s=1e6)
     expect_silence(group, 1790.0)
-    expect(group, DOWN.format("new"))
+    expect(group, Alert("service_down", "new"))
 
 
 def test_slow_start_after_a_failover_is_reported() -> None:
@@ -937,10 +931,10 @@ def test_slow_start_after_a_failover_is_reported() -> None:
     group.run(210.0)
     subscribe(group, group[0])
     group.crash(*group.get_serving_hosts(new))
-    expect(group, DOWN.format("new"))
+    expect(group, Alert("service_down", "new"))
 
 
-OVERDUE = "Alert: The backup of web is overdue"
+OVERDUE = Alert("backups_missed", "web")
 
 
 def schedule_backup(host: SimHost, service: ServiceId, due_in_s: float | None, plan_ms: int = 1) -> None:
@@ -964,7 +958,7 @@ def test_backup_is_overdue_while_the_only_node_of_its_owner_is_gone() -> None:
     group.restart(group[2])
     expect_silence(group, 60.0)
     schedule_backup(group[2], web, 3600.0)
-    expect(group, "Resolved: The backup of web is no longer overdue")
+    expect(group, Alert("backups_missed", "web", "ok"))
 
 
 @pytest.mark.parametrize("due_in_s", [3600.0, None], ids=["enabled", "disabled"])
@@ -976,15 +970,15 @@ def test_backup_that_a_transfer_stopped_is_overdue_until_the_new_owner_decides(
     subscribe(group, group[0])
     schedule_backup(group[1], web, 100.0, plan_ms=5)
     group[1].post(BackupOutcomeReported(web, "It failed."))
-    expect(group, "Alert: The backup of web failed")
+    expect(group, Alert("backup_problem", "web"))
     group.transfer(web, group[1], group[0])
-    expect(group, 'Resolved: "The backup of web failed" no longer applies')
+    expect(group, Alert("backup_problem", "web", "ended"))
     group.run(100.0)
     expect(group, OVERDUE)
     assert "stopped when it was transferred" in group[0].alerts.delivered[-1].effect.text
     schedule_backup(group[0], web, due_in_s)
-    ended = 'Resolved: "The backup of web is overdue" no longer applies'
-    expect(group, "Resolved: The backup of web is no longer overdue" if due_in_s else ended)
+    ended = Alert("backups_missed", "web", "ended")
+    expect(group, Alert("backups_missed", "web", "ok") if due_in_s else ended)
 
 
 @pytest.mark.parametrize(("code", "reports"), [("busy", 0), ("quota_reached", 1)])
@@ -1015,7 +1009,7 @@ def test_latest_backup_schedule_holds_unless_a_wrong_clock_made_it() -> None:
     schedule_backup(laptop, web, 400 * 86400.0)
     expect(group, OVERDUE)
     schedule_backup(laptop, web, None, plan_ms=2)
-    expect(group, 'Resolved: "The backup of web is overdue" no longer applies')
+    expect(group, Alert("backups_missed", "web", "ended"))
 
 
 def test_certificate_that_no_gateway_renews_is_reported() -> None:
@@ -1039,13 +1033,13 @@ def test_certificate_that_no_gateway_renews_is_reported() -> None:
     group.crash(group[1])
     expect_silence(group)
     group.crash(group[2])
-    expect(group, "Alert: The certificates of club.example are not being renewed")
+    expect(group, Alert("renewal_overdue", "club.example"))
     group.restart(group[2])
     expect_silence(group)
     obtain(group[2], 0)
-    expect(group, "Resolved: The certificates of club.example are renewed again")
+    expect(group, Alert("renewal_overdue", "club.example", "ok"))
     obtain(group[2], 84)  # Its gateway is online, and yet has not renewed it.
-    expect(group, "Alert: The certificates of club.example are not being renewed")
+    expect(group, Alert("renewal_overdue", "club.example"))
 
 
 def test_restore_is_no_alert() -> None:

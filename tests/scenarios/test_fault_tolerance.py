@@ -7,6 +7,7 @@ from typing import Any
 from unittest.mock import AsyncMock, patch
 
 import pytest
+from finding_texts import list_actions
 from msgspec.structs import replace
 from volume_scenarios import SimulatedWiki
 
@@ -22,6 +23,7 @@ from colla.core.services.fault_tolerance import (
 from colla.core.services.readiness import PUBLIC_RELAY
 from colla.core.services.requests import CreateService, ModifyService
 from colla.model.contribution import AgentKind, Contribution, PolicyRefusal
+from colla.model.findings import Finding, Fix
 from colla.model.service import EGRESS_USE, AllowedNodes, VolumeSpec
 from colla.model.text import ELSEWHERE
 from colla.model.volume import SpaceState
@@ -127,7 +129,7 @@ async def test_service_that_needs_nodes_that_are_often_offline_is_found() -> Non
     assert not (await sleep_and_report(group[0])).findings, "the other executor stays on"
     report = await sleep_and_report(group[1])
     assert report.outcome == "survives" and report.often_offline_nodes == ("n0", "n1")
-    assert "often offline (n0, n1): without them, no other computer can run it." in report.findings[0].text
+    assert list_actions(report.findings, "nodes_often_offline") == ["invite"]
 
 
 @pytest.mark.parametrize(
@@ -165,7 +167,7 @@ async def test_report_says_how_to_let_another_node_run_a_service_with_egress(
     advice = before.cause.advice if before.cause else ""
     assert advice == (f"Run `colla node contribute {options}`{ELSEWHERE}on n1." if options else "")
     other.contribute(is_open)
-    assert (await report()).summary == "a survives the failure of any one node."
+    assert (await report()).outcome == "survives"
 
 
 def test_tie_breaker_of_two_voters_is_critical() -> None:
@@ -373,7 +375,7 @@ def test_update_does_not_move_a_volume_to_a_standby_that_is_ready_first() -> Non
 CONSISTENT = VolumeSpec(consistency="consistent")
 
 
-async def find_causes(group: SimGroup) -> list[str]:
+async def find_causes(group: SimGroup) -> list[Finding]:
     """Let the group settle, and return the causes that its first node reports."""
     for _ in range(4):
         watch_active_services(group, renew=True)
@@ -383,8 +385,7 @@ async def find_causes(group: SimGroup) -> list[str]:
     node = SimpleNamespace(core=core, snapshot_service=None)
     with patch("colla.node.monitoring.fault_tolerance._check_volume", AsyncMock(side_effect=lambda *_: [])):
         reports = await describe_fault_tolerance(node, observed)
-    causes = group_by_cause(core.context, observed, list_causes(core, observed, reports).values())
-    return [str(cause).replace(ELSEWHERE, " ") for cause in causes]
+    return group_by_cause(core.context, observed, list_causes(core, observed, reports).values())
 
 
 async def test_damaged_volume_is_explained_by_its_disk_although_a_node_is_offline() -> None:
@@ -393,19 +394,24 @@ async def test_damaged_volume_is_explained_by_its_disk_although_a_node_is_offlin
     wiki.group.run(15.0)
     wiki.group[0].volumes.get_replica(wiki.service).corrupt(None, loses_position=False)
     (cause,) = await find_causes(wiki.group)
-    assert "the disk of n0" in cause and "switch on n1" in cause
+    assert (cause.code, cause.offline_nodes) == ("service_down", ())
+    assert "the disk of n0" in cause.text and "switch on n1" in str(cause)
 
 
 async def test_offline_nodes_are_one_cause() -> None:
     group = make_group(DEFAULT_CONTRIBUTION, DEFAULT_CONTRIBUTION, names="abcde", volume=CONSISTENT)
     assert await find_causes(group) == []
     group.crash(group[2])
-    assert await find_causes(group) == ["n2 is offline, so 5 apps have no spare. Switch it on."]
+    (cause,) = await find_causes(group)
+    assert str(cause) == "n2 is offline, so 5 apps have no spare. Switch it on."
     group.crash(group[1])
     (cause,) = await find_causes(group)
-    assert cause.startswith("n1 and n2 are offline, so 5 apps are down. Switch them on. To keep a running")
-    assert cause.count("--consistency available") == 3
-    assert "Run `colla why" in cause
+    assert (cause.status, cause.code, cause.services) == ("problem", "nodes_offline", tuple("abcde"))
+    assert sorted(cause.offline_nodes) == sorted((group[1].node, group[2].node))
+    assert [(fix.action, fix.service) for fix in cause.fixes] == [
+        *(("make_available", name) for name in "abc"),
+        ("explain_service", "a"),
+    ]
 
 
 async def test_fix_is_for_the_used_service_that_lacks_the_spare() -> None:
@@ -415,50 +421,59 @@ async def test_fix_is_for_the_used_service_that_lacks_the_spare() -> None:
     group[0].put_object(wanted.object, wanted.object_bytes)
     group.call(group[0], CreateService(wanted, 3, True))
     (cause,) = await find_causes(group)
-    assert "so a and z have no spare" in cause and "set z --replicas" in cause
+    assert (cause.services, cause.fixes) == (("a", "z"), (Fix("scale_volume", "z", value="3"),))
 
 
 async def test_offline_site_is_one_cause() -> None:
     shed = replace(DEFAULT_CONTRIBUTION, labels=(("site", "shed"),))
     group = make_group(shed, shed, names="ab")
     group.crash(group[1], group[2])
-    assert await find_causes(group) == [
-        "The site shed (n1 and n2) is offline, so a and b have no spare. Check its power and its network."
-    ]
+    (cause,) = await find_causes(group)
+    assert (cause.code, cause.services, len(cause.offline_nodes)) == ("site_offline", ("a", "b"), 2)
 
 
 async def test_offline_node_that_could_not_help_is_not_the_cause() -> None:
     group = make_group(replace(DEFAULT_CONTRIBUTION, environments=("container",)))
     group.crash(group[1])
     (cause,) = await find_causes(group)
-    assert cause.startswith("Fewer than two nodes")
+    assert cause.code == "few_nodes"
 
 
 @pytest.mark.parametrize(
-    ("others", "volume", "expected"),
+    ("others", "volume", "code", "fix"),
     [
-        ((), None, "This group has only one node, so a and b have no spare. Run `colla invite`"),
-        (({},), CONSISTENT, "Fewer than three nodes"),
-        (({}, {}), replace(CONSISTENT, replicas=1), "Only one node is meant to store the data, so a and b"),
-        (({"paused": True},), None, "n1 is paused, so a and b have no spare. Run `colla node resume` on n1."),
-        (({"environments": ("container",)},), None, "n1 does not offer the environment static, so a and b"),
-        (({"cpus": 0.0},), None, "n1 cannot take over (it contributes no CPU), so a and b"),
+        ((), None, "single_node", Fix("invite", "a")),
+        (({},), CONSISTENT, "few_nodes", Fix("invite", "a")),
+        (
+            ({}, {}),
+            replace(CONSISTENT, replicas=1),
+            "few_volume_replicas",
+            Fix("scale_volume", "a", value="3"),
+        ),
+        (({"paused": True},), None, "node_setting", Fix("resume_node", node="n1")),
+        (
+            ({"environments": ("container",)},),
+            None,
+            "node_setting",
+            Fix("allow_environment", node="n1", value="static"),
+        ),
+        (({"cpus": 0.0},), None, "node_unfit", Fix("explain_service", "a")),
     ],
 )
 async def test_services_that_share_an_obstacle_share_a_finding(
-    others: tuple[dict[str, Any], ...], volume: VolumeSpec | None, expected: str
+    others: tuple[dict[str, Any], ...], volume: VolumeSpec | None, code: str, fix: Fix
 ) -> None:
     group = make_group(
         *(replace(DEFAULT_CONTRIBUTION, **changes) for changes in others), names="ab", volume=volume
     )
     (cause,) = await find_causes(group)
-    assert cause.startswith(expected)
+    assert (cause.status, cause.code, cause.services, cause.fixes) == ("warning", code, ("a", "b"), (fix,))
 
 
 async def test_restricted_service_is_not_told_to_invite_a_friend() -> None:
     group = make_group(DEFAULT_CONTRIBUTION, runs_on=AllowedNodes(nodes=("11" * 32,)))
     (cause,) = await find_causes(group)
-    assert cause.startswith("Fewer than two of the allowed nodes") and "--my-node" in cause
+    assert list_actions([cause], "few_nodes") == ["invite_own_node"]
 
 
 def test_node_without_a_sandbox_is_not_told_to_run_programs_anyway() -> None:
@@ -467,7 +482,7 @@ def test_node_without_a_sandbox_is_not_told_to_run_programs_anyway() -> None:
     program: Any = SimpleNamespace(specification=SimpleNamespace(environment="process"))
     refusal = PolicyRefusal("environment_not_given", "")
     cause = _describe_refusal(group[0].core.context, program, group[1].node, refusal)
-    assert cause.text == "n1 lacks the sandbox bubblewrap"
+    assert (cause.code, cause.node) == ("runtime_missing", "n1")
     assert [fix.action for fix in cause.fixes] == ["run_doctor"]
 
 

@@ -7,7 +7,7 @@ situation and check that the service continues or waits as it should.
 from __future__ import annotations
 
 import pytest
-from finding_texts import join_findings
+from finding_texts import list_actions, list_codes
 from volume_scenarios import SimulatedWiki
 
 from colla.core.services.requests import SetAllowedNodes
@@ -95,12 +95,10 @@ def test_nothing_that_happens_to_both_standbys_lowers_min_replicas(how: str) -> 
 def test_min_replicas_is_1_until_three_nodes_have_stored_the_volume() -> None:
     wiki = SimulatedWiki("consistent", nodes=2)
     status = wiki.status(wiki.primary)
-    assert status.min_replicas == 1 and "min_replicas is 1" in join_findings(
-        status.findings, "guarantee_pending"
-    )
+    assert status.min_replicas == 1 and list_actions(status.findings, "guarantee_pending") == ["invite"]
     wiki.apply(acts.Join(at_s=0, node="x0", via="n0"))
     wait_for_min_replicas(wiki, 2)
-    assert not join_findings(wiki.status(wiki.primary).findings, "guarantee_pending")
+    assert "guarantee_pending" not in list_codes(wiki.status(wiki.primary).findings)
 
 
 @pytest.mark.parametrize("survivors", [(0, 1), (0, 2), (1, 2)], ids=str)

@@ -6,7 +6,7 @@ from typing import Any, get_args
 
 import pytest
 from byzantine_node import ByzantineNode
-from finding_texts import join_findings
+from finding_texts import join_findings, list_codes
 from msgspec.structs import replace
 
 from colla.core.contract.config import CoreConfig, VolumeConfig
@@ -154,7 +154,7 @@ def test_adding_a_volume_reduces_service_to_one_replica() -> None:
 def test_volume_near_size_limit_is_reported() -> None:
     wiki = StatefulService(group_of(2), max_size_bytes=25_000)
     wiki.group.run(2.0)
-    assert "% full" in join_findings(wiki.status().findings, "volume_nearly_full")
+    assert "volume_nearly_full" in list_codes(wiki.status().findings)
 
 
 def test_deploying_node_without_contribution_becomes_witness() -> None:
@@ -166,7 +166,7 @@ def test_deploying_node_without_contribution_becomes_witness() -> None:
     assert wiki.describe_disks() == {group[1], group[2]}
     wiki.primary().wipe()
     wiki.primary(12.0)
-    assert "on only one disk" in join_findings(wiki.status().findings, "single_disk")
+    assert "single_disk" in list_codes(wiki.status().findings)
 
 
 def test_non_voting_node_is_neither_voter_nor_witness_until_it_opts_in() -> None:

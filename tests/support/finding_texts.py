@@ -1,12 +1,47 @@
-"""Shows findings as the CLI does, for tests that check what a user reads."""
+"""Reads findings and alerts for tests, most of which should compare codes and not wording."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
+from typing import NamedTuple
 
+from colla.core.alerts.notification_log import NOTICE_CODES, TITLES, NotificationEntry
 from colla.model.findings import Finding
 
 
 def join_findings(findings: Iterable[Finding], code: str = "") -> str:
     """Return the texts, hints and commands of all findings, or of those with this `code`."""
     return " ".join(str(finding) for finding in findings if code in ("", finding.code))
+
+
+def list_codes(findings: Iterable[Finding]) -> list[str]:
+    return [finding.code for finding in findings]
+
+
+def list_actions(findings: Iterable[Finding], code: str) -> list[str]:
+    """Return the actions of the fixes of the findings with this code."""
+    return [fix.action for finding in findings if finding.code == code for fix in finding.fixes]
+
+
+class Alert(NamedTuple):
+    """One item of a message: the code of a finding, its subject's name, and the state as in the log."""
+
+    code: str
+    subject: str
+    state: str = "firing"
+
+
+def read_alerts(message: str) -> list[Alert]:
+    """Return the items of a message that a subscriber has received, whatever their titles' wording is."""
+    return [_read_alert(paragraph) for paragraph in message.split("\n\n")[:-1]]
+
+
+def _read_alert(paragraph: str) -> Alert:
+    for code in TITLES:
+        for state in ("exempt" if code in NOTICE_CODES else "firing", "ok", "ended"):
+            entry = NotificationEntry(b"", code, b"", "SUBJECT", state, 0, b"")
+            pattern = re.escape(f"{entry.heading}: {entry.title}").replace("SUBJECT", r"((?:(?![.,] ).)+?)")
+            if match := re.match(rf"{pattern}[.,]", paragraph):
+                return Alert(code, match[1], state)
+    raise AssertionError(f"This is no alert: {paragraph}")

@@ -96,3 +96,24 @@ def test_message_explains_a_shared_cause_once() -> None:
         "Alert: b is down.",
         "Alert: loft is offline.",
     ]
+
+
+def test_message_says_whether_each_alert_is_firing_repaired_or_no_longer_watched() -> None:
+    changes = [
+        AlertChange(NotificationEntry(bytes(16), code, ServiceId(b""), "a", state, 3, NodeId(b"")), "")
+        for code, state in (
+            ("no_spare", "ok"),
+            ("service_down", "ended"),
+            ("full_guarantee", "exempt"),
+            ("backup_problem", "firing"),
+        )
+    ]
+    title, text = format_message("club", "attic", changes)
+    assert title == "[club] The backup of a failed (and 3 more)"
+    assert text.split("\n\n") == [
+        "Alert: The backup of a failed.",
+        "Resolved: a tolerates a node failure again.",
+        'Resolved: "a is down" no longer applies.',
+        "Notice: a now has the full guarantee.",
+        "Sent by attic.",
+    ]
