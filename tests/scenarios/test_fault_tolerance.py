@@ -113,12 +113,12 @@ async def test_service_that_needs_nodes_that_are_often_offline_is_found() -> Non
     group = make_group(DEFAULT_CONTRIBUTION, with_agents(AgentKind.REPOSITORY, AgentKind.DISPATCHER))
 
     async def sleep_and_report(host: SimHost) -> FaultToleranceInfo:
-        # The clock moves an hour ahead while the node is off, which is cheaper than simulating that hour.
+        # The clock moves a week ahead while the node is off, which is cheaper than simulating that week.
         host.stop()
         group.run_until(lambda: not host.is_running, 30.0)
-        host.clock.jump(3600.0)
+        host.clock.jump(7 * 86400.0)
         group.restart(host)
-        host.clock.jump(-3600.0)
+        host.clock.jump(-7 * 86400.0)
         group.run(15.0)
         watch_active_services(group, renew=True)
         group.run(1.0)
