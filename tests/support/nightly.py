@@ -41,6 +41,7 @@ PARTS: dict[str, tuple[str, ...]] = {
     # part.
     "compose-apps": (
         "tests/cluster/test_audience.py",
+        "tests/cluster/test_bigger_disk.py",
         "tests/cluster/test_pods.py",
         "tests/conformance/environments/test_unprivileged_user.py",
     ),

@@ -38,6 +38,8 @@ ARCHIVE_DIRECTORY = "left"
 NODE_KEY_NAME = "node.key"
 HOSTED_BACKUPS_NAME = "hosted-backups"
 VOLUMES_NAME = "volumes"
+LIVE_NAME = "live"
+"""The subdirectory of a volume replica that has its plain files, on a node that cannot mount volumes."""
 SNAPSHOTS_NAME = "snapshots"
 CONTAINER_RUNTIME_NAME = "run/container"
 CATALOGS_NAME = ".catalogs"
@@ -81,6 +83,11 @@ def has_stored_data(directory: Path) -> bool:
     """Return whether a group directory or an archived one holds volumes, objects or others' backups."""
     patterns = (f"{VOLUMES_NAME}/*", "objects/held/*", f"{HOSTED_BACKUPS_NAME}/*/repository")
     return any(any(directory.glob(pattern)) for pattern in patterns)
+
+
+def list_live_directories(directory: Path) -> list[Path]:
+    """Return the directories in which a group directory has volumes as plain files."""
+    return sorted(directory.glob(f"{VOLUMES_NAME}/*/{LIVE_NAME}"))
 
 
 def record_disk_size(directory: Path) -> None:

@@ -31,7 +31,7 @@ from colla.cli.contribution import (
 from colla.cli.event_streams import follow_node_events
 from colla.cli.host_setup import report_setup, warn_about_environments
 from colla.cli.output import StatusLine, format_count, format_replicas, format_size
-from colla.cli.up import kill_hung_node, stop_service
+from colla.cli.up import kill_hung_node, release_volume_files, stop_service
 from colla.cli.upgrade import find_upgrading_node
 from colla.client.client import Client
 from colla.files.bad_sectors import read_sectors
@@ -117,6 +117,11 @@ async def down(
             slow_notice.cancel()
         await wait_or_kill(context, process, until_s - time.monotonic(), keep_replicas=keep_replicas)
         stop_service(directory)
+        if not keep_replicas:
+            try:
+                await release_volume_files(directory)
+            except OSError as error:
+                context.out.warn(f"Only root can move or delete {error.filename}: {error.strerror}.")
     context.out.print_result(
         {"stopped": name}, f"Stopped the node {name}. Start it again with `colla up -d`."
     )

@@ -28,7 +28,13 @@ import msgspec
 import typer
 
 from colla.api.local_node import LocalNodeInfo
-from colla.api.paths import LOG_NAME, NODE_MODULE_ARGUMENTS, START_ERRORS_NAME, list_group_directories
+from colla.api.paths import (
+    LOG_NAME,
+    NODE_MODULE_ARGUMENTS,
+    START_ERRORS_NAME,
+    list_group_directories,
+    list_live_directories,
+)
 from colla.api.protocol import ApiError
 from colla.cli.autostart import AutostartOption, enable_autostart, offer_autostart
 from colla.cli.bigger_disk import check_disk_contribution, offer_disk_space
@@ -491,6 +497,17 @@ def discard_node(directory: Path) -> None:
     """Remove a node that never became a member, with the environments that it may have been starting."""
     with suppress(CollaError, OSError):  # The caller is about to report why the node failed.
         remove_node(directory, archive=False)
+
+
+async def release_volume_files(directory: Path) -> None:
+    """Let the user move or delete a stopped node's files. See `colla.node.install.cleanup`."""
+    if not list_live_directories(directory):
+        return
+    from colla.node.install import cleanup
+
+    async with _take_turn(directory):
+        if await _fetch_node(directory) is None:  # Another command may have started it again.
+            cleanup.release_volume_files(directory)
 
 
 def delete_archive(directory: Path) -> None:

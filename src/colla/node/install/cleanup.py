@@ -14,7 +14,13 @@ from pathlib import Path
 
 import psutil
 
-from colla.api.paths import ARCHIVE_DIRECTORY, CONTAINER_RUNTIME_NAME, SETTINGS_NAME, archive_group_directory
+from colla.api.paths import (
+    ARCHIVE_DIRECTORY,
+    CONTAINER_RUNTIME_NAME,
+    SETTINGS_NAME,
+    archive_group_directory,
+    list_live_directories,
+)
 from colla.environments.runtime import RuntimeDirectory, kill, remove_tree
 from colla.host import engine_images, service_units
 from colla.host.container_files import take_container_files
@@ -75,6 +81,17 @@ def delete_group_directory(directory: Path) -> None:
             path.unlink()
     real.rmdir()
     directory.unlink(missing_ok=True)
+
+
+def release_volume_files(directory: Path) -> None:
+    """Make the plain files of a stopped node's volumes movable and deletable by the user.
+
+    Programs and containers choose their modes and owners, which the next start restores from the volume's
+    store. The files of a Docker daemon that runs as root are left as they are. Raises `OSError`.
+    """
+    for live in list_live_directories(directory):
+        if live.stat().st_uid == get_user_id():
+            _take_ownership(live)
 
 
 def _remove_from_engines(runtime: RuntimeDirectory) -> list[str]:

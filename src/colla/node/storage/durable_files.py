@@ -10,7 +10,6 @@ import contextlib
 import errno
 import os
 import shutil
-import stat
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -80,11 +79,8 @@ def path_exists(path: Path) -> bool:
 
 
 def remove_tree(path: Path) -> None:
-    """Remove a file or a directory tree, even if it is read-only. Symbolic links are never followed."""
+    """Remove a file or a directory tree, if it exists. Symbolic links are never followed."""
     if path.is_dir() and not path.is_symlink():
-        for directory, _, _ in os.walk(path):
-            # Entries cannot be removed from a read-only directory.
-            os.chmod(directory, stat.S_IRWXU)  # noqa: PTH101
         shutil.rmtree(path)
     else:
         path.unlink(missing_ok=True)

@@ -41,7 +41,6 @@ def mode_of(path: Path) -> int:
 
 
 def unlock(path: Path) -> None:
-    path.parent.chmod(0o755)
     path.chmod(0o644)
 
 
@@ -108,12 +107,10 @@ def change(target: Path) -> None:
 
 
 def add(target: Path) -> None:
-    target.chmod(0o755)
     (target / "more").write_bytes(b"")
 
 
 def remove(target: Path) -> None:
-    target.chmod(0o755)
     (target / "empty.txt").unlink()
 
 

@@ -23,6 +23,7 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
+from colla.api.paths import LIVE_NAME
 from colla.core.contract.effects import LocalEvent
 from colla.core.contract.events import (
     TransactionStored,
@@ -76,7 +77,7 @@ from colla.volume_format.rows import STORE_FILE as STORE_FILE
 
 log = logging.getLogger(__name__)
 
-LIVE_DIRECTORY = "live"
+LIVE_DIRECTORY = LIVE_NAME
 """Holds the plain files of the fallback. With a mount, it is empty, and the running replica locks it."""
 RECENT_S = 20.0
 """How long a recent version is retained."""
