@@ -15,6 +15,7 @@ from colla.model.errors import CollaError
 pytestmark = [pytest.mark.cluster, pytest.mark.nightly, needs_browser]
 
 UNRELATED_CODES = ("administrator", "no_backup", "no_recovery_file")
+GUARANTEE_SUMMARY = "What could be lost if a computer fails?"
 
 
 async def test_family_is_told_its_guarantee_and_not_warned_at_night(tmp_path: Path) -> None:
@@ -35,7 +36,10 @@ async def test_family_is_told_its_guarantee_and_not_warned_at_night(tmp_path: Pa
                 raise CollaError("not_yet", f"{shown}: {warnings}")
             return True
 
-        await eventually(lambda: is_calm("Has a spare, which may lag"))
+        await eventually(lambda: is_calm("Copies on 3 computers"))
+        async with open_dashboard(attic) as browser:
+            await browser.wait_for_text("Copies on 3 computers")
+            await browser.check_accessibility("a healthy family")
         listed = await club.colla("attic", "node ls")
         assert (listed.count("\tyes\n"), listed.count("\tno\n")) == (1, 2)
         assert "wiki will return" in await club.colla("attic", "service move wiki bag")
@@ -43,8 +47,12 @@ async def test_family_is_told_its_guarantee_and_not_warned_at_night(tmp_path: Pa
         for laptop in laptops:
             await laptop.stop()
         await eventually(lambda: is_calm("New writes on one disk until a laptop wakes"))
-        assert (await club.colla("attic", "status")).count("attic keeps apps running") == 1
+        assert (await club.colla("attic", "status")).count("colla why wiki") == 1
+        assert "attic keeps apps running" in await club.colla("attic", "why wiki")
         async with open_dashboard(attic) as browser:
+            await browser.wait_for_text(GUARANTEE_SUMMARY)
+            assert not await browser.tab.get_by_text("Three computers that stay on").is_visible()
+            await browser.tab.get_by_text(GUARANTEE_SUMMARY).click()
             await browser.wait_for_text("Three computers that stay on get the full guarantee")
             await browser.check_accessibility("a family at night")
             await browser.open(attic, "settings/nodes")
@@ -56,6 +64,7 @@ async def test_family_is_told_its_guarantee_and_not_warned_at_night(tmp_path: Pa
             await browser.tab.get_by_label("This computer is usually on").click()
             await eventually(lambda: is_calm("Safe if"))
             await browser.open(attic)
+            await browser.tab.get_by_text(GUARANTEE_SUMMARY).click()
             await browser.wait_for_text("wiki has the full guarantee")
             await browser.wait_for_text("the full guarantee has begun")
         assert "two of these computers must be on: attic, bag, laptop" in await club.colla("attic", "status")

@@ -12,12 +12,14 @@ from sim_groups import start_sim_group
 
 from colla.core.contract.views import ElectionKind
 from colla.model.service import VolumeSpec
-from colla.node.api.health import SAFETY_TEXTS, _classify
+from colla.model.service_state import ServiceState
+from colla.node.api.health import _assess_safety
 from colla.node.monitoring.fault_tolerance import describe_fault_tolerance
 from colla.node.volumes.snapshots.rpc import SnapshotResponse
 from sim.consistency import watch_active_services
 from sim.fault_tolerance import observe_group
 from sim.group import DEFAULT_CONTRIBUTION, SimGroup
+from sim.volume_clients import VolumeClients
 
 DESKTOP = DEFAULT_CONTRIBUTION
 LAPTOP = replace(DESKTOP, usually_on=False)
@@ -41,6 +43,11 @@ def start_family(desktops: int, laptops: int) -> SimGroup:
     return group
 
 
+def write_to_wiki(group: SimGroup) -> None:
+    """Start clients that keep writing."""
+    VolumeClients(group, group[0].core.catalog.by_name("wiki").id, consistent=False, write_interval_s=4.0)
+
+
 async def read_status(group: SimGroup) -> ShownStatus:
     """Let the group settle, and return what its first node says about the wiki."""
     for _ in range(4):
@@ -54,7 +61,7 @@ async def read_status(group: SimGroup) -> ShownStatus:
         (report,) = await describe_fault_tolerance(node, observe_group(group, group[0]))
     findings = filter(None, (report.cause, *report.findings))
     warnings = {finding.code: str(finding) for finding in findings if finding.status != "ok"}
-    return ShownStatus(warnings, SAFETY_TEXTS[_classify(report)][1], str(report.guarantee))
+    return ShownStatus(warnings, _assess_safety("wiki", ServiceState(), report).text, str(report.guarantee))
 
 
 @pytest.mark.parametrize(
@@ -113,3 +120,50 @@ async def test_third_desktop_brings_the_full_guarantee() -> None:
     group.join(DESKTOP)
     status = await read_status(group)
     assert not status.warnings and "two of these computers must be on: n0, n1, n3" in status.promise
+
+
+async def test_tile_counts_only_the_copies_that_are_known_to_be_current() -> None:
+    group = start_family(2, 2)
+    write_to_wiki(group)
+    assert (await read_status(group)).safety == "Copies on 3 computers"
+    group[2].volumes.set_space("full")
+    group[3].suspend()
+    assert (await read_status(group)).safety == "Copies on 2 computers"
+
+
+async def test_only_the_full_guarantee_is_called_safe() -> None:
+    group = start_sim_group(3, 1, ElectionKind.HASHING)
+    group.deploy("wiki", 1, volume=VolumeSpec(consistency="consistent", min_replicas=1))
+    assert (await read_status(group)).safety == "Copies on 3 computers"
+
+
+@pytest.mark.parametrize("limit", ["disk", "contribution"])
+@pytest.mark.parametrize("desktops", [0, 1])
+async def test_data_that_has_outgrown_the_laptop_is_on_one_disk(limit: str, desktops: int) -> None:
+    group = start_family(desktops, 2 - desktops)
+    write_to_wiki(group)
+    laptop = group[1]
+    if limit == "disk":
+        laptop.volumes.set_space("full")
+    else:
+        laptop.contribute(replace(LAPTOP, disk_bytes=10_000))
+    for is_asleep in (False, True):
+        if is_asleep:
+            laptop.suspend()
+        status = await read_status(group)
+        assert status.safety == "Newer data is on one disk"
+        assert "on only one disk" in status.warnings["copy_outdated" if is_asleep else "no_room"]
+        assert "on only one disk" in status.promise and "get a copy" not in status.promise
+    laptop.resume()
+    laptop.volumes.set_space("ample")
+    laptop.contribute(LAPTOP)
+    group.run(60.0)
+    assert (await read_status(group))[:2] == ({}, "Copies on 2 computers")
+
+
+async def test_promise_names_only_the_laptops_that_have_room() -> None:
+    group = start_family(1, 2)
+    write_to_wiki(group)
+    group[1].volumes.set_space("full")
+    status = await read_status(group)
+    assert not status.warnings and "n2" in status.promise and "n1" not in status.promise

@@ -23,7 +23,7 @@ class ServiceSafety(msgspec.Struct, frozen=True):
     Attributes:
         level: A `safe` service would survive the failure of any one node with all its data. A `partly_safe`
             one would survive too, but may lose its latest writes, or needs a whole site or a public relay.
-            A `basic` one is as safe as fewer than three nodes that are usually on can make it.
+            A `basic` one lacks the full guarantee, because of its settings or because the group is small.
             One with `no_spare` would stop, and for an `unconfirmed` one that is not known. The others do not
             serve: one that is `changing` is starting, restarting, updating, moving or restoring.
         text: The same as a short phrase, such as `No spare`.

@@ -277,6 +277,10 @@ class FaultToleranceInfo(msgspec.Struct, frozen=True):
     standbys: tuple[StandbyInfo, ...] = ()
     volume_nodes: tuple[str, ...] = ()
     """The nodes that are configured to store its volume, whether or not they could run it."""
+    current_copies: int = 0
+    """How many nodes, including the primary, have just reported an intact and current copy of its volume."""
+    has_full_guarantee: bool = False
+    """Whether it has a volume, of which every acknowledged write is on a quorum and on two disks."""
     standby_summary: str = ""
     """A sentence that says when each standby last ran this version, or "" if there is no standby."""
     site_forecasts: dict[str, FailureForecastInfo] = {}

@@ -146,7 +146,11 @@ def _show_status(context: CommandContext, report: GroupStatusResponse, health: H
         if safety.state.message and safety.state.phase != "down":
             out.note(safety.state.describe(safety.service))
     for guarantee in health.guarantees:
-        out.note(str(guarantee))
+        if guarantee.code == "basic_guarantee":
+            details = f"Run `colla why {guarantee.services[0]}` to see what a failure could lose."
+            out.note(f"{guarantee.text} {details}")
+        else:
+            out.note(str(guarantee))
     for cause in health.causes:
         # Every group starts with one node, so that is nothing to warn about.
         is_expected = cause.status == "waiting" or cause.code == "single_node"

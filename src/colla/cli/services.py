@@ -584,6 +584,8 @@ async def explain_service(
         shown = {finding.code for finding in report.findings}
         others = [finding for finding in tolerance.findings if finding.code not in shown]
         context.out.note(describe_tolerance(tolerance.summary, tolerance.cause, others))
+        if tolerance.guarantee is not None:
+            context.out.note(str(tolerance.guarantee))
         if tolerance.standby_summary:
             context.out.note(tolerance.standby_summary)
         if not context.out.hides_details(verbose):

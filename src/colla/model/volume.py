@@ -362,6 +362,12 @@ class VolumeReplicaStatus(msgspec.Struct, frozen=True):
     is_storing: bool = True
 
     @property
+    def lacks_room(self) -> bool:
+        """Whether the node has reported that more data would not fit on its disk or in its contribution."""
+        is_refused = self.blocker is not None and self.blocker.code == "over_quota"
+        return is_refused or (self.contents is not None and self.contents.space == "full")
+
+    @property
     def trouble(self) -> str:
         """The words for `blocker`, or for damage, for display only."""
         if self.blocker is None and self.contents is not None and self.contents.is_damaged:
@@ -401,7 +407,7 @@ class VolumeStatus(msgspec.Struct, frozen=True):
         silent_nodes: The nodes that may have the volume or vote on it, but are offline or did not respond.
         catch_up: The standby that will end `blocker` by catching up, as long as it advances.
         stable_nodes: The nodes, online or not, that are usually on and store the volume or could.
-        laptop_copies: The standbys that are often off, and whose copies were current within the last week.
+        laptop_copies: The standbys that are often off, have room, and were current within the last week.
         remedy: What a person can do to end `blocker` without the offline nodes.
     """
 

@@ -85,6 +85,11 @@ class StandbyProgress(msgspec.Struct):
     space: SpaceState = "ample"
     catch_up: CatchUpMeter = msgspec.field(default_factory=CatchUpMeter)
 
+    @property
+    def lacks_room(self) -> bool:
+        """Whether it last reported that more data would not fit on its disk or in its contribution."""
+        return self.space == "full" or (self.trouble is not None and self.trouble.code == "over_quota")
+
 
 class PrimaryState:
     """This node's work as the primary of one volume, from one election until it steps down.
@@ -367,8 +372,11 @@ class PrimaryState:
         self._renewed_s = self._voter.primary_seen_s = now.boot_s
         self._voter.primary_reached_s = now.boot_s
         for node in self._standbys:
-            if self.is_caught_up(node, now):
+            if self.is_caught_up(node, now) and not self._peers[node].lacks_room:
                 self._voter.record_current_copy(node, now)
+        for node, peer in self._peers.items():
+            if peer.lacks_room:
+                self._voter.forget_copy(node)
         self._voter.record_progress(renewal, now)
         wanted = (*configuration.all_nodes, self._invited, self.successor)
         for node, peer in list(self._peers.items()):

@@ -629,10 +629,12 @@ class VolumeStatusCollector:
         candidates = placement.online_candidates(context, service)
         able = dict.fromkeys((*holders, *(candidate.node for candidate in candidates if candidate.willing)))
         recent = [node for answer in answers.values() for node in answer.laptop_copies]
+        full = [replica.node for replica in status.replicas if replica.lacks_room]
+        standbys = [node for node in holders if node != status.primary and node not in full]
         return msgspec.structs.replace(
             status,
             stable_nodes=tuple(node for node in able if not context.is_often_off(node)),
-            laptop_copies=tuple(node for node in holders if node in recent and node != status.primary),
+            laptop_copies=tuple(node for node in standbys if node in recent),
         )
 
 

@@ -385,6 +385,12 @@ class VolumeVoter:
             listed = {holder: at_s for holder, at_s in times.items() if holder in configuration.data_nodes}
             self.state = replace(self.state, laptop_copies=listed)
 
+    def forget_copy(self, node: NodeId) -> None:
+        """Stop expecting that the laptop `node` catches up when it wakes. `record_progress` stores that."""
+        if node in self.state.laptop_copies:
+            others = {holder: at_s for holder, at_s in self.state.laptop_copies.items() if holder != node}
+            self.state = replace(self.state, laptop_copies=others)
+
     def list_recent_laptop_copies(self, now: Instant) -> tuple[NodeId, ...]:
         """Return the laptops whose copies this node has seen current within `COPY_AGE_S_MAX`."""
         times = self.state.laptop_copies

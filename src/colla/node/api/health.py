@@ -28,7 +28,7 @@ from colla.node.api.missing_tools import is_explained_by, list_tool_warnings
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
 from colla.node.api.services import list_services
 from colla.node.api.volumes import fetch_volume_status, list_disk_warnings
-from colla.node.monitoring.causes import group_by_cause, list_causes
+from colla.node.monitoring.causes import ONE_DISK_CAUSES, group_by_cause, list_causes
 from colla.node.monitoring.connectivity import describe_relayed_links, format_names
 from colla.node.monitoring.dismissible import DISMISSALS, NO_SPARE, DismissalFilter, identify_missing_spare
 from colla.node.monitoring.fault_tolerance import describe_fault_tolerance, observe_group
@@ -72,9 +72,11 @@ SAFETY_TEXTS: Final[dict[str, tuple[SafetyLevel, str]]] = {
     "site_needed": ("partly_safe", "Depends on one site"),
     "relay_needed": ("partly_safe", "Depends on a relay"),
     "lossy": ("partly_safe", "May lose its latest changes"),
-    "basic": ("basic", "Has a spare, which may lag"),
+    "basic": ("basic", "Copies on {copies} computers"),
+    "copying": ("basic", "Latest changes not copied yet"),
     "spare_asleep": ("basic", "No spare until a laptop wakes"),
     "copy_asleep": ("basic", "New writes on one disk until a laptop wakes"),
+    "not_copied": ("no_spare", "Newer data is on one disk"),
     "unknown": ("unconfirmed", "Spare not confirmed"),
     "stops": ("no_spare", "No spare"),
     "single_disk": ("no_spare", "No spare, and only one disk"),
@@ -211,7 +213,10 @@ def is_redundant(finding: Finding, risk: Finding | None) -> bool:
 def _assess_safety(name: str, state: ServiceState, report: FaultToleranceInfo | None) -> ServiceSafety:
     if not state.is_serving:
         return ServiceSafety(name, IDLE_LEVELS.get(state.phase, "changing"), state.phase.capitalize(), state)
-    return ServiceSafety(name, *SAFETY_TEXTS[_classify(report) if report else "unknown"], state)
+    if report is None:
+        return ServiceSafety(name, *SAFETY_TEXTS["unknown"], state)
+    level, text = SAFETY_TEXTS[_classify(report)]
+    return ServiceSafety(name, level, text.format(copies=report.current_copies), state)
 
 
 def _classify(report: FaultToleranceInfo) -> str:
@@ -219,17 +224,22 @@ def _classify(report: FaultToleranceInfo) -> str:
     codes = [finding.code for finding in report.findings]
     if report.cause is not None and report.cause.code == "spare_asleep":
         return "copy_asleep" if "single_disk" in codes else "spare_asleep"
+    if report.cause is not None and report.cause.code in ONE_DISK_CAUSES:
+        return "not_copied"
     if report.outcome != "survives":
         return "single_disk" if report.outcome == "stops" and "single_disk" in codes else report.outcome
+    basic = "basic" if report.current_copies > 1 else "copying"
     if any(forecast.data_loss not in ("", "none") for forecast in report.forecasts.values()):
         is_basic = report.guarantee is not None and report.guarantee.code == "basic_guarantee"
         is_flawed = any(
             finding.status != "ok" and finding.code in SYMPTOM_CODES for finding in report.findings
         )
-        return "basic" if is_basic and not is_flawed else "lossy"
+        return basic if is_basic and not is_flawed else "lossy"
     if "relay_needed" in codes:
         return "relay_needed"
-    return "site_needed" if "site_needed" in codes else "survives"
+    if "site_needed" in codes:
+        return "site_needed"
+    return basic if report.volume_nodes and not report.has_full_guarantee else "survives"
 
 
 def merge_findings(findings: Iterable[Finding]) -> Iterator[Finding]:

@@ -31,6 +31,7 @@ from colla.model.findings import Finding, FindingStatus, Fix, Subject
 from colla.model.ids import NodeId, ServiceId
 from colla.model.runtimes import explain_runtime_search, find_missing_runtimes, format_missing_runtimes
 from colla.model.service import Service
+from colla.model.volume import VolumeStatus
 from colla.node.monitoring.connectivity import NAMED_MAX, choose_cause, describe_silence, format_names
 
 RISK_CODES: Final = (
@@ -38,6 +39,7 @@ RISK_CODES: Final = (
     "site_offline",
     "spare_asleep",
     "copy_outdated",
+    "no_room",
     "single_node",
     "few_nodes",
     "few_volume_replicas",
@@ -49,6 +51,8 @@ RISK_CODES: Final = (
     "no_spare",
     "service_down",
 )
+ONE_DISK_CAUSES: Final = ("copy_outdated", "no_room")
+"""The causes for which no laptop can be expected to copy the newer data when it wakes."""
 REASON_CODES: Final = ("no_spare", "service_down")
 """The causes whose text is a clause about one service that follows `because`. The others begin a sentence."""
 EFFECTS: Final[dict[FindingStatus, tuple[FindingStatus, str, str]]] = {
@@ -61,6 +65,7 @@ REMEDIES: Final = ("make_available", "start_from_copy", "accept_damage")
 """The fixes with which one service would do without the offline nodes."""
 CALM_STATUSES: Final[dict[str, FindingStatus]] = {"spare_unconfirmed": "waiting", "spare_asleep": "ok"}
 """The causes that end by themselves."""
+ASLEEP_CLAUSE: Final = "Laptops are off or asleep"
 REFUSAL_FIXES: Final[dict[str, tuple[str, Fix]]] = {
     "paused": ("is paused", Fix("resume_node")),
     "no_egress": ("does not allow Internet access", Fix("allow_egress")),
@@ -122,6 +127,8 @@ def find_cause(
     used = context.catalog.by_name(worst.dependency) if worst.dependency else None
     if (cause := _find_obstacle(context, observed, used or service, worst)) is None:
         return bind(_blame("no_spare", worst.reason, explain), status, None)
+    if cause.code == "no_room":
+        status = "warning"  # The full laptop might take over, but it lacks the newer data.
     target = worst.dependency or name
     if worst.blocked_by in ("quorum", "disks") and any(map(context.is_often_off, cause.offline_nodes)):
         return bind(cause, status, Fix("make_available", target), target)
@@ -143,10 +150,12 @@ def _find_obstacle(
     nodes = context.membership.nodes()
     if len(nodes) == 1:
         return _blame("single_node", "This group has only one node", Fix("invite"))
+    volume = observed.volumes.get(service.id)
+    if volume and (cause := _find_full_laptops(context, volume)):
+        return cause
     if is_spare_asleep(context, observed, service, blocker):
-        return _blame("spare_asleep", "Laptops are off or asleep")
+        return _blame("spare_asleep", ASLEEP_CLAUSE)
     if blocker and (offline := list_missed_nodes(context, observed, service, blocker)):
-        volume = observed.volumes.get(service.id)
         if (
             blocker == "data"
             and volume
@@ -186,6 +195,22 @@ def _find_obstacle(
         hint = "`colla service runs-on SERVICE --add MEMBER` allows more."
         return _blame("few_nodes", clause, Fix("invite_own_node"), hint=hint)
     return _blame("few_nodes", f"{too_few} nodes are available and usually on", Fix("invite"))
+
+
+def _find_full_laptops(context: Context, volume: VolumeStatus) -> Finding | None:
+    """Return the cause if new writes are on one disk while the laptops that are awake have no room."""
+    if not volume.single_disk_warning or any(node != volume.primary for node in volume.stable_nodes):
+        return None
+    full = [replica.node for replica in volume.replicas if replica.lacks_room]
+    names = sorted(context.node_name(node) for node in full if node != volume.primary)
+    if not names or any(map(context.presence.is_present, volume.laptop_copies)):
+        return None
+    if volume.laptop_copies:
+        return _blame("spare_asleep", ASLEEP_CLAUSE)
+    clause = f"There is no more room on {format_names(names, 'laptops')}"
+    return _blame(
+        "no_room", clause, Fix("invite"), hint="A second copy needs more space, there or elsewhere."
+    )
 
 
 def _find_refusing_node(context: Context, service: Service) -> Finding | None:
@@ -233,8 +258,8 @@ def group_by_cause(context: Context, observed: GroupObservation, causes: Iterabl
         cause = replace(affected[0], offline_nodes=offline)
         if cause.code == "copy_outdated":
             names = " or ".join(sorted(map(context.node_name, offline))[:NAMED_MAX])
-            clause = "No second computer has a copy from the last seven days"
-            cause = replace(cause, text=clause, hint=f"Switch on {names} until it has caught up.")
+            clause = "No second computer has an up-to-date copy"
+            cause = replace(cause, text=clause, hint=f"Switch on {names}, which catches up if it has room.")
         elif offline:
             cause = _describe_offline(context, observed, cause)
         findings.append(_describe(cause, affected))
@@ -261,6 +286,9 @@ def _describe(cause: Finding, affected: Sequence[Finding]) -> Finding:
         for status, (_, singular, plural) in EFFECTS.items()
         if (names := [other.service for other in affected if other.status == status])
     )
+    if cause.code in ONE_DISK_CAUSES:
+        apps = format_names([other.service for other in affected], "apps")
+        effects = f"the newer data of {apps} is on only one disk"
     conjunction = "each because" if len(affected) > 1 else "because"
     because = f", {conjunction} {cause.text}" if cause.text else ""
     remedies = dict.fromkeys(fix for other in affected for fix in other.fixes if fix.action in REMEDIES)

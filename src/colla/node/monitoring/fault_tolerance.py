@@ -41,7 +41,7 @@ from colla.model.volume import VolumeStatus
 from colla.node.links import Links
 from colla.node.monitoring.causes import find_cause, group_by_cause
 from colla.node.monitoring.connectivity import describe_relayed_links, diagnose_offline_nodes
-from colla.node.monitoring.guarantees import describe_guarantee
+from colla.node.monitoring.guarantees import count_current_copies, describe_guarantee
 from colla.node.monitoring.standbys import describe_standbys, list_standbys, list_volume_nodes
 from colla.node.replicas.rpc import ReplicaRpc
 from colla.node.runner import CoreClient, now
@@ -407,6 +407,8 @@ async def _describe_tolerance(
         often_offline_nodes=tuple(unstable),
         standbys=standbys,
         volume_nodes=tuple(sorted(map(node_name, list_volume_nodes(observed, service)))),
+        current_copies=count_current_copies(volume) if volume else 0,
+        has_full_guarantee=volume is not None and volume.has_full_guarantee,
         standby_summary=describe_standbys(name, standbys),
         cause=group_by_cause(local.core.context, observed, [risk])[0] if risk else None,
         guarantee=describe_guarantee(local.core.context, service, name, volume, needs_laptop=bool(unstable)),

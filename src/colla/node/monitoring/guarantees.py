@@ -8,11 +8,12 @@ from __future__ import annotations
 from typing import Final
 
 from colla.core.contract.context import Context
+from colla.core.services.fault_tolerance import NEGLIGIBLE_LAG_S
 from colla.core.volumes.mode_switch import describe_full_guarantee, is_automatic
 from colla.core.volumes.placement import CONSISTENT_VOTERS_MIN
 from colla.model.findings import Finding, Fix
 from colla.model.service import Service
-from colla.model.volume import VolumeStatus
+from colla.model.volume import NO_POSITION, VolumeStatus
 
 LIMITS: Final = "If a computer fails, the writes that no other has copied yet are lost."
 OUTLOOK: Final = "Three computers that stay on get the full guarantee, so that one failure loses nothing."
@@ -36,6 +37,18 @@ def list_overruled_answers(context: Context) -> list[Finding]:
     return warnings
 
 
+def count_current_copies(volume: VolumeStatus) -> int:
+    """Return how many nodes have reported an intact copy that lacks at most the last moment's writes."""
+    return sum(
+        replica.role in ("voter", "non_voter")
+        and replica.contents is not None
+        and replica.contents.position != NO_POSITION
+        and not replica.contents.is_damaged
+        and (replica.node == volume.primary or (replica.is_storing and replica.behind_s <= NEGLIGIBLE_LAG_S))
+        for replica in volume.replicas
+    )
+
+
 def describe_guarantee(
     context: Context, service: Service, name: str, volume: VolumeStatus | None, *, needs_laptop: bool
 ) -> Finding | None:
@@ -53,13 +66,17 @@ def describe_guarantee(
     if volume.voter_sets or service.consistency == "consistent" or len(stable) >= CONSISTENT_VOTERS_MIN:
         return None
     sentences = []
-    if not stable:
+    if volume.single_disk_warning and not volume.laptop_copies:
+        sentences.append(f"Newer data is on only one disk, on {context.node_name(volume.primary)}.")
+    elif not stable:
         sentences.append(
             "When a computer goes to sleep, its apps pass to one that is awake. The one that ran them last "
             "can always continue."
         )
     elif len(stable) == 1 and not needs_laptop:
-        sentences.append(f"{stable[0]} keeps apps running, and laptops get a copy whenever they are awake.")
+        sentences.append(f"{stable[0]} keeps apps running.")
+        if laptops := sorted(map(context.node_name, volume.laptop_copies)):
+            sentences.append(f"Laptops get a copy whenever they are awake: {', '.join(laptops)}.")
     elif not needs_laptop:
         sentences.append(f"{' and '.join(stable)} copy each other's data, and need no laptop to be awake.")
     sentences.append(LIMITS)

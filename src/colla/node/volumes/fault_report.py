@@ -76,8 +76,7 @@ class DiskWarnings:
         self._is_local = replica.node == core.identity.node
         self._contents = contents
         self._is_waiting = status.blocker is not None and status.blocker.code == "volume_damaged"
-        is_refused = replica.blocker is not None and replica.blocker.code == "over_quota"
-        self._lacks_room = is_refused or contents.space == "full"
+        self._lacks_room = replica.lacks_room
         self._offline = [
             core.node_name(other.node)
             for other in status.replicas

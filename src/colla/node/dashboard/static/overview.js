@@ -113,12 +113,14 @@ export function Overview({ status, activity, refresh }) {
         <li class="app add"><${Glyph} name="add" />
           <a class="name" href="#/deploy">${apps.length ? labels.add : labels.more}</a></li>`}
     </ul>
+    ${health?.guarantees?.length > 0 && html`
+      <details class="more-warnings guarantees"><summary>${labels.guarantees}</summary>
+        ${health.guarantees.map(({ text, hint }) => html`<p class="muted">${text} ${hint}</p>`)}</details>`}
     ${!apps.length && !losses.length && !session.readOnly && html`
       <p class="muted">${labels.lostComputer} <a href="#/recovery">${labels.useRecovery}</a></p>`}
     <${UpgradeNotice} ...${{ status, refresh }} />
     <${SiteDiagram} tolerance=${health?.fault_tolerance} dependencies=${health?.dependencies}
       ...${{ nodes, apps, clicked, select }} />
-    ${health?.guarantees?.map(({ text, hint }) => html`<p class="muted">${text} ${hint}</p>`)}
     <${Findings} findings=${findings.slice(isUrgent ? 1 : 0)} ...${{ status, refresh }} />
     <${DismissedFindings} findings=${health?.dismissed || []} ...${{ status, refresh }} />
     <${Card} title=${labels.activity}><${Activity} entries=${activity} /><//>`

@@ -60,7 +60,7 @@ export function ServiceView({ name, tab, status, events, refresh }) {
     <${StateCause} state=${service.state} />
     <p class="service-safety">
       ${report && service.state.is_serving && safety.state.is_serving && html`<a href=${serviceHref(name)}>
-        <i class=${`dot ${safety.level === 'safe' ? 'good' : 'warn'}`} />${safety.text}</a>`}
+        <i class=${`dot ${{ safe: 'good', basic: '' }[safety.level] ?? 'warn'}`} />${safety.text}</a>`}
       ${Array.isArray(schedules) && html`<a href=${serviceHref(name, 'backups')}>
         <i class=${`dot ${backupSeverity}`} />${backup}</a>`}
     </p>

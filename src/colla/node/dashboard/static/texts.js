@@ -134,6 +134,7 @@ export const texts = {
     summary: (apps, online, all) => `${apps ? `${count(apps, 'app')} · ` : ''}`
       + `${online < all ? `${online} of ` : ''}${count(all, 'computer')} online`,
     checking: 'Checking…',
+    guarantees: 'What could be lost if a computer fails?',
     open: app => `Open ${app}`,
     manage: 'Manage',
     add: 'Add an app',
