@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import pytest
@@ -68,3 +69,37 @@ async def test_family_is_told_its_guarantee_and_not_warned_at_night(tmp_path: Pa
             await browser.wait_for_text("wiki has the full guarantee")
             await browser.wait_for_text("the full guarantee has begun")
         assert "two of these computers must be on: attic, bag, laptop" in await club.colla("attic", "status")
+
+
+async def test_family_can_accept_that_the_library_has_outgrown_the_laptop(tmp_path: Path) -> None:
+    async with start_club(tmp_path) as club:
+        attic = club.nodes["attic"]
+        await club.colla("laptop", "node contribute --no-usually-on")
+        bag = await club.join("bag", "ben", replace(STORING, usually_on=False, disk_bytes=16 * 2**20))
+        for name in club.nodes:
+            await club.colla(name, "node contribute --label site=home")
+        await club.create_wiki(copies=1)
+        await eventually(lambda: club.request("attic", data=os.urandom(30 * 2**20)))
+
+        async def warns_of(*codes: str) -> bool:
+            health = await attic.ask(lambda client: client.get_health())
+            warnings = {cause.code: cause for cause in health.causes if cause.code not in UNRELATED_CODES}
+            shown = health.services[0].text
+            if set(warnings) != set(codes) or shown != "Newer data is on one disk" or health.guarantees:
+                raise CollaError("not_yet", f"{shown}: {warnings} {health.guarantees}")
+            return True
+
+        await eventually(lambda: warns_of("no_room", "laptop_full"))
+        print(await club.colla("attic", "status"))
+        async with open_dashboard(attic) as browser:
+            await browser.wait_for_text("the newer data of wiki is on only one disk")
+            await browser.check_accessibility("a full laptop")
+            await club.colla("attic", "dismiss no-spare")
+            await club.colla("attic", "dismiss full-laptop")
+            await eventually(warns_of)
+            await bag.stop()
+            await eventually(warns_of)
+            await browser.wait_for_text("1 accepted risk")
+            await browser.check_accessibility("a full laptop at night")
+        print(await club.colla("attic", "status"))
+        assert "newer data is on one disk" in await club.colla("attic", "status")

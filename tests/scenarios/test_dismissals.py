@@ -20,8 +20,15 @@ from colla.core.alerts.problems import make_alert_key
 from colla.core.members.access_tokens import CreateAccessToken, RenewAccessToken, derive_token_key
 from colla.core.members.requests import RemoveNode
 from colla.model.findings import Finding, Fix, Subject, warn_about_service
+from colla.model.ids import NodeId, ServiceId
 from colla.model.record import TOPIC_ALERTS, RecordKey, encode_body
-from colla.node.monitoring.dismissible import DismissalFilter, identify_missing_spare, identify_risk
+from colla.model.volume import NO_POSITION, VolumeStatus
+from colla.node.monitoring.dismissible import (
+    DismissalFilter,
+    classify_shortages,
+    identify_missing_spare,
+    identify_risk,
+)
 from sim.group import SimGroup
 from sim.host import SimHost
 
@@ -118,6 +125,41 @@ def test_an_accepted_lack_of_a_spare_hides_no_failure(group: SimGroup) -> None:
     )
     assert not warns(alone.code, one_disk)
     assert warns(accepted.code)
+
+
+def test_data_on_one_disk_is_one_risk_by_day_and_by_night(group: SimGroup) -> None:
+    identify = partial(identify_missing_spare, report=FaultToleranceInfo("web", "stops", ""))
+    day, night = (
+        Finding("warning", code, "", subject=Subject(b"web")) for code in ("no_room", "copy_outdated")
+    )
+    group.call(group[0], DismissFindings((identify(replace(day, code="few_nodes")),)))
+    dismissals = DismissalFilter(group[0].core)
+    dismissals.split_findings([day], identify)
+    assert [risk.dismissal for risk in dismissals.dismissible] == ["no-spare"]
+    group.call(group[0], DismissFindings(tuple(dismissals.dismissible)))
+    assert not dismissals.split_findings([day, night], identify)[0]
+
+
+def test_only_the_shortage_of_a_laptop_that_runs_no_volume_can_be_dismissed(group: SimGroup) -> None:
+    desktop, laptop = group.hosts[:2]
+    laptop.contribute(replace(laptop.contribution, usually_on=False))
+    group.run(5.0)
+
+    def list_shown(code: str, primary: bytes) -> list[str]:
+        volume = VolumeStatus(ServiceId(b"web"), "available", NodeId(primary), NO_POSITION, ())
+        shortages = [Finding("problem", code, "", node=host.name) for host in (desktop, laptop)]
+        dismissals = DismissalFilter(desktop.core)
+        shown, _ = dismissals.split_findings(classify_shortages(desktop.core, [volume], shortages))
+        if dismissals.dismissible:
+            group.call(desktop, DismissFindings(tuple(dismissals.dismissible)))
+        return [finding.code for finding in shown]
+
+    # Each call dismisses what it can.
+    assert list_shown("node_nearly_full", desktop.node) == ["node_nearly_full", "laptop_full"]
+    assert list_shown("node_nearly_full", desktop.node) == ["node_nearly_full"]
+    assert list_shown("node_full", desktop.node) == ["node_full", "laptop_full"]
+    assert list_shown("node_full", desktop.node) == ["node_full"]
+    assert list_shown("node_full", laptop.node) == list_shown("node_full", b"") == ["node_full"] * 2
 
 
 def test_the_planned_end_of_a_token_is_dismissed_until_it_is_renewed(group: SimGroup) -> None:

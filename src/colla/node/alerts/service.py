@@ -32,7 +32,7 @@ from colla.node.domains.service import HttpsService
 from colla.node.install.upgrades.report import UpgradingNode, check_upgrade, describe_upgrade
 from colla.node.monitoring.causes import group_by_cause, list_causes
 from colla.node.monitoring.connectivity import NAMED_MAX
-from colla.node.monitoring.dismissible import identify_missing_spare
+from colla.node.monitoring.dismissible import classify_shortages, identify_missing_spare
 from colla.node.monitoring.fault_tolerance import ObservingNode, describe_fault_tolerance, observe_group
 from colla.node.monitoring.service import MonitoringService
 from colla.node.monitoring.space import SpaceMonitor
@@ -118,6 +118,9 @@ class AlertService:
         reports = {report.service: report for report in await describe_fault_tolerance(self._node, observed)}
         causes = list_causes(core, observed, reports.values())
         worded = _word_causes(core.context, observed, list(causes.values()))
+        # A full laptop threatens only the spare, which has its own alert.
+        shortages = classify_shortages(core, observed.volumes.values(), shortages)
+        shortages = [shortage for shortage in shortages if shortage.code != "laptop_full"]
         findings = []
         for service in (listed for listed in core.catalog.services() if listed.active):
             name = core.display_name(service)

@@ -30,7 +30,13 @@ from colla.node.api.services import list_services
 from colla.node.api.volumes import fetch_volume_status, list_disk_warnings
 from colla.node.monitoring.causes import ONE_DISK_CAUSES, group_by_cause, list_causes
 from colla.node.monitoring.connectivity import describe_relayed_links, format_names
-from colla.node.monitoring.dismissible import DISMISSALS, NO_SPARE, DismissalFilter, identify_missing_spare
+from colla.node.monitoring.dismissible import (
+    DISMISSALS,
+    NO_SPARE,
+    DismissalFilter,
+    classify_shortages,
+    identify_missing_spare,
+)
 from colla.node.monitoring.fault_tolerance import describe_fault_tolerance, observe_group
 from colla.tasks import run_all
 
@@ -181,6 +187,9 @@ async def _assess_health(call: ApiCall[None], dismissals: DismissalFilter) -> He
     # Why this node is cut off is said once, together with its effect on the services if it has any.
     stated = [cause.code for cause in causes if cause.code in OFFLINE_CAUSES]
     causes += merge_findings(finding for finding in shown if finding.code not in stated)
+    shortages, ignored = dismissals.split_findings(
+        classify_shortages(core, observed.volumes.values(), shortages)
+    )
     causes += shortages
     causes.sort(key=lambda cause: (URGENCY.index(cause.status), cause.code not in CAUSE_CODES))
     return HealthResponse(
@@ -188,7 +197,7 @@ async def _assess_health(call: ApiCall[None], dismissals: DismissalFilter) -> He
         tuple(safeties),
         reports,
         list_dependencies(call.node),
-        (*group_by_cause(core.context, observed, accepted), *merge_findings(dismissed), *declined),
+        (*group_by_cause(core.context, observed, accepted), *merge_findings(dismissed), *declined, *ignored),
         guarantees=tuple(merge_findings(_list_guarantees(reports))),
     )
 

@@ -16,11 +16,14 @@ from colla.core.members.administrators import find_irreplaceable_node
 from colla.core.node import Core
 from colla.model.findings import EVENT_DISMISSALS, Finding, Fix, Subject
 from colla.model.ids import digest
+from colla.model.volume import VolumeStatus
+from colla.node.monitoring.causes import ONE_DISK_CAUSES
 from colla.node.runner import now
 
 DISMISSALS: Final = {
     "guarantee_pending": "latest-writes",
     "nodes_often_offline": "often-offline",
+    "laptop_full": "full-laptop",
     "site_needed": "one-site",
     "no_backup": "no-backup",
     "backup_at_same_site": "nearby-backup",
@@ -58,6 +61,7 @@ LASTING_CAUSES: Final = (
     "runtime_missing",
     "node_unfit",
     "no_spare",
+    *ONE_DISK_CAUSES,
 )
 """The causes of a missing spare that are no failure. They are one risk, because the nodes that are awake
 decide which of them is named."""
@@ -70,6 +74,8 @@ def identify_risk(core: Core, finding: Finding) -> Finding | None:
         return None
     if finding.code == "token_expiring":
         return finding
+    if finding.code == "laptop_full":
+        return replace(finding, dismissal=name)
 
     def identify(subject: Subject, level: int = 0) -> Finding:
         return replace(finding, subject=subject, dismissal=name, level=level)
@@ -99,6 +105,33 @@ def identify_risk(core: Core, finding: Finding) -> Finding | None:
     return identify(Subject(service.id, members=(service.owner,)), level)
 
 
+def classify_shortages(
+    core: Core, volumes: Iterable[VolumeStatus], shortages: Iterable[Finding]
+) -> list[Finding]:
+    """Return `shortages`, with the warning `laptop_full` for each laptop that only keeps copies.
+
+    No app stops because such a node is full, so that is a risk and not a failure.
+    """
+    primaries = [volume.primary for volume in volumes]
+    if not all(primaries):
+        return list(shortages)  # The shortage may be why a volume has no primary.
+    laptops = {
+        node.name: Subject(node.id, members=(node.member,))
+        for node in core.membership.nodes()
+        if core.context.is_often_off(node.id) and node.id not in primaries
+    }
+    classified = []
+    for shortage in shortages:
+        if subject := laptops.get(shortage.node):
+            level = 1 if shortage.code == "node_full" else 0
+            classified.append(
+                replace(shortage, status="warning", code="laptop_full", subject=subject, level=level)
+            )
+        else:
+            classified.append(shortage)
+    return classified
+
+
 def identify_missing_spare(cause: Finding, report: FaultToleranceInfo | None) -> Finding | None:
     """Like `identify_risk`, for a result of `find_cause`. A failure or a pause cannot be dismissed."""
     is_paused = any(fix.action == "resume_node" for fix in cause.fixes)
@@ -106,7 +139,7 @@ def identify_missing_spare(cause: Finding, report: FaultToleranceInfo | None) ->
         return None
     # The warning about the spare replaces that about the disk, so it must return in its place. The
     # status is `ok` if the other disks are only asleep.
-    has_one_disk = any(
+    has_one_disk = cause.code in ONE_DISK_CAUSES or any(
         finding.code == "single_disk" and finding.status != "ok" for finding in report.findings
     )
     # Whoever accepts having one node expects a spare as soon as there is a second.
