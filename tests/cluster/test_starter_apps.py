@@ -19,7 +19,7 @@ from typing import Any
 import aiohttp
 import pytest
 from dashboard_browser import CHROMIUM, DashboardBrowser, needs_browser, open_browser
-from file_share_page import HEIC, FileSharePage, check_file_share, fill_file_share, open_phone
+from file_share_page import HEIC, WIDTH, FileSharePage, check_file_share, fill_file_share, open_phone
 from lying_node import join_as_guest
 from namespaces import Network
 from playwright.async_api import Page
@@ -40,6 +40,7 @@ pytestmark = [
     needs_browser,
 ]
 
+TRASH = ".deleted-files"
 EVENT = (
     "BEGIN:VCALENDAR\r\nVERSION:2.0\r\nPRODID:-//test//EN\r\nBEGIN:VEVENT\r\nUID:{name}\r\n"
     "DTSTAMP:20300101T000000Z\r\nDTSTART:{day}15T120700Z\r\n{more}\r\nEND:VEVENT\r\nEND:VCALENDAR\r\n"
@@ -237,9 +238,8 @@ async def use_files(browser: DashboardBrowser, attic: RealNode) -> None:
     await fill_file_share(browser)
     await check_file_share(browser)
     uploads = await list_volume()
-    assert uploads == ["Photos", "Photos/beach.jpg", "hill.HEIC", "party.mp4", "scan.bin", "song.mp3"], (
-        "the volume holds no thumbnails and no index"
-    )
+    expected = [TRASH, "Photos", "Photos/beach.jpg", "hill.HEIC", "party.mp4", "scan.bin", "song.mp3"]
+    assert uploads == expected, "the volume holds no thumbnails and no index"
     begun = {"name": "half.jpg", "size": 1000, "lmod": 1, "hash": ["a" * 44]}
     assert (await send(attic, "files", "POST", "/", json=begun))[0] == 200
     assert "half.jpg" in await list_volume()
@@ -421,7 +421,7 @@ async def test_an_upload_whose_space_is_taken_meanwhile_is_removed_and_can_be_re
     await page.tab.get_by_text("There is not enough space for film.bin").wait_for()
     await page.tile("film.bin").wait_for(state="detached")
     await page.read_text("full")
-    await send(album, "album", "DELETE", "/other")
+    await send(album, "album", "DELETE", "/other?permanent")
     await page.upload([film])
     assert await page.download("film.bin") == film.read_bytes()
 
@@ -461,6 +461,167 @@ async def test_an_upload_from_a_vanished_phone_is_removed(
     assert sorted(await run_in_album(empty_album, "find -type f")) == ["./.next.PARTIAL", "./next"]
 
 
+async def put_files(album: RealNode, *paths: str, size_kib: int = 1) -> None:
+    """Upload files that start with their own paths."""
+    for path in paths:
+        content = io.BytesIO(path.encode().ljust(size_kib << 10))
+        assert (await send(album, "album", "PUT", f"/{path}", data=content))[0] == 201
+
+
+async def list_trash(album: RealNode) -> dict[str, str]:
+    """Return the ID of each item in the trash by its former path, newest first."""
+    return {row["path"]: row["id"] for row in json.loads((await send(album, "album", "GET", "/?trash"))[1])}
+
+
+async def save_layouts(page: FileSharePage, name: str) -> None:
+    await page.read_text(name)
+    if directory := os.environ.get("COLLA_SCREENSHOTS"):
+        for theme, width in (("dark", 1040), ("light", 1040), ("dark", WIDTH), ("light", WIDTH)):
+            await page.tab.set_viewport_size({"width": width, "height": 740})
+            await page.tab.evaluate(f"settheme.go({int(theme == 'light')})")
+            await page.tab.screenshot(path=Path(directory) / f"files-{name}-{theme}-{width}.png")
+
+
+async def test_a_phone_puts_deleted_files_back_and_empties_the_trash(
+    album: RealNode, page: FileSharePage, tmp_path: Path
+) -> None:
+    photo = make_file(tmp_path / "<i>Zoë & 100% #1.bin", 1)
+    await put_files(album, "Trip/Day1/notes.txt", "list.txt")
+    await page.upload([photo])
+    assert "30 days" in await page.ask_to_delete("Zoë")
+    await save_layouts(page, "trash-question")
+    await page.tap("Cancel")
+    await page.tap("Select")
+    assert await list_trash(album) == {}
+    for name in (photo.name, "Trip", "list.txt"):
+        await page.move_to_trash(name)
+    await page.upload([photo])
+    await save_layouts(page, "trash-button")
+
+    await page.tap("Trash")
+    await page.tap(f"Put back {photo.name}")
+    await page.tab.get_by_text("it is now “<i>Zoë & 100% #1 (restored).bin”").wait_for()
+    await save_layouts(page, "trash")
+    await page.tap("Put back all")
+    await page.tap("Put back")
+    await page.tab.get_by_text("The trash is empty.").wait_for()
+    await page.tap("Close")
+    assert await page.download("(restored)") == photo.read_bytes()
+    assert await run_in_album(album, "cat Trip/Day1/notes.txt list.txt") == [
+        "Trip/Day1/notes.txt",
+        "list.txt",
+    ]
+
+    for name in ("(restored)", "Trip", "list.txt"):
+        await page.move_to_trash(name)
+    await page.tap("Trash")
+    await page.tap("Delete Trip")
+    await page.tap("Delete for good")
+    await page.tab.get_by_text("Deleted for good.").wait_for()
+    assert len(await list_trash(album)) == 2
+    await put_files(album, "late")
+    await send(album, "album", "DELETE", "/late")
+    await page.tap("Empty trash")
+    await page.tap("Delete for good")
+    await page.tab.get_by_role("button", name="Put back late").wait_for()
+    assert list(await list_trash(album)) == ["late"], "what the page had not shown stays"
+
+
+@pytest.mark.parametrize(("size_mib", "other_mib"), [(3, 0), (1, 19)], ids=["too large", "volume too full"])
+async def test_a_deletion_that_skips_the_trash_says_so_first(
+    album: RealNode, page: FileSharePage, size_mib: int, other_mib: int
+) -> None:
+    await put_files(album, "film.bin", size_kib=size_mib << 10)
+    await put_files(album, "other", size_kib=other_mib << 10)
+    assert (await send(album, "album", "DELETE", "/film.bin"))[0] == 409
+    await page.tab.reload()
+    assert "you cannot put it back" in await page.ask_to_delete("film.bin")
+    await save_layouts(page, "trash-skipped")
+    await page.tap("Delete for good")
+    await wait_for_files(album, "other")
+
+
+async def test_the_oldest_files_leave_the_trash_to_make_room(
+    album: RealNode, page: FileSharePage, tmp_path: Path
+) -> None:
+    await put_files(album, "first", "second", "third", size_kib=1024)
+    for name in ("first", "second"):
+        await send(album, "album", "DELETE", f"/{name}")
+    await page.tab.reload()
+    assert "the oldest item in the trash will be deleted" in await page.ask_to_delete("third")
+    await page.tap("Move to trash")
+    await page.tile("third").wait_for(state="detached")
+    assert await begin_upload(album, "huge", 25) == 507
+    assert list(await list_trash(album)) == ["third", "second"]
+    await page.upload([make_file(tmp_path / "clip.bin", 23)])
+    await wait_for_files(album, "clip.bin")
+
+
+async def test_every_deletion_is_a_rename_and_outlasts_a_restart(empty_album: RealNode) -> None:
+    album = empty_album
+    await put_files(album, "a/dav", "a/post", "a/list", "a/elsewhere", "a/rest", "b")
+    (inode,) = await run_in_album(album, "stat -c %i b")
+    for method, path, body in (
+        ("DELETE", "/a/dav", None),
+        ("POST", "/a/post?delete", None),
+        ("POST", "/?delete", ["/a/list"]),
+        ("POST", "/.page/?delete", ["/a/elsewhere"]),
+        ("DELETE", "/", None),
+    ):
+        assert (await send(album, "album", method, path, json=body))[0] == 200
+    assert await run_in_album(album, "ls") == []
+    assert await run_in_album(album, f"find {TRASH} -inum {inode}")
+    await run_on_terminal(album, "restart", "album")
+    items = await list_trash(album)
+    assert list(items) == ["b", "a", "a/elsewhere", "a/list", "a/post", "a/dav"]
+    assert (await send(album, "album", "POST", f"/?trash={items['a/dav']}"))[0] == 200
+    assert (await send(album, "album", "POST", f"/?trash={items['a/dav']}"))[0] == 404
+    assert await run_in_album(album, "cat a/*") == ["a/dav"]
+
+
+async def test_an_unfinished_upload_does_not_go_to_the_trash(empty_album: RealNode) -> None:
+    await put_files(empty_album, "trip/kept")
+    assert await begin_upload(empty_album, "half", 16, "/trip/") == 200
+    assert (await send(empty_album, "album", "DELETE", "/trip"))[0] == 200
+    await send(empty_album, "album", "POST", f"/?trash={(await list_trash(empty_album))['trip']}")
+    await wait_for_files(empty_album, "trip/kept")
+
+
+async def test_the_trash_is_reached_only_through_its_own_requests(empty_album: RealNode) -> None:
+    album = empty_album
+    await put_files(album, "secret", ".hidden", "shown")
+    for name in ("secret", ".hidden"):
+        await send(album, "album", "DELETE", f"/{name}")
+    ((path, item),) = (await list_trash(album)).items()
+    assert path == "secret"
+    for listing in ("/", "/?ls&dots", "/?tree=&dots", "/?tar&dots", "/?zip&dots"):
+        status, body = await send(album, "album", "GET", listing)
+        assert status == 200 and TRASH.encode() not in body, listing
+    assert TRASH.encode() not in (await send(album, "album", "PROPFIND", "/", headers={"Depth": "1"}))[1]
+
+    content = f"{TRASH}/{item}/content"
+    await run_in_album(album, f"ln -s {TRASH} inside && ln -s /tmp outside && touch /tmp/kept")
+    for method, address in (
+        ("GET", f"/{content}"),
+        ("GET", f"/x/..%2F{content}"),
+        ("PUT", f"/{content}"),
+        ("DELETE", f"/{content}?permanent"),
+        ("DELETE", f"/{TRASH}"),
+        ("DELETE", f"/inside/{item}"),
+        ("DELETE", "/outside/kept"),
+        ("POST", f"/{content}?move=/taken"),
+        ("POST", f"/shown?move=/{TRASH}/1-1/content"),
+        ("POST", "/?trash=../shown"),
+        ("DELETE", "/?trash=.."),
+    ):
+        assert (await send(album, "album", method, address))[0] in (401, 403, 404), (method, address)
+    for method, address in (("GET", "/?trash"), ("POST", f"/?trash={item}"), ("DELETE", f"/?trash={item}")):
+        script = ANONYMOUS_REQUEST.replace('"GET"', f'"{method}"')
+        output = await run_on_terminal(album, "exec", "album", "--", "python3", "-c", script, address)
+        assert "403" in output and "200" not in output, method
+    assert await run_in_album(album, f"cat {content} shown /tmp/kept") == ["secret", "shown"]
+
+
 @pytest.fixture
 async def lan(tmp_path: Path) -> AsyncIterator[tuple[list[RealNode], list[str]]]:
     """Yield three nodes on one LAN, and the command prefix that runs a program on a phone there."""
@@ -497,7 +658,7 @@ async def upload_during_failover(browser: DashboardBrowser, host: RealNode, film
         await page.tab.get_by_text("Uploaded 1 file.").wait_for()
         assert await page.download(film.name) == await asyncio.to_thread(film.read_bytes)
         assert await page.tab.evaluate(f"fetch('.{film.name}.PARTIAL').then(answer => answer.status)") == 404
-        await page.tab.evaluate(f"fetch('{film.name}', {{method: 'DELETE'}})")
+        await page.tab.evaluate(f"fetch('{film.name}?permanent', {{method: 'DELETE'}})")
 
 
 @pytest.mark.partition

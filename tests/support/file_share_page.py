@@ -130,6 +130,27 @@ class FileSharePage:
         await self.tab.locator("#modal-ok").tap()
         await self.tile(name).wait_for()
 
+    async def ask_to_delete(self, name: str) -> str:
+        """Choose to delete a file or folder of the open folder, and return the page's question."""
+        await self.tap("Select")
+        await self.tile(name).tap()
+        await self.tap("Delete")
+        return await self.tab.get_by_role("dialog").inner_text()
+
+    async def move_to_trash(self, name: str) -> None:
+        """Delete a file or folder of the open folder, which the trash must keep."""
+        await self.ask_to_delete(name)
+        await self.tap("Move to trash")
+        await self.tile(name).wait_for(state="detached")
+        await self.tap("Select")
+
+    async def put_back(self, name: str) -> None:
+        """Put a file or folder back from the trash."""
+        await self.tap("Trash")
+        await self.tap(f"Put back {name}")
+        await self.tab.get_by_text(f"“{name}” is back").wait_for()
+        await self.tab.get_by_role("dialog").get_by_role("button", name="Close").tap()
+
     async def download(self, name: str) -> bytes:
         """Download a file of the open folder, and return its content."""
         await self.tap("Select")
@@ -191,7 +212,7 @@ async def open_phone(browser: DashboardBrowser) -> AsyncIterator[FileSharePage]:
 
 
 async def fill_file_share(browser: DashboardBrowser) -> None:
-    """Upload the samples on a phone, look at the photos, play the song and the video, and move a photo."""
+    """Upload the samples on a phone, look at the photos, play the song and the video, and tidy up."""
     async with open_phone(browser) as phone:
         with tempfile.TemporaryDirectory() as directory:
             await phone.upload(await asyncio.to_thread(make_samples, Path(directory)))
@@ -205,14 +226,16 @@ async def fill_file_share(browser: DashboardBrowser) -> None:
         await phone.play_video("party.mp4")
         await phone.tap("Close")
         await phone.move_to_new_folder("beach.jpg", "Photos")
+        await phone.move_to_trash("beach.jpg")
 
 
 async def check_file_share(browser: DashboardBrowser) -> None:
-    """Assert that a phone finds what `fill_file_share` has left."""
+    """Assert that a phone finds what `fill_file_share` has left, and put its deleted photo back."""
     async with open_phone(browser) as phone:
         assert await phone.download("scan.bin") == LARGE_FILE
         names = await phone.tab.locator("#ggrid > a").all_inner_texts()
         assert sorted(names) == ["Photos/", "hill.HEIC", "party.mp4", "scan.bin", "song.mp3"]
+        await phone.put_back("beach.jpg")
         await phone.tile("Photos").tap()
         await phone.check_thumbnail("beach.jpg")
         assert await phone.download("beach.jpg") == make_rotated_jpeg()

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from copyparty.__main__ import main
 from copyparty.th_srv import EXTS_TH, ThumbSrv
+from trash_requests import manage_trash
 from unfinished_uploads import manage_uploads
 
 CACHE = Path(os.environ["TMPDIR"]) / ".cache"
@@ -43,6 +44,7 @@ def make_thumbnail(server, *arguments, make=ThumbSrv.get):
 
 ThumbSrv.get = make_thumbnail
 manage_uploads()
+manage_trash()
 CACHE.mkdir(exist_ok=True)
 os.environ["XDG_CONFIG_HOME"] = str(CACHE)
 main(["copyparty", "-c", "copyparty.conf"])

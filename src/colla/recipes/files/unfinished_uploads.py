@@ -14,8 +14,10 @@ from pathlib import Path
 
 from copyparty.up2k import Up2k
 from copyparty.util import HTTPCODE, Pebkac
+from trash import Trash
 
-DATA = Path(os.environ["COLLA_DATA"])
+DATA = Path(os.environ["COLLA_DATA"]).resolve()
+TRASH = Trash(DATA)
 IDLE_S_MAX = 3600
 """How long a sleeping phone can resume an upload. After that, it starts the file again."""
 CONTESTED_IDLE_S_MAX = 120
@@ -30,6 +32,13 @@ def list_jobs(up2k):
 
 def get_partial(job):
     return DATA / job["prel"] / job["tnam"]
+
+
+def list_upload_files(up2k):
+    """Return both files of each unfinished upload."""
+    with up2k.reg_mutex:
+        jobs = list_jobs(up2k)
+    return {path for job in jobs for path in (get_partial(job), DATA / job["prel"] / job["name"])}
 
 
 def remove_files(partial, reservation):
@@ -76,6 +85,7 @@ def count_free_bytes(up2k):
 
 
 def reserve_name(up2k, folder, job, now, reserve=Up2k._untaken):
+    TRASH.free(job["size"] - count_free_bytes(up2k))
     if job["size"] > count_free_bytes(up2k):
         raise Pebkac(NO_SPACE.value, "There is not enough space for this file.")
     return reserve(up2k, folder, job, now)
@@ -84,6 +94,7 @@ def reserve_name(up2k, folder, job, now, reserve=Up2k._untaken):
 def answer_handshake(up2k, request, *details, answer=Up2k._handle_json):
     """Start or resume an upload. An idle one yields if it has the space or the same content."""
     remove_abandoned(up2k)
+    TRASH.prune(time.time_ns())
     try:
         return answer(up2k, dict(request), *details)
     except Pebkac:
@@ -94,6 +105,11 @@ def answer_handshake(up2k, request, *details, answer=Up2k._handle_json):
 def clean_up(up2k):
     with up2k.mutex, up2k.reg_mutex:
         remove_abandoned(up2k)
+
+
+def clean_up_regularly(up2k):
+    clean_up(up2k)
+    TRASH.prune(time.time_ns())
 
 
 def forget_file(up2k, root, path, *details, forget=Up2k._forget_file):
@@ -119,4 +135,5 @@ def manage_uploads():
     Up2k._handle_json = answer_handshake
     Up2k._forget_file = forget_file
     Up2k.handle_rm = delete_files
-    Up2k.do_snapshot = clean_up  # This runs every five minutes. No later replica could read the snapshot.
+    # This runs every five minutes. No later replica could read the snapshot.
+    Up2k.do_snapshot = clean_up_regularly

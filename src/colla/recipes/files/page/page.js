@@ -15,10 +15,8 @@
   Object.assign(L, {
     danger: '',
     fc_ok: 'Open the new folder, and choose “Move here”.',
-    fd_warn1: 'Delete these for everyone?',
     fp_confirm: 'Move these here?',
     fp_ok: 'Moved',
-    fd_ok: 'Deleted',
     frb_apply: 'Rename',
     u_emtleak1: 'A file could not be read, so reload this page and choose it again.',
     u_emtleak2: '',
@@ -173,3 +171,165 @@ function showUploads() {
 }
 if (up2k) showUploads()
 else up2k_hooks.push(showUploads)
+
+// Replaces copyparty's deletion with one that says whether the trash keeps the files, and shows the trash.
+// `fileman` and `QS` are copyparty's globals too. trash_requests.py describes the requests.
+;(() => {
+  const NO_ROOM_STATUSES = [409, 507]  // The second is from colla, which then admits only DELETE requests.
+  const DAY_MS = 86_400_000
+  const ROWS_PER_PAGE = 100
+  const PROBLEMS = {
+    401: 'You are signed out, so sign in again.',
+    403: 'You are not allowed to do this. Try signing in again.',
+    404: 'Somebody has already moved or deleted this.',
+    507: 'There is not enough space, so delete something or ask the app’s owner for more.',
+  }
+  const getName = path => path.split('/').at(-1)
+  const getFolder = path => ['All files', ...path.split('/').slice(0, -1)].join(' › ')
+  const nameAll = paths => paths.length === 1 ? `“${getName(paths[0])}”` : `${paths.length} items`
+  const explain = error => PROBLEMS[error.status] ?? 'That did not finish, so please try again in a few minutes.'
+
+  function make(tag, properties, ...children) {
+    const element = Object.assign(document.createElement(tag), properties)
+    element.append(...children)
+    return element
+  }
+  function formatSize(bytes) {
+    const power = Math.min(3, Math.floor(Math.log10(bytes || 1) / 3))
+    return `${Number((bytes / 1000 ** power).toPrecision(3))} ${['bytes', 'kB', 'MB', 'GB'][power]}`
+  }
+  async function send(method, address, paths) {
+    const response = await fetch(address, { method, body: JSON.stringify(paths), cache: 'no-store' })
+    if (response.ok) return response
+    const isFull = (await response.text()).includes('[Errno 28]')
+    throw Object.assign(new Error(response.statusText), { status: isFull ? 507 : response.status })
+  }
+  function openSheet(id, title, ...children) {
+    const sheet = make('dialog', { id, className: 'sheet', ariaLabel: title }, ...children)
+    sheet.onkeydown = event => event.stopPropagation()  // copyparty's shortcuts would act on the page behind.
+    sheet.addEventListener('close', () => sheet.remove())
+    document.body.append(sheet)
+    sheet.showModal()
+    return sheet
+  }
+  // Resolves to whether the person has chosen `action`. The `kind` of a loss is 'grave'.
+  function ask(title, text, action, kind) {
+    const cancel = make('button', { autofocus: kind === 'grave' }, 'Cancel')
+    const accept = make('button', { value: 'yes', className: kind, autofocus: kind !== 'grave' }, action)
+    const form = make('form', { method: 'dialog' }, cancel, accept)
+    const sheet = openSheet('question', title, make('h2', {}, title), make('p', {}, text), form)
+    return new Promise(resolve => sheet.addEventListener('close', () => resolve(sheet.returnValue === 'yes')))
+  }
+
+  async function moveToTrash(paths) {
+    const { displaced } = await (await send('POST', '/?delete&dry', paths)).json()
+    let text = 'This is for everyone. You can put files back from the trash for up to 30 days.'
+    if (displaced === 1) text += ' To make room, the oldest item in the trash will be deleted for good.'
+    if (displaced > 1) text += ` To make room, the ${displaced} oldest items in the trash will be deleted for good.`
+    if (!await ask(`Move ${nameAll(paths)} to the trash?`, text, 'Move to trash', 'usual')) return
+    await send('POST', '/?delete', paths)
+    return 'Moved to the trash'
+  }
+  async function deleteForGood(paths) {
+    const text = 'The trash has no room for this, so you cannot put it back. It will be gone for everyone.'
+    if (!await ask(`Delete ${nameAll(paths)} for good?`, text, 'Delete for good', 'grave')) return
+    for (const path of paths) await send('DELETE', `${path.split('/').map(encodeURIComponent).join('/')}?permanent`)
+    return 'Deleted for good'
+  }
+  fileman.delete = ebi('fdel').onclick = async event => {
+    event?.preventDefault()
+    const paths = msel.getsel().map(file => decodeURIComponent(file.vp).replace(/\/$/, ''))
+    if (!paths.length) return
+    try {
+      const outcome = await moveToTrash(paths).catch(error => {
+        if (NO_ROOM_STATUSES.includes(error.status)) return deleteForGood(paths)
+        throw error
+      })
+      if (!outcome) return
+      toast.ok(3, outcome)
+    } catch (error) {
+      toast.err(9, explain(error))
+    }
+    if (QS('#seldoc.sel')) thegrid.setvis(true)
+    treectl.goto()
+  }
+
+  function showTrash() {
+    let items = []
+    let rowsMax = ROWS_PER_PAGE
+    const summary = make('p', { role: 'status' })
+    const problem = make('p', { role: 'alert' })
+    const body = make('fieldset', {})
+    const makeButton = (label, onclick, ariaLabel = label) => make('button', { onclick, ariaLabel }, label)
+    const close = makeButton('Close', () => sheet.close())
+    const header = make('header', {}, make('h2', {}, 'Trash'), close, summary, problem)
+    const sheet = openSheet('trash', 'Trash', header, body)
+    sheet.addEventListener('close', () => treectl.goto())
+
+    // Runs an action that returns what to report, and then shows what the trash holds.
+    async function run(action) {
+      summary.textContent = ''
+      problem.textContent = ''
+      body.disabled = true
+      const report = error => { problem.textContent = explain(error) }
+      const outcome = await action().catch(report)
+      await send('GET', '/?trash').then(response => response.json()).then(showItems, report)
+      summary.textContent = outcome ?? ''
+      body.disabled = false
+    }
+    async function putBack(item) {
+      const { path } = await (await send('POST', `/?trash=${item.id}`)).json()
+      const text = `“${getName(item.path)}” is back in ${getFolder(path)}.`
+      if (getName(path) === getName(item.path)) return text
+      return `${text} Its name was taken, so it is now “${getName(path)}”.`
+    }
+    async function putAllBack() {
+      const text = 'Each returns to the folder that it came from, and replaces nothing.'
+      if (!await ask(`Put back all ${items.length} items?`, text, 'Put back', 'usual')) return
+      for (const item of items) await putBack(item)
+      return `${items.length} items are back.`
+    }
+    async function remove(title, address) {
+      if (!await ask(title, 'Nobody can put it back afterward.', 'Delete for good', 'grave')) return
+      await send('DELETE', address)
+      return 'Deleted for good.'
+    }
+    function makeRow(item) {
+      const name = getName(item.path)
+      const time = new Date(item.deleted_ms).toLocaleString([], { dateStyle: 'medium', timeStyle: 'short' })
+      const days = Math.max(1, Math.round((item.expires_ms - Date.now()) / DAY_MS))
+      const removeItem = () => remove(`Delete “${name}” for good?`, `/?trash=${item.id}`)
+      return make('li', {},
+        make('div', {},
+          make('b', {}, name),
+          make('small', {}, `${item.is_folder ? 'Folder, ' : ''}${formatSize(item.size_bytes)}, from ${getFolder(item.path)}`),
+          make('small', {}, `Deleted ${item.user && `by ${item.user} `}on ${time}`),
+          make('small', {}, `Stays for up to ${days} more ${days === 1 ? 'day' : 'days'}`)),
+        makeButton('Put back', () => run(() => putBack(item)), `Put back ${name}`),
+        makeButton('Delete', () => run(removeItem), `Delete ${name}`))
+    }
+    function showItems(listed) {
+      items = listed
+      const rule = 'Deleted files stay here for up to 30 days. The oldest go sooner when space is short.'
+      body.replaceChildren(make('p', {}, rule))
+      if (!items.length) return body.append(make('p', {}, make('b', {}, 'The trash is empty.')))
+      // What somebody deletes after this listing stays in the trash.
+      const empty = () => remove('Delete everything in the trash for good?', `/?trash=${items[0].id}&older`)
+      if (items.length > 1) body.append(makeButton('Put back all', () => run(putAllBack)), ' ')
+      body.append(makeButton('Empty trash', () => run(empty)))
+      body.append(make('ul', {}, ...items.slice(0, rowsMax).map(makeRow)))
+      if (items.length <= rowsMax) return
+      body.append(makeButton('Show more', () => {
+        rowsMax += ROWS_PER_PAGE
+        showItems(items)
+      }))
+    }
+    run(async () => {})
+  }
+  const opener = make('a', { id: 'open-trash', href: '#', role: 'button' }, 'Trash')
+  opener.onclick = event => {
+    event.preventDefault()
+    showTrash()
+  }
+  ebi('gridsel').after(opener)
+})()

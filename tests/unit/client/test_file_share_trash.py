@@ -1,0 +1,168 @@
+"""The trash of the starter app `files` keeps its limits, replaces nothing, and survives a crash anywhere."""
+
+from __future__ import annotations
+
+import errno
+import itertools
+import os
+import runpy
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from colla.project.starter_apps import get_recipe_directory
+
+RECIPE = SimpleNamespace(**runpy.run_path(str(get_recipe_directory("files") / "trash.py")))
+DAY_NS = 86_400 * 10**9
+VOLUME_BYTES = 10_000_000
+
+
+class CrashError(BaseException):
+    """The process ends here."""
+
+
+def measure_volume(root: Path) -> SimpleNamespace:
+    return SimpleNamespace(total=VOLUME_BYTES, used=RECIPE.measure_bytes(root))
+
+
+def open_trash(root: Path) -> Any:
+    trash = RECIPE.Trash(root, measure_volume)
+    trash.recover()
+    return trash
+
+
+@pytest.fixture
+def trash(tmp_path: Path) -> Any:
+    return open_trash(tmp_path)
+
+
+def write(path: Path, text: str = "old", size_bytes: int = 0) -> Path:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text.ljust(size_bytes))
+    return path
+
+
+def list_paths(trash: Any) -> list[str]:
+    return [trash.describe(item)["path"] for item in trash.list_items()]
+
+
+def test_an_item_stays_for_30_days(trash: Any) -> None:
+    trash.add([write(trash.root / "a")], "anna", 0)
+    trash.add([write(trash.root / "b")], "anna", DAY_NS)
+    trash.prune(30 * DAY_NS - 1)
+    assert list_paths(trash) == ["a", "b"]
+    trash.prune(30 * DAY_NS)
+    assert list_paths(trash) == ["b"]
+
+
+def test_the_oldest_go_above_a_tenth_and_when_less_than_a_fifth_is_free(trash: Any) -> None:
+    for now_ns, name in enumerate("abcd"):
+        trash.add([write(trash.root / name, size_bytes=300_000)], "anna", now_ns)
+    assert list_paths(trash) == ["b", "c", "d"]
+    write(trash.root / "film", size_bytes=7_200_000)
+    trash.prune(10)
+    assert list_paths(trash) == ["c", "d"]
+
+
+def test_files_that_fit_only_one_by_one_are_refused_and_displace_nothing(trash: Any) -> None:
+    trash.add([write(trash.root / "a")], "anna", 0)
+    paths = [write(trash.root / name, size_bytes=600_000) for name in "bc"]
+    with pytest.raises(RECIPE.TrashFullError):
+        trash.add(paths, "anna", 1)
+    assert list_paths(trash) == ["a"] and all(path.exists() for path in paths)
+
+
+def test_a_volume_that_refuses_the_move_keeps_the_file(trash: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: object) -> None:
+        raise OSError(errno.ENOSPC, "full")
+
+    path = write(trash.root / "a")
+    monkeypatch.setattr(Path, "write_text", refuse)
+    with pytest.raises(RECIPE.TrashFullError):
+        trash.add([path], "anna", 0)
+    assert path.exists() and not trash.list_items()
+
+
+@pytest.mark.parametrize(
+    ("deleted", "newer", "restored"),
+    [
+        ("a/b.jpg", "other", "a/b.jpg"),
+        ("a/b.jpg", "a/b.jpg", "a/b (restored).jpg"),
+        ("a/b.jpg", "a", "a (restored)/b.jpg"),
+        ("é" * 125 + ".jpg", "é" * 125 + ".jpg", "é" * 100 + " (restored).jpg"),
+    ],
+    ids=["folder gone", "name taken", "folder's name taken", "longest name"],
+)
+def test_putting_back_replaces_nothing(trash: Any, deleted: str, newer: str, restored: str) -> None:
+    trash.add([write(trash.root / deleted)], "anna", 0)
+    with suppress(FileNotFoundError):
+        (trash.root / "a").rmdir()
+    write(trash.root / newer, "new")
+    assert trash.restore(*trash.list_items()) == restored
+    assert [(trash.root / path).read_text() for path in (restored, newer)] == ["old", "new"]
+    assert not trash.list_items()
+
+
+def test_putting_back_spares_a_file_that_appears_after_the_check(
+    trash: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    trash.add([write(trash.root / "a")], "anna", 0)
+    newer = write(trash.root / "a", "new")
+    monkeypatch.setattr(os.path, "lexists", lambda _: False)
+    assert trash.restore(*trash.list_items()) == "a (restored)"
+    assert newer.read_text() == "new"
+
+
+def test_no_link_is_followed(trash: Any, tmp_path_factory: pytest.TempPathFactory) -> None:
+    outside = write(tmp_path_factory.mktemp("outside") / "kept").parent
+    trash.add([write(trash.root / "a/b")], "anna", 0)
+    (trash.root / "a").rmdir()
+    (trash.root / "a").symlink_to(outside)
+    assert trash.restore(*trash.list_items()) == "a (restored)/b"
+    trash.add([trash.root / "a"], "anna", 1)
+    trash.remove(*trash.list_items())
+    assert (outside / "kept").exists() and not (outside / "b").exists()
+
+
+def delete_restore_and_remove(trash: Any) -> None:
+    trash.add([trash.root / name for name in ("folder", "file", "unwanted")], "anna", 0)
+    folder, file, unwanted = trash.list_items()
+    trash.restore(folder)
+    trash.restore(file)
+    trash.remove(unwanted)
+
+
+def crash_at(step: int, patch: pytest.MonkeyPatch) -> None:
+    """Make the change to the file system with this number end the process."""
+    steps = itertools.count()
+
+    def change(original: Any, *arguments: Any, **options: Any) -> None:
+        if next(steps) == step:
+            raise CrashError
+        original(*arguments, **options)
+
+    for name in ("mkdir", "rename", "link", "unlink", "rmdir"):
+        patch.setattr(os, name, partial(change, getattr(os, name)))
+
+
+def test_a_crash_at_any_step_loses_nothing_and_leaves_no_half_folder(tmp_path: Path) -> None:
+    for step in itertools.count():
+        root = tmp_path / str(step)
+        for path in ("folder/a", "folder/b", "file", "unwanted/a", "unwanted/b"):
+            write(root / path)
+        trash = open_trash(root)
+        with pytest.MonkeyPatch.context() as patch, suppress(CrashError):
+            crash_at(step, patch)
+            delete_restore_and_remove(trash)
+            break
+        trash = open_trash(root)
+        for item in trash.list_items():
+            trash.restore(item)
+        assert [(root / path).read_text() for path in ("folder/a", "folder/b", "file")] == ["old"] * 3
+        assert len(list(root.glob("unwanted/*"))) in (0, 2)
+        assert not any((root / RECIPE.TRASH_NAME).iterdir())
+    assert step > 15
