@@ -34,15 +34,21 @@ def get_partial(job):
     return DATA / job["prel"] / job["tnam"]
 
 
+def is_reservation(path):
+    """Return whether an upload's name still has its empty file. A WebDAV client may have overwritten it."""
+    return path.is_file() and path.stat().st_size == 0
+
+
 def list_upload_files(up2k):
     """Return both files of each unfinished upload."""
     with up2k.reg_mutex:
         jobs = list_jobs(up2k)
-    return {path for job in jobs for path in (get_partial(job), DATA / job["prel"] / job["name"])}
+    names = (DATA / job["prel"] / job["name"] for job in jobs)
+    return {*map(get_partial, jobs), *filter(is_reservation, names)}
 
 
 def remove_files(partial, reservation):
-    if reservation.is_file() and reservation.stat().st_size == 0:
+    if is_reservation(reservation):
         reservation.unlink()
     partial.unlink(missing_ok=True)
 
