@@ -173,7 +173,7 @@ if (up2k) showUploads()
 else up2k_hooks.push(showUploads)
 
 // Replaces copyparty's deletion with one that says whether the trash keeps the files, and shows the trash.
-// `fileman` and `QS` are copyparty's globals too. trash_requests.py describes the requests.
+// `fileman`, `QS` and `uricom_dec` are copyparty's globals too. trash_requests.py describes the requests.
 ;(() => {
   const NO_ROOM_STATUSES = [409, 507]  // The second is from colla, which then admits only DELETE requests.
   const DAY_MS = 86_400_000
@@ -223,7 +223,7 @@ else up2k_hooks.push(showUploads)
 
   async function moveToTrash(paths) {
     const { displaced } = await (await send('POST', '/?delete&dry', paths)).json()
-    let text = 'This is for everyone. You can put files back from the trash for up to 30 days.'
+    let text = 'The trash is shared. Anyone here can put files back for up to 30 days.'
     if (displaced === 1) text += ' To make room, the oldest item in the trash will be deleted for good.'
     if (displaced > 1) text += ` To make room, the ${displaced} oldest items in the trash will be deleted for good.`
     if (!await ask(`Move ${nameAll(paths)} to the trash?`, text, 'Move to trash', 'usual')) return
@@ -238,7 +238,7 @@ else up2k_hooks.push(showUploads)
   }
   fileman.delete = ebi('fdel').onclick = async event => {
     event?.preventDefault()
-    const paths = msel.getsel().map(file => decodeURIComponent(file.vp).replace(/\/$/, ''))
+    const paths = msel.getsel().map(file => uricom_dec(file.vp).replace(/\/$/, ''))
     if (!paths.length) return
     try {
       const outcome = await moveToTrash(paths).catch(error => {
