@@ -186,8 +186,9 @@ else up2k_hooks.push(showUploads)
   }
   const getName = path => path.split('/').at(-1)
   const getFolder = path => ['All files', ...path.split('/').slice(0, -1)].join(' › ')
+  const encodePath = path => path.split('/').map(encodeURIComponent).join('/')
   const nameAll = paths => paths.length === 1 ? `“${getName(paths[0])}”` : `${paths.length} items`
-  const explain = error => PROBLEMS[error.status] ?? 'That did not finish, so please try again in a few minutes.'
+  const explain = error => PROBLEMS[error.status] ?? 'That did not finish, so try again in a few minutes.'
 
   function make(tag, properties, ...children) {
     const element = Object.assign(document.createElement(tag), properties)
@@ -224,8 +225,8 @@ else up2k_hooks.push(showUploads)
   async function moveToTrash(paths) {
     const { displaced } = await (await send('POST', '/?delete&dry', paths)).json()
     let text = 'The trash is shared. Anyone here can put files back for up to 30 days.'
-    if (displaced === 1) text += ' To make room, the oldest item in the trash will be deleted for good.'
-    if (displaced > 1) text += ` To make room, the ${displaced} oldest items in the trash will be deleted for good.`
+    const oldest = displaced === 1 ? 'oldest item' : `${displaced} oldest items`
+    if (displaced) text += ` To make room, the ${oldest} in the trash will be deleted for good.`
     if (!await ask(`Move ${nameAll(paths)} to the trash?`, text, 'Move to trash', 'usual')) return
     await send('POST', '/?delete', paths)
     return 'Moved to the trash'
@@ -233,12 +234,12 @@ else up2k_hooks.push(showUploads)
   async function deleteForGood(paths) {
     const text = 'The trash has no room for this, so you cannot put it back. It will be gone for everyone.'
     if (!await ask(`Delete ${nameAll(paths)} for good?`, text, 'Delete for good', 'grave')) return
-    for (const path of paths) await send('DELETE', `${path.split('/').map(encodeURIComponent).join('/')}?permanent`)
+    for (const path of paths) await send('DELETE', `${encodePath(path)}?permanent`)
     return 'Deleted for good'
   }
   fileman.delete = ebi('fdel').onclick = async event => {
     event?.preventDefault()
-    const paths = msel.getsel().map(file => uricom_dec(file.vp).replace(/\/$/, ''))
+    const paths = msel.getsel().map(file => uricom_dec(file.vp))
     if (!paths.length) return
     try {
       const outcome = await moveToTrash(paths).catch(error => {
@@ -297,12 +298,13 @@ else up2k_hooks.push(showUploads)
     function makeRow(item) {
       const name = getName(item.path)
       const time = new Date(item.deleted_ms).toLocaleString([], { dateStyle: 'medium', timeStyle: 'short' })
+      const size = `${item.is_folder ? 'Folder, ' : ''}${formatSize(item.size_bytes)}`
       const days = Math.max(1, Math.round((item.expires_ms - Date.now()) / DAY_MS))
       const removeItem = () => remove(`Delete “${name}” for good?`, `/?trash=${item.id}`)
       return make('li', {},
         make('div', {},
           make('b', {}, name),
-          make('small', {}, `${item.is_folder ? 'Folder, ' : ''}${formatSize(item.size_bytes)}, from ${getFolder(item.path)}`),
+          make('small', {}, `${size}, from ${getFolder(item.path)}`),
           make('small', {}, `Deleted ${item.user && `by ${item.user} `}on ${time}`),
           make('small', {}, `Stays for up to ${days} more ${days === 1 ? 'day' : 'days'}`)),
         makeButton('Put back', () => run(() => putBack(item)), `Put back ${name}`),
