@@ -57,8 +57,7 @@ print(web.urlopen(web.Request(f"http://{sys.argv[1]}/", headers={"Host": sys.arg
 
 
 def run_shell(user: UnprivilegedUser, commands: str) -> subprocess.CompletedProcess[str]:
-    function = f'colla() {{ {user.program()[0]} -m colla "$@"; }}'
-    done = user.run("sh", "-ec", f"{function}\ncd\n{commands}")
+    done = user.run_shell(commands)
     assert done.returncode == 0, done.stdout + done.stderr
     return done
 
@@ -119,7 +118,7 @@ async def test_guide_moves_the_data_of_an_ordinary_user(owner: UnprivilegedUser)
     assert json.loads(run_shell(owner, "colla node contribute --json").stdout)["disk_bytes"] > 20e9
 
     run_shell(owner, "colla down; rm -rf disk/colla")
-    status = owner.python("-m", "colla", "status", "--json")
+    status = owner.run_shell("colla status --json")
     assert "data_directory_missing" in status.stdout + status.stderr
 
 

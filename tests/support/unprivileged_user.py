@@ -85,6 +85,11 @@ class UnprivilegedUser:
         variables = [f"{name}={value}" for name, value in own.items()]
         return subprocess.run([*AS_NOBODY, *variables, *command], capture_output=True, text=True)
 
+    def run_shell(self, commands: str) -> subprocess.CompletedProcess[str]:
+        """Run commands as this user would type them in her home directory, until one fails."""
+        function = f'colla() {{ {self.program()[0]} -m colla "$@"; }}'
+        return self.run("sh", "-ec", f"{function}\ncd\n{commands}")
+
     def program(self, *arguments: str) -> list[str]:
         """Return the Python command line, without the prefix that switches the user."""
         return [str(self.directory / "venv" / "bin" / "python"), *arguments]
