@@ -22,6 +22,7 @@ import aiohttp
 import pytest
 from alert_servers import serve_alerts
 from capture_methods import CAN_MOUNT
+from dashboard_browser import needs_browser, open_dashboard
 from real_nodes import RealNode, everything, sees_nodes
 from restic_repositories import install_dated_restic, list_packs
 from s3_server import CREDENTIALS, serve_s3
@@ -451,6 +452,34 @@ async def test_a_friend_who_leaves_sees_the_backups_of_an_offline_member(cluster
         assert "The backups of anna" in await type_into(attic, command, "y\n", code=1)
     await type_into(attic, "group leave", "leave\n")
     assert list(attic.home.glob("left/*/*/*/repository/config"))
+
+
+@needs_browser
+async def test_the_dashboard_names_the_backups_in_the_forecast_a_removal_and_a_departure(
+    cluster: BackupCluster,
+) -> None:
+    attic, desk, _ = await back_up_at_bens(cluster)
+    await attic.run_colla("member", "role", "anna", "administrator")
+    async with open_dashboard(desk) as browser:
+        await browser.tab.get_by_role("article", name="attic").get_by_role("button").click()
+        await browser.wait_for_text("Your backups of wiki, which attic stores.")
+        await browser.check_accessibility("losses-forecast")
+        await browser.open(desk, "settings/nodes")
+        await browser.button("Remove attic").click()
+        await browser.wait_for_text("Could somebody else have attic?")
+        assert not await browser.button("Remove").count()
+        await browser.tab.get_by_label("No. It is broken").check()
+        await browser.wait_for_text("Your backups of wiki, which attic stores.")
+        assert not await browser.button("Remove").count()
+        await browser.check_accessibility("losses-removal")
+    async with open_dashboard(attic, "settings") as browser:
+        await browser.button("Leave group").click()
+        await browser.wait_for_text("The backups of anna")
+        assert not await browser.button("Leave group").count()
+        await browser.check_accessibility("losses-departure")
+        await browser.tab.get_by_label("I accept this loss").check()
+        await browser.button("Leave group").click()
+        await browser.wait_for_text("This node has left the group.")
 
 
 async def test_uninstalling_the_last_computer_says_that_the_data_are_deleted(cluster: BackupCluster) -> None:

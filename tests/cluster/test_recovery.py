@@ -181,9 +181,10 @@ async def test_the_only_administrator_recovers_while_a_friends_node_survives(
         assert await eventually(lambda: request_rows(laptop, "wiki")) == ["the-minutes"]
 
         await browser.button("Remove desk").click()
+        await browser.tab.get_by_label("Yes. It was lost").check()
         await browser.wait_for_text("It still opens the current secrets")
         await browser.check_accessibility("recovery-removal")
-        await browser.button("Remove").click()
+        await browser.confirm_removal()
         await save_file(browser, "Save a new recovery file", new, "The recovery is finished")
         await browser.wait_for_text("Your recovery file")
         await browser.check_accessibility("recovery-finished")

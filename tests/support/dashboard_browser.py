@@ -71,6 +71,13 @@ class DashboardBrowser:
         await self.tab.keyboard.press("Shift+Tab")
         await self.tab.keyboard.press("Enter")
 
+    async def confirm_removal(self) -> None:
+        """Press "Remove" below the plan of a removal, after accepting the losses that it lists."""
+        await self.tab.locator(".confirm button.danger").wait_for()
+        for checkbox in await self.tab.get_by_label("I accept this loss").all():
+            await checkbox.check()
+        await self.button("Remove").click()
+
     def find_moments(self, text: str) -> Locator:
         """Return the buttons of the rows in a timeline that contain `text`, newest first."""
         return self.tab.locator(".moment", has_text=text)

@@ -8,6 +8,7 @@ Invariants:
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -39,6 +40,9 @@ from colla.platforms import IS_WINDOWS
 from colla.platforms.processes import delete_after_exit
 from colla.platforms.windows_account import set_on_user_path
 from colla.tasks import TaskScope
+
+FORCED_CHECK_S = 45.0
+"""How long --force waits for a node that may hang. A node looks for its peers for up to 20 seconds."""
 
 NowOption = Annotated[
     bool, typer.Option("--now", help="Do not wait for replicas and volumes to move to other nodes.")
@@ -157,8 +161,9 @@ async def _is_removed(context: CommandContext) -> bool:
 async def _fetch_losses(context: CommandContext, force: bool) -> tuple[Loss, ...]:
     """Return what goes with the selected group's node. With `force`, that node need not respond."""
     try:
-        return await fetch_departure_losses(context, force=force)
-    except CollaError:
+        async with asyncio.timeout(FORCED_CHECK_S if force else None):
+            return await fetch_departure_losses(context, force=force)
+    except (CollaError, TimeoutError):
         if not force:
             raise
     directory = context.find_group_directory()

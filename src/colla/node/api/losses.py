@@ -14,11 +14,13 @@ import time
 from collections.abc import Collection, Iterator, Sequence
 from datetime import datetime
 
+from msgspec.structs import replace
+
 from colla.api.losses import Loss, LossQuery
 from colla.api.paths import VOLUMES_NAME
 from colla.core.contract.roles import Permission
 from colla.core.objects.requests import CopyCountResult, CountCopies
-from colla.core.services.fault_tolerance import forecast_failure, is_current_replica
+from colla.core.services.fault_tolerance import forecast_failure, forecast_ignoring_uses, is_current_replica
 from colla.core.volumes import quorum
 from colla.core.volumes.requests import DescribeVolume
 from colla.core.volumes.status import find_possible_writers, is_draining
@@ -75,7 +77,11 @@ async def list_departure_losses(node: NodeComponents, *, hands_over: bool) -> tu
     member = core.context.require_member()
     is_last = not any(other.member == member and other.id != me for other in core.membership.nodes())
     finder = LossFinder(node, [me], [member] if is_last else [], is_departure=True)
-    return await finder.list_all(hands_over=hands_over)
+    losses = await finder.list_all(hands_over=hands_over)
+    if hands_over or not finder.list_receivers():
+        return losses
+    hint = "The node tries to hand over the apps' data, but leaves even if no other computer takes them."
+    return tuple(replace(loss, hint=hint) if loss.kind in ("volume", "objects") else loss for loss in losses)
 
 
 def has_other_copy(
@@ -483,7 +489,9 @@ class LossFinder:
         observed = await observe_group(self._node)
         effects: dict[ServiceId, str] = {}
         online = list(filter(core.presence.is_present, self._gone))
-        for forecast in forecast_failure(core.context, observed, *online) if online else ():
+        # A service that is handed over does not stop those that use it.
+        predict = forecast_ignoring_uses if self._is_departure else forecast_failure
+        for forecast in predict(core.context, observed, *online) if online else ():
             if self._is_departure:
                 volume = observed.volumes.get(forecast.service)
                 effects[forecast.service] = describe_absence(core, forecast, volume, stays_online=False)

@@ -3,7 +3,7 @@
 import { encode, session } from './api.js'
 import { ServiceIcon } from './app-icon.js'
 import { describeNodeStatus, ErrorNotice, isUp, runningNodes, serviceHref, usePoll } from './components.js'
-import { LossList } from './removal.js'
+import { LossList } from './losses.js'
 import { capitalize, texts } from './texts.js'
 import { html, useEffect, useLayoutEffect, useRef } from './vendor/preact-htm.js'
 

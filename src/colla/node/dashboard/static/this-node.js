@@ -2,7 +2,7 @@
 
 import { request, updateContribution } from './api.js'
 import { Card, ErrorNotice, listOrEmpty, serviceHref, useAction, usePoll } from './components.js'
-import { LeaveButton } from './removal.js'
+import { LeaveButton } from './losses.js'
 import { formatSize, texts } from './texts.js'
 import { UpgradeNotice, VersionCard } from './upgrade.js'
 import { html, useEffect, useRef, useState } from './vendor/preact-htm.js'

@@ -4,7 +4,10 @@
 // something asks first and says what it will do, and only the commands in this file are offered for copying.
 
 import { encode, request, servicePath, session, updateContribution } from './api.js'
-import { ActionButton, Copyable, Field, Form, isUp, serviceHref, Warning } from './components.js'
+import {
+  ActionButton, Copyable, ErrorNotice, Field, Form, isUp, serviceHref, useAction, Warning,
+} from './components.js'
+import { LeaveButton } from './losses.js'
 import { count, texts } from './texts.js'
 import { html } from './vendor/preact-htm.js'
 
@@ -153,6 +156,13 @@ export const AskToUpgrade = ({ node, status }) => html`
 /** Return a finding's text and hint. Its fixes are left out, because they become buttons. */
 export const describeFinding = ({ text, hint }) => `${text} ${hint}`.trim()
 
+function ArchiveButton({ label, refresh }) {
+  const [leave, busy, error] = useAction(
+    fields => request('POST', 'leave', { archive_directory: true, skip_drain: true, ...fields }), refresh)
+  return html`<${LeaveButton} label=${label} question=${labels.confirmArchive} force
+    ...${{ busy, leave }} /><${ErrorNotice} error=${error} />`
+}
+
 const linkUnlessOpen = (href, label) => location.hash !== href && link(href, label)
 const showAlerts = () => linkUnlessOpen('#/settings/alerts', labels.alerts)
 const reviewSnapshots = reference =>
@@ -205,10 +215,9 @@ const BUTTONS = {
     () => request('POST', `nodes/${encode(id)}/confirmation`)),
   remove_node: showNodes,
   // A node that still has a peer is in the group, whatever a finding claims.
-  archive_node: ({ status, ask }) =>
+  archive_node: ({ status, refresh }) =>
     !(status.node.joined && status.nodes.some(node => !node.me && node.status === 'online'))
-    && ask(labels.archive, labels.confirmArchive,
-      () => request('POST', 'leave', { archive_directory: true, force: true, skip_drain: true })),
+    && html`<${ArchiveButton} label=${labels.archive} refresh=${refresh} />`,
   restart_node: ({ delegate }) => delegate('colla down\ncolla up --detach'),
   run_doctor: ({ delegate }) => delegate('colla doctor'),
   show_node_logs: ({ delegate }) => delegate('colla node logs'),
