@@ -79,6 +79,7 @@ async def test_family_can_accept_that_the_library_has_outgrown_the_laptop(tmp_pa
         for name in club.nodes:
             await club.colla(name, "node contribute --label site=home")
         await club.create_wiki(copies=1)
+        await club.colla("attic", "volume set wiki --size 100MiB")
         await eventually(lambda: club.request("attic", data=os.urandom(30 * 2**20)))
 
         async def warns_of(*codes: str) -> bool:
@@ -90,7 +91,7 @@ async def test_family_can_accept_that_the_library_has_outgrown_the_laptop(tmp_pa
             return True
 
         await eventually(lambda: warns_of("no_room", "laptop_full"))
-        print(await club.colla("attic", "status"))
+        assert "the newer data of wiki is on only one disk" in await club.colla("attic", "status")
         async with open_dashboard(attic) as browser:
             await browser.wait_for_text("the newer data of wiki is on only one disk")
             await browser.check_accessibility("a full laptop")
@@ -101,5 +102,4 @@ async def test_family_can_accept_that_the_library_has_outgrown_the_laptop(tmp_pa
             await eventually(warns_of)
             await browser.wait_for_text("1 accepted risk")
             await browser.check_accessibility("a full laptop at night")
-        print(await club.colla("attic", "status"))
         assert "newer data is on one disk" in await club.colla("attic", "status")
