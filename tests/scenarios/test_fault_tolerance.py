@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from volume_scenarios import SimulatedWiki
 
 from colla.api.services import FaultToleranceInfo
+from colla.core.contract.effects import SurveyServices
 from colla.core.contract.events import RuntimesChanged, StandbysChanged
 from colla.core.contract.views import ElectionKind
 from colla.core.services.fault_tolerance import (
@@ -27,6 +28,7 @@ from colla.model.findings import Finding, Fix
 from colla.model.service import EGRESS_USE, AllowedNodes, VolumeSpec
 from colla.model.text import ELSEWHERE
 from colla.model.volume import SpaceState
+from colla.node.alerts.service import AlertService
 from colla.node.api.health import SAFETY_TEXTS, _classify
 from colla.node.monitoring.causes import _describe_refusal, group_by_cause, list_causes
 from colla.node.monitoring.fault_tolerance import describe_fault_tolerance
@@ -412,6 +414,32 @@ async def test_offline_nodes_are_one_cause() -> None:
         *(("make_available", name) for name in "abc"),
         ("explain_service", "a"),
     ]
+
+
+async def test_alerts_get_the_findings_of_the_status() -> None:
+    group = make_group(DEFAULT_CONTRIBUTION, names="ab")
+    service = group[0].core.catalog.by_name("a")
+    node = SimpleNamespace(
+        core=group[0].core, space=SimpleNamespace(list_warnings=AsyncMock(return_value=[]))
+    )
+
+    async def survey() -> list[tuple[str, str, str, int]]:
+        listed = [(cause.text, cause.fixes) for cause in await find_causes(group)]
+        observe = AsyncMock(return_value=observe_group(group, group[0]))
+        with patch("colla.node.alerts.service.observe_group", observe):
+            surveyed = await AlertService(node).execute(SurveyServices(1))
+        found = [finding for finding in surveyed.findings if finding.subject.id == service.id]
+        assert [(finding.text, finding.fixes) for finding in found if finding.is_failing] == listed
+        return [(one.code, one.status, one.dismissal, len(one.offline_nodes)) for one in found]
+
+    assert await survey() == [("no_spare", "ok", "", 0)]
+    group[1].contribute(replace(DEFAULT_CONTRIBUTION, environments=("container",)))
+    assert await survey() == [("no_spare", "warning", "no-spare", 0)]
+    group[1].contribute(DEFAULT_CONTRIBUTION)
+    group[0].contribute(replace(DEFAULT_CONTRIBUTION, environments=("container",)))
+    group.run(10.0)
+    group.crash(group[1])
+    assert await survey() == [("service_down", "problem", "", 1)]
 
 
 async def test_fix_is_for_the_used_service_that_lacks_the_spare() -> None:
