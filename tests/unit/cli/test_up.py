@@ -62,7 +62,7 @@ def spawned(
         if request.param == RUNS:
             report = msgspec.structs.replace(samples.node, pid=process.pid, site="ben")
             fake = make_node(directory).respond("GET node", report).respond("POST shutdown", {})
-            fakes.append(fake.start())
+            fakes.append(fake.respond("GET services", []).start())
         return process
 
     monkeypatch.setattr(up, "_spawn", spawn)
@@ -202,23 +202,19 @@ def test_join_contributes_nothing_by_default(colla: RunColla, home: Path, spawne
 
 
 @pytest.mark.parametrize("spawned", [RUNS], indirect=True)
-@pytest.mark.parametrize(("answer", "egress"), [("y", True), ("", False)])
 def test_join_asks_on_the_terminal_although_the_token_is_piped_in(
     colla: RunColla,
     home: Path,
     spawned: list[Path],
     monkeypatch: pytest.MonkeyPatch,
-    answer: str,
-    egress: bool,
 ) -> None:
     keys, terminal = pty.openpty()
-    monkeypatch.setattr("colla.cli.contribution.has_engine", lambda: False)
     with os.fdopen(keys, "wb", 0) as typing, os.fdopen(terminal) as stdin:
         monkeypatch.setattr(up, "_attach_terminal", lambda: setattr(sys, "stdin", stdin) is None)
-        typing.write(f"漢\nJosé Luis\n\n{answer}\n".encode())
+        typing.write("漢\nJosé Luis\n\n".encode())
         assert colla("join", "--no-autostart", input=join_token(time.time() + 99)).exit_code == 0
     settings = tomllib.loads((home / "choir" / "settings.toml").read_text())
-    assert (settings["member_name"], settings["contribution"]["egress"]) == ("jose-luis", egress)
+    assert settings["member_name"] == "jose-luis" and "egress" not in settings["contribution"]
 
 
 @pytest.mark.parametrize(
@@ -245,7 +241,6 @@ def test_an_owner_can_refuse_the_relays_of_an_invite(
     allowed: bool,
 ) -> None:
     keys, terminal = pty.openpty()
-    monkeypatch.setattr("colla.cli.contribution.has_engine", lambda: False)
     with os.fdopen(keys, "wb", 0) as typing, os.fdopen(terminal) as stdin:
         monkeypatch.setattr(up, "_attach_terminal", lambda: setattr(sys, "stdin", stdin) is None)
         typing.write(f"ben\nnothing\n{answer}\n".encode())
@@ -262,7 +257,6 @@ def test_a_namesake_chooses_another_name(
     keys, terminal = pty.openpty()
     monkeypatch.setattr(up, "STOP_TIMEOUT_S", 0.0)
     monkeypatch.setattr(up, "_wait_until_joined", AsyncMock(side_effect=[None, samples.node]))
-    monkeypatch.setattr(up, "offer_for_active_services", AsyncMock())
     with os.fdopen(keys, "wb", 0) as typing, os.fdopen(terminal) as stdin:
         monkeypatch.setattr(up, "_attach_terminal", lambda: setattr(sys, "stdin", stdin) is None)
         typing.write(b"anna\nnothing\nn\n\nAnna B\n")
