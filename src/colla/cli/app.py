@@ -10,6 +10,7 @@ import typer
 
 from colla.cli.command import CommandGroup, create_command_group, register_command
 from colla.cli.command_table import COMMAND_GROUPS, COMMANDS, DEFAULT_SUBCOMMANDS, SERVICE_COMMANDS
+from colla.cli.guesses import expand_alias
 
 HELP = """\
 colla keeps a group's services running on the computers that its members own.
@@ -72,7 +73,7 @@ def build_cli(*arguments: str) -> typer.Typer:
     )
     app.callback()(main)
     groups = {"": app}
-    for path in _select_commands(arguments):
+    for path in _select_commands(tuple(expand_alias(arguments))):
         parent, _, name = path.rpartition(" ")
         module, _, function = COMMANDS[path].partition(".")
         handler = getattr(importlib.import_module(f"colla.cli.{module}"), function)

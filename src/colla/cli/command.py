@@ -36,7 +36,7 @@ from colla.api.services import (
 )
 from colla.cli.completion import complete_services
 from colla.cli.context import CommandContext, poll_until, run_command
-from colla.cli.guesses import guess_commands
+from colla.cli.guesses import advise_on_extra_arguments, advise_on_unknown_command, expand_alias
 from colla.cli.help_text import format_help
 from colla.cli.output import CommandOutput, format_stored_on
 from colla.client.client import Client
@@ -107,6 +107,8 @@ CommandHandler = Callable[..., Awaitable[None]]
 class WrappedHelpCommand(TyperCommand):
     """A command whose help wraps at word boundaries."""
 
+    allow_extra_args = True  # `parse_args` rejects them with advice.
+
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse `args`. If they include another program's command, an unknown option gets a hint.
 
@@ -116,7 +118,7 @@ class WrappedHelpCommand(TyperCommand):
         if takes_command and self.name in COMMANDS_WITH_ARGUMENTS:
             args = self._separate_command(args)
         try:
-            return super().parse_args(ctx, args)
+            extra = super().parse_args(ctx, list(args))
         except Exception as error:  # Typer does not export `NoSuchOption` and `MissingParameter`.
             if type(error).__name__ == "MissingParameter":
                 missing: Any = error
@@ -125,6 +127,10 @@ class WrappedHelpCommand(TyperCommand):
             if takes_command and type(error).__name__ == "NoSuchOption":
                 ctx.fail(f"{str(error).rstrip('.')}. If it belongs to COMMAND, put `--` before COMMAND.")
             raise
+        if extra and not ctx.resilient_parsing:
+            advice = advise_on_extra_arguments(ctx.command_path.partition(" ")[2], args)
+            ctx.fail(f"Got unexpected extra argument(s) {' '.join(extra)!r}. {advice}".rstrip())
+        return extra
 
     def _separate_command(self, args: list[str]) -> list[str]:
         """Put `--` before the word after SERVICE, so that later options are its own, as in `docker run`."""
@@ -154,10 +160,11 @@ class CommandGroup(TyperGroup):
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         """Return the command that `args` name. If there is none, fail with those that the user may mean."""
-        is_unknown = args[0] not in self.commands and not ctx.resilient_parsing
-        if is_unknown and (found := guess_commands(ctx.command_path.split()[1:], args)):
-            choices = " or ".join(f"`colla {guess}`" for guess in found)
-            ctx.fail(f"No such command {args[0]!r}. Did you mean {choices}?")
+        if ctx.parent is None:
+            args = expand_alias(args)
+        if args[0] not in self.commands and not ctx.resilient_parsing:
+            advice = advise_on_unknown_command(ctx.command_path.split()[1:], args)
+            ctx.fail(f"No such command {args[0]!r}. {advice}")
         return super().resolve_command(ctx, args)
 
     def format_help(self, ctx: Any, formatter: Any) -> None:

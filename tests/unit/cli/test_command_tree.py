@@ -249,10 +249,21 @@ def test_restore_refuses_a_service_that_was_not_removed(colla: RunColla, node: A
 @pytest.mark.parametrize(
     ("guess", "command"),
     [
-        ("delete wiki", "rm"),
-        ("remove", "rm"),
         ("top", "stats"),
-        ("ps", "ls"),
+        ("remove computer attic", "node rm"),
+        ("rm node attic", "node rm"),
+        ("kick user ben", "member rm"),
+        ("group remove member ben", "member rm"),
+        ("container ls", "ls"),
+        ("phones", "token ls"),
+        ("kill wiki", "stop"),
+        ("disable wiki", "stop"),
+        ("compose up", "deploy"),
+        ("add computer", "invite"),
+        ("docker ps", "ls"),
+        ("uninstal", "uninstall"),
+        ("repair", "doctor"),
+        ("dashbord", "dashboard"),
         ("nodes", "node ls"),
         ("delete node attic", "node rm"),
         ("token delete", "token revoke"),
@@ -266,6 +277,49 @@ def test_restore_refuses_a_service_that_was_not_removed(colla: RunColla, node: A
 def test_a_guess_leads_to_the_command(colla: RunColla, guess: str, command: str) -> None:
     result = colla(*guess.split(), columns=200)
     assert result.exit_code == 2 and f"Did you mean `colla {command}`?" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("alias", "command"),
+    [
+        ("leave", "group leave"),
+        ("ps", "ls"),
+        ("service ls", "ls"),
+        ("volume ls", "df"),
+        ("node list", "node ls"),
+    ],
+)
+def test_an_alias_is_its_command(colla: RunColla, alias: str, command: str) -> None:
+    result = colla(*alias.split(), "--help")
+    assert result.exit_code == 0 and result.stdout == colla(*command.split(), "--help").stdout
+
+
+@pytest.mark.parametrize(
+    ("guess", "commands"),
+    [
+        ("recover", ["join FILE", "snapshot ls"]),
+        ("group recover", ["join FILE", "snapshot ls"]),
+        ("reinstall", ["join FILE", "snapshot ls"]),
+        ("undo", ["snapshot ls"]),
+        ("trash", ["snapshot ls"]),
+        ("delete ben", ["rm SERVICE", "node rm NODE", "member rm MEMBER"]),
+        ("group remove ben", ["member rm MEMBER", "node rm NODE", "group leave"]),
+        ("leave ben", ["member rm MEMBER", "node rm NODE", "group leave"]),
+        ("member leave", ["group leave"]),
+        ("node leave", ["group leave"]),
+        ("volume rm wiki", ["df"]),
+        ("backup delete wiki", ["backup disable SERVICE"]),
+        ("uninstall wiki", ["rm"]),
+        ("down wiki", ["stop"]),
+        ("unbind", ["help"]),
+        ("form", ["help"]),
+    ],
+)
+def test_a_guess_leads_to_no_command_that_destroys_something_else(
+    colla: RunColla, guess: str, commands: list[str]
+) -> None:
+    result = colla(*guess.split(), columns=300)
+    assert result.exit_code == 2 and re.findall("`colla ([^`]*)`", result.stderr) == commands
 
 
 def test_a_missing_option_is_explained_with_an_example(colla: RunColla) -> None:
