@@ -430,7 +430,9 @@ async def test_alerts_get_the_findings_of_the_status() -> None:
             surveyed = await AlertService(node).execute(SurveyServices(1))
         found = [finding for finding in surveyed.findings if finding.subject.id == service.id]
         assert [(finding.text, finding.fixes) for finding in found if finding.is_failing] == listed
-        return [(one.code, one.status, one.dismissal, len(one.offline_nodes)) for one in found]
+        return [
+            (finding.code, finding.status, finding.dismissal, len(finding.offline_nodes)) for finding in found
+        ]
 
     assert await survey() == [("no_spare", "ok", "", 0)]
     group[1].contribute(replace(DEFAULT_CONTRIBUTION, environments=("container",)))
