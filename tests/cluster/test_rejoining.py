@@ -27,7 +27,7 @@ JOIN = ("join", "--no-lan", "--gateway-port", "0", "--node-name", "laptop")
 
 
 @dataclass
-class Household:
+class Circle:
     """Anna's `desk` with her recovery `file`, her new `laptop`, and Ben's node with his `invite`."""
 
     desk: RealNode
@@ -42,7 +42,7 @@ class Household:
 
 
 @pytest.fixture
-async def household(tmp_path: Path) -> AsyncIterator[Household]:
+async def circle(tmp_path: Path) -> AsyncIterator[Circle]:
     desk, ben = await make_group(tmp_path, "hashing", 2)
     laptop = RealNode(tmp_path, "laptop")
     laptop.marks_commands = True
@@ -52,34 +52,34 @@ async def household(tmp_path: Path) -> AsyncIterator[Household]:
             stack.callback(node.cut_power)
         await desk.run_colla("group", "recovery", "export", file := tmp_path / "my circle.recovery")
         invite = await ben.ask(lambda client: client.create_invite(InviteRequest()))
-        yield Household(desk, laptop, ben, file, invite.join_token)
+        yield Circle(desk, laptop, ben, file, invite.join_token)
 
 
-async def test_a_taken_name_leads_to_the_recovery_file(household: Household) -> None:
-    laptop = household.laptop
-    household.desk.cut_power()
-    before = await household.list_members()
-    refused = await laptop.run_colla(
-        *JOIN, "--member", "anna", "--json", stdin=household.invite, code=FAILURE
-    )
+async def test_a_taken_name_leads_to_the_recovery_file(circle: Circle) -> None:
+    laptop = circle.laptop
+    circle.desk.cut_power()
+    before = await circle.list_members()
+    refused = await laptop.run_colla(*JOIN, "--member", "anna", "--json", stdin=circle.invite, code=FAILURE)
     assert json.loads(refused.stderr.splitlines()[-1])["code"] == "name_taken"
 
     # Like the installer, a shell pipes the invite in, and the answers come from the controlling terminal.
-    laptop.prefix = ["setsid", "--ctty", "sh", "-c", f'echo {household.invite} | "$@"', "sh"]
+    laptop.prefix = ["setsid", "--ctty", "sh", "-c", f'echo {circle.invite} | "$@"', "sh"]
     answers = "anna\nnothing\n\ny\n"
     shown = await asyncio.to_thread(laptop.run_on_terminal, *JOIN, keys=f"{answers}\n", code=1)
     assert "--member anna" in " ".join(shown.split())
-    assert await household.list_members() == before and not laptop.directory.exists()
+    assert await circle.list_members() == before and not laptop.directory.exists()
 
-    await asyncio.to_thread(laptop.run_on_terminal, *JOIN, keys=f"{answers}missing\n'{household.file}' \n")
+    await asyncio.to_thread(laptop.run_on_terminal, *JOIN, keys=f"{answers}missing\n'{circle.file}' \n")
     assert (await laptop.ask(Client.get_node)).member_name == "anna"
     assert "recovery_unfinished" in (await laptop.run_colla("status", "--json", prefix=(), code=None)).stdout
-    assert await household.list_members() == before | {"anna": 2}
+    assert await circle.list_members() == before | {"anna": 2}
 
 
 @pytest.mark.skipif(not shutil.which("restic"), reason="restic is not installed")
-async def test_a_stranger_becomes_herself_and_finds_her_backups(household: Household, tmp_path: Path) -> None:
-    desk, laptop, file = household.desk, household.laptop, household.file
+async def test_a_stranger_becomes_herself_and_finds_her_backups(circle: Circle, tmp_path: Path) -> None:
+    desk = circle.desk
+    laptop = circle.laptop
+    file = circle.file
     await desk.run_colla("group", "recovery", "export", revoked := tmp_path / "revoked.recovery")
     await desk.run_colla("invite", "revoke", json.loads(revoked.read_text())["id"])
     (unknown := tmp_path / "unknown.recovery").write_text(await desk.ask(Client.draft_recovery_file))
@@ -91,7 +91,7 @@ async def test_a_stranger_becomes_herself_and_finds_her_backups(household: House
     await desk.run_colla("backup", "run", "wiki")
     await desk.run_colla("group", "recovery", "export", tmp_path / "publishes-the-keys.recovery")
     desk.cut_power()
-    laptop.prepare_to_join(household.invite, everything(), member="annie")
+    laptop.prepare_to_join(circle.invite, everything(), member="annie")
     stranger = await laptop.up()
     await eventually(lambda: sees_nodes(laptop, 2))
 
@@ -119,5 +119,5 @@ async def test_a_stranger_becomes_herself_and_finds_her_backups(household: House
     (schedule,) = await eventually(lambda: laptop.ask(Client.list_backup_schedules))
     assert schedule.service == "wiki"
     assert json.loads((await laptop.run_colla("backup", "ls", "wiki", "--json")).stdout)
-    assert await household.list_members() == {"anna": 2, "member-of-home2": 1}
+    assert await circle.list_members() == {"anna": 2, "member-of-home2": 1}
     await laptop.run_colla("node", "rm", desk.name, "--yes")

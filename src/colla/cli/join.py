@@ -46,7 +46,7 @@ from colla.platforms.files import rename_over, sync_directory
 RECOVERY_TIMEOUT_S = 120.0
 """This is shorter than for an invite, because the whole group may be gone."""
 RENAME_TIMEOUT_S = 10.0
-TOKEN_START = re.compile(r"colla[0-9][a-z0-9]{20}", re.IGNORECASE)
+TOKEN_START = re.compile(r"colla\d[a-z0-9]{20}", re.IGNORECASE)
 
 FileArgument = Annotated[
     list[str] | None, typer.Argument(metavar="[FILE]", help="Your recovery file, or a file with an invite.")
