@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from dashboard_browser import needs_browser, open_dashboard
+from hardware_faults import record_low_uptime
 from msgspec.structs import replace
 from waiting import eventually
 from wiki_club import STORING, start_club
@@ -94,6 +95,8 @@ async def test_family_can_accept_that_the_library_has_outgrown_the_laptop(tmp_pa
         assert "the newer data of wiki is on only one disk" in await club.colla("attic", "status")
         async with open_dashboard(attic) as browser:
             await browser.wait_for_text("the newer data of wiki is on only one disk")
+            await browser.wait_for_text("Has a copy of")
+            assert not await browser.tab.get_by_text("Spare for").count()
             await browser.check_accessibility("a full laptop")
             await club.colla("attic", "dismiss no-spare")
             await club.colla("attic", "dismiss full-laptop")
@@ -103,3 +106,36 @@ async def test_family_can_accept_that_the_library_has_outgrown_the_laptop(tmp_pa
             await browser.wait_for_text("1 accepted risk")
             await browser.check_accessibility("a full laptop at night")
         assert "newer data is on one disk" in await club.colla("attic", "status")
+
+
+async def test_overruled_owner_is_told_why_and_can_repeat_her_answer(tmp_path: Path) -> None:
+    async with start_club(tmp_path) as club:
+        attic = club.nodes["attic"]
+
+        async def is_overruled() -> bool:
+            health = await attic.ask(lambda client: client.get_health())
+            return any(cause.code == "answer_overruled" for cause in health.causes)
+
+        async def is_believed() -> bool:
+            nodes = await club.nodes["laptop"].ask(lambda client: client.list_nodes())
+            return all(node.usually_on for node in nodes) and not await is_overruled()
+
+        async def return_from_holiday() -> None:
+            await attic.stop()
+            await record_low_uptime(attic)
+            await attic.up()
+            await eventually(is_overruled)
+
+        await return_from_holiday()
+        assert "colla node contribute --usually-on" in await club.colla("attic", "status")
+        await club.colla("attic", "node contribute --usually-on")
+        await eventually(is_believed)
+        await return_from_holiday()
+        async with open_dashboard(attic, "settings") as browser:
+            await browser.button("Use my answer for another week").wait_for()
+            await browser.check_accessibility("an overruled answer in the settings")
+            await browser.open(attic)
+            await browser.wait_for_text("more than a tenth of the last week")
+            await browser.check_accessibility("an overruled answer")
+            await browser.confirm("It stays on now")
+            await eventually(is_believed)
