@@ -79,7 +79,8 @@ const Uptime = ({ contribution, summary, update }) => html`<${Card} title=${labe
   <p class="muted">
     ${summary?.is_answer_overridden ? labels.overridden(summary.usually_on) : labels.usuallyOnHint}</p>
   ${summary?.is_answer_overridden && html`<button type="button"
-    onClick=${() => update({ usually_on: contribution.usually_on !== false })}>${labels.repeatAnswer}</button>`}
+    onClick=${() => update({ usually_on: contribution.usually_on !== false })}>
+    ${labels.repeatAnswer}</button>`}
 <//>`
 
 function ResourceLimits({ contribution, resources, update }) {

@@ -72,7 +72,7 @@ const labels = {
   setAddress: 'Set the address',
   address: 'Fixed public address of this node',
   resume: ['Resume this node', 'Let this node run services again?'],
-  usuallyOn: ['It stays on now', 'Count this computer as usually on? After a week, its uptime decides again.'],
+  usuallyOn: ['It stays on now', 'Count this computer as usually on? After a week, its uptime decides.'],
   oftenOff: ['It is often off', 'Count this computer as often off? It still keeps copies.'],
   port25: ['Allow port 25', 'Let the services that request it send mail directly from this computer?'],
   contribute: (resource, size) =>
