@@ -59,6 +59,8 @@ class LocalNodeInfo(msgspec.Struct, frozen=True):
         forwarded_bytes: How much the node has forwarded between other nodes since it started.
         replicated_bytes: How much volume data the node has sent to other nodes since it started.
         site: The node's failure domain. Empty until the node has chosen it, a few seconds after joining.
+        is_synced: Whether the node has fetched the group's services since its start, or found no peer.
+        is_removed: Whether the node was removed from the group. The finding `node_excluded` then says more.
     """
 
     node: str
@@ -90,6 +92,8 @@ class LocalNodeInfo(msgspec.Struct, frozen=True):
     replicated_bytes: int = 0
     volumes: tuple[LocalVolumeInfo, ...] = ()
     site: str = ""
+    is_synced: bool = True
+    is_removed: bool = False
 
 
 class ContributeRequest(msgspec.Struct, frozen=True):

@@ -238,6 +238,13 @@ def node_stopped_error(message: str = "The node stopped.") -> CollaError:
     return CollaError("not_running", message, "Start it with `colla up -d`.")
 
 
+async def reject_if_removed(client: Client) -> None:
+    """Raise `CollaError` (`not_a_member`) on a removed node, whose view of the group is out of date."""
+    if (await client.get_node()).is_removed:
+        for removal in (await client.get_health()).causes:
+            raise CollaError("not_a_member", removal.text, removal.advice)
+
+
 def report_group_change(context: CommandContext, response: GroupChangeResponse, text: str) -> None:
     """Print the result of a command that changed the group's state, such as renaming a member.
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from colla.api.apps import ContributionIncrease, Resource
+from colla.cli.context import poll_until
 from colla.cli.contribution import ROOT_CONTAINERS_WARNING
 from colla.cli.host_setup import warn_about_environments
 from colla.cli.output import CommandOutput, format_size, parse_size
@@ -23,6 +24,8 @@ from colla.model.kubernetes import KUBERNETES
 if TYPE_CHECKING:
     from colla.client.client import Client
 
+SYNC_WAIT_S: Final = 20.0
+"""How long a new node may take to learn of the services. `colla status` names what later ones lack."""
 REFUSED_RESOURCES: Final[dict[str, Resource]] = {"no_memory": "memory", "no_disk": "disk"}
 
 
@@ -102,6 +105,7 @@ async def offer_containers(out: CommandOutput, client: Client, name: str) -> boo
 
 async def offer_for_active_services(out: CommandOutput, client: Client, *, asks_egress: bool) -> None:
     """Offer containers and, with `asks_egress`, the Internet, each if an active service needs it."""
+    await poll_until(client.get_node, lambda node: node.is_synced, SYNC_WAIT_S)
     active = [service for service in await client.list_services() if service.active]
     in_containers = [service.name for service in active if service.specification.environment == "container"]
     if in_containers:

@@ -89,18 +89,23 @@ async def doctor(context: CommandContext, verbose: VerboseOption = False) -> Non
     lines = [*run_local_checks(directory)]
     plans = [plan_tools(*PROGRAM_TOOLS, *OPTIONAL_TOOLS)]
     pid = None
+    is_removed = False
     try:
         async with Client(directory) as client:
             node = await client.get_node()
             pid = node.pid
+            is_removed = node.is_removed
             lines.append(Finding("ok", "node", f"The node is running (process {pid})."))
             lines += check_disk_contribution(directory, node.contribution.disk_bytes)
             lines += await client.run_diagnostics()
             plans.append(await plan_containers(context.out, client, accepts_docker=False))
     except CollaError as error:
         lines.append(Finding("problem", "node", error.message, error.hint))
-    lines += list_setup_checks(context.out, plans)
-    lines.append(check_autostart(directory, pid))
+    if is_removed:
+        plans = []  # The node will run nothing again.
+    else:
+        lines += list_setup_checks(context.out, plans)
+        lines.append(check_autostart(directory, pid))
     if context.out.json:
         context.out.print_json(lines)
     elif verbose:

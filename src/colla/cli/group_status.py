@@ -45,8 +45,10 @@ async def status(context: CommandContext) -> None:
     down = [service.service for service in health.services if service.state.phase == "down"]
     if context.out.json:
         context.out.print_json(msgspec.structs.replace(report, health=health))
-    else:
+    elif not report.node.is_removed:
         _show_status(context, report, health)
+    if report.node.is_removed:
+        raise CollaError("not_a_member", health.causes[0].text, health.causes[0].advice)
     if not report.node.joined:
         raise CollaError(
             "not_joined",

@@ -15,6 +15,7 @@ from colla.cli.command import (
     ReasonOption,
     YesOption,
     node_stopped_error,
+    reject_if_removed,
     report_group_change,
 )
 from colla.cli.completion import complete_members, complete_nodes
@@ -61,6 +62,7 @@ async def list_members(
         await _show_presence(context, watch=watch)
         return
     async with context.open_client() as client:
+        await reject_if_removed(client)
         found = await client.list_members()
         former_members = await client.list_former_members() if former else ()
     if context.out.json:

@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from colla.api.members import NodeRemovalRequest, NodeSummary
-from colla.cli.command import ReasonOption, YesOption, report_group_change
+from colla.cli.command import ReasonOption, YesOption, reject_if_removed, report_group_change
 from colla.cli.completion import complete_nodes
 from colla.cli.context import CommandContext
 from colla.cli.group_status import format_node_status
@@ -54,6 +54,7 @@ async def list_nodes(
         colla node ls --json | jq '.[].name'
     """
     async with context.open_client() as client:
+        await reject_if_removed(client)
         found = await client.list_nodes()
     if name is not None:
         _show_node(context, found, name)

@@ -13,7 +13,7 @@ import typer
 
 from colla.api.dashboard import LoginLinkResponse
 from colla.api.services import ServiceInfo
-from colla.cli.command import ServiceArgument, node_stopped_error
+from colla.cli.command import ServiceArgument, node_stopped_error, reject_if_removed
 from colla.cli.completion import complete_nodes
 from colla.cli.context import CommandContext
 from colla.cli.ssh_session import SshSession, find_ssh_session, print_forwarding
@@ -143,6 +143,7 @@ async def open_service(
         curl "$(colla open blog --print)"
     """
     async with context.open_client() as client:
+        await reject_if_removed(client)
         report = await client.get_service(name)
         check_active(report)
         if not report.url:

@@ -21,6 +21,7 @@ from colla.cli.command import (
     VerboseOption,
     WaitOption,
     YesOption,
+    reject_if_removed,
     report_group_change,
 )
 from colla.cli.completion import (
@@ -71,6 +72,7 @@ async def list_services(context: CommandContext) -> None:
         colla ls --json | jq '.[].url'
     """
     async with context.open_client() as client:
+        await reject_if_removed(client)
         found = await client.list_services()
     context.out.print_rows(
         found,
@@ -564,6 +566,7 @@ async def explain_service(
         colla why blog --verbose
     """
     async with context.open_client() as client:
+        await reject_if_removed(client)
         report = await client.explain_placement(name, advice=True)
         if report.serving_versions:
             service = await client.get_service(name)

@@ -286,7 +286,8 @@ async def create(
         await warn_about_environments(context.out, client, contribution)
         await report_setup(context.out, client, may_ask=may_ask)
         await open_dashboard_in_browser(context, client, build_dashboard_url(node.gateway))
-    _print_next_step(context, "`colla app install wiki`, `colla invite` or `colla deploy PATH`")
+    if not context.out.json:
+        context.out.note("Next, run `colla app install wiki`, `colla invite` or `colla deploy PATH`.")
 
 
 async def join_with_token(
@@ -556,11 +557,6 @@ def _print_node_ready(
         out.note(f"The dashboard is at {build_dashboard_url(node.gateway)} (`colla dashboard`).")
     else:
         out.note("`colla dashboard` shows how to open the dashboard on your own computer.")
-
-
-def _print_next_step(context: CommandContext, next_step: str) -> None:
-    if next_step and not context.out.json:
-        context.out.note(f"Next, run {next_step}.")
 
 
 async def up(

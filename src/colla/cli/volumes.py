@@ -289,6 +289,10 @@ async def export_volume(
         return
     if not reference:
         raise typer.BadParameter("name the service to export", param_hint="SERVICE")
+    if not (path or node) and await _is_stored_on_removed_node(context, reference):
+        # Through the node, the export would have the latest snapshot and not the latest writes.
+        await _export_offline(context, context.find_group_directory(), reference, target)
+        return
     try:
         await _export_through_node(context, reference, target, path, node)
     except CollaError as error:
@@ -300,6 +304,12 @@ async def export_volume(
             f"run `colla volume export {name} --from DIRECTORY`{ELSEWHERE}on that node."
         )
         raise CollaError(error.code, error.message, hint.strip()) from error
+
+
+async def _is_stored_on_removed_node(context: CommandContext, name: str) -> bool:
+    async with context.open_client() as client:
+        node = await client.get_node()
+    return node.is_removed and any(volume.service == name for volume in node.volumes)
 
 
 async def _export_offline(context: CommandContext, source: Path, name: str, target: Path) -> None:

@@ -25,6 +25,7 @@ from colla.model.volume import VolumeStatus
 from colla.node.api.fault_tolerance import list_dependencies
 from colla.node.api.members import list_findings
 from colla.node.api.missing_tools import is_explained_by, list_tool_warnings
+from colla.node.api.removal_notice import describe_removal
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
 from colla.node.api.services import list_services
 from colla.node.api.volumes import fetch_volume_status, list_disk_warnings
@@ -154,6 +155,8 @@ async def _check_all_disks(call: ApiCall[None], active: Iterable[VolumeStatus]) 
 
 async def _assess_health(call: ApiCall[None], dismissals: DismissalFilter) -> HealthResponse:
     core = call.core
+    if removal := describe_removal(core):
+        return HealthResponse((removal,))
     services, observed, shortages = await run_all(
         list_services(call), observe_group(call.node), call.node.space.list_warnings()
     )

@@ -31,6 +31,7 @@ from colla.core.volumes.controller import LAUNCHED
 from colla.environments.protocol import THREATS
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix
+from colla.model.record import TOPIC_CATALOG
 from colla.model.text import ELSEWHERE, escape_controls
 from colla.node.api.diagnostics import (
     diagnose_core,
@@ -45,6 +46,7 @@ from colla.node.api.nat_traversal import (
     advise_joiner,
     check_reachability,
 )
+from colla.node.api.removal_notice import describe_removal, is_removed
 from colla.node.api.routes import ApiCall, NodeComponents, RouteTable
 from colla.node.links.relay_policy import find_public_relays
 from colla.node.monitoring.connectivity import (
@@ -105,6 +107,8 @@ async def get_local_node(call: ApiCall[None]) -> LocalNodeInfo:
         replicated_bytes=node.volumes.sent_bytes,
         volumes=tuple(_describe_volumes(core)),
         site=core.own.announced.site,
+        is_synced=core.record_set.is_writable(TOPIC_CATALOG),
+        is_removed=is_removed(core),
     )
 
 
@@ -140,6 +144,8 @@ async def _run_doctor(call: ApiCall[None]) -> tuple[Finding, ...]:
     """Run the node's health and connectivity checks."""
     from colla.node.replicas.egress_check import diagnose_egress
 
+    if removal := describe_removal(call.core):
+        return (removal,)
     await call.node.port_mapper.wait_for_mapping()
     return (
         *_collect_doctor_checks(call.node),

@@ -76,6 +76,7 @@ from colla.node.api.local_node import (
 from colla.node.api.nat_traversal import add_reachability, check_invite_connectivity, prepare_invite
 from colla.node.api.public_relays import sign_initial_relays
 from colla.node.api.recovery import describe_ended_file, list_recovery_warnings
+from colla.node.api.removal_notice import describe_removal, is_removed
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, NodeComponents, RouteTable
 from colla.node.api.services import list_services
 from colla.node.api.snapshots import list_loss_warnings, list_purge_warnings, list_takeover_warnings
@@ -105,7 +106,7 @@ _RENAME_ERRORS = (*_CHANGE_ERRORS, "bad_name", "name_taken", "no_change")
 @routes.get("status", dashboard="read")
 async def _get_group_status(call: ApiCall[None]) -> GroupStatusResponse:
     """Get an overview of the group: this node, all nodes, services and warnings."""
-    services = await list_services(call)
+    services = () if is_removed(call.core) else await list_services(call)
     findings, _ = DismissalFilter(call.core).split_findings(await list_findings(call, services))
     upgrade = describe_upgrade(call.node)
     return GroupStatusResponse(
@@ -117,6 +118,8 @@ async def list_findings(call: ApiCall[None], services: tuple[ServiceInfo, ...]) 
     """Return the warnings about this node, the group and `services`, apart from their fault tolerance."""
     node = call.node
     core = call.core
+    if removal := describe_removal(core):
+        return (removal,)
     findings = [
         *_check_membership(node),
         *core.recovery_uses.list_warnings(now()),

@@ -49,6 +49,7 @@ from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import KEY_BYTES, MemberId, NodeId, ObjectId, parse_hex
 from colla.model.service import Service
 from colla.node.api.diagnostics import CorruptionMonitor
+from colla.node.api.removal_notice import describe_removal
 from colla.node.backups.host import BackupHost
 from colla.node.backups.recovery import RecoveryService
 from colla.node.backups.service import BackupService
@@ -452,7 +453,12 @@ async def serve_route(
         operation.commit()
     result = route.handler(ApiCall(node, body, path, operation=operation))
     if not isinstance(result, AsyncGenerator):
-        result = await result
+        try:
+            result = await result
+        except CollaError as error:
+            if error.code == "not_a_member" and (removal := describe_removal(node.core)):
+                raise CollaError(error.code, removal.text, removal.advice) from None
+            raise
     if isinstance(result, AsyncGenerator):
         return await _stream_response(request, result)
     return _json_response(result)

@@ -40,6 +40,8 @@ const VIEWS = {
   app: { component: AppView, queries: () => ({ progress: 'app-catalog/progress' }) },
 }
 
+const RemovedView = props => html`<${Panel} file="./removed.js" props=${props} />`
+
 const findView = name => Object.hasOwn(VIEWS, name) && (VIEWS[name].readable || !session.readOnly)
   ? VIEWS[name] : undefined
 
@@ -133,7 +135,8 @@ function App() {
   }, [])
   const { status, pollError } = state
   const group = status?.node.group_name || 'colla'
-  const { component } = findView(route.view) || {}
+  const isRemoved = status?.node.is_removed
+  const component = isRemoved ? RemovedView : findView(route.view)?.component
   const title = route.name || texts.views[route.view] || ''
   useEffect(() => {
     document.title = route.view === 'overview' ? group : `${title} · ${group}`
@@ -150,7 +153,8 @@ function App() {
     if (status && status.node.version !== loadedVersion.current) location.reload()
   }, [status?.node.version])
   const skipToContent = event => { event.preventDefault(); main.current?.focus() }
-  const links = Object.entries(texts.views).filter(([view]) => findView(view)).map(([view, label]) => html`
+  const views = isRemoved ? [] : Object.entries(texts.views).filter(([view]) => findView(view))
+  const links = views.map(([view, label]) => html`
     <a key=${view} href=${view === 'overview' ? '#/' : `#/${view}`}
       aria-current=${route.view === view ? 'page' : undefined}>
       <svg viewBox="0 0 24 24" aria-hidden="true"><path d=${NAVIGATION_ICONS[view]} /></svg>${label}

@@ -151,7 +151,7 @@ function AllowedWorkloads({ contribution, environments, update }) {
   <//>`
 }
 
-function LeaveGroup({ group }) {
+export function LeaveGroup({ group, hint = labels.leaveHint }) {
   const [leave, busy, error, hasLeft] = useAction(async fields => {
     try {
       return await request('POST', 'leave', { archive_directory: true, ...fields })
@@ -164,7 +164,7 @@ function LeaveGroup({ group }) {
   const force = ['last_administrator', 'last_copy'].includes(error?.code)
   return html`<${Card} title=${labels.leave}>
     ${hasLeft ? html`<p role="status">${labels.left}</p>` : html`
-      <p class="muted">${busy ? labels.leaving : labels.leaveHint}</p>
+      <p class="muted">${busy ? labels.leaving : hint}</p>
       <${ErrorNotice} error=${error} />
       <${LeaveButton} key=${force ? 'force' : 'leave'} label=${force ? labels.leaveAnyway : labels.leave}
         question=${labels.confirmLeave(group)} ...${{ force, busy, leave }} />`}
