@@ -426,12 +426,12 @@ async def test_removing_the_friend_who_stores_the_backups_names_them_before_and_
     attic, desk, _ = await back_up_at_bens(cluster)
     await attic.run_colla("member", "role", "anna", "administrator")
 
-    async def is_listed() -> bool:
-        return (
-            "Your backups of wiki, which attic" in (await desk.run_colla("member", "rm", "ben", code=1)).text
-        )
+    async def is_administrator() -> bool:
+        members = await desk.ask(lambda client: client.list_members())
+        return all(member.role == "administrator" for member in members)
 
-    await eventually(is_listed)
+    await eventually(is_administrator)
+    assert "Your backups of wiki, which attic" in await type_into(desk, "member rm ben", "n\n", code=1)
     await type_into(desk, "member rm ben", "y\n", code=1)
     await type_into(desk, "member rm ben", "remove\n")
     await desk.run_colla("backup", "run", "wiki", code=1)

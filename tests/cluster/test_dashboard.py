@@ -297,7 +297,7 @@ async def test_forecast_covers_a_whole_site(club: DashboardGroup, tab: Page) -> 
     await tab.locator(".site", has_text="Site: barn").get_by_role("article", name="cellar").wait_for()
     await button(tab, "anna: What if the site fails?").click()
     await wait_for_text(tab, "If the site anna failed now")
-    await tab.locator(".forecast li", has_text="on cellar").first.wait_for()
+    await tab.locator(".forecast > ul > li", has_text="on cellar").first.wait_for()
     assert await tab.locator(".node.down").count() == 2
     await cellar.ask(lambda client: client.contribute(everything()))
     await tab.locator(".site").nth(1).wait_for(state="detached")
@@ -339,7 +339,7 @@ async def test_failover_matches_the_forecast(club: DashboardGroup, tab: Page) ->
     await eventually(lambda: everywhere("cellar", victim))
     await club.visit("")
     await button(tab, f"{victim}: What if it fails?").press("Enter")
-    forecast = tab.locator(".forecast li", has_text=", ".join(SITES))
+    forecast = tab.locator(".forecast > ul > li", has_text=", ".join(SITES))
     await forecast.get_by_text("Keeps running on cellar. No other computer can run it.").wait_for()
     await attic.ask(lambda client: client.contribute(everything()))
     await forecast.get_by_text("Keeps running on cellar. A new copy starts on attic.").wait_for()

@@ -416,7 +416,7 @@ async def test_dashboard_restores_snapshots_and_forecasts_failover(cluster: Snap
         await club.visit("", "laptop")
         await tab.get_by_text("can survive a computer failure.").wait_for()
         await press(f"{holder}: What if it fails?", "No saved changes are lost.")
-        forecast = await tab.locator(".forecast li").inner_text()
+        forecast = await tab.locator(".forecast > ul > li").inner_text()
         await tab.screenshot(path=cluster.base / "overview.png", full_page=True, animations="disabled")
         cluster.nodes[holder].cut_power()
         assert await cluster.read() == ["one", "two"]
