@@ -30,7 +30,7 @@ def list_overruled_answers(context: Context) -> list[Finding]:
         if entry.announcement.contribution.is_usually_on and context.is_often_off(node.id):
             text = (
                 f"{node.name} counts as often off, although you said that it is usually on, because colla "
-                "did not run there for more than a tenth of the last week."
+                "was off there for more than a tenth of the last week."
             )
             fixes = (Fix("confirm_usually_on", node=node.name), Fix("confirm_often_off", node=node.name))
             warnings.append(Finding("warning", "answer_overruled", text, fixes=fixes, node=node.name))

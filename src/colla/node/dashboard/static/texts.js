@@ -385,7 +385,7 @@ export const texts = {
     usuallyOnHint: 'Apps prefer computers that are on day and night. One that sleeps still keeps copies.',
     overridden: usuallyOn => usuallyOn
       ? 'It counts as usually on, because colla ran here for at least nine tenths of the last week.'
-      : 'It counts as often off, because colla did not run here for more than a tenth of the last week.',
+      : 'It counts as often off, because colla was off here for more than a tenth of the last week.',
     repeatAnswer: 'Use my answer for another week',
     subtitle: 'These settings apply to this node, and only you can change them.',
     pause: 'Pause',
