@@ -11,13 +11,14 @@ import pytest
 from msgspec.structs import replace
 from waiting import eventually
 
+from colla.api.losses import Loss
 from colla.api.paths import VOLUMES_NAME
 from colla.core.node import Core
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId
 from colla.model.volume import VolumeBallot, VolumeContents, VolumePosition, VolumeReplicaStatus, VolumeStatus
-from colla.node.api.losses import has_other_copy, list_departure_losses
+from colla.node.api.losses import LossFinder, has_other_copy, list_departure_losses
 from colla.node.daemon import NodeDaemon
 from colla.node.operations import ApiOperation
 from colla.node.storage.group_directory import create_group
@@ -87,6 +88,21 @@ async def test_data_that_the_node_has_not_opened_count_as_the_last_copy(
     accepted = tuple(loss.key for loss in await list_departure_losses(node, hands_over=True))
     await node.leave(skip_drain=False, force=False, operation=ApiOperation(), accepted=accepted)
     assert node.stop_requested.is_set()
+
+
+async def test_a_forced_departure_still_waits_for_the_handover_of_what_it_may_lose(
+    node: NodeDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    photos = Loss("volume", "photos", "All data of photos.", is_permanent=True)
+    remaining = [[photos], [photos], [photos], []]
+
+    async def copy_slowly(*_: object) -> list[Loss]:
+        return remaining.pop(0) if remaining else []
+
+    monkeypatch.setattr(LossFinder, "list_volumes", copy_slowly)
+    monkeypatch.setattr(LossFinder, "list_receivers", lambda _: [OTHER])
+    await node.leave(skip_drain=False, force=True, operation=ApiOperation(), accepted=(photos.key,))
+    assert not remaining
 
 
 async def test_node_that_becomes_the_last_administrator_during_the_handover_stays(

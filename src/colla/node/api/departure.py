@@ -92,7 +92,10 @@ class GroupDeparture:
                 then stays.
         """
         node = self._node
-        if not force:
+        if force:
+            # The user's list then included what can still be handed over, so the node must wait for that.
+            self._accepted = ()
+        else:
             self._refuse_unaccepted(await list_departure_losses(node, hands_over=True))
         if not node.core.joined:
             return
