@@ -232,8 +232,8 @@ async def test_a_manual_snapshot_that_disappears_is_reported_until_it_is_deleted
     await wiki.anna.maintain()
     (warning,) = snapshots.list_loss_warnings(wiki.anna.core)
     assert "wiki@first" in warning.text
-    conditions = wiki.ben.core.alerts._conditions.evaluate(wiki.ben.host.clock.now())
-    assert [condition.is_failing for condition in conditions if condition.cause == "snapshot"] == [True]
+    conditions = wiki.ben.core.alerts._evaluator.evaluate(wiki.ben.host.clock.now())
+    assert [condition.is_failing for condition in conditions if condition.code == "snapshot_lost"] == [True]
 
     await wiki.delete(created.snapshot)
     assert not snapshots.list_loss_warnings(wiki.anna.core)
