@@ -142,4 +142,9 @@ def archive_group_directory(directory: Path) -> Path:
     """
     archived = directory.parent / ARCHIVE_DIRECTORY / f"{directory.name}-{time.strftime('%Y%m%d-%H%M%S')}"
     archived.parent.mkdir(mode=0o700, exist_ok=True)
+    if directory.is_symlink() and not directory.readlink().is_absolute():
+        # A relative link would lead to nothing from its new place.
+        archived.symlink_to(directory.resolve(), target_is_directory=True)
+        directory.unlink()
+        return archived
     return directory.rename(archived)

@@ -318,19 +318,24 @@ def _refused_file_error(file: RecoveryFile, refusal: CollaError) -> CollaError:
 # -- replacing a node that joined as somebody else -----------------------------------------------------------
 
 
+def _find_link_target(directory: Path) -> Path | None:
+    return directory.resolve() if directory.is_symlink() else None
+
+
 async def _admit_replacement(
     context: CommandContext, directory: Path, join_token: str, given: up.JoinOptions
 ) -> Path:
     """Have the group admit a second node beside that in `directory`. Stop it, and return its directory.
 
-    It stays hidden and contributes nothing. If an interrupted command has left one, that one is used.
+    It stays hidden on the same disk, and contributes nothing. If an interrupted command has left one, that
+    one is used.
     """
     from colla.node.storage.group_directory import prepare_join, read_valid_join_token
     from colla.node.storage.settings import SettingsStore, read_settings
 
     old = read_settings(directory)
     key = SecretKey(read_valid_join_token(join_token).seed).public
-    home = context.home / f"{NEW_GROUP_PREFIX}{key.hex()[:8]}"
+    home = (_find_link_target(directory) or directory).parent / f"{NEW_GROUP_PREFIX}{key.hex()[:8]}"
     if (found := list_group_directories(home)) and not read_settings(found[0]).join_token:
         return found[0]
     replacement = prepare_join(
@@ -348,7 +353,8 @@ async def _admit_replacement(
     settings.update(port_mapping=False, peers=(*old.peers, *settings.current.peers))
     try:
         async with up.undo_on_failure(replacement, keep_files=bool(found)):
-            await up.start_and_join(context, replacement, given.timeout)
+            if await up.start_and_join(context, replacement, given.timeout) is None:
+                raise CollaError("join_refused", f"Another member is now named {given.member}.")
     finally:
         with suppress(OSError):  # It holds the replacement.
             home.rmdir()
@@ -367,6 +373,7 @@ async def _replace_node(
     from colla.node.storage.settings import read_settings, write_settings
 
     directory = context.find_group_directory()
+    link_target = _find_link_target(directory)
     old = read_settings(directory)
     new = read_settings(replacement)
     contribution = old.contribution
@@ -389,7 +396,14 @@ async def _replace_node(
     )
     write_settings(replacement, settings)
     find_user_installation().unregister_node(replacement)
-    rename_over(replacement, directory)
+    if link_target is None:
+        rename_over(replacement, directory)
+    else:
+        if link_target.exists():  # It holds the archive.
+            link_target = link_target.with_name(f"{link_target.name}-{new.node[:8]}")
+        rename_over(replacement, link_target)
+        sync_directory(link_target.parent)
+        directory.symlink_to(link_target, target_is_directory=True)
     sync_directory(context.home)
     replacement.parent.rmdir()
     offer_autostart(context.out, directory, autostart, may_ask=False)
