@@ -79,7 +79,8 @@ async def test_directory_round_trips(stores: Any, site: Path, tmp_path: Path) ->
     target = await store.materialize(stored.object, tmp_path / "out")
     assert contents(target) == contents(site)
     for path in [target, *target.rglob("*")]:
-        assert not path.stat().st_mode & 0o222, path
+        # The owner can write to directories, so that `mv` and `rm -rf` work.
+        assert path.stat().st_mode & 0o222 == (0o200 if path.is_dir() else 0), path
     await store.remove_materialized(target)
     assert not target.exists()
 
