@@ -10,6 +10,7 @@ import contextlib
 import itertools
 import json
 import os
+import re
 import shutil
 import sqlite3
 import time
@@ -31,6 +32,7 @@ from waiting import eventually
 from colla.api.backups import BackupRunResponse, BackupScheduleInfo
 from colla.api.invites import InviteRequest
 from colla.api.objects import NamedObjectInfo
+from colla.cli.context import NOT_FOUND
 from colla.model.contribution import NO_CONTRIBUTION, Contribution
 from demo import wiki
 
@@ -434,8 +436,9 @@ async def test_removing_the_friend_who_stores_the_backups_names_them_before_and_
     assert "Your backups of wiki, which attic" in await type_into(desk, "member rm ben", "n\n", code=1)
     await type_into(desk, "member rm ben", "y\n", code=1)
     await type_into(desk, "member rm ben", "remove\n")
-    await desk.run_colla("backup", "run", "wiki", code=1)
     assert "Your backups on attic are gone" in (await desk.run_colla("status")).text
+    assert "will be backed up" not in (await desk.run_colla("backup", "ls")).text
+    await desk.run_colla("backup", "run", "wiki", code=1)
 
     async def is_removed() -> bool:
         return not (await attic.ask(lambda client: client.get_node())).joined
@@ -450,8 +453,9 @@ async def test_a_friend_who_leaves_sees_the_backups_of_an_offline_member(cluster
     await desk.stop()
     for command in ("group leave", "group leave --force", "uninstall --force"):
         assert "The backups of anna" in await type_into(attic, command, "y\n", code=1)
-    await type_into(attic, "group leave", "leave\n")
+    assert "colla backup restore --from" in await type_into(attic, "group leave", "leave\n")
     assert list(attic.home.glob("left/*/*/*/repository/config"))
+    assert "no longer in a group" in (await attic.run_colla("status", code=NOT_FOUND)).text
 
 
 @needs_browser
@@ -508,6 +512,16 @@ async def test_removing_a_dead_computer_is_short_and_keeps_the_phones(cluster: B
     shown = await type_into(laptop, "node rm desk", "\nno\ny\n")
     assert len(shown.split()) < 120
     assert [token.status for token in await laptop.ask(lambda client: client.list_tokens())] == ["valid"]
+
+
+async def test_removing_a_dead_computer_names_its_recovery_file_without_an_id(cluster: BackupCluster) -> None:
+    desk = await cluster.found("desk", everything(("process",)))
+    await desk.run_colla("group", "recovery", "export", str(desk.home.with_name("desk.recovery")))
+    laptop = await cluster.join("laptop", desk, everything(("process",)))
+    desk.cut_power()
+    shown = await type_into(laptop, "node rm desk --retire", "n\n", code=1)
+    assert "the recovery file from desk" in shown and "should save a new file" in shown
+    assert not re.search("[0-9a-f]{16}", shown)
 
 
 async def test_removing_a_dead_computer_with_the_only_copy_says_so(cluster: BackupCluster) -> None:

@@ -10,7 +10,11 @@ import pytest
 from msgspec.structs import replace
 from sim_groups import start_sim_group
 
+from colla.core.contract.roles import Role
 from colla.core.contract.views import ElectionKind
+from colla.core.members.requests import RemoveNode, SetMemberRole
+from colla.core.volumes.requests import DescribeVolume
+from colla.model.findings import Fix
 from colla.model.service import VolumeSpec
 from colla.model.service_state import ServiceState
 from colla.node.api.health import _assess_safety
@@ -167,3 +171,21 @@ async def test_promise_names_only_the_laptops_that_have_room() -> None:
     group[1].volumes.set_space("full")
     status = await read_status(group)
     assert not status.warnings and "n2" in status.promise and "n1" not in status.promise
+
+
+@pytest.mark.parametrize(("survivor", "blocker"), [(0, "too_few_disks"), (1, "no_quorum")])
+def test_the_removal_of_a_needed_computer_leads_to_a_failover(survivor: int, blocker: str) -> None:
+    group = start_family(3, 0)
+    write_to_wiki(group)
+    group.run(60.0)
+    group.call(group[0], SetMemberRole(group.get_owner(group[1]).id, Role.ADMINISTRATOR))
+    group.run(5.0)
+    desk = group[survivor]
+    others = [host for host in group.hosts if host is not desk]
+    wiki = desk.core.catalog.by_name("wiki").id
+    for host in others:
+        group.call(desk, RemoveNode(host.node))
+    group.run(60.0)
+    status = group.call(desk, DescribeVolume(wiki))
+    assert status.blocker.code == blocker
+    assert status.remedy == Fix("force_failover", status.remedy.service, value=desk.name)

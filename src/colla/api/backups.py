@@ -58,6 +58,7 @@ class BackupScheduleInfo(msgspec.Struct, frozen=True):
         error: What went wrong in the latest run, if anything.
         findings: What needs the owner's attention, such as two missed runs.
         last_verified_s: When a check last found all parts of the latest backup in the repository.
+        is_lost: Whether the node that stored the repository has left the group. All times are then 0.
     """
 
     service: str
@@ -71,6 +72,7 @@ class BackupScheduleInfo(msgspec.Struct, frozen=True):
     error: str = ""
     findings: tuple[Finding, ...] = ()
     last_verified_s: float = 0.0
+    is_lost: bool = False
 
 
 class BackupEnableResponse(msgspec.Struct, frozen=True):

@@ -121,9 +121,12 @@ def find_group(base: Path, name: str | None) -> Path:
             "Check the value of `--group`, or join the group with `colla join`.",
         )
     if not found:
+        text = "This computer is not in any group yet."
+        if list_archives(base):
+            text = f"This computer is no longer in a group. Its old files are in {base / ARCHIVE_DIRECTORY}."
         raise CollaError(
             "no_group",
-            "This computer is not in any group yet.",
+            text,
             "Create one with `colla group create NAME`, or join one with `colla join`.",
         )
     if len(found) > 1:

@@ -84,6 +84,8 @@ def _describe_repository(address: str, key: str) -> BackupRepository:
     """Make a directory's path absolute, and take the credentials for S3 from the environment."""
     if not address:
         raise CollaError("bad_usage", "The address of the repository is empty.", REPOSITORY_HELP)
+    if address in ("REPOSITORY", "DIRECTORY"):
+        raise CollaError("bad_usage", f"Replace {address} with the place of the backups.", REPOSITORY_HELP)
     if ":" not in address.partition("/")[0]:
         address = os.path.abspath(Path(address).expanduser())  # noqa: PTH100
     names = BACKUP_CREDENTIALS if address.startswith("s3:") else ()
@@ -161,6 +163,7 @@ async def enable_backups(
         if for_all:
             await _note_services_of_others(context, client)
     context.out.warn(*enabled.schedule.findings)
+    _warn_about_same_disk(context, repository.address)
     if context.out.json:
         context.out.print_json(enabled)
         return
@@ -178,6 +181,17 @@ async def enable_backups(
         "backup key opens the backups after the loss of your nodes:"
     )
     context.out.print_verbatim(enabled.backup_key)
+
+
+def _warn_about_same_disk(context: CommandContext, address: str) -> None:
+    directory = Path(address)
+    if not (directory.is_absolute() and directory.exists() and context.home.exists()):
+        return
+    if directory.stat().st_dev == context.home.stat().st_dev:
+        context.out.warn(
+            f"{address} is on the same disk as colla's data, so one failure would take both. Prefer another "
+            "disk, or a friend's computer with `--to member:NAME`."
+        )
 
 
 async def disable_backups(
@@ -231,6 +245,8 @@ def _format_verification(backup: BackupInfo) -> str:
 
 
 def _format_state(schedule: BackupScheduleInfo) -> str:
+    if schedule.is_lost:
+        return "gone"
     if schedule.running_on:
         return f"running on {schedule.running_on}"
     if schedule.error or schedule.findings:
@@ -299,7 +315,9 @@ async def list_backups(
         schedules = await client.list_backup_schedules()
         default = await client.get_default_backup_schedule()
         is_recovering = not schedules and (await client.get_recovery()).progress is not None
-    if default.interval_s:
+    if default.is_lost:
+        context.out.note(f"Your new services get no backups, because {default.repository} left the group.")
+    elif default.interval_s:
         context.out.note(_describe_schedule("Your new services", default))
     elif is_recovering:
         context.out.note("This node has found no schedule yet. `colla dashboard` looks for your backups.")
@@ -314,7 +332,7 @@ async def list_backups(
             format_duration(schedule.interval_s) if schedule.interval_s else "-",
             f"{format_time(schedule.last_backup_s)} on {schedule.last_node}"
             if schedule.last_backup_s
-            else "never",
+            else ("-" if schedule.is_lost else "never"),
             format_time(schedule.last_verified_s) if schedule.last_verified_s else "never",
             format_time(schedule.last_check_s) if schedule.last_check_s else "never",
             _format_state(schedule),

@@ -286,7 +286,7 @@ async def _start_recovery(context: CommandContext, directory: Path, file: Recove
         return
     context.out.note(
         "This node now fetches the keys of your secrets and backups. Next, run `colla dashboard`, which "
-        "leads you through the rest: restore lost apps, remove the lost nodes, and save a new recovery file."
+        "leads you through the rest: check your apps, remove the lost nodes, and save a new recovery file."
     )
 
 

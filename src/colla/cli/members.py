@@ -197,6 +197,7 @@ async def run_removal(
     async with context.open_client() as client:
         response = await (client.remove_member if kind == "members" else client.remove_node)(name, request)
     report_group_change(context, response, f"Removed {subject} from the group.")
+    context.out.warn(*(loss.text for loss in response.plan.losses if loss.kind == "services"))
     shown = [loss.key for loss in plan.losses]
     context.out.warn(
         *(

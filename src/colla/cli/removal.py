@@ -106,6 +106,18 @@ async def leave(
         {"left": directory.name, "archive": str(archived or "")},
         f"This node has left {directory.name}." + (f" Its files are in {archived}." if archived else ""),
     )
+    if archived:
+        _mention_hosted_backups(context, archived)
+
+
+def _mention_hosted_backups(context: CommandContext, archive: Path) -> None:
+    """Say how the owners of the backups in an archived group directory can still get them."""
+    for config in sorted(archive.glob(f"{paths.HOSTED_BACKUPS_NAME}/*/repository/config")):
+        context.out.note(
+            "The group can no longer reach a member's encrypted backups, but they were kept. With a copy of "
+            "this directory, their owner can run `colla backup restore --from DIRECTORY`:"
+        )
+        context.out.note_verbatim(f"  {config.parent}")
 
 
 async def confirm_replacement(context: CommandContext, member: str, yes: bool) -> tuple[Loss, ...]:

@@ -37,6 +37,7 @@ FixAction = Literal[
     "make_available",
     "start_from_copy",
     "accept_damage",
+    "force_failover",
     "discard_writes",
     "show_diverged",
     "take_snapshot",
@@ -138,8 +139,8 @@ FIX_SENTENCES: Final[dict[FixAction, str]] = {
     "add_administrator": "To add an administrator, run `colla member role NAME administrator`{where}.",
     "export_recovery": "To save a recovery file, run `colla group recovery export FILE`{where}.",
     "use_recovery_file": "If they are lost, run `colla join FILE` with your recovery file.",
-    "finish_recovery": "Restore lost apps in the dashboard, under Recovery. Then run `colla node rm NODE` "
-    "for each lost node, and `colla group recovery export FILE`.",
+    "finish_recovery": "The dashboard shows under Recovery whether an app was lost. Then run "
+    "`colla node rm NODE` for each lost node, and `colla group recovery export FILE`.",
     "remove_intruder": "To shut them out, run `colla node rm {value}`. With --with-invited, an "
     "administrator also removes whom it invited.",
     "revoke_recovery_file": "To revoke the file, run `colla invite revoke {value}`.",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
@@ -13,7 +14,7 @@ from colla.core.alerts.dismissals import DismissFindings
 from colla.model.findings import Finding
 from colla.model.ids import NodeId, ServiceId
 from colla.node.api.backups import list_missing_backup_warnings
-from colla.node.backups.schedule import BackupPlan, BackupTarget
+from colla.node.backups.schedule import BackupPlan, BackupRunStatus, BackupTarget
 from colla.node.backups.service import BackupService
 from colla.node.monitoring.dismissible import DismissalFilter, identify_risk
 from sim.group import DEFAULT_CONTRIBUTION, place_at_site
@@ -105,3 +106,32 @@ async def test_one_dismissal_covers_all_backups_to_a_destination() -> None:
         assert not await is_shown(destination)
     assert not await is_shown(sofa)
     assert await is_shown(cellar)
+
+
+async def test_backups_are_reported_as_gone_as_soon_as_their_node_has_left(tmp_path: Path) -> None:
+    service = Mock(id=ServiceId(bytes(16)), trashed_ms=0)
+    core = Mock(node_name=lambda _: "attic", display_name=lambda _: "wiki")
+    core.catalog.services.return_value = [service]
+    core.membership.owner_of.return_value = service.owner
+    core.membership.members.return_value = []
+    core.context.last_known_site_of = SITES.get
+    backups = BackupService(tmp_path, lambda: core, *(Mock() for _ in range(7)))
+    plan = BackupPlan(BackupTarget(f"node:{ATTIC.hex()}", "key"), DAY_S, 1, DESK, bytes(32))
+    backups.store.plans[service.id] = plan
+    backups.store.list_runs = lambda _: {DESK: BackupRunStatus(succeeded_s=time.time(), verified_s=1.0)}
+    assert not backups.describe_schedule(service).findings
+
+    core.membership.node.return_value = None
+    schedule = backups.describe_schedule(service)
+    assert [finding.code for finding in schedule.findings] == ["backup_problem"]
+    assert schedule.is_lost and not (schedule.last_backup_s or schedule.last_verified_s)
+    volume = Mock(replicas=[Mock(node=DESK, role="voter")])
+    call = Mock(core=core, node=Mock(backups=backups), submit=AsyncMock(return_value=volume))
+    assert not await list_missing_backup_warnings(call)
+
+    # The advice is `backup enable --all`, which must also move a service that had a place of its own.
+    backups._synchronize = AsyncMock()
+    backups._list_plan_ids = list
+    backups._enable = AsyncMock()
+    await backups.enable_all(BackupTarget("/mnt/disk", "", {"unused": ""}), DAY_S)
+    assert backups._enable.call_args.kwargs["included"] == [service]

@@ -7,6 +7,7 @@ it is not offered for a laptop while a node that is usually on may still be runn
 from __future__ import annotations
 
 from colla.core.contract.context import Context
+from colla.core.volumes import quorum
 from colla.model.findings import Fix
 from colla.model.ids import NodeId
 from colla.model.volume import NO_POSITION, VolumePosition, VolumeStatus
@@ -55,6 +56,18 @@ def _choose_surviving_node(context: Context, status: VolumeStatus) -> NodeId | N
     return max(copies, key=lambda node: (copies[node], node), default=None)
 
 
+def _needs_excluded_node(context: Context, status: VolumeStatus) -> bool:
+    """Return whether the volume is blocked, and only voters that can never vote again are missing."""
+    code = status.blocker.code if status.blocker else ""
+    # A volume replica that is still catching up will supply the missing disk by itself.
+    lacks_disks = code == "too_few_disks" and len(status.replicas) < status.min_replicas
+    if code != "no_quorum" and not lacks_disks:
+        return False
+    voters = [node for nodes, _ in status.voter_sets for node in nodes]
+    eligible = [node for node in voters if quorum.is_eligible_voter(context, status.service, node)]
+    return len(eligible) < len(voters) and not any(node in eligible for node in _list_unresponsive(status))
+
+
 def find_remedy(context: Context, name: str, status: VolumeStatus) -> Fix | None:
     """Return the action with which the service `name` would run without the offline nodes, if any."""
     if status.blocker and status.blocker.code == "may_have_run_elsewhere":
@@ -66,6 +79,8 @@ def find_remedy(context: Context, name: str, status: VolumeStatus) -> Fix | None
         return Fix("accept_damage", name, value=context.node_name(survivor)) if survivor else None
     target = choose_failover_node(context, status)
     offline = _list_unresponsive(status)
+    if _needs_excluded_node(context, status):
+        return Fix("force_failover", name, value=context.node_name(target) if target else "")
     if target is None or not offline:
         return None
     if context.is_stable(target) or all(map(context.is_often_off, offline)):

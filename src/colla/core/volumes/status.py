@@ -140,7 +140,7 @@ def _describe_no_quorum(context: Context, service: Service, missing: Iterable[No
     eligible = [node for node in missing if quorum.is_eligible_voter(context, service.id, node)]
     names = format_node_names(context, eligible)
     if not names:
-        return f"no quorum of its volume replicas is left in the group. To continue with the others, {hint}"
+        return f"a computer that it needs was removed or excluded. To continue from another copy, {hint}"
     if all(map(context.presence.is_present, eligible)):
         # The nodes are on, and may only be slow or restarting. A forced failover could lose their writes.
         return f"too few of its volume replicas respond (silent, but not known to be offline: {names})"

@@ -154,7 +154,7 @@ async def _check_backup_site(call: ApiContext, service: Service) -> list[Finding
     text = f"All copies of the volume of {name} are at one site, and its backups {where}."
     hint = "A fire or a theft could take both. Choose a member at another site, or a server on the Internet."
     fix = Fix(
-        "back_up_all" if call.node.backups.follows_default(service) else "start_backups", value="REPOSITORY"
+        "back_up_all" if call.node.backups.follows_default(service) else "start_backups", value="member:NAME"
     )
     warning = warn_about_service(name, "backup_at_same_site", text, fix, hint=hint)
     if core.membership.owner_of(backup_node) == service.owner:
@@ -204,7 +204,8 @@ async def _get_default_schedule(call: ApiCall[None]) -> BackupScheduleInfo:
     backups = call.node.backups
     if (plan := backups.get_default_plan()) is None:
         return BackupScheduleInfo("", "")
-    return BackupScheduleInfo("", backups.format_address(plan.target.repository), plan.interval_s)
+    address = backups.format_address(plan.target.repository)
+    return BackupScheduleInfo("", address, plan.interval_s, is_lost=bool(backups.find_former_host(plan)))
 
 
 @routes.post("default-backup-schedule", *_RESTIC_ERRORS, *WRITE_ERRORS, dashboard="write")

@@ -84,7 +84,8 @@ def _list_backup_dependencies(node: NodeComponents) -> Iterator[NodeDependency]:
     """Yield the member's online nodes, of which any can make backups, and each node that stores some."""
     core = node.core
     me = node.core.membership.owner_of(node.core.identity.node)
-    if not (schedules := [schedule for schedule in node.backups.list_schedules() if schedule.interval_s]):
+    schedules = [found for found in node.backups.list_schedules() if found.interval_s and not found.is_lost]
+    if not schedules:
         return
     online = {
         core.node_name(node_id): core.membership.owner_of(node_id) for node_id in core.presence.present()

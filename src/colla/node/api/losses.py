@@ -31,7 +31,7 @@ from colla.model.text import format_size
 from colla.model.volume import VolumeContents, VolumePosition, VolumeStatus
 from colla.node.api.fault_tolerance import list_dependencies
 from colla.node.api.routes import ApiCall, NodeComponents, RouteTable
-from colla.node.backups.host_client import make_hosted_address
+from colla.node.backups.host_client import ENABLE_ELSEWHERE, make_hosted_address
 from colla.node.backups.plan_store import BACKUP_NAMES
 from colla.node.monitoring.fault_tolerance import describe_absence, describe_outage, observe_group
 from colla.node.runner import now
@@ -46,6 +46,10 @@ PEERS_WAIT_S = 20.0
 """A node that has run for less than this may not have found the other nodes yet."""
 POLL_S = 0.5
 NAMED_MAX = 8
+FAILOVER_EFFECT = (
+    "stops until its owner continues it from another copy, in the dashboard or with "
+    "`colla failover APP --force`"
+)
 
 routes = RouteTable()
 
@@ -415,7 +419,7 @@ class LossFinder:
                 apps = [core.display_name(at) for at in map(core.catalog.service, planned) if at]
                 subject = _join_names(apps or ["earlier apps"])
                 text = f"Your backups of {subject}, which {core.node_name(host)} stores."
-                hint = "To back up somewhere else first, run `colla backup enable --all --to REPOSITORY`."
+                hint = f"To back up somewhere else first, run {ENABLE_ELSEWHERE}."
                 yield Loss("backups", core.member_name(me), text, hint, is_permanent=True)
         hosts = [core.membership.owner_of(node) for node in others]
         planners = {
@@ -495,6 +499,8 @@ class LossFinder:
             if self._is_departure:
                 volume = observed.volumes.get(forecast.service)
                 effects[forecast.service] = describe_absence(core, forecast, volume, stays_online=False)
+            elif forecast.outcome == "stops" and forecast.blocked_by == "quorum" and not forecast.dependency:
+                effects[forecast.service] = FAILOVER_EFFECT
             else:
                 effects[forecast.service] = describe_outage(forecast)
         for service in core.catalog.services():

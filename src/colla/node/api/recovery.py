@@ -237,19 +237,32 @@ def _warn_about_gaps(node: NodeComponents, repositories: Collection[str]) -> lis
     return [Finding("warning", "recovery_file_incomplete", text, "This node tries again.") for text in texts]
 
 
-def warn_about_removed_files(core: Core, nodes: Collection[NodeId]) -> list[Finding]:
-    """Return what the removal of `nodes` means for each valid recovery file that they saved."""
+def warn_about_removed_files(core: Core, nodes: Collection[NodeId], *, is_retired: bool) -> list[Finding]:
+    """Return what the removal of `nodes` means for each valid recovery file that they saved.
+
+    Args:
+        is_retired: Nobody else has the nodes, so the advice for a theft is left out.
+    """
     warnings = []
     for token in list_recovery_tokens(core.membership, time.time()):
         if not (token.is_valid and token.node in nodes):
             continue
+        name = core.member_name(token.member)
         if all(node.id in nodes for node in core.membership.nodes() if node.member == token.member):
-            name = core.member_name(token.member)
             text = f"{name} has no other node, and cannot join with the recovery file after this removal."
             hint = f"If {name} is to come back, let them use the file first."
             warnings.append(Finding("warning", "recovery_comes_first", text, hint))
-        warnings.append(describe_ended_file(core, token))
+        if is_retired:
+            hint = f"It may still open secrets and backups. Afterward, {name} should save a new file."
+            warnings.append(Finding("warning", "recovery_file_ended", _announce_end(core, token), hint))
+        else:
+            warnings.append(describe_ended_file(core, token))
     return warnings
+
+
+def _announce_end(core: Core, token: RecoveryToken) -> str:
+    name = core.node_name(token.node)
+    return f"The recovery file from {name} can no longer add a computer, and gets no new keys."
 
 
 def describe_ended_file(core: Core, token: RecoveryToken) -> Finding:
@@ -263,7 +276,7 @@ def describe_ended_file(core: Core, token: RecoveryToken) -> Finding:
         for service in services
         if core.names.find(f"{BACKUP_NAMES}{service.id.hex()}/{token.member.hex()}/plan")
     ]
-    text = f"The recovery file {format_file_id(token.key)} admits no more nodes, and gets no new keys."
+    text = _announce_end(core, token)
     if with_secrets:
         names = ", ".join(sorted(map(core.display_name, with_secrets)))
         text += f" It still opens the current secrets and variables of {names}."

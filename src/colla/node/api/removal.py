@@ -122,9 +122,17 @@ async def _plan(call: ApiCall[Any], request: RemoveMember | RemoveNode) -> Remov
         to_review = tuple(dict.fromkeys((*_list_people(core, scope), *_list_settings(core, scope))))
         findings = (*findings, *_warn_about_phones(core, scope))
     if isinstance(request, RemoveNode):
-        findings = (*findings, *warn_about_removed_files(core, scope.nodes))
+        findings = (*findings, *warn_about_removed_files(core, scope.nodes, is_retired=request.retire))
     findings = (*findings, *(describe_ended_file(core, file) for file in scope.files))
     losses = await LossFinder(call.node, scope.nodes, scope.members).list_all()
+    online = [core.node_name(node) for node in scope.nodes if core.presence.is_present(node)]
+    if online and any(loss.kind in ("volume", "services") for loss in losses):
+        text = "A removal hands nothing over."
+        hint = (
+            f"If you trust {' and '.join(online)}, ask for `colla group leave` to be run there instead, "
+            "which first moves apps and data to other computers where it can."
+        )
+        findings = (*findings, Finding("warning", "removal_without_handover", text, hint))
     return RemovalPlan(tuple(removed), to_review, findings, losses)
 
 
@@ -143,8 +151,8 @@ def _list_members_and_nodes(core: Core, scope: RemovalScope) -> Iterator[Removal
 def _list_invites(call: ApiCall[Any], scope: RemovalScope) -> Iterator[RemovalItem]:
     for author, key, status in call.core.membership.join_tokens():
         if author in scope.nodes and (invite := describe_invite(call, author, key, status)).status == "open":
-            kind = "recovery file" if invite.recovery else "open invite"
-            yield RemovalItem("invite", invite.id, f"the {kind} {invite.id} from {invite.node}")
+            kind = "the recovery file" if invite.recovery else "an open invite"
+            yield RemovalItem("invite", invite.id, f"{kind} from {call.core.node_name(author)}")
 
 
 def _list_files(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:

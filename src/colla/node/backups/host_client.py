@@ -46,6 +46,7 @@ from colla.node.links.peer_rpc import PeerRpc
 
 HOSTED_ADDRESS: Final = re.compile("node:([0-9a-f]{64})")
 """How a plan names a repository on another node. Unlike a name, the node's id never changes."""
+ENABLE_ELSEWHERE: Final = "`colla backup enable --all --to DIRECTORY`, or use `--to member:NAME`"
 PROBE_TIMEOUT_S: Final = 15.0
 LISTING_TYPE: Final = "application/vnd.x.restic.rest.v2"
 KEY_BYTES_MAX: Final = 4096
@@ -84,6 +85,11 @@ class HostedRepository:
         return f"node:{self._core().node_name(self.node)}"
 
     @property
+    def has_left(self) -> bool:
+        """Whether the host is no longer in the group."""
+        return self._core().membership.node(self.node) is None
+
+    @property
     def disk(self) -> str:
         """The host's disk, as messages name it."""
         return f"the disk of {self._core().node_name(self.node)}"
@@ -112,11 +118,10 @@ class HostedRepository:
 
     def explain_absence(self) -> CollaError:
         """Return the `repository_lost` error for a repository that does not exist."""
-        core = self._core()
-        if core.membership.node(self.node) is None:
-            name = core.node_name(self.node)
+        if self.has_left:
+            name = self._core().node_name(self.node)
             text = f"Your backups on {name} are gone: that computer is no longer in the group."
-            hint = "To back up somewhere else, run `colla backup enable --all --to REPOSITORY`."
+            hint = f"To back up somewhere else, run {ENABLE_ELSEWHERE}."
         else:
             text = f"Your backups on {self.address} are gone: that node has no repository of yours."
             hint = "Ask its owner why, and run `colla backup enable SERVICE --to REPOSITORY` to start anew."
@@ -134,7 +139,7 @@ class HostedRepository:
 
     async def exists(self) -> bool:
         """Return whether the node is in the group and has the repository."""
-        if self._core().membership.node(self.node) is None:
+        if self.has_left:
             return False
         try:
             await self.rpc.call(self.node, READ_FILE, HostedFileRange("config"), PROBE_TIMEOUT_S)

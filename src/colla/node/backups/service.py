@@ -318,8 +318,8 @@ class BackupService:
     async def enable_all(self, target: BackupTarget, interval_s: float) -> BackupPlan:
         """Like `enable`, for the member's present and later services. Return the default plan.
 
-        A service that is backed up to a place of its own keeps that. One whose backups were disabled stays
-        without them only if the default plan is enabled already.
+        A service that is backed up to a place of its own keeps that, unless it was a node that has left. One
+        whose backups were disabled stays without them only if the default plan is enabled already.
         """
         for planned in self._list_plan_ids():
             await self._synchronize(planned)
@@ -327,7 +327,8 @@ class BackupService:
         def is_included(service: Service) -> bool:
             plan = self.store.plans.get(service.id)
             if plan and plan.interval_s:
-                return self.follows_default(service) or plan.target.repository == target.repository
+                is_there = plan.target.repository == target.repository
+                return is_there or self.follows_default(service) or bool(self.find_former_host(plan))
             if plan is None and self.store.has_plan(service.id):
                 return False  # This node cannot read where its backups go.
             return self.get_default_plan() is None or self._is_undecided(service)
@@ -391,6 +392,11 @@ class BackupService:
         if self._undecided_ticks[service.id] > SETTLE_TICKS * (1 if default.node == me else 2):
             plan = replace(default, node=me, service_name=service.name, inherited_ms=int(time.time() * 1000))
             await self._set_plan(service.id, plan)
+
+    def find_former_host(self, plan: BackupPlan) -> HostedRepository | None:
+        """Return the plan's repository if the node that stored it has left the group."""
+        hosted = self._find_hosted(plan.target)
+        return hosted if hosted and hosted.has_left else None
 
     def find_sleeping_host(self, repository: str) -> NodeId | None:
         """Return the node that stores a repository, if it is offline and not usually on."""
@@ -814,10 +820,10 @@ class BackupService:
         """Return the node at whose site the scheduled backups of a service are stored.
 
         That is the node that stores them for a friend, or the one that writes them to a directory or to a
-        server on its LAN. The result is None for a server on the Internet, and without an enabled plan.
+        server on its LAN. The result is None for a server on the Internet, and without a working plan.
         """
         plan = self.store.plans.get(service)
-        if plan is None or not plan.interval_s:
+        if plan is None or not plan.interval_s or self.find_former_host(plan):
             return None
         if hosted := self._find_hosted(plan.target):
             return hosted.node
@@ -855,6 +861,14 @@ class BackupService:
         if plan is None or not plan.interval_s:
             return BackupScheduleInfo(
                 name, self.format_address(plan.target.repository) if plan else "", findings=findings
+            )
+        if self._is_owned(service) and (hosted := self.find_former_host(plan)):
+            loss = hosted.explain_absence()
+            fix = Fix("back_up_all", value="DIRECTORY")
+            hint = "Its owner may still have a copy."
+            warning = warn_about_service(name, "backup_problem", f"{name}: {loss.message}", fix, hint=hint)
+            return BackupScheduleInfo(
+                name, hosted.address, plan.interval_s, error=loss.message, findings=(warning,), is_lost=True
             )
         runs = self.store.list_runs(service.id)
         succeeded_s, node = schedule.find_last_success(runs, now_s)

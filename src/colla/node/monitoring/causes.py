@@ -61,7 +61,7 @@ EFFECTS: Final[dict[FindingStatus, tuple[FindingStatus, str, str]]] = {
     "waiting": ("warning", "may have no spare", "may have no spare"),
 }
 """By the status of a cause, the status that is shown, and the wording for one and for several services."""
-REMEDIES: Final = ("make_available", "start_from_copy", "accept_damage")
+REMEDIES: Final = ("make_available", "start_from_copy", "accept_damage", "force_failover")
 """The fixes with which one service would do without the offline nodes."""
 CALM_STATUSES: Final[dict[str, FindingStatus]] = {"spare_unconfirmed": "waiting", "spare_asleep": "ok"}
 """The causes that end by themselves."""

@@ -58,6 +58,7 @@ const labels = {
   ran: ({ files, added_bytes, findings }) =>
     `Backed up ${count(files, 'file')}, with ${formatSize(added_bytes)} of new data. `
     + findings.map(describeFinding).join(' '),
+  chooseAgain: 'Choose another place.',
   retry: 'Try again now',
   disable: 'Turn off',
   confirmDisable: 'Stop making backups? The existing ones are kept.',
@@ -80,7 +81,7 @@ export function Backups({ service, status, volume, seesBackups, schedules, sched
   if (!seesBackups) return html`<${Card} title=${labels.title}><p>${labels.notOwner(service.owner)}</p><//>`
   const path = servicePath(service.name)
   const isShared = schedule.interval_s > 0 && schedule.repository === shared?.repository
-  const forAll = isShared || !(schedule.interval_s || shared?.interval_s)
+  const forAll = isShared || shared?.is_lost || !(schedule.interval_s || shared?.interval_s)
   const form = html`<${ScheduleForm} ...${{ path, status, volume, schedule, forAll, setEnabled, refresh }} />`
   return html`<${Card} title=${schedule.interval_s || !schedules ? labels.title : labels.offTitle}>
     ${enabled?.has_recovery_file && schedule.interval_s > 0 && html`<div class="notice good" role="status">
@@ -98,6 +99,15 @@ export function Backups({ service, status, volume, seesBackups, schedules, sched
 
 function Schedule({ path, status, schedule, isShared, form, refresh }) {
   const run = { action: () => request('POST', `${path}/backups`), done: labels.ran, refresh }
+  const disable = html`
+    <${ActionButton} label=${labels.disable} question=${labels.confirmDisable} refresh=${refresh}
+      action=${() => request('DELETE', `${path}/backup-schedule`)} />
+    ${isShared && html`<${ActionButton} label=${labels.disableAll} question=${labels.confirmDisableAll}
+      refresh=${refresh} action=${() => request('DELETE', DEFAULT_PATH)} />`}`
+  if (schedule.is_lost) {
+    return html`<${Warning} text=${`${schedule.error} ${labels.chooseAgain}`} />${form}
+      <div class="buttons spaced">${disable}</div>`
+  }
   const problem = schedule.findings.map(describeFinding).join(' ') || schedule.error
   return html`
     ${problem && html`<${Warning} text=${problem}><${ActionButton} label=${labels.retry} ...${run} /><//>`}
@@ -112,10 +122,7 @@ function Schedule({ path, status, schedule, isShared, form, refresh }) {
     ]} />
     <div class="buttons">
       <${ActionButton} label=${labels.run} ...${run} />
-      <${ActionButton} label=${labels.disable} question=${labels.confirmDisable} refresh=${refresh}
-        action=${() => request('DELETE', `${path}/backup-schedule`)} />
-      ${isShared && html`<${ActionButton} label=${labels.disableAll} question=${labels.confirmDisableAll}
-        refresh=${refresh} action=${() => request('DELETE', DEFAULT_PATH)} />`}
+      ${disable}
     </div>
     <details class="spaced"><summary>${labels.change}</summary>${form}</details>`
 }
@@ -143,7 +150,7 @@ const listIntervals = ({ interval_s }) => !interval_s || labels.intervals.some((
 
 function ScheduleForm({ path, status, volume, schedule, forAll, setEnabled, refresh }) {
   const friends = listFriends(status, schedule.repository)
-  const external = findHost(schedule.repository, status) ? '' : schedule.repository || ''
+  const external = schedule.is_lost || findHost(schedule.repository, status) ? '' : schedule.repository || ''
   const [chosen, choose] = useState(external ? '' : friends[0]?.member ?? '')
   const [typed, setTyped] = useState(external)
   const friend = friends.find(({ member }) => member === chosen)

@@ -47,7 +47,7 @@ const labels = {
   secretsMissing: 'This computer cannot read all secrets of these apps yet. If that lasts, restore a backup '
     + 'or set them again:',
   backups: names => `The backups of ${list(names)} go on from this computer.`,
-  restoreTitle: '2. Restore the apps that were lost',
+  restoreTitle: '2. Check whether an app was lost',
   restoreHint: 'An app that still runs on other nodes needs nothing.',
   noContribution: 'This computer runs no apps, so a restored app needs another node.',
   noSandbox: 'This computer cannot run apps such as the wiki until bubblewrap is installed. '
@@ -55,9 +55,10 @@ const labels = {
   down: 'These apps are down. If one has no backup below, its page says what it waits for:',
   contribute: 'Change what it contributes',
   removeTitle: '3. Remove the lost computers',
-  removeHint: 'This ends the old file, so do it after the steps above. Keep a computer that is only off.',
+  removeHint: 'Your old recovery file then stops working, so do this after the steps above. '
+    + 'Keep a computer that is only off.',
   noneToRemove: 'No lost computer of yours is left in the group.',
-  notLost: node => `The old file is from ${node}, which is online. Revoke the file to replace it.`,
+  notLost: node => `The old recovery file is from ${node}, which is online. Revoke the file to replace it.`,
   newTitle: '4. Save a new recovery file',
   removeFirst: node => `First remove ${node}, because it could otherwise learn the keys of the new file.`,
 }

@@ -14,6 +14,7 @@ const labels = {
   none: 'This node knows of no backups.',
   noneHint: 'On a new computer, first use your recovery file. Then say below where the backups are.',
   noneRecovering: 'If you set some up after you saved the file, say below where they are.',
+  noneLost: 'None of the apps with a backup is lost, so you need not restore them.',
   useRecovery: 'Use a recovery file',
   again: 'Look again',
   states: {
@@ -88,7 +89,11 @@ export function BackupList({ status, refresh, isRecovering, sources = [] }) {
     refresh()
     search(found.repository)
   }
+  const isNothingLost = isRecovering && !busy && !error && !found?.findings.length && !restored.length
+    && found?.histories.length > 0
+    && found.histories.every(history => assessHistory(history, status.services)[0] === 'exists')
   return html`
+    ${isNothingLost && html`<div class="notice good">${labels.noneLost}</div>`}
     <div role="status">${restored.map(response => html`
       <${Restored} ...${response} status=${status} />`)}</div>
     <${ErrorNotice} error=${error} />

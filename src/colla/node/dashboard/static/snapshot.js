@@ -21,6 +21,8 @@ const labels = {
     diverged: 'Changes that were set aside',
   },
   tags: { protected: 'protected', lost: 'lost', offline: 'offline', unconfirmed: 'unconfirmed' },
+  protected: until_s =>
+    `Until ${formatTime(until_s)}, a protected copy can be deleted only by the owner of its node.`,
   ownedBy: owner => `owned by ${owner}`,
   lost: 'No node has this snapshot any more. Delete it to end the warning.',
   offline: 'The nodes that have this snapshot are offline.',
@@ -125,6 +127,7 @@ export function SnapshotRow({ snapshot, isOpen, toggle, ...props }) {
     kind=${problem || snapshot.acknowledged_writes ? 'attention' : `reason-${reason}`}
     size=${holders.length > 0 && formatSize(snapshot.size_bytes)}>
     ${problem && html`<p>${labels[problem]}</p>`}
+    ${findProtectionEnd(snapshot) > 0 && html`<p>${labels.protected(findProtectionEnd(snapshot))}</p>`}
     ${reason === 'diverged' && html`<p>${labels.diverged(snapshot.acknowledged_writes)}</p>`}
     ${holders.length ? html`<${SnapshotActions} snapshot=${snapshot} ...${props} />`
       : html`<div class="buttons"><${DeleteButtons} snapshot=${snapshot} actions=${props.actions} /></div>`}

@@ -68,7 +68,8 @@ function VolumeReplicas({ service, volume, findings, status, refresh }) {
   const offlineVoters = volume.replicas
     .filter(replica => !replica.online && replica.role === 'voter').map(replica => replica.node)
   const mayForce = service.can_modify && newest && offlineVoters.length > 0
-    && !OUTDATED_COPY_CODES.includes(volume.error_code) && volume.remedy?.action !== 'accept_damage'
+    && !OUTDATED_COPY_CODES.includes(volume.error_code)
+    && !['accept_damage', 'force_failover'].includes(volume.remedy?.action)
   const { consistency, consistency_source: source } = service.specification.volume
   const mayRequireQuorum = service.can_modify && consistency === 'available' && source !== 'default'
     && volume.replicas.length > 2

@@ -60,6 +60,9 @@ const labels = {
   confirmStartFromCopy: service => `The copy of ${service} on this computer may be outdated. `
     + 'If there are changes both here and on another computer, the side with more of them wins when '
     + 'they meet again. The other side’s changes become a snapshot and are not merged.',
+  forceFailover: (service, node) => `Continue ${service} on ${node}`,
+  confirmForceFailover: (service, node) => `${service} continues from the copy on ${node}. Any changes that `
+    + 'had not reached it are missing. New changes are on one disk until another computer has a copy.',
   acceptDamage: service => `Continue ${service} with what is left`,
   confirmAcceptDamage: (service, node) => `${service} continues from the copy on ${node}. Files and recent `
     + 'changes may be missing, and an app that finds a file missing may start again with empty data. What '
@@ -337,6 +340,10 @@ const SERVICE_BUTTONS = {
   start_from_copy: ({ fix, name, path, ask }) => !fix.node
     && ask(labels.startFromCopy(name), labels.confirmStartFromCopy(name),
       () => request('POST', `${path}/volume/start-from-copy`)),
+  force_failover: ({ fix: { value: node }, name, path, ask, ifAllowed }) => ifAllowed(node
+    ? ask(labels.forceFailover(name, node), labels.confirmForceFailover(name, node),
+      () => request('POST', `${path}/volume/failover`, { node }))
+    : link('#/restore-backup', labels.restoreBackup)),
   accept_damage: ({ fix: { value: node }, name, path, ask, ifAllowed }) => ifAllowed(html`
     ${ask(labels.acceptDamage(name), labels.confirmAcceptDamage(name, node),
       () => request('POST', `${path}/volume/failover`, { node }))}
