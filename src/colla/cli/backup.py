@@ -167,7 +167,10 @@ async def enable_backups(
     if context.out.json:
         context.out.print_json(enabled)
         return
-    first = "" if enabled.schedule.last_backup_s or for_all else " The first backup starts now."
+    if for_all:
+        first = " Any first backups start now, and `colla backup ls` shows them."
+    else:
+        first = "" if enabled.schedule.last_backup_s else " The first backup starts now."
     text = _describe_schedule(name or "Your services, also later ones,", enabled.schedule)
     if enabled.left_out:
         text += f" Your earlier choice still holds for {format_list(enabled.left_out)}."

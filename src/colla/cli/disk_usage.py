@@ -59,7 +59,7 @@ async def show_disk_usage(context: CommandContext) -> None:
     """
     meter = DiskUsageMeter()
     rows = []
-    budgets = []
+    notes = []
     try:
         images = engine_images.list_reachable_images(engine_images.get_image_prefix())
     except CollaError as error:
@@ -69,7 +69,9 @@ async def show_disk_usage(context: CommandContext) -> None:
         space = await _fetch_space(directory)
         rows += _measure_group(meter, directory, space.services if space else ())
         if space and space.used_bytes:
-            budgets.append(_describe_budget(directory.name, space))
+            notes.append(_describe_budget(directory.name, space))
+        elif space is None and any(directory.glob(f"{paths.VOLUMES_NAME}/*")):
+            notes.append(f"Volumes of {directory.name} are shown by ID. For their names, run `colla up -d`.")
         repository = engine_images.get_node_repository(directory / paths.CONTAINER_RUNTIME_NAME)
         rows += _sum_images(directory.name, [image for image in images if image.repository == repository])
     if context.group is None:
@@ -89,8 +91,8 @@ async def show_disk_usage(context: CommandContext) -> None:
         ],
     )
     context.out.note(f"colla uses {format_size(sum(row.size_bytes for row in rows))} in all.")
-    for budget in budgets:
-        context.out.note(budget)
+    for note in notes:
+        context.out.note(note)
 
 
 class DiskUsageMeter:

@@ -514,7 +514,12 @@ def kill_shims(replicas: Sequence[str]) -> None:
 
     A process that only mentions such an ID, for example an editor or `grep`, is left alone.
     """
-    _kill_by_command_line(lambda words: words[-1] in replicas and any(SHIM_MODULE in word for word in words))
+    _kill_by_command_line(lambda words: is_shim(words, replicas))
+
+
+def is_shim(command_line: list[str], replicas: Sequence[str]) -> bool:
+    """Return whether a process with this command line is the shim of a replica with one of these IDs."""
+    return command_line[-1] in replicas and any(SHIM_MODULE in word for word in command_line)
 
 
 def _kill_by_command_line(matches: Callable[[list[str]], bool]) -> None:

@@ -108,7 +108,7 @@ class Gateway:
                 "reach private services.",
                 "Listen on 127.0.0.1, or contribute a gateway, which serves only public services.",
             )
-        option = "--gateway" if config.public_only else "--gateway-port (`gateway_port` in settings.toml)"
+        option = "--gateway" if config.public_only else "--gateway-port"
         where = (config.address, config.port, "the gateway", option)
         listeners = [listen(*where)] if config.public_only else listen_as_localhost(*where)
         for listener in listeners:

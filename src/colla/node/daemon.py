@@ -21,7 +21,14 @@ from random import SystemRandom
 
 import msgspec
 
-from colla.api.paths import HOSTED_BACKUPS_NAME, IDENTITY_NAME, PID_NAME, STOPPING_LOG_PREFIX, VOLUMES_NAME
+from colla.api.paths import (
+    HOSTED_BACKUPS_NAME,
+    IDENTITY_NAME,
+    PID_NAME,
+    SETTINGS_NAME,
+    STOPPING_LOG_PREFIX,
+    VOLUMES_NAME,
+)
 from colla.core.contract.codec import UnknownMessageError
 from colla.core.contract.config import CoreConfig
 from colla.core.contract.effects import LocalEvent
@@ -60,6 +67,7 @@ from colla.node.backups.hosted_store import HostedRepositoryStore
 from colla.node.backups.recovery import RecoveryService
 from colla.node.backups.service import BackupService
 from colla.node.dashboard.server import DashboardServer
+from colla.node.directory_guard import DirectoryGuard, abandon_directory, wait_for_previous_node
 from colla.node.domains.service import HttpsService
 from colla.node.effects import NodeEffectPerformer
 from colla.node.ingress.lan_offers import LanOffers
@@ -200,6 +208,13 @@ class NodeDaemon:
             RecordStore.open, self.directory / DATABASE, self.node_events.publish
         )
         stack.push_async_callback(self.store.close)
+        self.directory_guard = DirectoryGuard(
+            self.store.lock_path,
+            lambda: abandon_directory(self.directory, self.replicas.list_replica_kinds()),
+        )
+        self.store.check_directory = self.directory_guard.check
+        if not is_start_check():
+            await wait_for_previous_node(self.directory)
         quota_bytes = self.settings.current.contribution.disk_bytes + OWN_OBJECTS_BYTES
         self.objects = await ObjectStore.open(self.directory / "objects", quota_bytes, self._on_corrupt_chunk)
         stack.push_async_callback(self.objects.close)
@@ -319,6 +334,7 @@ class NodeDaemon:
             find_share,
             can_commit=lambda service, standbys: self.core.volumes.can_commit(service, standbys),
             can_mount=can_mount,
+            check_directory=self.directory_guard.check,
         )
         return VolumeManager(self.directory / VOLUMES_DIRECTORY, dependencies, self.core_client.submit)
 
@@ -545,7 +561,7 @@ class NodeDaemon:
                 self.runner.run(self.core, self.performer, self._restart_core, self._on_core_failed)
             )
             self._start_tasks_that_need_the_core()
-            await self.gateway.open_local(settings.gateway_port, fixed=settings.gateway_port_fixed)
+            await self._open_local_gateway()
             self.tunnels.oidc.gateway_port = int(self.gateway.address.rpartition(":")[2])
             await self.gateway.contribute(contributed, may_open_later=settings.is_lan_port_automatic)
             self.https.start()
@@ -575,6 +591,17 @@ class NodeDaemon:
         finally:
             await self._close(timer or ShutdownTimer())
 
+    async def _open_local_gateway(self) -> None:
+        settings = self.settings.current
+        try:
+            await self.gateway.open_local(settings.gateway_port, fixed=settings.gateway_port_fixed)
+        except CollaError as error:
+            hint = (
+                f"Free the port, or set `gateway_port` in {self.directory / SETTINGS_NAME} to another one "
+                "(0 selects any free port). While creating or joining a group, use --gateway-port instead."
+            )
+            raise CollaError(error.code, error.message, hint) from error
+
     def _start_tasks_that_need_the_core(self) -> None:
         spawn = self._tasks.spawn_restarting
         spawn(partial(self.replicas.stop_idle_environments, self._needs_warm_environment))
@@ -600,7 +627,7 @@ class NodeDaemon:
         spawn(self.recovery.run_escrow)
         spawn(self.recovery.run_repositories)
         spawn(self.jobs.run)
-        spawn(self._watch_disk_space)
+        spawn(self._watch_disk)
         spawn(partial(hand_over_on_sleep, self._has_votes, self._hand_over))
         spawn(partial(self.corruption.verify_periodically, self.replicas))
         spawn(self.installer_server.run)
@@ -819,10 +846,11 @@ class NodeDaemon:
                 async with asyncio.timeout(time_until_tick(ADDRESS_CHECK_S)):
                     await self._addresses_dirty.wait()
 
-    async def _watch_disk_space(self) -> None:
-        """Restart a read-only core when the disk has free space again."""
+    async def _watch_disk(self) -> None:
+        """Stop the node if its directory is gone, and restart a read-only core when there is space again."""
         while True:
             await sleep_until_tick(DISK_CHECK_S)
+            await asyncio.to_thread(self.directory_guard.check)
             read_only_core = self.core
             try:
                 has_space = read_only_core.own.disk_full and await asyncio.to_thread(

@@ -165,3 +165,4 @@ def test_df_counts_each_file_once(colla: RunColla, home: Path, user_home: Path) 
     write(home / "club/objects/chunk", "x" * 400_000)
     sizes = {row["kind"]: row["size_bytes"] // 100_000 for row in json.loads(colla("df", "--json").stdout)}
     assert sizes == {"volume": 2, "objects": 4, "other": 0}
+    assert "shown by ID" in colla("df").stderr

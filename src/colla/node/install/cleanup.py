@@ -94,6 +94,15 @@ def release_volume_files(directory: Path) -> None:
             _take_ownership(live)
 
 
+def remove_containers(engine: str, replicas: list[str]) -> None:
+    """Kill and remove the containers of the replicas with these hexadecimal IDs. Raises `CollaError`."""
+    from colla.environments.container.engine import LABEL  # Only Linux can import this.
+
+    for replica in replicas:
+        if found := engine_images.run_engine(engine, "ps", "-aq", f"--filter=label={LABEL}={replica}"):
+            engine_images.run_engine(engine, "rm", "--force", "--volumes", *found.split())
+
+
 def _remove_from_engines(runtime: RuntimeDirectory) -> list[str]:
     # Only Linux can import these.
     from colla.environments.container.engine import LABEL, stop_podman_service
@@ -111,11 +120,7 @@ def _remove_from_engines(runtime: RuntimeDirectory) -> list[str]:
         return [f"The node's container images were not removed. {error}"]
     for engine in engine_images.list_engines() if replicas else ():
         try:
-            for replica in replicas:
-                if found := engine_images.run_engine(
-                    engine, "ps", "-aq", f"--filter=label={LABEL}={replica}"
-                ):
-                    engine_images.run_engine(engine, "rm", "--force", "--volumes", *found.split())
+            remove_containers(engine, replicas)
         except CollaError as error:
             # A node that runs on Podman often has Docker's command too, without a daemon that it may use.
             if engine == "podman" or all(image.engine != "podman" for image in images):

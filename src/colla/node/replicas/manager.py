@@ -705,6 +705,10 @@ class ReplicaManager:
             if (replica in self._endpoints or replica in self._hidden) and replica not in self._evictions
         }
 
+    def list_replica_kinds(self) -> dict[str, str]:
+        """Return the environment kind of every replica, whatever its state, by hexadecimal ID."""
+        return {replica.hex(): tracked.kind for replica, tracked in self._tracked.items()}
+
     async def read_memory_bytes(self, replica: ReplicaId) -> int | None:
         """Return the memory that a replica uses, or None if that is unknown. Raises `CollaError`."""
         client = self._require_client(replica)

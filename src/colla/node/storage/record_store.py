@@ -105,6 +105,9 @@ class RecordStore:
         self._path = path
         self._notify = notify
         self._lock_file = lock
+        self.lock_path = Path(lock.name)
+        self.check_directory: Callable[[], None] = lambda: None
+        """Is called by the commit thread before it reports a commit. The daemon sets it."""
         self._connection: sqlite3.Connection | None = None
         # Held while the connection is in use, by the commit thread or by `load`.
         self._connection_lock = threading.Lock()
@@ -191,6 +194,7 @@ class RecordStore:
             if batch:
                 with self._connection_lock:
                     outcomes = self._commit(batch)
+                self.check_directory()
                 loop = batch[0][1].get_loop()
                 loop.call_soon_threadsafe(self._resolve_futures, batch, outcomes)
             if is_last:

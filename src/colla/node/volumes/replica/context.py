@@ -46,6 +46,8 @@ class VolumeContext:
     """Returns whether this node, as the primary, needs no other standbys than these for a write."""
     can_mount: Callable[[ServiceId], bool] = lambda service: True
     """Returns whether the service's program would run here on a mount, and so without plain files."""
+    check_directory: Callable[[], None] = lambda: None
+    """Ends the node if its directory has been moved. A thread calls it between a sync and its report."""
 
 
 class StorageRole(enum.Enum):

@@ -480,7 +480,12 @@ class VolumeReplica(RetainedVersions):
                 self.context.post(TransactionStored(self.service, self.context.node, latest.position))
 
     async def _sync_store(self) -> None:
-        sync = self.store.sync
+        store = self.store
+
+        def sync() -> None:
+            store.sync()
+            self.context.check_directory()
+
         try:
             await self._run_on(self._sync_thread, sync)
         except CollaError as error:

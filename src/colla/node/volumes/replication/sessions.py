@@ -469,6 +469,7 @@ class StandbySession:
         # The store raises the error again in the usual sync, which takes it out of service.
         with contextlib.suppress(OSError):
             self._volume_replica.store.sync()
+            self._volume_replica.context.check_directory()
             return True
         return False
 
