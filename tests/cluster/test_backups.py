@@ -439,6 +439,8 @@ async def test_removing_the_friend_who_stores_the_backups_names_them_before_and_
     assert "Your backups on attic are gone" in (await desk.run_colla("status")).text
     assert "will be backed up" not in (await desk.run_colla("backup", "ls")).text
     await desk.run_colla("backup", "run", "wiki", code=1)
+    shown = await type_into(desk, "uninstall", "n\n", code=1)
+    assert "It has no backup" in shown and "backed up on" not in shown and "be opened" not in shown
 
     async def is_removed() -> bool:
         return not (await attic.ask(lambda client: client.get_node())).joined

@@ -121,3 +121,21 @@ async def test_a_stranger_becomes_herself_and_finds_her_backups(circle: Circle, 
     assert json.loads((await laptop.run_colla("backup", "ls", "wiki", "--json")).stdout)
     assert await circle.list_members() == {"anna": 2, "member-of-home2": 1}
     await laptop.run_colla("node", "rm", desk.name, "--yes")
+
+
+async def test_a_stranger_reaches_a_node_that_joined_after_the_file_was_saved(tmp_path: Path) -> None:
+    (desk,) = await make_group(tmp_path, "hashing", 1)
+    ben = RealNode(tmp_path, "ben")
+    laptop = RealNode(tmp_path, "laptop")
+    with contextlib.ExitStack() as stack:
+        for node in (desk, ben, laptop):
+            stack.callback(node.cut_power)
+        await desk.run_colla("group", "recovery", "export", file := tmp_path / "circle.recovery")
+        for node, member in ((laptop, "annie"), (ben, "ben")):
+            invite = await desk.ask(lambda client: client.create_invite(InviteRequest()))
+            node.prepare_to_join(invite.join_token, everything(), member=member)
+            await node.up()
+        await eventually(lambda: sees_nodes(laptop, 3))
+        desk.cut_power()
+        await laptop.run_colla("join", file, "--yes", "--timeout", "30")
+        assert (await laptop.ask(Client.get_node)).member_name == "anna"

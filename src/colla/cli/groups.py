@@ -22,7 +22,7 @@ async def list_groups(context: CommandContext) -> None:
     rows = [
         (
             item.name,
-            "running" if item.running else "stopped",
+            ("running" if item.is_joined else "not a member") if item.running else "stopped",
             item.node or "–",
             item.member or "–",
             f"http://NAME.localhost:{item.gateway.rpartition(':')[2]}/" if item.gateway else "–",

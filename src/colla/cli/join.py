@@ -31,7 +31,7 @@ from colla.cli.command import YesOption
 from colla.cli.context import CommandContext, poll_until
 from colla.cli.contribution import InitialOptions, choose_contribution, inspect_host
 from colla.cli.recovery import read_recovery_file
-from colla.cli.removal import confirm_replacement, leave_for_replacement
+from colla.cli.removal import advise_on_stopped_apps, confirm_replacement, leave_for_replacement
 from colla.client.client import Client
 from colla.files.text_files import decode_text, read_stdin_lines
 from colla.host import service_units
@@ -108,11 +108,16 @@ async def join(
             raise
         context.group = directory.name
         accepted = await confirm_replacement(context, source.member, yes)
+        # A joining node asks only the nodes that its token lists, and the file may be older than all others.
+        async with Client(directory) as client:
+            updated = await client.add_recovery_contacts(replace(source, join_token=join_token).encode())
+        join_token = decode_recovery_file(updated).join_token
         async with up.lock_data_directory(context):
             with _explain_failed_join(source, path, "This computer has kept its membership."):
                 replacement = await _admit_replacement(context, directory, join_token, given)
             await _replace_node(context, replacement, accepted, options, given)
         await _start_recovery(context, directory, source)
+        advise_on_stopped_apps(context, accepted)
 
 
 # -- reading the invite or the file --------------------------------------------------------------------------

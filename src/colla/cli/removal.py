@@ -133,10 +133,20 @@ async def confirm_replacement(context: CommandContext, member: str, yes: bool) -
     losses = await fetch_departure_losses(context)
     context.out.note(f"This computer has joined as {name}. To become {member}, it must leave as {name}.")
     show_losses(context, losses)
+    advise_on_stopped_apps(context, losses)
     if yes:
         _refuse_permanent(losses, "Run the command in a terminal without --yes.")
     confirm_losses(context, losses, f"Leave as {name}, and come back as {member}?", "leave", yes)
     return losses
+
+
+def advise_on_stopped_apps(context: CommandContext, losses: Sequence[Loss]) -> None:
+    """Say how the apps that `losses` affect go on without a computer that will never return."""
+    if names := ", ".join(loss.name.replace(",", ", ") for loss in losses if loss.kind == "services"):
+        context.out.note(
+            f"If an app ({names}) waits for your lost computer after this change, run `colla failover APP "
+            "--force`. It then continues from the newest copy that is online."
+        )
 
 
 async def leave_for_replacement(context: CommandContext, accepted: Sequence[Loss]) -> None:

@@ -161,6 +161,7 @@ class LocalGroupStatus(msgspec.Struct, frozen=True):
         member: The name of the node's owner.
         gateway: The `HOST:PORT` of the node's local HTTP proxy to the group's services.
         port: The UDP port for traffic between nodes.
+        is_joined: Whether the node is in the group. It is not while it joins, or after its removal.
     """
 
     name: str
@@ -170,6 +171,7 @@ class LocalGroupStatus(msgspec.Struct, frozen=True):
     member: str = ""
     gateway: str = ""
     port: int = 0
+    is_joined: bool = False
 
 
 async def read_group_status(directory: Path) -> LocalGroupStatus:
@@ -182,7 +184,14 @@ async def read_group_status(directory: Path) -> LocalGroupStatus:
             raise
         return LocalGroupStatus(directory.name, str(directory), False)
     return LocalGroupStatus(
-        directory.name, str(directory), True, node.name, node.member_name, node.gateway, node.port
+        directory.name,
+        str(directory),
+        True,
+        node.name,
+        node.member_name,
+        node.gateway,
+        node.port,
+        node.joined,
     )
 
 

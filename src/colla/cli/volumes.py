@@ -429,13 +429,13 @@ async def fail_over(
             raise CollaError("not_found", f"No online node has the volume of {name}.", hint)
         if report.error or not report.primary:
             context.out.note(
-                f"{_format_failover_risk(report, node_name)} min_replicas will be 1, so new writes are on "
-                "one disk until a second node has caught up."
+                f"{_format_failover_risk(report, node_name)} New writes will be on one disk until a "
+                "second node has caught up."
             )
             if not force:
                 text = "Nothing was changed, because a forced failover can lose acknowledged writes."
                 raise CollaError("bad_usage", text, "Pass --force to accept this risk.")
-            context.confirm(f"Make {node_name} the primary?", yes)
+            context.confirm(f"Continue {name} from the copy on {node_name}?", yes)
         elif not force:
             text = f"{name} needs no failover: {report.primary} is its primary."
             raise CollaError(
@@ -490,6 +490,11 @@ def _format_failover_risk(report: VolumeStatusResponse, node_name: str) -> str:
             f"the writes up to {format_time(at_s)} ({format_duration(max(0.0, time.time() - at_s))} ago)"
         )
     offline = [item.node for item in report.replicas if not item.online and item.role != "witness"]
+    if at_s is not None and not (offline or damaged):
+        return (
+            f"The copy on {node_name} was last changed at {format_time(at_s)}. If nobody has changed "
+            f"{report.service} since, nothing is lost. Any later acknowledged writes would be missing."
+        )
     others = format_list([*offline, *damaged], "other nodes")
     return (
         f"{node_name} has {data_text}. Acknowledged writes may be missing, if only {others} stored them. "

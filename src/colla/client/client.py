@@ -1476,6 +1476,10 @@ class Client:
         """End this node's warning about a use of a recovery file. Raises `CollaError` (`not_found`)."""
         await self._call("DELETE", f"recovery/warnings/{_quote_segment(node_id)}", EmptyResponse)
 
+    async def add_recovery_contacts(self, text: str) -> str:
+        """Return the text of a recovery file that also lists the group's nodes that are online now."""
+        return (await self._call("POST", "recovery/contacts", RecoveryFileText, RecoveryFileText(text))).text
+
     async def start_recovery(self, text: str) -> RecoveryStatus:
         """Recover the secrets and backups that the recovery file with this text opens.
 

@@ -14,6 +14,7 @@ WRITES_NO_RECORD = (
     "backups/list",
     "backups/search",
     "recovery/start",  # It reports a failed write in its progress, and tries again.
+    "recovery/contacts",
     "recovery/warnings/",
     "operations/",
     "contribute",

@@ -112,7 +112,7 @@ TRANSIENT_CODES: tuple[str, ...] = (
     "silent",
 )
 """Temporary failures: a later attempt to join may succeed."""
-NO_RESPONSE_TEXT = "None of the nodes listed in the invite responded."
+NO_RESPONSE_TEXT = "None of the group's nodes responded at its known addresses."
 CLOCKS_DIFFER_TEXT = (
     "A node of the group reports that the invite has expired, but by this node's clock it has not. Compare "
     "both clocks, or ask for a new invite."

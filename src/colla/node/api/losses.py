@@ -33,6 +33,7 @@ from colla.node.api.fault_tolerance import list_dependencies
 from colla.node.api.routes import ApiCall, NodeComponents, RouteTable
 from colla.node.backups.host_client import ENABLE_ELSEWHERE, make_hosted_address
 from colla.node.backups.plan_store import BACKUP_NAMES
+from colla.node.backups.schedule import ALL_SERVICES, is_repository_lost
 from colla.node.monitoring.fault_tolerance import describe_absence, describe_outage, observe_group
 from colla.node.runner import now
 from colla.node.volumes.replica.store_recovery import list_store_directories
@@ -46,6 +47,7 @@ PEERS_WAIT_S = 20.0
 """A node that has run for less than this may not have found the other nodes yet."""
 POLL_S = 0.5
 NAMED_MAX = 8
+FAILOVER_ADVICE = "Its owner can then continue it with `colla failover APP --force`"
 FAILOVER_EFFECT = (
     "stops until its owner continues it from another copy, in the dashboard or with "
     "`colla failover APP --force`"
@@ -288,7 +290,11 @@ class LossFinder:
             text = f"All data of {name}, of which no other online computer has a copy."
         text += self._mention_offline_copies(_list_silent_holders(status))
         for schedule in self._node.backups.list_schedules():
-            if schedule.service == name and schedule.last_backup_s and not self._is_backup_lost(service.id):
+            if schedule.service != name or not schedule.interval_s:
+                continue
+            if self._is_backup_lost(service.id):
+                text += " It has no backup that would remain."
+            elif schedule.last_backup_s:
                 day = datetime.fromtimestamp(schedule.last_backup_s)
                 text += f" It was last backed up on {day:%Y-%m-%d}."
         hint = "To save an app's data first, run `colla volume export APP`." if copy else ""
@@ -394,8 +400,15 @@ class LossFinder:
         return f" Switch on {self._name_nodes(staying)} first, which may have a copy." if staying else ""
 
     def _is_backup_lost(self, service: ServiceId) -> bool:
-        plan = self._node.backups.store.plans.get(service)
-        return plan is not None and plan.target.repository in map(make_hosted_address, self._gone)
+        """Return whether the repository of a service's backups is gone, or goes with the nodes."""
+        backups = self._node.backups
+        if (plan := backups.store.plans.get(service)) is None:
+            return False
+        return (
+            plan.target.repository in map(make_hosted_address, self._gone)
+            or backups.find_former_host(plan) is not None
+            or is_repository_lost(backups.store.list_runs(service))
+        )
 
     def _list_backups(self) -> Iterator[Loss]:
         """Yield the backups on the nodes. Only their host and their owner know where backups are."""
@@ -405,6 +418,8 @@ class LossFinder:
                 name = core.member_name(owner)
                 text = f"The backups of {name} ({format_size(size_bytes)}), which this computer stores."
                 hint = f"Ask {name} to back up somewhere else first." if core.membership.member(owner) else ""
+                if not core.joined:
+                    hint = f"{name} can no longer reach these backups, and may want a copy of them."
                 yield Loss("backups", name, text, hint, is_permanent=True)
         others = [node for node in self._gone if node != core.identity.node]
         if not others:
@@ -439,9 +454,13 @@ class LossFinder:
 
     def list_unverifiable(self) -> Iterator[Loss]:
         """Yield all that a node outside the group stores, because the group no longer answers it."""
-        for name in sorted(map(self.name_service, self._list_stores())):
+        core = self._core
+        me = core.identity.node
+        own = [at.id for at in core.catalog.services() if me in core.membership.nodes_of(at.owner)]
+        for service_id in sorted(self._list_stores(), key=self.name_service):
+            name = self.name_service(service_id)
             text = f"This computer's copy of {name}. colla cannot check whether the group has another."
-            hint = "To save an app's data first, run `colla volume export APP`."
+            hint = f"To save your data first, run `colla volume export {name}`." if service_id in own else ""
             yield Loss("volume", name, text, hint, is_permanent=True)
         yield from self._list_backups()
         if any(self._node.directory.glob("objects/held/*")):
@@ -483,7 +502,8 @@ class LossFinder:
             text = f"Your membership as {name} ends, because this is your last computer in the group."
             if len(core.membership.nodes()) == 1:
                 text = "The group ends, because this is its last computer."
-            if self._node.backups.store.plans:
+            planned = [service for service in self._node.backups.store.plans if service != ALL_SERVICES]
+            if not all(map(self._is_backup_lost, planned)):
                 text += " Your backups can then be opened only with your recovery file or their keys."
             yield Loss("membership", name, text)
 
@@ -499,6 +519,9 @@ class LossFinder:
             if self._is_departure:
                 volume = observed.volumes.get(forecast.service)
                 effects[forecast.service] = describe_absence(core, forecast, volume, stays_online=False)
+                lacks_disks = forecast.outcome == "stops" and forecast.blocked_by in ("quorum", "disks")
+                if lacks_disks and volume and volume.min_replicas > 1:
+                    effects[forecast.service] += f". {FAILOVER_ADVICE}"
             elif forecast.outcome == "stops" and forecast.blocked_by == "quorum" and not forecast.dependency:
                 effects[forecast.service] = FAILOVER_EFFECT
             else:

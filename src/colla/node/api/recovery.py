@@ -9,6 +9,8 @@ from __future__ import annotations
 import time
 from collections.abc import Collection
 
+from msgspec.structs import replace
+
 from colla.api.backups import BackupRepository
 from colla.api.protocol import EmptyResponse
 from colla.api.recovery import (
@@ -26,7 +28,13 @@ from colla.core.members.administrators import (
     format_file_id,
     list_recovery_tokens,
 )
-from colla.core.members.join_tokens import decode_join_token
+from colla.core.members.join_tokens import (
+    CONTACTS_MAX,
+    choose_contacts,
+    decode_join_token,
+    encode_join_token,
+    list_contacts,
+)
 from colla.core.members.recovery_uses import DismissRecoveryUse
 from colla.core.members.requests import CreateRecoveryToken, JoinTokenIssued, RevokeJoinToken
 from colla.core.node import Core
@@ -117,6 +125,29 @@ async def _record_token(call: ApiCall[RecoveryFileText], file: RecoveryFile, key
         await call.submit(RevokeJoinToken(core.identity.node, key))
         text = "No other node has confirmed the recovery file, so the group might not accept it."
         raise CollaError("unreachable", text, "Save a new one when another node is online.")
+
+
+@routes.post("recovery/contacts", *_FILE_ERRORS)
+async def _add_current_contacts(call: ApiCall[RecoveryFileText]) -> RecoveryFileText:
+    """Return a recovery file whose join token also lists nodes that this node is connected to."""
+    core = call.core
+    file = decode_recovery_file(call.body.text)
+    read_seed(file)
+    token = decode_join_token(file.join_token)
+    if token.group != core.identity.group:
+        return call.body
+    online = choose_contacts(
+        [
+            contact
+            for contact in list_contacts(core.identity.node, core.membership, core.presence)
+            if core.presence.is_present(contact.node)
+        ]
+    )[: CONTACTS_MAX - 1]
+    saved = [contact for contact in token.contacts if all(contact.node != other.node for other in online)]
+    contacts = (*saved[: CONTACTS_MAX - len(online)], *online)
+    return RecoveryFileText(
+        replace(file, join_token=encode_join_token(replace(token, contacts=contacts))).encode()
+    )
 
 
 @routes.post("recovery/start", *_FILE_ERRORS, "other_member", "disk_full", dashboard="local")

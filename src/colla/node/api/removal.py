@@ -124,7 +124,10 @@ async def _plan(call: ApiCall[Any], request: RemoveMember | RemoveNode) -> Remov
     if isinstance(request, RemoveNode):
         findings = (*findings, *warn_about_removed_files(core, scope.nodes, is_retired=request.retire))
     findings = (*findings, *(describe_ended_file(core, file) for file in scope.files))
-    losses = await LossFinder(call.node, scope.nodes, scope.members).list_all()
+    finder = LossFinder(call.node, scope.nodes, scope.members)
+    losses = await finder.list_all()
+    if not (isinstance(request, RemoveNode) and request.retire):
+        findings = (*findings, *_warn_about_copies(finder, scope))
     online = [core.node_name(node) for node in scope.nodes if core.presence.is_present(node)]
     if online and any(loss.kind in ("volume", "services") for loss in losses):
         text = "A removal hands nothing over."
@@ -134,6 +137,19 @@ async def _plan(call: ApiCall[Any], request: RemoveMember | RemoveNode) -> Remov
         )
         findings = (*findings, Finding("warning", "removal_without_handover", text, hint))
     return RemovalPlan(tuple(removed), to_review, findings, losses)
+
+
+def _warn_about_copies(finder: LossFinder, scope: RemovalScope) -> Iterator[Finding]:
+    """Yield a warning if the removed nodes are known to store the volumes of apps."""
+    names = sorted(
+        finder.name_service(service)
+        for service, status in finder.statuses.items()
+        if any(at.node in scope.nodes and at.role in ("voter", "non_voter") for at in status.replicas)
+    )
+    if names:
+        apps = ", ".join(names)
+        text = f"A removal erases nothing: whoever has the computer can still read its copy of {apps}."
+        yield Finding("warning", "copies_remain", text)
 
 
 def _list_members_and_nodes(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:

@@ -185,7 +185,7 @@ class NodeResolver:
             return None
         if departure := core.membership.former_node(core.identity.node):
             text = f"This computer is no longer in the group. {departure.text}"
-            return _refuse(f"{text} Its dashboard shows how to save your data.")
+            return _refuse(f"{text} Its dashboard shows what you can do.")
         header = TunnelHeader(service, ReplicaId(b""), MemberCaller(), port)
         try:
             authorize_tunnel(core, core.identity.node, header, _select_port(known, header))

@@ -39,18 +39,18 @@ export default function Restore({ selected, ...props }) {
 }
 
 /** Return the backups in the schedule's repository, an `ApiError`, or undefined until they are listed. */
-function useBackups(service, { repository, last_backup_s, error }) {
+function useBackups(service, { repository, last_backup_s, error, is_lost }) {
   const [backups, setBackups] = useState(undefined)
   // Listing starts restic and may cost money, so it is not polled.
   useEffect(() => {
-    if (!repository) return undefined
+    if (!repository || is_lost) return undefined
     let stopped = false
     request('POST', 'backups/list', { service: service.name })
       .then(found => found.filter(backup => !backup.is_of_other_service), failure => failure)
       .then(response => stopped || setBackups(response))
     return () => { stopped = true }
   }, [repository, last_backup_s, error])
-  return repository ? backups : []
+  return repository && !is_lost ? backups : []
 }
 
 function EarlierStates({ service, status, schedule, refresh }) {
