@@ -247,6 +247,10 @@ def _format_verification(backup: BackupInfo) -> str:
     return format_time(backup.verified_s) if backup.verified_s else "unknown"
 
 
+def _format_no_backup(schedule: BackupScheduleInfo) -> str:
+    return "-" if schedule.is_lost else "never"
+
+
 def _format_state(schedule: BackupScheduleInfo) -> str:
     if schedule.is_lost:
         return "gone"
@@ -335,7 +339,7 @@ async def list_backups(
             format_duration(schedule.interval_s) if schedule.interval_s else "-",
             f"{format_time(schedule.last_backup_s)} on {schedule.last_node}"
             if schedule.last_backup_s
-            else ("-" if schedule.is_lost else "never"),
+            else _format_no_backup(schedule),
             format_time(schedule.last_verified_s) if schedule.last_verified_s else "never",
             format_time(schedule.last_check_s) if schedule.last_check_s else "never",
             _format_state(schedule),

@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from colla.cli.context import CommandContext
 from colla.cli.output import format_time
-from colla.cli.up import read_group_status
+from colla.cli.up import LocalGroupStatus, read_group_status
+
+
+def _format_status(status: LocalGroupStatus) -> str:
+    if not status.running:
+        return "stopped"
+    return "running" if status.is_joined else "not a member"
 
 
 async def list_groups(context: CommandContext) -> None:
@@ -22,7 +28,7 @@ async def list_groups(context: CommandContext) -> None:
     rows = [
         (
             item.name,
-            ("running" if item.is_joined else "not a member") if item.running else "stopped",
+            _format_status(item),
             item.node or "–",
             item.member or "–",
             f"http://NAME.localhost:{item.gateway.rpartition(':')[2]}/" if item.gateway else "–",
