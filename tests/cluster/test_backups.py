@@ -478,6 +478,12 @@ async def test_the_dashboard_names_the_backups_in_the_forecast_a_removal_and_a_d
         await browser.wait_for_text("Your backups of wiki, which attic stores.")
         assert not await browser.button("Remove").count()
         await browser.check_accessibility("losses-removal")
+        await browser.set_screen("light", 375, 500)
+        await browser.open(desk, "members")
+        await browser.button("Remove ben").click()
+        await browser.wait_for_text("This would be lost")
+        question = await browser.tab.locator(".confirm > b").bounding_box()
+        assert question and 0 <= question["y"] < 250, "a long confirmation opens at its top"
     async with open_dashboard(attic, "settings") as browser:
         await browser.button("Leave group").click()
         await browser.wait_for_text("The backups of anna")

@@ -102,7 +102,7 @@ async def test_stopping_node_sends_the_last_writes(tmp_path: Path, command: str)
         first.cut_power()
         assert await list_saved_sizes(cluster, cluster.running_nodes[0]) == [3_000_000]
         assert "sending the last writes of wiki" in output and "were not sent" not in output
-        assert "wiki has no spare" in output
+        assert "wiki would have no spare" in output
 
 
 @pytest.mark.parametrize("how", ["--force", "Ctrl-C", "SIGTERM"])

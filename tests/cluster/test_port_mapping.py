@@ -150,7 +150,7 @@ async def test_the_inviters_firewall_lets_ipv6_through(nat: NatNetwork) -> None:
     [
         always(SHY, "does not open a port", "router does not open a port"),
         nightly("ipv6", "does not open a port", "only public addresses are IPv6"),
-        nightly(f"{SHY} shared", "100.64.0.7", "only addresses in the inviter's LAN"),
+        nightly(f"{SHY} shared", "100.64.0.7", "only addresses in the group's own LAN"),
     ],
 )
 async def test_both_sides_learn_that_a_group_without_relays_needs_a_reachable_node(

@@ -83,7 +83,7 @@ def test_forecast_does_not_count_a_standby_that_is_far_behind() -> None:
     second.stop()
     wiki.group.run(120.0)
     assert not wiki.confirming_nodes(5.0)
-    assert said[second.name] != "survives" and told.startswith(f"stops until {late.name}")
+    assert said[second.name] != "survives" and told.startswith(f"would stop until {late.name}")
 
 
 def test_stalled_voter_of_a_large_volume_is_replaced() -> None:

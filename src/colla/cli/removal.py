@@ -343,7 +343,10 @@ def _confirm_uninstall(
         text = f"The data of a former group in {archive}, which may be the last copy."
         losses += _list_unchecked(archive, text, "To keep an archive, move it elsewhere first.")
     show_losses(context, losses)
-    context.out.note("This computer will leave its groups. colla's units and images will be deleted, and:")
+    context.out.note(
+        "This computer will leave its groups, and colla will no longer start by itself. "
+        "The programs that it installed for apps will be deleted, and so will all of this:"
+    )
     for path in doomed:
         context.out.note_verbatim(f"  {path}")
     if yes and not force:

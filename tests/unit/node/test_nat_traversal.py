@@ -18,7 +18,7 @@ SIX = "[3ffe::1]:7"
 @pytest.mark.parametrize(
     ("theirs", "mine", "reachable", "why"),
     [
-        (INSIDE, FOUR, False, "in the inviter's LAN"),
+        (INSIDE, FOUR, False, "in the group's own LAN"),
         (FOUR, INSIDE, False, "does not open a port"),
         (FOUR, INSIDE, True, "are now offline"),
         (SIX, FOUR, False, "only public addresses are IPv6"),
@@ -29,4 +29,6 @@ def test_unanswered_join_is_diagnosed(theirs: str, mine: str, reachable: bool, w
     join_token = JoinTokenPayload(
         KEY, "club", KEY, KEY, False, 0.0, (JoinContact(KEY, (theirs,)),), reachable
     )
-    assert why in explain_no_response(join_token, [mine])
+    explanation = explain_no_response(join_token, [mine])
+    assert why in explanation
+    assert "invite" not in explanation, "the token may be that of a recovery file"

@@ -152,10 +152,14 @@ async def _check_backup_site(call: ApiContext, service: Service) -> list[Finding
         return [warn_about_service(name, "no_backup", text, fix)]
     where = "go to that site too" if site_of(backup_node) else "may go to that site too"
     text = f"All copies of the volume of {name} are at one site, and its backups {where}."
-    hint = "A fire or a theft could take both. Choose a member at another site, or a server on the Internet."
-    fix = Fix(
-        "back_up_all" if call.node.backups.follows_default(service) else "start_backups", value="member:NAME"
-    )
+    if len(core.membership.members()) > 1:
+        advice = "Choose a member at another site, or a server on the Internet."
+        place = "member:NAME"
+    else:
+        advice = "Choose a server on the Internet, or invite a friend who lives elsewhere."
+        place = "sftp:USER@HOST:/PATH"
+    hint = f"A fire or a theft could take both. {advice}"
+    fix = Fix("back_up_all" if call.node.backups.follows_default(service) else "start_backups", value=place)
     warning = warn_about_service(name, "backup_at_same_site", text, fix, hint=hint)
     if core.membership.owner_of(backup_node) == service.owner:
         return [warning]  # The owner's nodes take turns to write to a disk, so none is the destination.

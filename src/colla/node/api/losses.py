@@ -33,7 +33,7 @@ from colla.node.api.fault_tolerance import list_dependencies
 from colla.node.api.routes import ApiCall, NodeComponents, RouteTable
 from colla.node.backups.host_client import ENABLE_ELSEWHERE, make_hosted_address
 from colla.node.backups.plan_store import BACKUP_NAMES
-from colla.node.backups.schedule import ALL_SERVICES, is_repository_lost
+from colla.node.backups.schedule import ALL_SERVICES, find_last_success, is_repository_lost
 from colla.node.monitoring.fault_tolerance import describe_absence, describe_outage, observe_group
 from colla.node.runner import now
 from colla.node.volumes.replica.store_recovery import list_store_directories
@@ -47,10 +47,9 @@ PEERS_WAIT_S = 20.0
 """A node that has run for less than this may not have found the other nodes yet."""
 POLL_S = 0.5
 NAMED_MAX = 8
-FAILOVER_ADVICE = "Its owner can then continue it with `colla failover APP --force`"
+FAILOVER_ADVICE = "Its owner could then continue it with {failover}"
 FAILOVER_EFFECT = (
-    "stops until its owner continues it from another copy, in the dashboard or with "
-    "`colla failover APP --force`"
+    "would stop until its owner continues it from another copy, in the dashboard or with {failover}"
 )
 
 routes = RouteTable()
@@ -295,9 +294,10 @@ class LossFinder:
             if self._is_backup_lost(service.id):
                 text += " It has no backup that would remain."
             elif schedule.last_backup_s:
-                day = datetime.fromtimestamp(schedule.last_backup_s)
-                text += f" It was last backed up on {day:%Y-%m-%d}."
-        hint = "To save an app's data first, run `colla volume export APP`." if copy else ""
+                moment = datetime.fromtimestamp(schedule.last_backup_s)
+                text += f" It was last backed up on {moment:%Y-%m-%d at %H:%M}."
+                text += " That backup lacks any later changes."
+        hint = f"To save the data of {name} first, run `colla volume export {name}`." if copy else ""
         return Loss("volume", name, text, hint, is_permanent=True)
 
     def _list_unsent_writes(self) -> Iterator[Loss]:
@@ -436,6 +436,10 @@ class LossFinder:
                 text = f"Your backups of {subject}, which {core.node_name(host)} stores."
                 hint = f"To back up somewhere else first, run {ENABLE_ELSEWHERE}."
                 yield Loss("backups", core.member_name(me), text, hint, is_permanent=True)
+            if core.membership.node(host) and (apps := self._list_redirected_apps(host)):
+                text = f"Your earlier backups of {_join_names(apps)}, which {core.node_name(host)} stores."
+                hint = "The new place has no backup yet. Wait until `colla backup ls` shows one."
+                yield Loss("backups", core.member_name(me), text, hint, is_permanent=True)
         hosts = [core.membership.owner_of(node) for node in others]
         planners = {
             entry.current.member for entry in core.names.entries(BACKUP_NAMES) if entry.current.binding
@@ -451,6 +455,19 @@ class LossFinder:
             names = _join_names(unknown)
             text = f"Backups of {names} may be on {self._name_nodes(others)}. Only their owner can tell."
             yield Loss("backups", names, text)
+
+    def _list_redirected_apps(self, host: NodeId) -> list[str]:
+        """Return the apps whose backups went to `host`, and have not reached their new repository yet."""
+        store = self._node.backups.store
+        address = make_hosted_address(host)
+        return [
+            self._core.display_name(service)
+            for service in self._core.catalog.services()
+            if service.id in store.plans
+            and store.plans[service.id].target.repository != address
+            and not find_last_success(store.list_runs(service.id), time.time())[0]
+            and address in store.list_former_repositories(service.id)
+        ]
 
     def list_unverifiable(self) -> Iterator[Loss]:
         """Yield all that a node outside the group stores, because the group no longer answers it."""
@@ -482,8 +499,8 @@ class LossFinder:
         except CollaError as error:
             if error.code != "last_administrator":
                 raise
-            text = "The group's only administrator. The longest-standing member takes over that role."
-            hint = "To choose who does, run `colla member role NAME administrator`."
+            text = "The group's only administrator. The longest-standing member would take that role."
+            hint = "To choose the next administrator, run `colla member role NAME administrator`."
             return [Loss("administrator", "", text, hint, is_permanent=True)]
         if (
             len(core.membership.members()) > 1
@@ -499,12 +516,12 @@ class LossFinder:
         core = self._core
         if self._is_departure and self._members:
             name = core.member_name(core.context.require_member())
-            text = f"Your membership as {name} ends, because this is your last computer in the group."
+            text = f"Your membership as {name} would end, because this is your last computer in the group."
             if len(core.membership.nodes()) == 1:
-                text = "The group ends, because this is its last computer."
+                text = "The group would end, because this is its last computer."
             planned = [service for service in self._node.backups.store.plans if service != ALL_SERVICES]
             if not all(map(self._is_backup_lost, planned)):
-                text += " Your backups can then be opened only with your recovery file or their keys."
+                text += " Your backups could then be opened only with your recovery file or their keys."
             yield Loss("membership", name, text)
 
     async def _list_outages(self, lost: Collection[str]) -> list[Loss]:
@@ -528,7 +545,7 @@ class LossFinder:
                 effects[forecast.service] = describe_outage(forecast)
         for service in core.catalog.services():
             if service.owner in self._members and not service.trashed_ms:
-                effects[service.id] = "stops until another member takes it over"
+                effects[service.id] = "would stop until another member takes it over"
         by_effect: dict[str, list[str]] = {}
         for service_id, effect in effects.items():
             if effect and (name := self.name_service(service_id)) not in lost:
@@ -536,7 +553,11 @@ class LossFinder:
         found = []
         for effect, names in by_effect.items():
             subject = f"Each of {_join_names(names)}" if len(names) > 1 else f"The app {names[0]}"
-            found.append(Loss("services", ",".join(sorted(names)), f"{subject} {effect}."))
+            command = f"`colla failover {min(names)} --force`"
+            phrase = effect.replace(
+                "{failover}", f"a command such as {command}" if len(names) > 1 else command
+            )
+            found.append(Loss("services", ",".join(sorted(names)), f"{subject} {phrase}."))
         return found
 
     def _list_dependencies(self, has_backups: bool) -> Iterator[Loss]:

@@ -130,7 +130,7 @@ def advise_joiner(node: NodeComponents) -> str:
     if cause in JOIN_ADVICE:
         return JOIN_ADVICE[cause]
     if state == "on":
-        return "None of the invite's nodes is at the public relays. Ask the inviter to switch one on."
+        return "No known node of the group is at the public relays. Ask a member to switch one on."
     reason = explain_no_response(join_token, node.links.my_addresses())
     if not join_token.public_relays:
         return f"{reason} The group uses no public relays, so it needs one node that is reachable."
@@ -147,14 +147,14 @@ def explain_no_response(join_token: JoinTokenPayload, own_addresses: Iterable[st
     our_versions = _public_ip_versions(own_addresses)
     if join_token.reachable:
         return (
-            "The group was reachable when the invite was created. Its nodes are now offline, the invite's "
-            "addresses are no longer valid, or a firewall drops UDP."
+            "The group was reachable earlier. Its nodes are now offline, their addresses are no longer "
+            "valid, or a firewall drops UDP."
         )
     if not their_versions:
-        return "The invite contains only addresses in the inviter's LAN."
+        return "This node knows only addresses in the group's own LAN."
     if their_versions == {6} and 6 not in our_versions:
-        return "The inviter's only public addresses are IPv6, and this node has no IPv6."
-    return "The inviter's router does not open a port."
+        return "The group's only public addresses are IPv6, and this node has no IPv6."
+    return "The group's router does not open a port."
 
 
 # -- doctor checks -------------------------------------------------------------------------------------------

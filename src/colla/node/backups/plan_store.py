@@ -188,6 +188,11 @@ class BackupPlanStore:
         recovered = self._read_keys(self._directory / RECOVERED_REPOSITORIES_FILE)
         return sorted({*planned, *(target.repository for target in recovered)})
 
+    def list_former_repositories(self, service: ServiceId) -> list[str]:
+        """Return the repositories of the service's earlier plans that this node has had, newest first."""
+        targets = self._read_keys(self._directory / service.hex() / FORMER_KEYS_FILE)
+        return [target.repository for target in targets]
+
     def find_credentials(self, repository: str) -> dict[str, str]:
         """Return the newest credentials that this node has for the storage of a repository, or none."""
         found = (target.credentials for target in self.list_targets() if target.repository == repository)

@@ -40,8 +40,8 @@ UDP_HINT: Final = "Allow outgoing UDP in that network's firewall."
 SYMMETRIC_NAT_HINT: Final = "An open port at either end, or IPv6 at both, allows a direct link."
 JOIN_ADVICE: Final[dict[OfflineCause, str]] = {
     "computer_offline": f"{OFFLINE_CLAUSE}. {OFFLINE_HINT}",
-    "udp_blocked": "This network blocks UDP, and none of the invite's nodes is at the public relays. Allow "
-    "outgoing UDP in its firewall, or ask the inviter to switch on a node that uses the relays.",
+    "udp_blocked": "This network blocks UDP, and no known node of the group is at the public relays. "
+    "Allow outgoing UDP in its firewall, or ask a member to switch on a node that uses the relays.",
 }
 """What to tell a joining node about the causes that lie in its own network."""
 RELAY_HINTS: Final[dict[PublicRelayState, str]] = {

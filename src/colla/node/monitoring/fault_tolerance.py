@@ -243,7 +243,7 @@ def describe_outage(forecast: ServiceForecast) -> str:
     """Return what a failure does to a service, as a verb phrase, or "" if the service survives it."""
     if forecast.outcome == "survives":
         return ""
-    return f"{'stops' if forecast.outcome == 'stops' else 'may stop'}: {_explain(forecast)}"
+    return f"{'would stop' if forecast.outcome == 'stops' else 'may stop'}: {_explain(forecast)}"
 
 
 def describe_absence(
@@ -272,13 +272,14 @@ def describe_absence(
     if needed > max(1, len(online)):
         is_one_enough = needed - len(online) == 1
         until = f" until {' or '.join(offline)} is back" if offline and is_one_enough else ""
-        return f"stops{until}: its writes need {needed} disks"
+        return f"would stop{until}: its writes need {needed} disks"
     is_handed_over = forecast.blocked_by == "quorum" and needed == 1
     is_spared = forecast.blocked_by not in PAUSE_BLOCKERS if stays_online else is_handed_over
     if forecast.outcome != "survives" and not is_spared:
         return describe_outage(forecast)
     if needed and needed == len(online):
-        return f"has no spare: it stops if {' or '.join(online)} fails before another node has its volume"
+        holders = " or ".join(online)
+        return f"would have no spare: it would stop if {holders} failed before another node had its volume"
     return ""
 
 

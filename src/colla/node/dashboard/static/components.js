@@ -214,8 +214,7 @@ export function Field({ label, hint, options, initial, ...attributes }) {
 /** A warning. Its children are the buttons that fix the problem, and every warning must have one. */
 export const Warning = ({ text, severe, children }) =>
   html`<div class=${`notice warning ${severe ? 'bad' : ''}`}>
-  <p>${text.split('`').map((part, index) => index % 2 ? html`<samp>${part}</samp>` : part)}${
-    /[.!?]$/.test(text) ? '' : '.'}</p>
+  <p>${formatCommands(text)}${/[.!?]$/.test(text) ? '' : '.'}</p>
   ${!session.readOnly && html`<div class="buttons">${children}</div>`}
 </div>`
 
@@ -235,3 +234,7 @@ export function Copyable({ text }) {
     <${ErrorNotice} error=${error} />
   </div>`
 }
+
+/** Return `text` with each part between backticks shown as a command. */
+export const formatCommands = text =>
+  text.split('`').map((part, index) => index % 2 ? html`<samp>${part}</samp>` : part)

@@ -1,7 +1,7 @@
 // What goes with a computer, for the forecast, a removal and a departure, and the buttons that accept it.
 
 import { request } from './api.js'
-import { ErrorNotice, useAction } from './components.js'
+import { ErrorNotice, formatCommands, useAction } from './components.js'
 import { texts } from './texts.js'
 import { html, useLayoutEffect, useRef, useState } from './vendor/preact-htm.js'
 
@@ -11,7 +11,7 @@ const labels = {
 }
 
 export const ItemList = ({ title, items }) => items.length > 0 && html`<div class="removal-list">${title}
-  <ul>${items.map(({ text }) => html`<li>${text}</li>`)}</ul></div>`
+  <ul>${items.map(({ text }) => html`<li>${formatCommands(text)}</li>`)}</ul></div>`
 
 /** What goes with a computer (`api/losses.py`): the permanent losses, how to avoid them, and the rest. */
 export function LossList({ losses }) {
@@ -19,9 +19,9 @@ export function LossList({ losses }) {
   const hints = [...new Set(permanent.map(loss => loss.hint).filter(Boolean))]
   return html`${permanent.length > 0 && html`<div class="removal-list losses">
       <${ItemList} title=${html`<b>${labels.lost}</b>`} items=${permanent} />
-      ${hints.map(hint => html`<p class="muted">${
-        hint.split('`').map((part, index) => index % 2 ? html`<samp>${part}</samp>` : part)}</p>`)}</div>`}
-    ${losses.map(loss => !loss.is_permanent && html`<p class="removal-list">${loss.text}</p>`)}`
+      ${hints.map(hint => html`<p class="muted">${formatCommands(hint)}</p>`)}</div>`}
+    ${losses.map(loss => !loss.is_permanent && html`
+      <p class="removal-list">${formatCommands(loss.text)}</p>`)}`
 }
 
 /** The button that confirms `losses`. If one is permanent, it works only after a checkbox is checked. */
@@ -33,6 +33,13 @@ export function LossConfirmation({ losses, label, disabled, onConfirm }) {
       onChange=${event => setAcceptedKeys(event.target.checked ? keys : '')} />${labels.accept}</label>`}
     <button type="button" class="danger" disabled=${disabled || Boolean(keys) && acceptedKeys !== keys}
       onClick=${onConfirm}>${label}</button>`
+}
+
+/** Focus `button`. If it is in a confirmation, show that from its top, because the losses come first. */
+export function focusFromTop(button) {
+  const confirmation = button?.closest('.confirm')
+  button?.focus({ preventScroll: Boolean(confirmation) })
+  confirmation?.scrollIntoView({ block: 'nearest' })
 }
 
 const listPermanentKeys = losses =>
@@ -48,7 +55,7 @@ export function LeaveButton({ label, question, force = false, busy, leave }) {
   const [load, loading, error] = useAction(async () => {
     setLosses(await request('GET', `losses?force=${force}`))
   })
-  useLayoutEffect(() => { if (losses !== undefined) focusTarget.current?.focus() }, [Boolean(losses)])
+  useLayoutEffect(() => { if (losses !== undefined) focusFromTop(focusTarget.current) }, [Boolean(losses)])
   if (!losses) {
     return html`<button type="button" ref=${focusTarget} aria-disabled=${loading || busy}
       onClick=${() => loading || busy || load()}>${label}</button><${ErrorNotice} error=${error} />`

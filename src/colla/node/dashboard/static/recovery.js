@@ -27,7 +27,9 @@ const labels = {
   saveNew: 'Save a new recovery file',
   checkTitle: 'One more step: the file does not work yet.',
   checkHint: name => `Your browser has downloaded ${name}. Move it to a USB stick or another safe place, and `
-    + 'choose it there, so that colla can check it and turn it on.',
+    + 'choose it there, so that colla can check it and turn it on. Stay on this page until then.',
+  unchecked: 'A downloaded file works only after you have chosen it here. If you left the page before that, '
+    + 'save a new one.',
   check: 'Choose the saved file',
   otherFile: { message: 'That is not the file that was just downloaded.', hint: 'Choose the newest one.' },
   works: 'The recovery file works. Keep it away from this computer.',
@@ -38,7 +40,7 @@ const labels = {
   rejoinHint: 'If other members’ nodes still run, leave this new group instead, and run '
     + '“colla join FILE” with the file.',
   use: 'Use a recovery file',
-  progressSubtitle: 'Take these steps in order. You can leave this page and come back.',
+  progressSubtitle: 'Take these steps in order. Between steps, you can leave this page and come back.',
   keysTitle: '1. Get your secrets back',
   otherGroup: 'The file is of another group or member, so your apps and their secrets come from the backups. '
     + 'The phones of a lost group are signed out, so add them again under Members.',
@@ -150,6 +152,7 @@ function SaveFile({ label, refresh, setOutcome, isLastStep }) {
       <b>${labels.checkTitle}</b><span>${labels.checkHint(draft.name)}</span>
       <div class="buttons"><${FileButton} label=${labels.check} busy=${busy} onText=${activate} /></div>
     </div>`}
+    ${isLastStep && !draft && html`<p>${labels.unchecked}</p>`}
     <${ErrorNotice} error=${downloadError || error} />
     <p class="buttons"><button type="button" class=${draft ? undefined : 'primary'}
       aria-disabled=${downloading || busy} onClick=${() => busy || download()}>${label}</button></p>`

@@ -2,7 +2,7 @@
 
 import { request, session } from './api.js'
 import { ErrorNotice, useAction, Warning } from './components.js'
-import { ItemList, LossConfirmation, LossList } from './losses.js'
+import { focusFromTop, ItemList, LossConfirmation, LossList } from './losses.js'
 import { texts } from './texts.js'
 import { html, useLayoutEffect, useRef, useState } from './vendor/preact-htm.js'
 import { describeFinding } from './warnings.js'
@@ -34,7 +34,7 @@ export function RemovalButton({ path, name, mayRetire, refresh }) {
     setShown(before => mayRetire && !before ? before : { option, plan })
   })
   const [remove, removing, error] = useAction(option => request('DELETE', path + query(option)), refresh)
-  useLayoutEffect(() => { if (shown !== undefined) focusTarget.current?.focus() }, [Boolean(shown)])
+  useLayoutEffect(() => { if (shown !== undefined) focusFromTop(focusTarget.current) }, [Boolean(shown)])
   if (session.readOnly) return null
   const errors = html`<${ErrorNotice} error=${loadError || error} />`
   if (!shown) {

@@ -71,11 +71,13 @@ export function SiteDiagram({ nodes, apps, tolerance, dependencies = [], clicked
     const incoming = shown.flatMap(app => (forecasts || [])
       .filter(one => one.service === app.service.name && one.candidate_nodes.includes(node.name))
       .map(one => ({ ...app, isCertain: one.candidate_nodes.length === 1 && !one.capacity_contended })))
+    const isSpare = report => report?.outcome !== 'stops'
+      && report?.standbys.some(one => one.node === node.name)
     return html`<${NodeTile} key=${node.node} ...${{ node, isSelected, incoming, select }}
       running=${shown.filter(app => runningNodes(app.service).includes(node.name))}
       stored=${shown.filter(({ service, report }) => report?.volume_nodes.includes(node.name)
-        && ![...runningNodes(service), ...report.standbys.map(one => one.node)].includes(node.name))}
-      standbys=${shown.filter(({ service, report }) => report?.standbys.some(one => one.node === node.name)
+        && !runningNodes(service).includes(node.name) && !isSpare(report))}
+      standbys=${shown.filter(({ service, report }) => isSpare(report)
         && !incoming.some(app => app.service === service))} />`
   }
   const renderSite = ([site, members]) => {
