@@ -74,8 +74,8 @@ MISSING_LINKS_STABLE_S = 12.0
 DAYS_OF_WEEK = 7
 WORKING_DAYS = 5
 HOURS_OF_DAY = 24.0
-LAPTOP_UPTIME = msgspec.msgpack.encode((0.0, 86_400.0, [(86_400.0, 43_200.0)]))
-"""The stored uptime of a node that was off for half of its first day."""
+LAPTOP_UPTIME = msgspec.msgpack.encode((0.0, 7 * 86_400.0, [(7 * 86_400.0, 3.5 * 86_400.0)]))
+"""The stored uptime of a node that was off for half of its first week."""
 ABSENCE_MIN_S = 0.05
 """Absences shorter than this many virtual seconds are skipped."""
 
