@@ -442,7 +442,7 @@ WITHOUT_CASE = {
     ),
     "The user must choose what to remove or stop, and the command does only that.": (
         "app catalog --remove", "down", "node environment rm", "group leave", "node autostart --remove",
-        "node drain --now",
+        "node drain --now", "member rm", "uninstall",
         "node rm", "secret rm", "service runs-on", "stop", "rm", "snapshot rm",
     ),
     "The problem needs routers, a LAN or a domain, which this group does not have.": (
@@ -484,7 +484,7 @@ WITHOUT_CASE = {
     "The problem needs restic and a schedule. `test_backups.py` runs these commands.": (
         "backup disable", "backup enable --to", "backup run", "backup hosted", "backup hosted --remove",
         "backup hosted --rollback", "backup hosted --transfer-to", "node contribute --deny-member",
-        "backup restore", "backup restore --name",
+        "backup restore", "backup restore --name", "backup restore --from",
     ),
     "The problem needs a service with standbys. `test_standbys.py` runs these commands.": (
         "drill", "service move", "service set --prefer",

@@ -456,8 +456,13 @@ async def test_a_friend_who_leaves_sees_the_backups_of_an_offline_member(cluster
     for command in ("group leave", "group leave --force", "uninstall --force"):
         assert "The backups of anna" in await type_into(attic, command, "y\n", code=1)
     assert "colla backup restore --from" in await type_into(attic, "group leave", "leave\n")
-    assert list(attic.home.glob("left/*/*/*/repository/config"))
     assert "no longer in a group" in (await attic.run_colla("status", code=NOT_FOUND)).text
+
+    (repository,) = attic.home.glob("left/*/*/*/repository")
+    copy = shutil.copytree(repository, cluster.base / "copy")
+    await desk.up()
+    restored = await desk.run_colla("backup", "restore", "--from", str(copy), "--name", "wiki-old")
+    assert "Restored wiki-old" in restored.text
 
 
 @needs_browser
