@@ -33,7 +33,7 @@ if "colla.node" in sys.orig_argv:
         setattr(owner, name, call)
 
     # No standby gets the write, so the release is early however fast they are.
-    plant(replication.ReplicationSender, "_send_delta", lambda *_: asyncio.Future())
+    plant(replication.ReplicationSender, "_send_next", lambda *_: asyncio.Future())
     plant({bug})
 """
 """A `sitecustomize` module whose bug takes effect on a node once its home has the file `bug`."""

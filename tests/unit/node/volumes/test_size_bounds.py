@@ -149,7 +149,10 @@ async def test_full_volume_leaves_its_neighbor_alone_and_can_be_emptied(
         assert not find_shortage(NodeFacts(volumes, CONTRIBUTED_BYTES, 0, 1 << 40, 0), was_short=False)
         assert space.volumes[SERVICE].current_bytes < 1.5 * add_reserve(SIZE_BYTES)
     if "deleted" not in kind and (server.host.can_mount or "excluded" not in kind):
-        assert server.ingest.is_over_limit or server.host.volume_replica.contents.used_bytes > SIZE_BYTES
+        # No response waits for excluded files, so the mount reports the last of them up to 2 s later.
+        await eventually(
+            lambda: server.ingest.is_over_limit or server.host.volume_replica.contents.used_bytes > SIZE_BYTES
+        )
         assert (await server.request("PUT", length=100_000)).startswith("507")
     empty = partial(asyncio.to_thread, lambda: [path.unlink() for path in list(server.data.iterdir())])
     assert (await server.request("DELETE", empty)).startswith("200")
