@@ -135,7 +135,7 @@ class BackupService:
         return ResticRepository(check_target(target), self._directory / "cache", self._find_hosted(target))
 
     async def unlock_repository(self, target: BackupTarget) -> ResticRepository:
-        """Open an existing repository. Without a key in `target`, try those that this node has had for it.
+        """Open an existing repository. Without a key in `target`, try those that this node has had.
 
         Raises:
             CollaError: `wrong_key` if no key opens it, or another error of `ResticRepository`.
@@ -144,6 +144,9 @@ class BackupService:
             target, credentials=target.credentials or self.store.find_credentials(target.repository)
         )
         keys = [target.backup_key] if target.backup_key else self.store.list_keys(target.repository)
+        if not target.backup_key:
+            # The repository may be a copy of one that this node knows under another address.
+            keys += [known.backup_key for known in self.store.list_targets() if known.backup_key]
         return await self._try_keys(target, keys)
 
     async def _try_keys(self, target: BackupTarget, keys: Sequence[str]) -> ResticRepository:
