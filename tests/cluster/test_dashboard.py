@@ -327,6 +327,20 @@ async def test_a_setting_that_refuses_an_app_is_changed_in_place(club: Dashboard
 
 
 @pytest.mark.nightly
+async def test_a_member_accepts_an_offered_service(club: DashboardGroup, tab: Page) -> None:
+    giver = club.nodes["kitchen-pi"]
+    await giver.ask(lambda client: client.transfer_service("recipes", "anna"))
+    await club.visit("")
+    await club.visit("service/recipes")
+    await wait_for_text(tab, "If you accept, its program may use")
+    await button(tab, "Accept recipes").click()
+    await tab.get_by_role("group", name="Become the owner of recipes?").get_by_text("Accept recipes").click()
+    await tab.get_by_role("definition").filter(has_text="anna").wait_for()
+    await club.nodes["attic"].ask(lambda client: client.transfer_service("recipes", MEMBERS["kitchen-pi"]))
+    assert "recipes belongs to you" in await giver.accept_transfer("recipes")
+
+
+@pytest.mark.nightly
 async def test_failover_matches_the_forecast(club: DashboardGroup, tab: Page) -> None:
     attic = club.nodes["attic"]
     victim = "kitchen-pi"
@@ -395,20 +409,6 @@ async def test_a_release_runs_only_after_one_click(club: DashboardGroup, tab: Pa
     await wait_for_text(tab, "This computer upgrades to colla 9.1")
     await tab.goto("about:blank")
     await eventually(has_rolled_back)
-
-
-@pytest.mark.nightly
-async def test_a_member_accepts_an_offered_service(club: DashboardGroup, tab: Page) -> None:
-    giver = club.nodes["kitchen-pi"]
-    await giver.ask(lambda client: client.transfer_service("recipes", "anna"))
-    await club.visit("")
-    await club.visit("service/recipes")
-    await wait_for_text(tab, "If you accept, its program may use")
-    await button(tab, "Accept recipes").click()
-    await tab.get_by_role("group", name="Become the owner of recipes?").get_by_text("Accept recipes").click()
-    await tab.get_by_role("definition").filter(has_text="anna").wait_for()
-    await club.nodes["attic"].ask(lambda client: client.transfer_service("recipes", MEMBERS["kitchen-pi"]))
-    assert "recipes belongs to you" in await giver.accept_transfer("recipes")
 
 
 @pytest.mark.nightly
