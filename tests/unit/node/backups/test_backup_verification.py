@@ -247,7 +247,7 @@ async def test_a_deleted_backup_is_reported_although_the_run_fails(node: BackupN
     node.backups._back_up = AsyncMock(side_effect=CollaError("backup_failed", "It is full."))
     with pytest.raises(CollaError, match="full"):
         await node.backups.back_up_now(wiki)
-    node.backups._find_hosted = lambda _: Mock(address="node:attic")
+    node.backups._find_hosted = lambda _: Mock(address="node:attic", has_left=False)
     node.core.member_name.return_value = "anna"
     (warning,) = node.backups.describe_schedule(wiki).findings
     assert warning.code == "backups_removed" and "colla backup hosted anna --rollback" in warning.hint
