@@ -61,9 +61,13 @@ EXAMPLES = 10
 """The number of valid requests per operation, and also the number of invalid ones."""
 SERVICE = "web"
 DOCUMENT = json.loads(json.dumps(build_openapi_document(ROUTES)))
+SCHEMA = schemathesis.openapi.from_dict(DOCUMENT)
+# A string that is too long can exceed the limit for a body, and Schemathesis does not count that rejection.
+REJECTION = SCHEMA.config.checks.negative_data_rejection
+REJECTION.expected_statuses = [*REJECTION.expected_statuses, "413"]
 OPERATIONS: dict[str, Any] = {
     operation.definition.raw["operationId"]: operation
-    for result in schemathesis.openapi.from_dict(DOCUMENT).get_all_operations()
+    for result in SCHEMA.get_all_operations()
     for operation in [result.ok()]
 }
 SETTINGS = settings(
