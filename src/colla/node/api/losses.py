@@ -284,7 +284,8 @@ class LossFinder:
         if older:
             text = f"Any changes to {name} that have not reached {self._name_nodes(older)}."
         elif copy:
-            text = f"All data of {name} ({format_size(copy.size_bytes)}), with its snapshots."
+            # The reported size can lack the newest writes, and "0 B" would invite a careless confirmation.
+            text = f"All data of {name}, with its snapshots."
         else:
             text = f"All data of {name}, of which no other online computer has a copy."
         text += self._mention_offline_copies(_list_silent_holders(status))
