@@ -71,6 +71,12 @@ def split_host(value: str) -> tuple[str, str] | None:
     return name, match[2] or ""
 
 
+def derive_port(scheme: str, host: str) -> str:
+    """Return the port that a Host header names, or else the default port of `scheme` (`http` or `https`)."""
+    _, port = split_host(host) or ("", "")
+    return port or ("443" if scheme == "https" else "80")
+
+
 def is_host_name(name: str) -> bool:
     """Return whether `name` consists of valid lowercase labels that are separated by dots."""
     return all(_LABEL.fullmatch(label) for label in name.split("."))

@@ -21,6 +21,7 @@ from typing import Final
 from colla.gateway.balancer import ReplicaBalancer
 from colla.gateway.browser_state import OriginHistory
 from colla.gateway.error_pages import make_refusal
+from colla.gateway.hosts import derive_port
 from colla.gateway.interface import (
     BACKLOG,
     MEMBER_CALLER,
@@ -175,7 +176,12 @@ class Gateway:
         """Return the start of the service's front page. Raises `UpstreamError` or `ConnectionError`."""
         scheme, _, host = base_url.partition("://")
         target = "/"
-        headers = [("Host", host), ("X-Forwarded-Proto", scheme), ("Accept", "text/html")]
+        headers = [
+            ("Host", host),
+            ("X-Forwarded-Proto", scheme),
+            ("X-Forwarded-Port", derive_port(scheme, host)),
+            ("Accept", "text/html"),
+        ]
         for _step in range(REDIRECTS_MAX):
             upstream_request = UpstreamRequest(
                 "GET", target, headers, name=located.name, caller=MEMBER_CALLER

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import re
 
+from colla.gateway.hosts import derive_port
 from colla.gateway.http1 import Headers, UpstreamResponseHead
 
 PENDING_BYTES_MAX = 256 * 1024
@@ -70,7 +71,12 @@ class UrlRewriter:
         rewriting, so call this first. `X-Forwarded-Origin` keeps the client's origin for the program.
         """
         scheme, _, host = self._base_url.partition("://")
-        overrides = {"host": host, "x-forwarded-host": host, "x-forwarded-proto": scheme}
+        overrides = {
+            "host": host,
+            "x-forwarded-host": host,
+            "x-forwarded-port": derive_port(scheme, host),
+            "x-forwarded-proto": scheme,
+        }
         if self._client_origin != self._base_url:
             accepted = ",".join(value for name, value in headers if name.lower() == "accept")
             self._link_type = next((kind for kind in _LINK_TYPES if kind in accepted), None)

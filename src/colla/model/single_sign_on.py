@@ -35,7 +35,7 @@ REDIRECTS_MAX: Final = 16
 
 _HEADER = re.compile(r"[A-Za-z][A-Za-z0-9-]{0,29}")
 _RESERVED_HEADER = re.compile(
-    r"(?:x-colla|content|accept|sec|if|proxy)-.*|x-forwarded-(?:for|proto|host)|"
+    r"(?:x-colla|content|accept|sec|if|proxy)-.*|x-forwarded-(?:for|proto|host|port)|"
     r"host|cookie|authorization|origin|referer|user-agent|accept|range|"
     r"connection|keep-alive|upgrade|expect|te|trailer|transfer-encoding"
 )

@@ -66,6 +66,7 @@ async def test_hop_by_hop_and_forged_headers_are_stripped(access, group):
         "X_Colla-Member": "mallory",
         "X-Forwarded-For": "1.2.3.4",
         "X-Forwarded-Proto": "https",
+        "X-Forwarded-Port": "1",
         "X-Real-IP": "1.2.3.4",
         "X-Client-IP": "1.2.3.4",
         "True-Client-IP": "1.2.3.4",
@@ -84,6 +85,7 @@ async def test_hop_by_hop_and_forged_headers_are_stripped(access, group):
     assert values(seen, "x-forwarded-for") == ["127.0.0.1"]
     assert values(seen, "x-forwarded-proto") == ["http"]
     assert values(seen, "x-forwarded-host") == values(seen, "host") == [f"blog.localhost:{access.port}"]
+    assert values(seen, "x-forwarded-port") == [str(access.port)]
     assert [name for name, value in seen["headers"] if "1.2.3.4" in value] == []
     assert values(seen, "x-kept") == ["yes"]
     names = {name for name, _ in seen["headers"]}
@@ -353,6 +355,26 @@ async def test_trusted_proxy_headers_are_kept(open_access, group):
     assert values(seen, "x-forwarded-for") == ["203.0.113.7"]
     assert values(seen, "x-forwarded-proto") == ["https"]
     assert values(seen, "x-colla-member") == []
+
+
+@pytest.mark.parametrize(
+    ("host", "scheme", "base_url", "port"),
+    [
+        ("blog.localhost", "http", "", "80"),
+        ("blog.localhost", "https", "", "443"),
+        ("blog.localhost:8443", "https", "", "8443"),
+        ("blog.localhost:8642", "http", "https://blog.example.org", "443"),
+        ("blog.localhost", "https", "http://blog.localhost:8642", "8642"),
+    ],
+)
+async def test_the_forwarded_port_belongs_to_the_forwarded_host(
+    open_access, group, host, scheme, base_url, port
+):
+    access = await open_access(proxies=("127.0.0.1",))
+    group.locate_only(await group.add(echo), public=True, base_url=base_url)
+    headers = {"Host": host, "X-Forwarded-For": "203.0.113.7", "X-Forwarded-Proto": scheme}
+    async with access.ask(headers=headers) as answer:
+        assert values(await answer.json(), "x-forwarded-port") == [port]
 
 
 async def test_port_in_use_error_has_a_hint(access):

@@ -21,6 +21,7 @@ from aiohttp import web
 from colla.fair_pool import MEMBERS, PUBLIC
 from colla.gateway.browser_state import MARKER_COOKIE_PREFIX, classify_browser_request
 from colla.gateway.error_pages import TOO_MANY_DOWNLOADS, GatewayRejectionError, upstream_error_page
+from colla.gateway.hosts import derive_port
 from colla.gateway.http1 import HOP_BY_HOP, SAFE_METHODS, Headers, split_header_list
 from colla.gateway.interface import ANONYMOUS_CALLER, MEMBER_CALLER, OWN_LOGIN_CALLER
 from colla.gateway.listener import FastRequest, GatewayConnection
@@ -244,6 +245,7 @@ async def _build_upstream_request(
         ("X-Forwarded-For", destination.visitor.address),
         ("X-Forwarded-Proto", destination.visitor.scheme),
         ("X-Forwarded-Host", host),
+        ("X-Forwarded-Port", derive_port(destination.visitor.scheme, host)),
     ]
     if upgrade:
         headers += [("Connection", "Upgrade"), ("Upgrade", "websocket")]
