@@ -1,14 +1,17 @@
 """A recommended app says what it needs, installs and fails over.
 
-The catalog and the image are stand-ins, unless `.ci/app` names a real app in `COLLA_REAL_APP`.
+The catalog and the image are stand-ins, unless `.ci/app` names a real app in `COLLA_APP`. Its images then
+come from their registries, or from the directory `COLLA_APP_IMAGES` that `.ci/app` describes.
 """
 
 from __future__ import annotations
 
 import asyncio
 import base64
+import itertools
 import json
 import os
+import time
 from functools import partial
 from pathlib import Path
 
@@ -16,22 +19,31 @@ import container_cluster
 import oci
 import pytest
 import registry
-from container_cluster import ContainerNode
+import templates
+import yaml
+from app_clients import STRANGER, AppClient, InstalledApp, find_client
+from container_cluster import ContainerNode, wait_for_primary_and_standby
 from dashboard_browser import needs_browser, open_browser
 from real_nodes import RealNode, everything, get_replica_locations
 from stored_files import find_stored_files
 from waiting import eventually
+from wiki_cluster import GatewayResponse
 
 from colla.api.apps import AppCheckRequest
+from colla.model.errors import CollaError
 from colla.model.volume_layout import VolumeLayout
+from colla.project.recommended_apps import read_recommendations
 
 pytestmark = [
     pytest.mark.cluster,
     pytest.mark.nightly,
     pytest.mark.skipif(bool(container_cluster.problem()), reason=container_cluster.problem()),
 ]
-REAL_APP = os.environ.get("COLLA_REAL_APP", "")
+REAL_APP = os.environ.get("COLLA_APP", "")
+IMAGES = os.environ.get("COLLA_APP_IMAGES", "")
 START_TIMEOUT_S = 1200 if REAL_APP else 300
+NEVER_WRITTEN = "note-never-written"
+"""Shows that a client notices a missing note."""
 USERS = (7041, 7042, 7043)
 TEMPLATE = b"""
 services:
@@ -105,6 +117,126 @@ async def test_app_installs_and_fails_over() -> None:
         survivors = [node for node in cluster.nodes if node is not primary]
         successor = await wait_until_serving(survivors[0], app, survivors)
         assert [file.content for file in find_stored_files(successor.home, "marker")] == [b"kept"]
+
+
+STAND_IN_NOTES = """
+mkdir -p /www/cgi-bin; cd /www; echo vault > index.html
+cat > cgi-bin/notes <<'END'
+#!/bin/sh
+echo "$QUERY_STRING" >> /data/notes
+printf 'Content-Type: text/plain\\r\\n\\r\\n%s\\n' "$HTTP_X_FORWARDED_FOR"
+cat /data/notes
+END
+chmod +x cgi-bin/notes; trap 'exit 0' TERM; httpd -f -p 80 & wait
+"""
+
+
+class StandInClient(AppClient):
+    """`STAND_IN_NOTES` stores each query, and answers with the visitor's address and all queries."""
+
+    listing = "/cgi-bin/notes"
+
+    async def write(self, note: str) -> GatewayResponse:
+        return await self.request("GET", f"{self.listing}?{note}")
+
+    async def check_login_limit(self) -> None:
+        response = await self.request("GET", self.listing, source=STRANGER)
+        assert response.text.split()[0] == STRANGER
+
+
+class WriteLoad:
+    """Writes numbered notes to an app.
+
+    Attributes:
+        acknowledged: For each acknowledged note, the monotonic times of its request and of its response.
+    """
+
+    def __init__(self, client: AppClient) -> None:
+        self._client = client
+        self._numbers = itertools.count(10_000)
+        self._last_failure = ""
+        self._is_ending = False
+        self.acknowledged: dict[str, tuple[float, float]] = {}
+
+    async def write_until_ended(self) -> None:
+        while not self._is_ending:
+            note = f"note{next(self._numbers)}"
+            sent_s = time.monotonic()
+            response = await self._client.write(note)
+            if 200 <= response.status < 300:
+                self.acknowledged[note] = (sent_s, time.monotonic())
+            else:
+                self._last_failure = f"{response.status} {response.text[:600]}"
+            await asyncio.sleep(self._client.pause_s)
+
+    def end(self) -> None:
+        self._is_ending = True
+
+    async def wait_for_writes(self, since_s: float) -> float:
+        """Wait for one phase's writes that were sent after `since_s`, and return when the first succeeded."""
+
+        def find_first() -> float:
+            times_s = [at_s for sent_s, at_s in self.acknowledged.values() if sent_s > since_s]
+            if len(times_s) < self._client.writes_per_phase:
+                raise CollaError("not_yet", f"{len(times_s)} so far. The last failure: {self._last_failure}")
+            return min(times_s)
+
+        return await eventually(find_first, "the app acknowledges writes", START_TIMEOUT_S)
+
+
+def publish_built_images(app: str, variables: dict[str, str]) -> dict[str, str]:
+    """Put the app's images from `IMAGES` in the registry of `variables`, and return them with a catalog."""
+    entry = json.loads(templates.CATALOG.read_bytes())[app]
+    for service in yaml.safe_load(base64.b64decode(entry["compose"]))["services"].values():
+        name = service["image"].rpartition("/")[2].partition(":")[0]
+        settings = json.loads(Path(IMAGES, name, "config.json").read_bytes())
+        registry.publish_layers(name, [Path(IMAGES, name, "layer.tar")], settings)
+    catalog = Path(variables["CONTAINERS_REGISTRIES_CONF"]).with_name("catalog.json")
+    catalog.write_text(json.dumps({app: entry}))
+    return variables | {"COLLA_COOLIFY_CATALOG": str(catalog)}
+
+
+@pytest.mark.timeout(3300)
+async def test_app_keeps_what_it_accepted(tmp_path: Path) -> None:
+    name = REAL_APP or "vaultwarden"
+    needs_registries = bool(REAL_APP) and not IMAGES
+    # Each app has users of its own, so that two apps can be tested at the same time.
+    first_user = 7100 + 3 * list(read_recommendations()).index(name)
+    users = range(first_user, first_user + 3)
+    async with container_cluster.container_cluster(*users, is_isolated=not needs_registries) as cluster:
+        if needs_registries:
+            cluster.variables = {}
+        elif REAL_APP:
+            cluster.variables = await asyncio.to_thread(publish_built_images, name, cluster.variables)
+        else:
+            cluster.variables = publish_stand_in(cluster.variables, STAND_IN_NOTES)
+        app = InstalledApp(cluster, name, tmp_path)
+        client = find_client(name)(app) if REAL_APP else StandInClient(app)
+        for node in cluster.nodes:
+            await cluster.colla(node, "node", "contribute", "--egress")
+        options = ("--internet", "--public", "--consistency=consistent", f"--timeout={START_TIMEOUT_S}")
+        await app.colla("app", "install", name, *options)
+        await client.set_up()
+        await app.colla("service", "set", name, "--own-login", "ready")
+        app.is_set_up = True
+
+        primary, app.gateway = await wait_for_primary_and_standby(cluster, name, START_TIMEOUT_S)
+        load = WriteLoad(client)
+        async with asyncio.TaskGroup() as writers:
+            for _ in range(client.writers):
+                writers.create_task(load.write_until_ended())
+            await load.wait_for_writes(time.monotonic())
+            assert list(await get_replica_locations(app.gateway, name)) == [primary.name]
+            cut_s = time.monotonic()
+            await asyncio.to_thread(primary.cut_power)
+            resumed_s = await load.wait_for_writes(time.monotonic())
+            load.end()
+
+        lost = await client.find_lost([*load.acknowledged, NEVER_WRITTEN])
+        print(f"{name} acknowledged {len(load.acknowledged)} writes, and none for {resumed_s - cut_s:.0f} s.")
+        print(f"The load average was {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores.")
+        assert lost == [NEVER_WRITTEN]
+        await client.check_login_limit()
 
 
 @needs_browser

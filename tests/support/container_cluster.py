@@ -25,7 +25,7 @@ from real_nodes import NODE_MARKER_ENV, RealNode, get_replica_locations, sees_no
 from registry import registry
 from stored_files import find_stored_files
 from unprivileged_user import unprivileged_user
-from waiting import eventually
+from waiting import LIMIT_S, eventually
 
 from colla.api.invites import InviteRequest
 from colla.capture.jail import NAMESPACES, system_call
@@ -192,9 +192,12 @@ class ContainerNode(RealNode):
         made.setblocking(False)
         return made
 
-    def browser(self) -> aiohttp.ClientSession:
-        """Return an HTTP client whose sockets the node's user owns."""
-        connector = aiohttp.TCPConnector(resolver=_Localhost(), socket_factory=lambda _: self.socket())
+    def browser(self, source: str = "") -> aiohttp.ClientSession:
+        """Return an HTTP client of the node's user, or an anonymous one at the loopback address `source`."""
+        if source:
+            connector = aiohttp.TCPConnector(resolver=_Localhost(), local_addr=(source, 0))
+        else:
+            connector = aiohttp.TCPConnector(resolver=_Localhost(), socket_factory=lambda _: self.socket())
         return aiohttp.ClientSession(connector=connector)
 
     async def url(self, service: str) -> str:
@@ -234,7 +237,7 @@ async def get_until_ok(browser: aiohttp.ClientSession, url: str) -> str:
 
 
 async def wait_for_primary_and_standby(
-    cluster: ContainerCluster, service: str
+    cluster: ContainerCluster, service: str, limit_s: float = LIMIT_S
 ) -> tuple[ContainerNode, ContainerNode]:
     """Wait until all three nodes have the volume and the images. Return the primary and one standby."""
 
@@ -248,12 +251,15 @@ async def wait_for_primary_and_standby(
             == 3
         )
 
-    await eventually(has_three_voters, "three nodes store the volume")
-    (name,) = await get_replica_locations(cluster.nodes[0], service)
+    await eventually(has_three_voters, "three nodes store the volume", limit_s)
+    (name,) = await eventually(
+        lambda: get_replica_locations(cluster.nodes[0], service), f"{service} runs", limit_s
+    )
     writer, other, third = sorted(cluster.nodes, key=lambda node: node.name != name)
     await eventually(
         lambda: all(f"prefetched {service}" in node.log_tail(1000) for node in (other, third)),
         "their engines have the images",
+        limit_s,
     )
     return writer, other
 

@@ -113,6 +113,8 @@ AddHandler application/x-httpd-php .php
 NGINX = """user www-data; pid /tmp/nginx.pid; error_log /dev/stderr; events {}
 http { access_log /dev/stdout; include /etc/nginx/conf.d/*.conf; }
 """
+HOSTS = ("docker.io", "ghcr.io", "lscr.io")
+"""The public registries that this one stands in for."""
 ENTRY = "usr/local/bin/docker-entrypoint.sh"
 PATH = "PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 IMAGES: dict[str, dict[str, Any]] = {
@@ -249,10 +251,10 @@ class _RegistryHandler(BaseHTTPRequestHandler):
         status = 200
         blob = b"{}"
         match self.path.split("/")[2:]:
-            case ["library", name, "manifests", _] if name in (*IMAGES, "busybox"):
-                blob = manifest(name)
             case [_, name, "manifests", reference] if name in PUBLISHED:
                 blob = _BLOBS.get(reference) or PUBLISHED[name]
+            case ["library", name, "manifests", _] if name in (*IMAGES, "busybox"):
+                blob = manifest(name)
             case ["library", "multiarch", "manifests", reference]:
                 blob = _BLOBS.get(reference) or image_index()
             case [_, _, "blobs", digest]:
@@ -273,13 +275,11 @@ class _RegistryHandler(BaseHTTPRequestHandler):
 
 @contextmanager
 def registry(directory: Path) -> Iterator[dict[str, str]]:
-    """Run the registry, and yield the environment variables that make Podman use it for docker.io."""
+    """Run the registry, and yield the environment variables that make Podman use it for `HOSTS`."""
     with ThreadingHTTPServer(("127.0.0.1", 0), _RegistryHandler) as server:
         path = directory / "registries.conf"
-        path.write_text(
-            f'[[registry]]\nprefix = "docker.io"\nlocation = "127.0.0.1:{server.server_port}"\n'
-            "insecure = true\n"
-        )
+        redirect = f'location = "127.0.0.1:{server.server_port}"\ninsecure = true\n'
+        path.write_text("".join(f'[[registry]]\nprefix = "{host}"\n{redirect}' for host in HOSTS))
         threading.Thread(target=server.serve_forever, args=(0.05,)).start()
         try:
             yield {"CONTAINERS_REGISTRIES_CONF": str(path)}
