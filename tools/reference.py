@@ -39,6 +39,8 @@ from colla.project.volumes import VolumeSettings
 
 ROOT = Path(__file__).resolve().parents[1]
 PAGES = ROOT / "docs" / "reference"
+SELF_EVIDENT_HELP = "The name of the service."
+"""The help of an argument that a command's usage line explains well enough."""
 REGION = re.compile(r"(?P<begin><!-- generated: (?P<name>[^\n]+?) -->\n).*?(?P<end><!-- end -->)", re.DOTALL)
 
 
@@ -78,6 +80,7 @@ def look_up_descriptions(names: Sequence[str], descriptions: dict[str, str], wha
 
 BOUNDED = {
     "Bytes": "int",
+    "Count": "int",
     "Seconds": "float",
     "Directory": "str",
     "Id": "str",
@@ -190,7 +193,8 @@ def command_section(name: str, command: Any) -> str:
     )
     examples = [line.removeprefix("  $ ") for line in command.epilog.splitlines()[1:]]
     text = f"### {name}\n\n{command.help}\n\n    {usage}\n\n"
-    rows = [(code(format_argument(place)), place.help or "") for place in places]
+    explained = [place for place in places if place.help != SELF_EVIDENT_HELP]
+    rows = [(code(format_argument(place)), place.help or "") for place in explained]
     rows += [(code(format_option(option)), format_option_help(option)) for option in own]
     if rows:
         text += table(("argument or option", "meaning"), rows) + "\n"

@@ -78,7 +78,8 @@ CONTRIBUTION = {
     ),
     "memory_bytes": "The memory available to replicas.",
     "disk_bytes": (
-        "The disk space for the group's objects and replicas. The member's own objects may use another 4 GiB."
+        "The disk space for volumes, snapshots, objects and hosted backups. "
+        "The member's own objects may use another 32 GiB."
     ),
     "environments": "The enabled execution environments, such as `static` and `process`.",
     "allowed_members": (
@@ -137,11 +138,11 @@ CONTRIBUTION = {
     "denied_labels": "Services that require one of these labels do not run here.",
     "min_isolation": (
         "The minimum isolation for services of members other than the owner and `allowed_members`: "
-        "`landlock`, `bubblewrap`, `container` or `nothing-executed`. Empty allows any."
+        "`root-container`, `landlock`, `bubblewrap`, `container` or `nothing-executed`. Empty allows any."
     ),
     "egress": "Whether services that use `network:internet` may reach the Internet from here. Default: no.",
     "runtimes": "Ignored here. The node finds its runtimes itself, and announces them in this field.",
-    "port_25": "Whether those services may also connect to port 25, to deliver mail directly. Default: no.",
+    "port_25": "Whether, with `egress`, services may connect to port 25, to deliver mail. Default: no.",
     "usually_on": "Whether this computer is on day and night. After a week, its real uptime decides.",
     "awaits_sandbox": "Whether `process` is enabled automatically as soon as bubblewrap works on this node.",
     "exec": (
@@ -225,7 +226,7 @@ PROJECT = {
         "Procfile's `release` line. "
         "See [Run migrations](../how-to/update-a-service.md#run-a-migration-before-a-new-version-serves)."
     ),
-    "release_timeout_s": "The seconds that the release command may run, at most 3,600. Default: 900.",
+    "release_timeout_s": "The seconds that the release command may run, at most 3,600.",
     "drain_timeout_s": "The seconds, at most 60, for which an update waits for requests in progress.",
     "stop_grace_s": "The seconds between SIGTERM and killing the whole process tree.",
     "labels": 'The labels that a node must have to run the service, such as `site = "home"`.',

@@ -21,7 +21,7 @@ from colla.api.jobs import (
     OneOffRequest,
     SetJobRequest,
 )
-from colla.cli.command import ServiceArgument, WaitOption, parse_option
+from colla.cli.command import ServiceArgument, parse_option
 from colla.cli.completion import complete_nodes
 from colla.cli.context import CommandContext
 from colla.cli.output import format_duration, format_time, parse_duration
@@ -192,7 +192,10 @@ def _show_history(context: CommandContext, found: JobListResponse, name: str) ->
 
 
 async def run_job(
-    context: CommandContext, service: ServiceArgument, name: JobArgument, wait: WaitOption = True
+    context: CommandContext,
+    service: ServiceArgument,
+    name: JobArgument,
+    wait: Annotated[bool, typer.Option("--wait/--no-wait", help="Wait for the result (the default).")] = True,
 ) -> None:
     """Run a job now, outside its schedule, and wait for its result.
 

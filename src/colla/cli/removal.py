@@ -279,9 +279,9 @@ async def uninstall(
     """Leave all groups, and remove colla from this computer.
 
     Each node first hands over its replicas, volumes and objects, as with `colla group leave`. The command
-    then deletes colla's files, service units and container images, and the program if an invite installed it.
-    It first lists what would be lost. Your own files and images stay. With --home, only that data directory
-    is removed.
+    then deletes colla's files, service units and container images, and the program unless it runs from a
+    checkout or a wheel. It first lists what would be lost. Your own files and images stay. With --home, only
+    that data directory is removed.
 
     Examples:
         colla uninstall
