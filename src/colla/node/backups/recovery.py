@@ -7,7 +7,8 @@ object. In case the group is lost too, each repository also gets a restic key wh
 Invariants:
 - Nothing new is encrypted to a file that this node knows to be revoked, or whose node was removed.
 - Only an escrow that the member's own nodes wrote counts, and using one never replaces a plan.
-- A node keeps a file's private key only during a recovery.
+- A node keeps a file's private key only during a recovery, which lasts from the use of a file until a new
+  one is saved after the old one has ended.
 """
 
 from __future__ import annotations

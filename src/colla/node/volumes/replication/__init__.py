@@ -7,6 +7,7 @@
 | `sending.py`, `receiving.py` | one version, as the difference from whatever the receiver has |
 | `chunk_transfer.py` | bulk content outside the log: fetching, pre-copy and cascading |
 | `repair.py` | a peer's copy of a corrupt page |
+| `lost_pages.py` | leaving out a page that no node has |
 | `encoding.py` | the compression of a delta's parts |
 | `log_stream.py` | the compression of log records |
 | `wire.py` | the messages and the channel |

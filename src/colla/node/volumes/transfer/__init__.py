@@ -4,5 +4,5 @@
 - `tar`, `tar_listing`, `zip`: convert between such streams and archives.
 - `directory_import`, `initial_import`: send local files to a running volume, and to one that waits for them.
 - `import_service`, `store_import`: receive those on the primary. `access` says who may send them.
-- `offline_export`, `salvage`, `sqlite_file`: export a store's file without a node, however damaged it is.
+- `offline_export`: exports a store's file without a node, however damaged it is.
 """
