@@ -76,9 +76,10 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        app: [nextcloud, immich, paperless, vaultwarden, forgejo, mattermost, bookstack, actualbudget, freshrss, audiobookshelf, navidrome]
+        app: [nextcloud, immich, paperless, vaultwarden, forgejo, mattermost, bookstack, actualbudget, freshrss, audiobookshelf, mealie, navidrome]
     steps:
       - uses: actions/checkout@v4
+      - uses: mamba-org/setup-micromamba@v2
       - run: apt-get update -qq && apt-get install -y -qq python3-venv
       - run: .ci/app ${{ matrix.app }}
 

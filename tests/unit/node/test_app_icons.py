@@ -103,7 +103,7 @@ async def test_well_known_apps_have_licensed_logos_without_a_catalog(tmp_path: P
     cache = AppIconCache(tmp_path)
     apps = [app for app in AppCatalogStore(tmp_path).list_summaries() if not app.starter]
     shown = {app.name for app in apps if await cache.fetch_data_url(app)}
-    assert shown == set(read_recommendations()) - {"mattermost", "navidrome"}
+    assert shown == set(read_recommendations()) - {"mattermost", "mealie", "navidrome"}
     assert shown == {path.stem for path in app_icons.LOGO_DIRECTORY.glob("*.svg")}
     licenses = (app_icons.LOGO_DIRECTORY.parent / "LICENSES.txt").read_text("utf-8")
     assert [name for name in shown if f"\n{name}.svg: " not in licenses] == []
