@@ -22,6 +22,17 @@ install_test_internet() {
   [ -f .venv/caddy/caddy.conda ] || .venv/bin/python tools/fetch_caddy.py .venv/caddy
 }
 
+# Actual needs a newer Node.js than Debian's. Its SQLite binding compiles in under a minute without optimization.
+install_actual() (
+  prefix=$PWD/.venv/actual
+  [ ! -f "$prefix/app/node_modules/better-sqlite3/build/Release/better_sqlite3.node" ] || exit 0
+  install_packages g++=g++
+  [ -x "$prefix/bin/node" ] || micromamba create --yes --quiet --prefix "$prefix" --channel conda-forge nodejs=22
+  export PATH=$prefix/bin:$PATH CFLAGS=-O0 CXXFLAGS=-O0 npm_config_nodedir=$prefix
+  npm install --ignore-scripts --no-audit --prefix "$prefix/app" @actual-app/{sync-server,api}@26.9.0
+  npm rebuild --prefix "$prefix/app" better-sqlite3
+)
+
 # Install the package of each PROGRAM=PACKAGE argument whose program is missing. PROGRAM may also be an
 # absolute path. Returns 1 if something is missing and cannot be installed.
 install_packages() {

@@ -10,30 +10,24 @@ import base64
 import json
 import re
 import subprocess
-import sys
-import tempfile
 from pathlib import Path
 
 import debian_layers
 import pytest
 import registry
 import templates
+from app_clients.actualbudget import GUESSES_MAX, INSTALLATION, PASSWORD, build_sync_command, read_accounts
 from container_cluster import get_until_ok
 from family_home import FAMILY_HOME_MARKS, FamilyHome, family_home
 from internet import open_phone
 from waiting import eventually
 
-INSTALLATION = Path(sys.prefix) / "actual"
 pytestmark = [
     *FAMILY_HOME_MARKS,
     pytest.mark.skipif(not INSTALLATION.exists(), reason="Actual is not installed; see .ci/nightly"),
 ]
 
 APP = "actualbudget"
-PASSWORD = "long-secret"
-GUESSES_MAX = 5
-"""How many wrong passwords Actual accepts from one address."""
-CLIENT = Path(__file__).parents[1] / "support/actual_client.cjs"
 UNUSED_BY_SERVER = (
     "*.map",
     "*.a",
@@ -98,13 +92,9 @@ async def test_actual_syncs_with_its_own_clients(tmp_path: Path) -> None:
 
             await eventually(accepts_login, f"{url} answers")
             accounts.append(f"Savings {len(accounts)}")
-            variables = (
-                f"NODE_PATH={INSTALLATION}/app/node_modules",
-                f"NODE_EXTRA_CA_CERTS={home.internet.roots}",
-            )
-            client = (f"{INSTALLATION}/bin/node", str(CLIENT), tempfile.mkdtemp(dir=tmp_path))
-            done = await home.run_client(url, "env", *variables, *client, url, PASSWORD, accounts[-1])
-            assert done.returncode == 0 and json.loads(done.stdout.splitlines()[-1]) == accounts
+            command = build_sync_command(tmp_path, url, accounts[-1])
+            sync = await home.run_client(url, "env", f"NODE_EXTRA_CA_CERTS={home.internet.roots}", *command)
+            assert read_accounts(sync) == accounts
 
         install = ("app", "install", APP, "--own-login", "--public", "--timeout=900")
         installed = await home.colla(owner, *install, with_stderr=True)
