@@ -68,6 +68,8 @@ IGNORED_KEYS = {"labels", "logging", "exclude_from_hc"}
 BY_BEHAVIOR = {"container_name", "networks", "expose", "volumes_from", "cap_drop", "platform", "depends_on"}
 """Keys that are verified through connections, the start order, or together with another key."""
 INNERMOST = re.compile(r"\$\{(\w+)(?::?([-?])([^$}]*))?\}|\$([A-Za-z_]\w*)")
+DEFAULT = re.compile(r"(?=\$\{(\w+):?-((?:\$\{[^{}]*\}|[^}])*)\})")
+"""Matches a variable and its default. The lookahead also finds one inside another variable's default."""
 Table = dict[str, Any]
 
 
@@ -153,11 +155,8 @@ class ComposeModel:
             for name, declared in variables(service).items()
             if declared
         ]
-        defaults = [
-            default
-            for _, declared in lines
-            for default in re.findall(r"\$\{(\w+):?-((?:\$\{\w+\}|[^}])*)\}", declared)
-        ]
+        defaults = [default for _, declared in lines for default in DEFAULT.findall(declared)]
+        self.first_defaults = dict(reversed(defaults))
         for name, declared in defaults + lines:
             if not re.search(rf"\$\{{?{name}\b", declared):
                 self.shared.setdefault(name, declared)
@@ -202,7 +201,10 @@ class ComposeModel:
             return "§"
         if name in self.secrets or re.match("SERVICE_(PASSWORD|USER|BASE64|REALBASE64|HEX)_", name):
             return self.secrets.get(name, "<not generated>")
-        return (use[3] or (ANSWER if use[2] == "?" else "")) if use[2] else self.shared.get(name, "")
+        if not use[2]:
+            return self.shared.get(name, "")
+        # Coolify stores the first default as the variable's value, so a later default has no effect.
+        return self.first_defaults.get(name) or use[3] or (ANSWER if use[2] == "?" else "")
 
     def dials(self, name: str) -> dict[str, str]:
         """Return `HOST:PORT` -> expected service, for each neighbor in its variables, command or

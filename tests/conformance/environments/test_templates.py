@@ -8,9 +8,13 @@ from pathlib import Path
 import oci
 import pytest
 import templates
+import yaml
 from container_harness import ContainerHarness, isolated_podman
 
-from colla.project.app_catalog import find_app, read_catalog
+from colla.model.service import substitute_secrets
+from colla.project.app_catalog import find_app, read_catalog, unpack_app
+from colla.project.compose.project import read_compose
+from colla.project.deploy_plan import DeployOptions
 
 pytestmark = pytest.mark.skipif(not templates.CATALOG.exists(), reason=templates.MISSING)
 
@@ -21,6 +25,28 @@ def test_most_are_accepted_and_the_docs_name_the_rest() -> None:
     assert len(refused) <= 0.15 * len(apps)
     page = (Path(__file__).parents[3] / "docs/how-to/install-apps.md").read_text("utf-8")
     assert [name for name in refused if f" {name}," not in page and f" {name} |" not in page] == []
+
+
+def test_all_containers_of_a_template_get_the_first_default_of_a_variable() -> None:
+    found = {}
+    expected = {}
+    for app in read_catalog(str(templates.CATALOG)).apps:
+        if app.unsupported:
+            continue
+        answers = {variable.name: templates.ANSWER for variable in app.variables if variable.required}
+        with unpack_app(app, DeployOptions(env=answers)) as (path, inputs):
+            project = read_compose(path, inputs)
+        services = yaml.load(app.compose, yaml.CSafeLoader)["services"]
+        model = templates.ComposeModel(services, project.secrets)
+        for container in project.plan.specification.containers:
+            for name, declared in templates.variables(services[container.name]).items():
+                value = model.services[container.name]["environment"].get(name)
+                if templates.DEFAULT.search(declared or "") and "§" not in value:
+                    key = (app.name, container.name, name)
+                    expected[key] = value
+                    found[key] = substitute_secrets(container.env[name], project.secrets)
+    assert found == expected
+    assert found["bookstack", "bookstack", "DB_DATABASE"] == found["bookstack", "mariadb", "MYSQL_DATABASE"]
 
 
 @pytest.mark.nightly

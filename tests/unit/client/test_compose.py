@@ -120,6 +120,32 @@ def test_passwords_are_generated_once_equal_everywhere_and_secret(read: Read) ->
         assert (again.secrets, again.plan.specification) == ({}, first.plan.specification)
 
 
+@pytest.mark.parametrize(
+    ("first", "second", "in_compose", "in_coolify"),
+    [
+        ("${DB:-one}", "${DB:-two}", ["one", "two"], ["one", "one"]),
+        ("${DB-one}", "db/${DB:-}", ["one", "db/"], ["one", "db/one"]),
+        ("${DB:-}", "${DB:-two}", ["", "two"], ["", "two"]),
+        ("${URL:-db/${DB:-one}}", "${DB:-two}", ["db/one", "two"], ["db/one", "one"]),
+        ("${DB:-${APP:-one}}", "${DB:-two}", ["one", "two"], ["one", "one"]),
+        ("${DB:-${DB:-one}}", "${DB:-two}", ["one", "two"], ["one", "one"]),
+    ],
+)
+def test_only_a_coolify_template_keeps_the_first_of_two_defaults(
+    read: Read, first: str, second: str, in_compose: list[str], in_coolify: list[str]
+) -> None:
+    text = f"""
+    services:
+      web: {{image: web, environment: ['A={first}']}}
+      db: {{image: db, environment: ['A={second}']}}
+    """
+    for from_catalog, expected in ((False, in_compose), (True, in_coolify)):
+        project = read(text, from_catalog=from_catalog)
+        assert [container.env["A"] for container in programs(project)] == expected
+    chosen = read(text, from_catalog=True, options=DeployOptions(env={"DB": "mine"}))
+    assert resolved_env(chosen, 1)["A"].endswith("mine")
+
+
 def test_base_url_is_passed_to_the_program(read: Read) -> None:
     assert resolved_env(read(BLOG))["URL"] == "http://shop.localhost:8642/home"
     named = read(BLOG, options=DeployOptions(domains=("example.org",)))

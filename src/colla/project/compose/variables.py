@@ -96,6 +96,7 @@ class ComposeVariables:
         self._minimize_secrets = minimize_secrets
         self._characters_left = EXPANDED_CHARACTERS_MAX
         self._defaults: dict[str, str] = {}
+        self._first_defaults: dict[str, str] = {}
         self._internal_passwords: set[str] = set()
         self._expanding: list[str] = []
         self.coolify = compose_context.inputs.from_catalog
@@ -109,8 +110,8 @@ class ComposeVariables:
         """Look at all services of a Compose file before interpolation, to decide how to fill unset variables.
 
         This notes which variables are passwords that only the app itself uses, so that `resolve` can generate
-        them. It also detects Coolify's template dialect, in which a default given in one service applies to
-        all.
+        them. It also detects Coolify's template dialect, in which a variable's first default applies to all
+        services.
         """
         users: dict[str, set[str]] = {}
         defaults: dict[str, str] = {}
@@ -123,11 +124,15 @@ class ComposeVariables:
             lines = [
                 f"${key}" if raw_text is None else str(raw_text) for key, raw_text in environment.items()
             ]
-            for line in (*lines, str(service.get("command"))):
+            command = str(service.get("command"))
+            for line in (*lines, command):
                 for use in _REFERENCE.finditer(line):
                     users.setdefault(use[2] or use[3] or "", set()).add(name)
                     if use[4] in ("-", ":-"):
-                        defaults.setdefault(use[3], line[use.end() : _find_closing_brace(line, use.end())])
+                        default = line[use.end() : _find_closing_brace(line, use.end())]
+                        defaults.setdefault(use[3], default)
+                        if line != command:  # Coolify stores only the defaults under `environment`.
+                            self._first_defaults.setdefault(use[3], default)
         self.coolify |= any(
             ADDRESS_VARIABLE.fullmatch(variable) or GENERATED_VARIABLE.fullmatch(variable)
             for variable in users
@@ -222,7 +227,10 @@ class ComposeVariables:
             return value
         # In Coolify's files, the text after `?` is a suggested value instead of an error message.
         if operator.endswith("-") or (operator and rest and self.coolify):
-            default = self._interpolate(rest, value_of, depth)
+            if self.coolify and self._first_defaults.get(name) and name not in self._expanding:
+                default = self._expand_default(name, self._first_defaults[name], value_of, depth)
+            else:
+                default = self._interpolate(rest, value_of, depth)
             self.add_prompt(
                 name,
                 default="(set by colla)"
@@ -231,13 +239,19 @@ class ComposeVariables:
             )
             return default
         if not operator and name in self._defaults and name not in self._expanding:
-            self._expanding.append(name)
-            try:
-                return self._interpolate(self._defaults[name], value_of, depth)
-            finally:
-                self._expanding.pop()
+            return self._expand_default(name, self._defaults[name], value_of, depth)
         self.add_prompt(name, required=bool(operator), description=rest)
         return ""
+
+    def _expand_default(
+        self, name: str, raw_text: str, value_of: Callable[[str], str | None], depth: int
+    ) -> str:
+        """Expand the default that all services share for `name`, which may refer to `name` again."""
+        self._expanding.append(name)
+        try:
+            return self._interpolate(raw_text, value_of, depth)
+        finally:
+            self._expanding.pop()
 
     def add_prompt(
         self, name: str, *, required: bool = False, description: str = "", default: str | None = ""
