@@ -259,7 +259,8 @@ async def test_dashboard_shows_needs_and_the_log_of_a_failure(
                 await browser.tab.get_by_role("link", name="immich").click()
                 await browser.wait_for_text("have not run this app")
                 await browser.wait_for_text("attic cannot run it: not enough free memory")
-                await browser.wait_for_text("would hold only 0.2 GiB")  # A sixth of the contribution.
+                await browser.wait_for_text("would hold only 0.5 GiB")  # Half of the contribution.
+                await browser.wait_for_text("--disk 101GiB")
                 assert await browser.tab.get_by_label("Allow Internet access").is_visible()
                 await browser.check_accessibility("app-needs")
                 await browser.open(attic, "app/vaultwarden")

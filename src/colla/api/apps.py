@@ -17,12 +17,14 @@ class AppCheckRequest(msgspec.Struct, frozen=True):
         volume_bytes: The volume size to plan for, or 0 if it is unknown.
         platforms: The only platforms that it supports, such as `linux-x86_64`, or none for all.
         runs_on: The nodes that may run it, as for a deploy.
+        only_grows: Whether its files are seldom rewritten, so that its volume needs less space for snapshots.
     """
 
     memory_bytes: int
     volume_bytes: int = 0
     platforms: tuple[str, ...] = ()
     runs_on: tuple[str, ...] = ()
+    only_grows: bool = False
 
 
 class AppNodeCheck(msgspec.Struct, frozen=True):

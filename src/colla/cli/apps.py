@@ -340,7 +340,12 @@ async def _check_needs(
     needs = _get_needs(app)
     request = AppCheckRequest(options.memory_bytes or app.memory_bytes, runs_on=options.runs_on)
     if needs:
-        request = replace(request, volume_bytes=needs.volume_gib << 30, platforms=needs.platforms)
+        request = replace(
+            request,
+            volume_bytes=needs.volume_gib << 30,
+            platforms=needs.platforms,
+            only_grows=needs.only_grows,
+        )
     async with context.open_client() as client:
         if may_ask:
             await offer_containers(out, client, app.name)

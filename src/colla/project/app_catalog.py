@@ -363,6 +363,8 @@ def unpack_app(
                 from_catalog=True,
                 port=app.port,
                 reserved_memory_bytes=needs.memory_mib << 20 if needs else 0,
+                only_grows=needs.only_grows if needs else False,
+                exclude=needs.exclude if needs else (),
             ),
         )
 

@@ -39,6 +39,8 @@ class AppNeeds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         internet_use: What it uses the Internet for, as words that follow "for".
         sources: The URLs of the app's own documentation.
         memory_note: Where `memory_mib` comes from. `volume_note` does the same for `volume_gib`.
+        only_grows: Whether it holds a library, whose files are seldom rewritten. Its volume is then larger.
+        exclude: The paths of caches that it makes again without the Internet. They are not replicated.
         https: What the sources say about HTTPS. If it is required, the app's clients need it too.
         own_login: Whether it has its own login, which its clients use because they cannot send colla's token.
         clients: Those clients, as words that follow "in".
@@ -60,6 +62,8 @@ class AppNeeds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     sources: tuple[str, ...]
     memory_note: str = "estimated"
     volume_note: str = "estimated"
+    only_grows: bool = False
+    exclude: tuple[str, ...] = ()
     https: Literal["required", "recommended", "optional"] = "optional"
     own_login: bool = False
     clients: str = ""

@@ -148,6 +148,25 @@ def test_a_known_fault_of_a_template_is_corrected(
     assert container.env == variables | {"TZ": "UTC"}
 
 
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("app", "keys", "only_grows", "exclude"),
+    [
+        ("nextcloud", "image: linuxserver/nextcloud", True, ()),
+        ("navidrome", "image: deluan/navidrome", True, ("/data/cache",)),
+        ("vaultwarden", "image: vaultwarden/server", False, ()),
+        ("album", "image: a, x-colla: {volume: {only_grows: true, exclude: [/data/a]}}", True, ("/data/a",)),
+    ],
+)
+def test_an_app_for_a_library_has_a_volume_that_only_grows(
+    catalog: Path, app: str, keys: str, only_grows: bool, exclude: tuple[str, ...]
+) -> None:
+    write_catalog(catalog, {app: f"{keys}, volumes: ['data:/data']"})
+    with unpack_app(read_catalog(str(catalog)).apps[0]) as (path, inputs):
+        volume = read_compose(path, inputs).plan.specification.volume
+    assert volume and (volume.only_grows, volume.exclude) == (only_grows, exclude)
+
+
 NEXTCLOUD_TEMPLATE = b"""
 services:
   app:
@@ -274,6 +293,7 @@ def test_only_an_answer_gives_an_app_internet_access(
     assert ("needs the Internet" in result.stderr) != has_internet
     assert request["specification"]["limits"]["memory_bytes"] == 6 << 30
     assert request["specification"]["limits"]["burstable"]
+    assert all(check["only_grows"] for check in node.bodies("POST app-check"))
 
 
 def test_the_workflow_installs_every_recommended_app() -> None:

@@ -48,9 +48,9 @@ async def _check_app(call: ApiCall[AppCheckRequest]) -> AppCheckResponse:
         warnings.append("No online node runs services. Run `colla node contribute --agents all`.")
     if sum(node.can_run for node in nodes) == 1:
         warnings.append("Only one online node can run it, so no other could take over.")
-    size_bytes = compute_default_size(call.core.context, service, VolumeSpec())
+    volume = VolumeSpec(max_size_bytes=body.volume_bytes, only_grows=body.only_grows)
+    size_bytes = compute_default_size(call.core.context, service, volume)
     if size_bytes < body.volume_bytes:
-        volume = VolumeSpec(max_size_bytes=body.volume_bytes)
         needed_gib = math.ceil(compute_contribution_needed(call.core.context, service, volume) / 2**30)
         warnings.append(
             f"Its volume would hold only {size_bytes / 2**30:.1f} GiB. For more, run `colla node contribute "
@@ -75,7 +75,8 @@ async def _list_increases(
             return []
         increases.append(ContributionIncrease("memory", memory_bytes, is_required=not has_able_node))
     if volume_bytes := call.body.volume_bytes:
-        least_bytes = compute_contribution_needed(context, service, VolumeSpec(max_size_bytes=volume_bytes))
+        volume = VolumeSpec(max_size_bytes=volume_bytes, only_grows=call.body.only_grows)
+        least_bytes = compute_contribution_needed(context, service, volume)
         if disk_bytes := await propose_disk(call, volume_bytes, least_bytes):
             increases.append(ContributionIncrease("disk", disk_bytes, is_required=False))
     return increases

@@ -62,7 +62,11 @@ class ComposeInputs(msgspec.Struct, frozen=True):
     previous_origins: SettingOrigins = SettingOrigins()
     """Where the settings of `previous` came from."""
     reserved_memory_bytes: int = 0
-    """What a recommended app is known to need, in place of colla's estimate for a new service, or 0."""
+    """What an app is known to need, in place of colla's estimate for a new service, or 0."""
+    only_grows: bool = False
+    """Whether an app is known to hold a library, as in `VolumeSettings`."""
+    exclude: tuple[str, ...] = ()
+    """An app's known caches, in addition to those that its file excludes from the volume."""
 
     def keeps_estimate(self, path: str) -> bool:
         """Return whether the deployed value of a setting may be colla's own choice, and not the user's.

@@ -110,7 +110,7 @@ EXTENSION_KEYS: Final = (
     "domains", "labels", "runs_on", "volume.paths", "volume.consistency", "volume.replicas", "volume.exclude",
     "volume.size", "volume.reads", "volume.min_replicas", "code", "request_timeout_s",
     "user_header", "oidc_redirects", "oidc_email_verified", "public_ports", "jobs", "drain_timeout_s",
-    "volume.spread", "audience", "expose",
+    "volume.spread", "volume.only_grows", "audience", "expose",
 )  # fmt: skip
 DEFAULT_CONTAINER_MEMORY_BYTES: Final = 256 << 20
 """The memory that is reserved for each container without a limit, plus once for the pod."""
@@ -309,6 +309,7 @@ class _ProjectReader:
                 "port",
                 "memory",
                 "volume.exclude",
+                "volume.only_grows",
                 "protocol",
             ):
                 self.compose_context.add_error(
@@ -383,11 +384,12 @@ class _ProjectReader:
             VOLUMES,
             requested.consistency or as_text(extension.get("volume.consistency")),
             volume_replicas or None,
-            as_texts(extension.get("volume.exclude")),
+            (*self.inputs.exclude, *as_texts(extension.get("volume.exclude"))),
             bytes_max or None,
             as_text(extension.get("volume.reads")) or "relaxed",
             parse_int(extension.get("volume.min_replicas")) if "volume.min_replicas" in extension else None,
             as_text(extension.get("volume.spread")) or "sites",
+            self.inputs.only_grows or parse_bool(extension.get("volume.only_grows")),
         )
 
     def _list_defaults(self) -> tuple[str, ...]:

@@ -179,6 +179,7 @@ function NodeCheck({ app }) {
     memory_bytes: app.memory_bytes,
     volume_bytes: (app.needs?.volume_gib ?? 0) * 2 ** 30,
     platforms: app.needs?.platforms,
+    only_grows: app.needs?.only_grows,
   }), [app]))
   // The odd parts of a text are its commands.
   const format = text => text.split('`').map((part, at) => at % 2 ? html`<code>${part}</code>` : part)
