@@ -535,6 +535,10 @@ class NodeDaemon:
         The shutdown moves this node's roles in replicated volumes to other nodes and stops its replicas. Both
         steps are skipped if `keep_replicas` is set. It also tells the group that the node is stopping, and
         closes all components.
+
+        Raises:
+            CollaError: A server cannot start, for example with `port_in_use`. The components are closed
+                first.
         """
         spawn = self._tasks.spawn_restarting
         settings = self.settings.current

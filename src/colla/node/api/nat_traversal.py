@@ -61,6 +61,9 @@ def add_reachability(node: NodeComponents, text: str) -> str:
 
     They are the group's list of public relays, and whether any node of the group accepts connections from
     the Internet, with which the joining node explains a failed connection.
+
+    Raises:
+        CollaError: `invite_too_long` if the details do not fit into the token.
     """
     join_token = msgspec.structs.replace(
         decode_join_token(text),

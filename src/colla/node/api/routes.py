@@ -373,6 +373,10 @@ class LocalApiServer:
 
         If the disk is full, the token from the previous start is reused. A stale socket is replaced. That is
         safe because the database lock excludes a second node process.
+
+        Raises:
+            CollaError: `disk_full`, `unreadable` or `disk_failed` if the token cannot be written.
+            OSError: The socket cannot be opened.
         """
         application = web.Application(middlewares=[self._auth_middleware], client_max_size=BODY_BYTES_MAX)
         base = f"/{API_VERSION}"

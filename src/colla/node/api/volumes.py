@@ -113,7 +113,11 @@ def _require_volume(service: Service) -> VolumeSpec:
 
 
 def resolve_owned_service(call: ApiCall[Any]) -> Service:
-    """Return the service in the path, if it has a volume that this node may manage."""
+    """Return the service in the path, if it has a volume that this node may manage.
+
+    Raises:
+        CollaError: `no_volume`, or an error of `require_service` or `authorize_request`.
+    """
     service = call.resolve_service()
     _require_volume(service)
     authorize_request(call.core, service, call.core.identity.node)
@@ -121,7 +125,11 @@ def resolve_owned_service(call: ApiCall[Any]) -> Service:
 
 
 async def fetch_volume_status(call: ApiContext, service: Service) -> VolumeStatus:
-    """Ask the volume's nodes for its status."""
+    """Ask the volume's nodes for its status.
+
+    Raises:
+        CollaError: As `ApiContext.submit`.
+    """
     status: VolumeStatus = await call.submit(DescribeVolume(service.id))
     return status
 
@@ -452,6 +460,10 @@ async def restore_from(
 
     Args:
         update: Changes the program. That goes first, because the current one may have destroyed the data.
+
+    Raises:
+        CollaError: `not_ready` if the secrets would change without a snapshot to undo that, `no_primary`, or
+            the primary's error. The message says if the program has changed, or if the outcome is unknown.
     """
     await wait_for_primary(call, service)
     current, missing = read_secrets(call.core, service)
@@ -694,7 +706,12 @@ async def create_clone(
     tree: TreeStream,
     size_bytes: int,
 ) -> ServiceWritten:
-    """Create an isolated, inactive service with one copy of `tree`. After a failure, remove it again."""
+    """Create an isolated, inactive service with one copy of `tree`. After a failure, remove it again.
+
+    Raises:
+        CollaError: The service cannot be created, its volume gets no primary (`no_primary`), or the data is
+            not accepted.
+    """
     specification = isolate_clone(specification)
     if volume := specification.volume:
         single = VolumeSpec(volume.paths, "available", 1, volume.exclude, volume.max_size_bytes, "owner")

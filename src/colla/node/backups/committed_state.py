@@ -85,7 +85,11 @@ class CommittedStateReader:
 
     @contextlib.asynccontextmanager
     async def pin_local(self, status: VolumeStatus) -> AsyncIterator[ReadView | None]:
-        """Pin a committed version at `status` or later, or yield None if this node has no volume replica."""
+        """Pin a committed version at `status` or later, or yield None if this node has no volume replica.
+
+        Raises:
+            CollaError: `busy` if this node's volume replica does not catch up with `status` in time.
+        """
         me = self._core().identity.node
         is_voter = any(me in voters and me != witness for voters, witness in status.voter_sets)
         # A store that a move has left behind never catches up.
@@ -117,7 +121,12 @@ class CommittedStateReader:
     async def read_changes(
         self, status: VolumeStatus, view: ReadView | None, existing: VolumeInventory
     ) -> AsyncIterator[list[FileChange]]:
-        """Yield the changes from `existing` to `view`, or else to the primary's committed state."""
+        """Yield the changes from `existing` to `view`, or else to the primary's committed state.
+
+        Raises:
+            CollaError: `backup_failed` if the volume is too large for a plain copy, `unreachable` if the
+                primary does not respond or sends invalid data, or the error of the store that is read.
+        """
 
         async def encode_inventory() -> AsyncIterator[bytes]:
             frames = bytearray()

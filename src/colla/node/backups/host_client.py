@@ -264,7 +264,11 @@ class ResticRestServer:
         return f"rest:http://{self._login}@127.0.0.1:{self.port}/"
 
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
-        """Respond to one request of restic's."""
+        """Respond to one request of restic's.
+
+        Raises:
+            web.HTTPException: The request is unauthorized or fails. aiohttp sends this as the response.
+        """
         presented = request.headers.get("Authorization", "").encode(errors="replace")
         if not secrets.compare_digest(presented, b"Basic " + base64.b64encode(self._login.encode())):
             raise web.HTTPUnauthorized

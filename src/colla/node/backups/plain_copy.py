@@ -71,6 +71,10 @@ class PlainCopyWriter:
             expected_bytes: The disk space that the state needs at least.
             size_bytes_max: The limit on the total size of its files.
             volume_bytes: The volume's size, for `limit_length`.
+
+        Raises:
+            CollaError: `disk_full` if the copy does not fit, another disk error, or an error of
+                `read_changes`.
         """
         with translate_disk_errors(self._backup.files):
             (self._backup.files / VOLUME).mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -196,7 +196,11 @@ class BackupService:
     # -- plans ----------------------------------------------------------------------------------------------
 
     async def load_plan(self, service: Service) -> BackupPlan:
-        """Return the local member's newest plan for the service that this node can get, even if disabled."""
+        """Return the local member's newest plan for the service that this node can get, even if disabled.
+
+        Raises:
+            CollaError: `no_backup` if this node can get no plan.
+        """
         await self._synchronize(service.id)
         if plan := self.store.plans.get(service.id):
             return plan
@@ -284,6 +288,10 @@ class BackupService:
                 else a recovered one, the service's previous key or a new one. If it has no credentials and
                 the repository is unchanged, the previous ones are used.
             restored_from: As in `BackupPlan`.
+
+        Raises:
+            CollaError: `not_owner`, `no_volume`, `bad_option` for a repository inside the node's data
+                directory, or an error of `ResticRepository`, such as `wrong_key`.
         """
         self._require_owner(service)
         return await self._enable(service.id, target, interval_s, restored_from)
@@ -323,6 +331,9 @@ class BackupService:
 
         A service that is backed up to a place of its own keeps that, unless it was a node that has left. One
         whose backups were disabled stays without them only if the default plan is enabled already.
+
+        Raises:
+            CollaError: `bad_option` as in `enable`, or an error of `ResticRepository`.
         """
         for planned in self._list_plan_ids():
             await self._synchronize(planned)
@@ -342,7 +353,11 @@ class BackupService:
         return await self._enable(ALL_SERVICES, target, interval_s, included=included)
 
     async def disable_all(self) -> list[Service]:
-        """Disable the default plan and the backups of the services that follow it. Return those services."""
+        """Disable the default plan and the backups of the services that follow it. Return those services.
+
+        Raises:
+            CollaError: `no_backup` if the default plan is not enabled.
+        """
         for planned in self._list_plan_ids():
             await self._synchronize(planned)
         if (default := self.get_default_plan()) is None:
@@ -425,6 +440,9 @@ class BackupService:
         """Stop the service's backups, and forget the credentials. The repository and the key are kept.
 
         For an owner without a plan, this ends the warning that the service has no backups.
+
+        Raises:
+            CollaError: `no_volume`, or `no_backup` if this node can get no plan that it could disable.
         """
         await self._synchronize(service.id)
         plan = self.store.plans.get(service.id)
@@ -592,7 +610,12 @@ class BackupService:
     # -- runs -----------------------------------------------------------------------------------------------
 
     async def back_up_now(self, service: Service) -> BackupRunResponse:
-        """Make a backup that holds every write acknowledged so far, after any run that is under way."""
+        """Make a backup that holds every write acknowledged so far, after any run that is under way.
+
+        Raises:
+            CollaError: `not_owner`, `no_volume`, `no_backup` unless backups are enabled, `stopped` if the run
+                is canceled, or the error with which the run failed.
+        """
         self._require_owner(service)
         await self.load_plan(service)
         if service.id in self._running:

@@ -89,7 +89,12 @@ class BackupSources:
 
     @contextlib.asynccontextmanager
     async def open(self, status: VolumeStatus, size_bytes_max: int) -> AsyncIterator[BackupSource]:
-        """Provide a state with every write that `status` confirms. `size_bytes_max` is the volume's limit."""
+        """Provide a state with every write that `status` confirms. `size_bytes_max` is the volume's limit.
+
+        Raises:
+            CollaError: `disk_full` if the files do not fit, `backup_failed` if copying them takes too long,
+                or an error of `CommittedStateReader`.
+        """
         service = status.service
         mounted = self._get_tree(service, MOUNTED)
         omissions: list[CollaError] = []

@@ -115,6 +115,9 @@ def render_index_page(directory: Path, title: str) -> str:
 
     It becomes the front page of a static site that was uploaded without one. Files that are never deployed
     are left out.
+
+    Raises:
+        CollaError: `unreadable` if a directory cannot be listed.
     """
     images = []
     links = []

@@ -128,7 +128,11 @@ class PeerRpc:
         self._handlers[method.name] = _RpcHandler(method, handle, authorize)
 
     async def require_member(self, caller: NodeId, request: object) -> None:
-        """Authorize this node and the nodes of all members, including guests."""
+        """Authorize this node and the nodes of all members, including guests.
+
+        Raises:
+            CollaError: `not_allowed` for any other node.
+        """
         core = self._core()
         if caller != core.identity.node and core.membership.owner_of(caller) is None:
             raise CollaError("not_allowed", "Only members may send this request.", "Join the group.")
@@ -143,7 +147,11 @@ class PeerRpc:
         timeout_s: float | None,
         inputs: AsyncIterable[object] | None = None,
     ) -> R:
-        """Call a method that has one response, and return it. See `stream` for the arguments and errors."""
+        """Call a method that has one response, and return it. See `stream` for the arguments.
+
+        Raises:
+            CollaError: As `stream`, or `unreachable` if the call ends without a response.
+        """
         async with contextlib.aclosing(self.stream(node, method, request, timeout_s, inputs)) as responses:
             async for response in responses:
                 return response

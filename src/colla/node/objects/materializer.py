@@ -116,6 +116,9 @@ class ObjectMaterializer:
         """Delete the partly written files that a crash left behind, and stale bookkeeping files.
 
         Call this once, before any other method.
+
+        Raises:
+            CollaError: The disk failed; see `translate_disk_errors`.
         """
         with translate_disk_errors(self._chunk_store.directory):
             self._markers.mkdir(exist_ok=True)
@@ -193,6 +196,9 @@ class ObjectMaterializer:
         """Return whether the files at `target` still have the object's contents, by reading them from disk.
 
         Additional files are ignored. After a failed check, the next `materialize` does not trust the target.
+
+        Raises:
+            CollaError: A manifest of the object is missing or invalid, or the disk failed.
         """
         target = Path(os.path.abspath(target))  # noqa: PTH100
         with translate_disk_errors(target):
@@ -205,6 +211,9 @@ class ObjectMaterializer:
         """Delete the file or directory that `materialize` wrote to `target`, and the record of it.
 
         The stored object is not affected. A missing target is ignored.
+
+        Raises:
+            CollaError: The disk failed; see `translate_disk_errors`.
         """
         target = Path(os.path.abspath(target))  # noqa: PTH100
         with self._lock_for(target), translate_disk_errors(target):
@@ -508,6 +517,9 @@ def encrypt_into_chunks(
         entries: The files. A single file must have the path `file`.
         directory: Whether the object is a directory instead of a single file.
         contents: The concatenated contents of the files, in pieces of any size.
+
+    Raises:
+        CollaError: `file_too_large`, or an error of `check_entries` for invalid paths.
     """
     check_entries(entries)
     check_size("", sum(entry.size for entry in entries))
@@ -546,7 +558,11 @@ class EncryptedObjectReader:
             raise BadManifestError("The size of the encrypted object does not match its index.")
 
     def read(self, count: int) -> Iterator[bytes]:
-        """Yield the next `count` decrypted bytes, in pieces."""
+        """Yield the next `count` decrypted bytes, in pieces.
+
+        Raises:
+            BadManifestError: The object is truncated, or cannot be decrypted (`decryption_failed`).
+        """
         while count:
             if not self._buffer:
                 self._buffer = memoryview(self._decrypt_next_segment())
@@ -571,7 +587,12 @@ class EncryptedObjectReader:
 def write_decrypted(
     reader: EncryptedObjectReader, destination: Path, on_bytes: Callable[[int], None]
 ) -> None:
-    """Decrypt an object into the new path `destination`, calling `on_bytes` with each piece's size."""
+    """Decrypt an object into the new path `destination`, calling `on_bytes` with each piece's size.
+
+    Raises:
+        BadManifestError: The object is truncated or cannot be decrypted.
+        OSError: A file cannot be written, or has a name that this system cannot store.
+    """
 
     def content(entry: ManifestEntry) -> Iterator[bytes]:
         for data in reader.read(entry.size):

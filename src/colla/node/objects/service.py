@@ -715,6 +715,9 @@ class ObjectService:
 
         Returns:
             The number of objects that were updated.
+
+        Raises:
+            CollaError: `not_a_member`, or the error with which an object's new record was refused.
         """
         core = self._core()
         me = self._own_member()
@@ -755,6 +758,9 @@ class ObjectService:
         Corrupt chunks are set aside. Those that this node needs are downloaded again later, in the
         background. Chunks that no object uses are deleted. `transfer_id` lets the caller track or cancel the
         check.
+
+        Raises:
+            CollaError: `busy` if too many transfers are running, or `stopped` if someone cancels the check.
         """
         transfer = ObjectTransfer(transfer_id, "check", "", CHECKING, total_bytes=self._objects.total_bytes())
 

@@ -144,6 +144,9 @@ class PutJournal:
 
         This protects the chunk from deletion, even across a restart, so that an interrupted upload need not
         write it again. A chunk that is already listed is ignored.
+
+        Raises:
+            CollaError: The journal cannot be written; see `translate_disk_errors`.
         """
         if chunk not in self._chunks:
             self._chunk_store.retain(chunk)
@@ -154,7 +157,11 @@ class PutJournal:
                 os.write(self._descriptor, chunk)
 
     def content_key(self, fresh: bytes) -> bytes:
-        """Return the encryption key of an earlier attempt at this upload, or else save and return `fresh`."""
+        """Return the encryption key of an earlier attempt at this upload, or else save and return `fresh`.
+
+        Raises:
+            CollaError: The key cannot be saved; see `translate_disk_errors`.
+        """
         path = self.path.with_name(self.path.name + KEY_SUFFIX)
         with translate_disk_errors(path):
             if path.exists() and path.stat().st_size == len(fresh):
@@ -176,6 +183,9 @@ class PutJournal:
         """Delete this upload's progress file and saved encryption key, once it has finished or is abandoned.
 
         Its chunks are deleted too, unless a stored object or another upload uses them.
+
+        Raises:
+            CollaError: The files cannot be deleted; see `translate_disk_errors`.
         """
         self.pause()
         with translate_disk_errors(self.path):
@@ -197,7 +207,11 @@ class PutJournals:
         self._journals: dict[str, PutJournal] = {}
 
     def open(self) -> None:
-        """Load the journals of interrupted uploads. Call this once, before `ChunkStore.sweep`."""
+        """Load the journals of interrupted uploads. Call this once, before `ChunkStore.sweep`.
+
+        Raises:
+            CollaError: The disk failed; see `translate_disk_errors`.
+        """
         with translate_disk_errors(self._directory):
             self._directory.mkdir(exist_ok=True, mode=0o700)
             for path in sorted(self._directory.iterdir()):
@@ -314,6 +328,10 @@ class PutOperation:
         Args:
             encrypted: Encrypt the contents with a random key, which is returned in the result.
             exclude: Returns whether to skip a path in the directory.
+
+        Raises:
+            CollaError: `quota_exceeded` or `disk_full` if the object does not fit, or the files are
+                unreadable or invalid.
         """
         journal = self._put_journals.begin(f"{'sealed' if encrypted else 'plain'} {os.fspath(path)}")
         resumable = False

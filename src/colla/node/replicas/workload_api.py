@@ -151,7 +151,12 @@ class WorkloadApiServer:
         self._report_times: dict[ReplicaId, deque[float]] = {}
 
     async def open(self) -> None:
-        """Start listening on the socket."""
+        """Start listening on the socket.
+
+        Raises:
+            EnvironmentCallError: The socket's directory is a symlink or belongs to another user.
+            OSError: The socket cannot be opened.
+        """
         application = web.Application(
             client_max_size=protocol.CONTENT_BYTES_MAX, middlewares=[self._error_middleware]
         )
@@ -464,7 +469,12 @@ class EgressServer:
         self._server: asyncio.Server | None = None
 
     async def open(self) -> None:
-        """Start listening on the socket."""
+        """Start listening on the socket.
+
+        Raises:
+            EnvironmentCallError: The socket's directory is a symlink or belongs to another user.
+            OSError: The socket cannot be opened.
+        """
         socket = Path(build_workload_access(self._replicas.directory).egress_socket)
         make_private_directory(socket.parent)
         limit = max(HEAD_BYTES_MAX, BUFFER_BYTES // 2)

@@ -271,7 +271,11 @@ def read_node_key(directory: Path, settings: NodeSettings) -> SecretKey:
 
 
 def generate_key(directory: Path, name: str) -> SecretKey:
-    """Generate a secret key, save it in the file `name`, and return it."""
+    """Generate a secret key, save it in the file `name`, and return it.
+
+    Raises:
+        CollaError: `disk_full`, `unreadable` or `disk_failed`.
+    """
     seed = secrets.token_bytes(32)
     replace_file(directory / name, seed.hex().encode() + b"\n")
     return SecretKey(seed)

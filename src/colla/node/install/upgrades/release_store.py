@@ -95,7 +95,11 @@ class ReleaseStore:
         return path
 
     def prune(self) -> None:
-        """Delete the cached files of versions other than the running one."""
+        """Delete the cached files of versions other than the running one.
+
+        Raises:
+            CollaError: The disk failed; see `translate_disk_errors`.
+        """
         with translate_disk_errors(self._cache):
             for directory in self._cache.glob("*"):
                 if is_version(directory.name) and directory.name != build_version():

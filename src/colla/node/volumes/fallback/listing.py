@@ -32,7 +32,11 @@ T = TypeVar("T")
 async def take_in_steps(
     volume_replica: VolumeReplica, items: Iterator[T], count: int
 ) -> AsyncIterator[list[T]]:
-    """Advance `items`, which must read no content, on the store's thread. Yield up to `count` at a time."""
+    """Advance `items`, which must read no content, on the store's thread. Yield up to `count` at a time.
+
+    Raises:
+        CollaError: As `VolumeReplica.run`.
+    """
     while step := await volume_replica.run(lambda: list(itertools.islice(items, count))):
         yield step
 

@@ -77,7 +77,12 @@ class FallbackSession(CaptureSession):
         self._transaction_page_bytes = 0
 
     async def start(self, hello: protocol.SidecarHello) -> None:
-        """Send the files, or their inventory if the program has them already."""
+        """Send the files, or their inventory if the program has them already.
+
+        Raises:
+            MalformedMessageError: The files exceed the limits of a node without a mount, or the program may
+                not start on them.
+        """
         volume_replica = self.volume_replica
         self.ingest.is_withholding = self.ingest.trial is not None and self.ingest.trial.marker is None
         await volume_replica.run(volume_replica.store.discard)

@@ -123,7 +123,11 @@ class ChangeIngest:
             self._startup_barrier = self.barriers.request()
 
     def complete_barrier(self, number: int) -> None:
-        """Call `FlushBarriers.complete`, and wake those who wait for the barrier."""
+        """Call `FlushBarriers.complete`, and wake those who wait for the barrier.
+
+        Raises:
+            MalformedMessageError: No such barrier was sent.
+        """
         self.barriers.complete(number)
         self.volume_replica.room.end_refusal()
         if number == self._startup_barrier:
@@ -248,7 +252,11 @@ class ChangeIngest:
                 await self.wait_captured()  # The allowance reaches the server before this barrier.
 
     async def wait_for_release(self, *, exempt_before_s: float = -math.inf) -> None:
-        """Call `wait_replicated`, and halt the volume replica if it returns early. All output passes here."""
+        """Call `wait_replicated`, and halt the volume replica if it returns early. All output passes here.
+
+        Raises:
+            CollaError: `volume_unavailable`, as in `wait_replicated`. The output must not be sent.
+        """
         volume_replica = self.volume_replica
         with self.barriers.ledger.hold(volume_replica.context.boot_s()) as output:
             await self.wait_replicated(exempt_before_s=exempt_before_s)

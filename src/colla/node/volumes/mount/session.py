@@ -64,7 +64,11 @@ class MountSession(CaptureSession):
             self._server.close()
 
     async def start(self, hello: protocol.SidecarHello) -> None:
-        """Connect to the server through the sidecar, and check that it serves the store's state."""
+        """Connect to the server through the sidecar, and check that it serves the store's state.
+
+        Raises:
+            MalformedMessageError: The server does not start with a hello message, or that is not accepted.
+        """
         ingest = self.ingest
         ingest.is_withholding = ingest.trial is not None and ingest.trial.marker is None
         await self.volume_replica.refresh_and_sync()
@@ -83,7 +87,10 @@ class MountSession(CaptureSession):
             await self.connection.send(encode(protocol.StartWorkload()))
 
     def list_activities(self) -> list[Awaitable[object]]:
-        """Return the work for the sidecar and for the server's requests."""
+        """Return the work for the sidecar and for the server's requests.
+
+        The work raises `MalformedMessageError` if the sidecar sends a message that it must not send.
+        """
         activities: list[Awaitable[object]] = [
             self._listen_to_sidecar(),
             self._send_limits(),
@@ -96,7 +103,12 @@ class MountSession(CaptureSession):
         return activities
 
     async def listen(self) -> None:
-        """Handle the server's messages. Heartbeats are due only while none of them waits for this node."""
+        """Handle the server's messages. Heartbeats are due only while none of them waits for this node.
+
+        Raises:
+            MalformedMessageError: A message is unexpected or out of order, or the program exited and its last
+                write batch was not stored.
+        """
         while True:
             message = await self.ingest.liveness.wait_for_sidecar(self._server.receive())
             match message:

@@ -129,7 +129,11 @@ async def _answer_query(
 
 
 async def free_local_files(volume_replica: VolumeReplica) -> None:
-    """Delete a former primary's local files now. A delta would too, but could not use their space."""
+    """Delete a former primary's local files now. A delta would too, but could not use their space.
+
+    Raises:
+        CollaError: As `VolumeReplica.run`.
+    """
     store = volume_replica.store
     if store.metadata.head_local.size_bytes > LOCAL_BYTES_MAX:
         # The peer may give up waiting, so the next attempt goes on where this one ends.
@@ -186,7 +190,13 @@ class DeltaReceiver:
         *,
         timeout_s: float | None = IDLE_TIMEOUT_S,
     ) -> None:
-        """Tell the sender what this store has, and apply the stream's first delta."""
+        """Tell the sender what this store has, and apply the stream's first delta.
+
+        Raises:
+            MalformedMessageError: The sender breaks the protocol.
+            OSError: The stream breaks off or times out.
+            CollaError: The store has no room or has failed.
+        """
         volume_replica = self._volume_replica
         await volume_replica.refresh_and_sync()
         oldest = await volume_replica.run(partial(_prepare_store, volume_replica.store))

@@ -83,7 +83,11 @@ async def measure_plan(
     measure: Callable[[list[PlannedChange]], int],
     on_progress: Callable[[], None] = lambda: None,
 ) -> int:
-    """Return the sum of `measure` over the batches of a plan, whose versions the caller has pinned."""
+    """Return the sum of `measure` over the batches of a plan, whose versions the caller has pinned.
+
+    Raises:
+        CollaError: As `VolumeReplica.run`.
+    """
     batches = PlanBatches(plan, MEASURED_BYTES_MAX)
     total = 0
     while True:

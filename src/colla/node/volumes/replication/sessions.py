@@ -403,7 +403,13 @@ class StandbySession:
         """The room in the last `RoomReply`, or None if the primary is going to ask anyway."""
 
     async def run(self) -> None:
-        """Follow the primary until the channel closes."""
+        """Follow the primary until the channel closes.
+
+        Raises:
+            MalformedMessageError: The primary breaks the protocol.
+            OSError: The stream ends, breaks off or times out.
+            CollaError: The store has no room or has failed.
+        """
         async with _receive_within_budget(self._volume_replica):
             await self._receiver.receive_first(self._commit, timeout_s=None)
             self._receiver.on_progress = lambda: None  # The core only waits for the first delta.

@@ -112,7 +112,11 @@ class ProgramFiles:
         return [self._entries[child] for child in children if get_name(child) > after][:count_max]
 
     async def read_path(self, path: bytes) -> AsyncIterator[FileChange]:
-        """Yield `path` and everything below it, in the order of a tree stream."""
+        """Yield `path` and everything below it, in the order of a tree stream.
+
+        Raises:
+            ChunkMissingError, CorruptChunkError: This node has no intact copy of a part of a file.
+        """
         for entry in self._entries.values():
             if not is_within(entry.path, path):
                 continue

@@ -45,7 +45,11 @@ class ProgramView:
         self._mounts = {_encode(path): _encode(stored) for path, stored in directories.items()}
 
     async def list_path(self, path: bytes, after: bytes) -> tuple[list[ListedFile], bytes]:
-        """Return a page of a directory or one file, and the `after` of the next page if there is one."""
+        """Return a page of a directory or one file, and the `after` of the next page if there is one.
+
+        Raises:
+            CollaError: The holder's error, such as `not_found`, with the program's paths in its message.
+        """
         below = await self._list_mounts_below(path)
         stored = self._locate(path)
         page = DirectoryPage(())
@@ -64,7 +68,12 @@ class ProgramView:
         return [entries[name] for name in sorted(entries)], next_after
 
     async def read_path(self, path: bytes) -> AsyncGenerator[FileChange, None]:
-        """Yield a file, or a directory with the mounts below it, with paths relative to its parent."""
+        """Yield a file, or a directory with the mounts below it, with paths relative to its parent.
+
+        Raises:
+            CollaError: As `list_path`. An error for files that were left out comes only after all other
+                files.
+        """
         name = get_name(path)
         below = await self._list_mounts_below(path)
         parts = {name + b"/" + relative: stored for relative, stored in below.items()}

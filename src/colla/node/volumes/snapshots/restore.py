@@ -290,7 +290,11 @@ class VolumeRestore:
 
 
 async def offer_snapshot(volume_replica: VolumeReplica, entry: SnapshotEntry, stream: LinkStream) -> None:
-    """Send a pinned snapshot to a primary that runs `VolumeRestore.restore_difference` on `stream`."""
+    """Send a pinned snapshot to a primary that runs `VolumeRestore.restore_difference` on `stream`.
+
+    Raises:
+        LinkError: The stream breaks off.
+    """
     version = entry.version
     proof = SnapshotProof(version.position, version.totals.digest, entry.definition.fingerprint)
     await stream.write(encode_frame(proof))

@@ -61,7 +61,12 @@ class TunnelStream:
 async def serve_tunnel(
     inputs: AsyncIterator[bytes], work: Callable[[LinkStream], Awaitable[SnapshotResponse]]
 ) -> AsyncGenerator[bytes | SnapshotResponse, None]:
-    """Run `work` on one end of a tunnel, and yield what it writes and then its result."""
+    """Run `work` on one end of a tunnel, and yield what it writes and then its result.
+
+    Raises:
+        CollaError: `bad_volume_data` if the other end sends invalid data or breaks off, or an error of
+            `work`.
+    """
     stream = TunnelStream(inputs)
 
     async def run() -> None:

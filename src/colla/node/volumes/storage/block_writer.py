@@ -104,7 +104,11 @@ class BlockWriter:
         self._endable_blocks = ENDED_BLOCKS_MAX
 
     def write_pages(self, file: OpenInode, first_page: int, data: bytes) -> None:
-        """Apply a `PageChange`."""
+        """Apply a `PageChange`.
+
+        Raises:
+            MalformedMessageError: The pages do not lie within the file.
+        """
         if not are_pages_within(file.size, first_page, data):
             raise MalformedMessageError("the pages do not lie within a file")
         room_bytes = file.size - first_page * PAGE_BYTES
@@ -169,14 +173,22 @@ class BlockWriter:
         self._replace(file, old, block, name, chunk, overlays)
 
     def write_lost_page(self, file: OpenInode, page: int, page_hash: bytes) -> None:
-        """Apply a `LostPageChange`. The page gets a placeholder, into which a repair can write."""
+        """Apply a `LostPageChange`. The page gets a placeholder, into which a repair can write.
+
+        Raises:
+            MalformedMessageError: The page does not lie within the file.
+        """
         if page * PAGE_BYTES >= file.size:
             raise MalformedMessageError("the page does not lie within a file")
         block, index = divmod(page, BLOCK_PAGES)
         self._lay_over(file, self._find_block(file, block), block, index, VolumeChunk(b"", [page_hash]))
 
     def write_chunk(self, file: OpenInode, block: int, name: bytes) -> None:
-        """Apply a `ChunkChange`."""
+        """Apply a `ChunkChange`.
+
+        Raises:
+            MalformedMessageError: The chunk is neither stored nor supplied, or does not fit its block.
+        """
         old = self._find_block(file, block)
         if old and old.hash == name and not (find_placeholders(old) and name in self._chunks):
             return

@@ -17,7 +17,11 @@ STEP_ROWS = 1024
 
 
 def revert_rows(connection: sqlite3.Connection, version: int) -> Iterator[bool]:
-    """Undo all changes of the open version, whose number is `version`."""
+    """Undo all changes of the open version, whose number is `version`.
+
+    Raises:
+        CorruptStoreError: The rows do not match their index.
+    """
     connection.execute("DELETE FROM tombstones WHERE born = ?", (version,))
     for table in TABLE_KEYS:
         yield from _change_rows(connection, f"DELETE FROM {table}", table, "born", version)
@@ -26,7 +30,11 @@ def revert_rows(connection: sqlite3.Connection, version: int) -> Iterator[bool]:
 
 
 def end_rows(connection: sqlite3.Connection, version: int) -> Iterator[bool]:
-    """Remove all rows from the open version, whose number is `version`. No tombstone may be left."""
+    """Remove all rows from the open version, whose number is `version`. No tombstone may be left.
+
+    Raises:
+        CorruptStoreError: The rows are out of order, or do not match their index.
+    """
     for table, key in TABLE_KEYS.items():
         yield from _change_rows(connection, f"DELETE FROM {table}", table, "born", version)
         after = (0,) * len(key.split(", "))

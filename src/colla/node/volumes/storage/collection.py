@@ -144,7 +144,11 @@ class RowCollector:
         self._sweeps = {}
 
     def collect(self, head: int, wanted: Collection[int]) -> bool:
-        """Delete some rows that neither `wanted` nor a later version has, and return whether more remain."""
+        """Delete some rows that neither `wanted` nor a later version has, and return whether more remain.
+
+        Raises:
+            CorruptStoreError: The rows are damaged or out of order.
+        """
         retained = sorted({0, *(min(number, head) for number in wanted)})
         gaps = dict(pairwise(retained))
         self._collected = {low: self._collected.get(low, low + 1) for low in retained}

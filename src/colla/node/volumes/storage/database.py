@@ -162,7 +162,11 @@ class StoreDatabase:
         self._closing.close()
 
     def sync(self) -> None:
-        """Make SQLite transactions and log records durable, from any thread. A failure is permanent."""
+        """Make SQLite transactions and log records durable, from any thread. A failure is permanent.
+
+        Raises:
+            OSError: This sync or an earlier one has failed.
+        """
         # The kernel reports a lost write only once, so a later or concurrent sync would prove nothing.
         with self._sync_lock:
             if self._sync_error is not None:

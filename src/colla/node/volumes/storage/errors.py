@@ -89,7 +89,7 @@ class NoRoomError(CollaError):
 def translate_store_errors(path: Path) -> Iterator[None]:
     """Convert SQLite and OS errors inside the context into `CollaError`.
 
-    The result is a `CorruptStoreError` or has the code `disk_full`, `unreadable` or `disk_failed`.
+    It raises `CorruptStoreError`, or an error with the code `disk_full`, `unreadable` or `disk_failed`.
     """
     try:
         with translate_disk_errors(path):

@@ -98,7 +98,7 @@ class RowWriter:
         self._has_added_data = False
 
     def apply(self, change: RowChange) -> None:
-        """Apply one change. Raises `MalformedMessageError` and `NoRoomError`."""
+        """Apply one change. Raises `MalformedMessageError`, `NoRoomError` and `CorruptStoreError`."""
         validate_change(change)
         if len(self._inodes) >= OPEN_INODES_MAX:
             self._store_inodes()
@@ -128,7 +128,12 @@ class RowWriter:
             self.apply(InodeChange(inode, row.record if row.record.links else None))
 
     def finish(self) -> StoreMetadata:
-        """Return the store's new metadata, which is the same object if no row has changed."""
+        """Return the store's new metadata, which is the same object if no row has changed.
+
+        Raises:
+            NoRoomError: The store would outgrow its capacity, or the disk is nearly full.
+            CorruptStoreError: A file has more blocks than its inode says.
+        """
         self._store_inodes()
         # A deletion needs a little space too, but it is the way out of a full store.
         is_deletion = self._added_rows < 0 and not self._has_added_data

@@ -320,6 +320,7 @@ class VolumeStore:
 
         Raises:
             StaleBatchError: `state` is not the next write batch of the current fencing token.
+            MalformedMessageError, NoRoomError: As in `write`.
         """
         fencing_token, batch = self.mount_state
         if state != (fencing_token, batch + 1) or self.metadata.changes.author not in (None, "mount"):
@@ -520,7 +521,11 @@ class VolumeStore:
         return not bytes_max or size_bytes + local_bytes <= bytes_max
 
     def checkpoint(self) -> VolumeVersion:
-        """Commit the log records, if there are any, as one version, and return the head."""
+        """Commit the log records, if there are any, as one version, and return the head.
+
+        Raises:
+            CorruptStoreError: The write log does not fit the rows.
+        """
         try:
             self._apply_memtable()
         except MalformedMessageError as error:
@@ -644,7 +649,11 @@ class VolumeStore:
             raise CorruptStoreError("its structure is damaged")
 
     def verify_bookkeeping(self) -> Iterator[bool]:
-        """Check both copies of the metadata, and the lists of free space. Yield True after each step."""
+        """Check both copies of the metadata, and the lists of free space. Yield True after each step.
+
+        Raises:
+            CorruptStoreError: The copies differ, or a list is damaged.
+        """
         for record in range(SPACE_RECORD + 1):
             if len({self.reader.read_record(record, table) for table in METADATA_TABLES}) > 1:
                 raise CorruptStoreError("the two copies of its metadata differ")

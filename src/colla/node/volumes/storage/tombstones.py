@@ -55,7 +55,11 @@ def _save(connection: sqlite3.Connection, tombstone: RangeTombstone) -> None:
 
 
 def add_tombstone(connection: sqlite3.Connection, tombstone: RangeTombstone) -> None:
-    """Store a tombstone, unless its version has one that covers it."""
+    """Store a tombstone, unless its version has one that covers it.
+
+    Raises:
+        CorruptStoreError: The tombstone that is already stored is damaged.
+    """
     query = "SELECT * FROM tombstones WHERE inode = ? AND born = ?"
     stored = connection.execute(query, (tombstone.inode, tombstone.born)).fetchone()
     if stored is None or tombstone.first_block < verify_tombstone(stored).first_block:
@@ -69,6 +73,9 @@ def apply_some_tombstones(
 
     Returns:
         The earliest version among these tombstones, or None if none was left.
+
+    Raises:
+        CorruptStoreError: A tombstone is damaged, or the rows are out of order.
     """
     deaths = []
     remaining = blocks_max

@@ -106,7 +106,12 @@ class SourceListing:
                 yield "attributes", member.entry.path
 
     def read(self, entry: FileEntry) -> Iterator[FileChange]:
-        """Yield one of the entries with its content."""
+        """Yield one of the entries with its content.
+
+        Raises:
+            CollaError: `import_failed` if the file has shrunk since it was listed.
+            OSError: The file cannot be read.
+        """
         yield entry
         if entry.content_bytes:
             with self._open(entry.path) as file:

@@ -337,6 +337,9 @@ class VolumeArchive:
         """Yield the archive's contents for restoring a volume: each entry's metadata, then any data.
 
         The file with the service's secrets is left out. Its values are in `secrets`.
+
+        Raises:
+            CollaError: `bad_archive` if the archive cannot be read or is invalid.
         """
         with self._translate_errors():
             async for change in read_in_thread(self._read_changes()):

@@ -119,7 +119,11 @@ class TarListing:
 
 
 def read_members(archive: tarfile.TarFile) -> Iterator[tarfile.TarInfo]:
-    """Yield the members of a newly opened archive, and keep `tarfile` from collecting them."""
+    """Yield the members of a newly opened archive, and keep `tarfile` from collecting them.
+
+    Raises:
+        ValueError, tarfile.TarError: The archive is malformed, or its global headers are too long.
+    """
     while member := archive.next():
         archive.members.clear()  # type: ignore[attr-defined]
         if sum(len(key) + len(value) for key, value in archive.pax_headers.items()) > HEADER_BYTES_MAX:

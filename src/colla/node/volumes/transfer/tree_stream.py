@@ -129,7 +129,12 @@ async def validated_batches(tree: TreeStream) -> AsyncIterator[TreeBatch]:
 
 
 async def validated_partial_batches(tree: TreeStream) -> AsyncIterator[list[FileChange]]:
-    """Like `validated_batches`, for a consumer that can take back a file that is withdrawn."""
+    """Like `validated_batches`, for a consumer that can take back a file that is withdrawn.
+
+    Raises:
+        CollaError: `bad_volume_data` at the first invalid item. The stream's error for files that were left
+            out comes only after the last batch.
+    """
     earlier = _EarlierEntries()
     last = FileEntry(b"", DIRECTORY)
     offset = 0
@@ -182,6 +187,9 @@ async def fill_holes(tree: TreeStream) -> AsyncIterator[list[FileEntry | bytes]]
     """Check a stream as `validated_batches` does, and yield each entry followed by all of its bytes.
 
     The items come in lists of about 1 MiB, however large a hole is.
+
+    Raises:
+        CollaError: As `validated_batches`.
     """
     batch: list[FileEntry | bytes] = []
     size = 0
