@@ -117,6 +117,9 @@ class SidecarConnection:
 
         Returns:
             False if `timeout_s` seconds passed without either.
+
+        Raises:
+            NodeDisconnectedError: The node has closed this connection, or is opening another one.
         """
         self.flush()
         ready = wait_until_readable([self._socket.fileno(), self._listener.fileno(), *files], timeout_s)

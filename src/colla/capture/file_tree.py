@@ -145,7 +145,11 @@ class FileTree:
 
     @contextlib.contextmanager
     def open(self, path: bytes, flags: int = os.O_RDONLY) -> Iterator[int]:
-        """Yield a descriptor of the regular file at `path`, or of the directory if `O_DIRECTORY` is set."""
+        """Yield a descriptor of the regular file at `path`, or of the directory if `O_DIRECTORY` is set.
+
+        Raises:
+            OSError: The path cannot be opened, is a symbolic link, or is another kind of file.
+        """
         with self.open_parent(path) as (directory, name):
             file = os.open(name, flags | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY, 0o600, dir_fd=directory)
         try:

@@ -124,7 +124,11 @@ def _allow_path(rules: int, path: str, rights: int) -> None:
 
 
 def drop_capabilities() -> None:
-    """Drop all capabilities, and those that root would regain by an exec."""
+    """Drop all capabilities, and those that root would regain by an exec.
+
+    Raises:
+        OSError: The kernel refuses to drop them.
+    """
     for number in range(CAPABILITIES_MAX):
         if _libc.prctl(PR_CAPBSET_DROP, number, 0, 0, 0) < 0:
             break  # The kernel has no more capabilities, or this process cannot drop any.

@@ -129,7 +129,12 @@ class CommandContext:
 
 
 def run_command(context: CommandContext, handler: Callable[[], Awaitable[None]]) -> int:
-    """Run `handler` in a new event loop, print any error, and return the process exit code."""
+    """Run `handler` in a new event loop, print any error, and return the process exit code.
+
+    Raises:
+        typer.Exit, typer.BadParameter, typer.Abort: These pass through to Typer. So does any unexpected error
+            if `DEBUG_VARIABLE` is set in the environment.
+    """
 
     async def run_until_signal() -> None:
         # Treat SIGTERM and a closed terminal like Ctrl-C, so that cleanup code runs.

@@ -126,7 +126,11 @@ def _show_event(context: CommandContext, event: GroupEventInfo) -> None:
 async def follow_node_events(
     context: CommandContext, kind: list[str] | None, service: str | None, *, new: bool
 ) -> None:
-    """Print this node's events of the given kinds and service, and with `new` no past ones, until Ctrl-C."""
+    """Print this node's events of the given kinds and service, and with `new` no past ones, until Ctrl-C.
+
+    Raises:
+        CollaError: `not_running` if the node stops, or `not_found` for an unknown service.
+    """
     started_s = time.time()
     async with context.open_client() as client:
         service_id = (await client.get_service(service)).id if service is not None else ""

@@ -155,7 +155,11 @@ class Installation:
         return target
 
     def set_current(self, version: str) -> None:
-        """Durably point `current` to an installed version, and `previous` to the one that was current."""
+        """Durably point `current` to an installed version, and `previous` to the one that was current.
+
+        Raises:
+            OSError: A link cannot be written.
+        """
         before = self.read_link(CURRENT)
         if before == version:
             return
@@ -173,7 +177,11 @@ class Installation:
         sync_path(self.root)
 
     def register_node(self, directory: Path) -> None:
-        """Note that the node of a group directory uses this installation, so that its programs are kept."""
+        """Note that the node of a group directory uses this installation, so that its programs are kept.
+
+        Raises:
+            OSError: The note cannot be written.
+        """
         path = os.fsencode(directory.resolve())
         entry = self.root / NODES_DIRECTORY / hashlib.sha256(path).hexdigest()[:16]
         if not entry.exists():

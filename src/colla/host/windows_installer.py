@@ -40,7 +40,12 @@ def unpack(bundle: bytes, directory: Path) -> None:
 
 
 def install(bundle: bytes, join_token: str, arguments: Sequence[str]) -> int:
-    """Install this program, run the command that was requested, and return the exit code."""
+    """Install this program, run the command that was requested, and return the exit code.
+
+    Raises:
+        CollaError: `start_failed` if the installed program does not run.
+        OSError: The files cannot be written.
+    """
     installation = find_user_installation()
     version = build_version()
     print(f"Installing colla into {installation.program(version)}", file=sys.stderr)

@@ -108,12 +108,20 @@ class DestinationGuard:
         return None if kind == socket.SOCK_STREAM else DestinationRefusal("not_tcp")
 
     def audit(self, event: str, arguments: tuple[Any, ...]) -> None:
-        """Check each socket of a child process, whichever library opens it. This is an audit hook."""
+        """Check each socket of a child process, whichever library opens it. This is an audit hook.
+
+        Raises:
+            DestinationRefusedError: The socket may not use its destination.
+        """
         if event in SEND_EVENTS and arguments[1] is not None:
             self.check(arguments[1], arguments[0].type)
 
     def open_socket(self, found: tuple[Any, ...]) -> socket.socket:
-        """Return a socket for a checked result of `getaddrinfo`. This is aiohttp's `socket_factory`."""
+        """Return a socket for a checked result of `getaddrinfo`. This is aiohttp's `socket_factory`.
+
+        Raises:
+            DestinationRefusedError: The destination is not allowed.
+        """
         family, kind, protocol, _, destination = found
         self.check(destination)
         return socket.socket(family, kind, protocol)

@@ -67,7 +67,11 @@ def write_at(descriptor: int, data: bytes, offset: int) -> None:
 
 
 def punch_hole(descriptor: int, offset: int, size_bytes: int) -> None:
-    """Return the space of a part of a file to the disk. A file system without holes keeps the part."""
+    """Return the space of a part of a file to the disk. A file system without holes keeps the part.
+
+    Raises:
+        OSError: The file system supports holes, but the call failed.
+    """
     try:
         if sys.platform == "win32":
             windows.punch_hole(descriptor, offset, size_bytes)

@@ -65,7 +65,11 @@ def _shorten(path: Path | str) -> Iterator[str]:
 
 
 def listen_on(path: Path) -> socket.socket:
-    """Create a listening Unix socket that only its owner can access, replacing any file at `path`."""
+    """Create a listening Unix socket that only its owner can access, replacing any file at `path`.
+
+    Raises:
+        OSError: The socket cannot be created, as is always the case on Windows.
+    """
     if sys.platform == "win32":
         raise OSError("Windows has no Unix sockets")
     path.unlink(missing_ok=True)

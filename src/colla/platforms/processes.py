@@ -138,7 +138,11 @@ def open_pidfd(pid: int) -> int | None:
 
 
 def signal_process(pid: int, pidfd: int | None, number: int) -> None:
-    """Send a signal through the result of `open_pidfd`, or to the pid if there was none."""
+    """Send a signal through the result of `open_pidfd`, or to the pid if there was none.
+
+    Raises:
+        OSError: The process has exited (`ProcessLookupError`), or may not be signaled.
+    """
     if sys.platform == "linux" and pidfd is not None:
         _call_linux(SYS_PIDFD_SEND_SIGNAL, pidfd, number, 0, 0)
     else:

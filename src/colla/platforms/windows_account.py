@@ -32,7 +32,11 @@ def list_login_commands() -> dict[str, str]:
 
 
 def set_login_command(name: str, command: str | None) -> None:
-    """Run a command line whenever this user logs in. None removes the command of that name."""
+    """Run a command line whenever this user logs in. None removes the command of that name.
+
+    Raises:
+        OSError: The command is too long, there is none to remove, or the registry cannot be written.
+    """
     if sys.platform == "win32":
         if command is not None and len(command) > LOGIN_COMMAND_CHARS_MAX:
             raise OSError(f"the command has more than {LOGIN_COMMAND_CHARS_MAX} characters: {command}")

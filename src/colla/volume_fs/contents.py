@@ -87,7 +87,11 @@ class FileContents:
         return b"".join((before, data, self.read(inode, end, rest).ljust(rest, b"\0")))
 
     def write(self, inode: Inode, offset: int, data: bytes | memoryview, *, is_mapped: bool = False) -> None:
-        """Write to a file. No limit applies to pages of a mapping, because no system call could fail."""
+        """Write to a file. No limit applies to pages of a mapping, because no system call could fail.
+
+        Raises:
+            VolumeQuotaError: The write would exceed a limit of the volume.
+        """
         if not data:
             return
         size, blocks = self._measure_filled(inode, offset, offset + len(data))
@@ -100,11 +104,15 @@ class FileContents:
         self._inodes.touch(inode, is_modified=True)
 
     def check_room(self, inode: Inode, offset: int, end: int) -> None:
-        """Raise unless a range could be written now. As on ZFS, no space is reserved."""
+        """Raise `VolumeQuotaError` unless a range could be written now. As on ZFS, no space is reserved."""
         self._admit(inode, *self._measure_filled(inode, offset, end))
 
     def resize(self, inode: Inode, size: int) -> None:
-        """Truncate or extend a file."""
+        """Truncate or extend a file.
+
+        Raises:
+            VolumeQuotaError: The larger file would exceed a limit of the volume.
+        """
         if size >= inode.size:
             self._tree.buffer.written_bytes += self._admit(inode, size, inode.blocks)
         else:

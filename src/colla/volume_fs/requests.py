@@ -4,9 +4,10 @@ The kernel's write-back cache is off, so every change except a write to a shared
 its system call returns. The kernel caches reads without expiry, and checks permissions itself. A node's ID is
 its inode number, which is never used again, so nothing is kept in memory for the files that the kernel knows.
 
-Each handler takes an inode and a request's body, and raises what `WriteBuffer` does. An operation without a
-handler gets ENOSYS. That keeps locks within the kernel, and makes fsync return once the kernel has handed
-over the file's pages: it is the output gate that waits for the disks.
+Each handler takes an inode and a request's body, and raises what `WriteBuffer` does, or an `OSError` with the
+errno for the program. An operation without a handler gets ENOSYS. That keeps locks within the kernel, and
+makes fsync return once the kernel has handed over the file's pages: it is the output gate that waits for the
+disks.
 
 Source: include/uapi/linux/fuse.h, fuse(4).
 """

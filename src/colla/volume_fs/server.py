@@ -89,7 +89,11 @@ class VolumeServer:
         os.set_blocking(device, False)
 
     def run(self, on_control_message: Callable[[], None]) -> None:
-        """Serve until the control socket is closed or the file system is unmounted."""
+        """Serve until the control socket is closed or the file system is unmounted.
+
+        Raises:
+            CorruptRowError, sqlite3.Error: The store is damaged. The node has been asked to repair it.
+        """
         try:
             self._loop(on_control_message)
         except (CorruptRowError, sqlite3.Error):

@@ -105,7 +105,11 @@ class DirectoryIndex:
         return next((shown for shown, overlay in self.overlaies.items() if overlay == directory), directory)
 
     def find(self, link: Link) -> Inode | None:
-        """Return the inode that has this name, if there is one."""
+        """Return the inode that has this name, if there is one.
+
+        Raises:
+            CorruptRowError: The name exists, but its inode is missing.
+        """
         if (target := self._buffer.find_name(*link)) is None:
             return None
         if (inode := self._buffer.find_inode(target.inode)) is None:

@@ -363,6 +363,9 @@ def compare_blocks(
     """Yield the number and data of each block of `file` that differs from `hashes`, and update those.
 
     `on_progress` is called for each block that is read.
+
+    Raises:
+        OSError: A block cannot be read.
     """
     holes = resize_hashes(b"", size)
     done = 0

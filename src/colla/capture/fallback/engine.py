@@ -150,6 +150,9 @@ class FreezingEngine:
         Returns:
             True if a consistency point was reached or nothing had changed. False if the caller must try
             again, because a freeze failed, or the volume is over its size limit.
+
+        Raises:
+            OSError: The volume's directory was deleted, or its files cannot be read.
         """
         comparison = self._comparison
         self._send_changes(is_precopy=not workload_exited)

@@ -112,6 +112,7 @@ class VolumeMaterializer:
 
         Raises:
             MalformedMessageError: The change does not fit the files.
+            OSError: The volume has something other than a directory at a persistent path.
         """
         path = change.path
         if isinstance(change, PathDeletion):

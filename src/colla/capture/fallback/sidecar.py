@@ -255,6 +255,11 @@ class CaptureScheduler:
         If a collection is due, because the node asked for all writes so far or the periodic timer expired,
         this sends all changes and answers the request if it can. It then sleeps until the next poll, a
         message from the node, or the service's exit.
+
+        Raises:
+            NodeDisconnectedError: The connection to the node has ended.
+            MalformedMessageError: The node sent an unexpected message.
+            OSError: The volume's files cannot be read.
         """
         capture = self._capture
         connection = self._connection

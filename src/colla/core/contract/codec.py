@@ -96,7 +96,11 @@ class MessageCodec:
         return self.decode(frame[_ENVELOPE.size :]), LivenessProof(*_ENVELOPE.unpack_from(frame))
 
     def encode(self, message: PeerMessage) -> bytes:
-        """Encode a message without a frame header, for embedding in another message."""
+        """Encode a message without a frame header, for embedding in another message.
+
+        Raises:
+            ValueError: The message exceeds the maximum frame size.
+        """
         return self._check_length(self._encoder.encode(message), message)
 
     def _check_length(self, frame: bytes, message: PeerMessage) -> bytes:
@@ -105,7 +109,12 @@ class MessageCodec:
         return frame
 
     def decode(self, frame: bytes) -> PeerMessage:
-        """Decode a message that has no frame header. This is the inverse of `encode`."""
+        """Decode a message that has no frame header. This is the inverse of `encode`.
+
+        Raises:
+            UnknownMessageError: The message is well-formed, but this version does not know its type.
+            ValueError: The frame is malformed or too long.
+        """
         if len(frame) > self._frame_bytes_max:
             raise ValueError(f"a frame of {len(frame)} bytes is too long")
         try:

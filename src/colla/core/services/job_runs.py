@@ -145,7 +145,12 @@ class JobRunRegistry:
 
     @handles(BeginJobRun)
     def on_begin(self, request_id: int, request: BeginJobRun, now: Instant) -> None:
-        """Apply both rules, and refuse a run that would overlap with another one."""
+        """Apply both rules, and refuse a run that would overlap with another one.
+
+        Raises:
+            CollaError: `job_running` if the job is running or its scheduled time has already started, or
+                `not_ready` if another node may have run it unnoticed.
+        """
         run = request.run
         history = self.read_history(request.service, request.job)
         if history.running:

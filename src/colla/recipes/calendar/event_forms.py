@@ -113,7 +113,11 @@ class EventSeries:
         return form | {"zone": zone and tzid_from_dt(datetime.now(zone))}
 
     def change_series(self, fields):
-        """Apply the fields of a form to the main event, and to the overrides that had the same values."""
+        """Apply the fields of a form to the main event, and to the overrides that had the same values.
+
+        Raises:
+            ChangeRefusedError: The event would end before it starts, or its repetition would have no date.
+        """
         main = self._main
         old = deepcopy(main)
         repeat = fields.get("repeat", self._describe_repeat())
@@ -137,7 +141,12 @@ class EventSeries:
                     self._apply(override, inherited)
 
     def change_occurrence(self, recurrence_id, fields):
-        """Apply the fields of a form to the occurrence that the rule puts at `recurrence_id`."""
+        """Apply the fields of a form to the occurrence that the rule puts at `recurrence_id`.
+
+        Raises:
+            ChangeRefusedError: The event would end before it starts, or an override of the series has a
+                `RANGE`.
+        """
         original_start = self._to_series_time(recurrence_id)
         override = self._find_override(original_start)
         if override is None:
@@ -150,7 +159,11 @@ class EventSeries:
         self._apply(override, fields)
 
     def delete_occurrence(self, recurrence_id):
-        """Exclude the occurrence that the rule puts at `recurrence_id`."""
+        """Exclude the occurrence that the rule puts at `recurrence_id`.
+
+        Raises:
+            ChangeRefusedError: An override of the series has a `RANGE`.
+        """
         original_start = self._to_series_time(recurrence_id)
         self._remove([self._find_override(original_start)])
         self._main.add("EXDATE", [original_start])

@@ -37,7 +37,11 @@ def reply_with_json(client, value):
 
 
 def locate(client, address):
-    """Return the paths to delete for an address, after checking that the user may delete them."""
+    """Return the paths to delete for an address, after checking that the user may delete them.
+
+    Raises:
+        Pebkac: The user may not delete it, it is gone (404), or it is behind a link that leads outside (403).
+    """
     volume, relative = client.asrv.vfs.get(address, client.uname, True, False, False, True)
     if not relative:
         return [path for path in Path(volume.realpath).iterdir() if path.name != TRASH_NAME]
@@ -51,7 +55,11 @@ def locate(client, address):
 
 
 def delete(client, addresses, delete_for_good=HttpCli.handle_rm):
-    """Delete `addresses`, or else the request's own. Every way of deleting leads here."""
+    """Delete `addresses`, or else the request's own. Every way of deleting leads here.
+
+    Raises:
+        Pebkac: As `locate`, or 409 if the trash has no room for the files.
+    """
     if "unpost" in client.uparam:  # This can only cancel an upload, because the app keeps no index.
         return delete_for_good(client, addresses)
     located = {path for address in addresses or [client.vpath] for path in locate(client, address)}
@@ -92,7 +100,11 @@ def list_trash(client):
 
 
 def require_item(client):
-    """Return the item that a request to change the trash names."""
+    """Return the item that a request to change the trash names.
+
+    Raises:
+        Pebkac: The user may not change the trash, or the request names no item (404).
+    """
     client.keepalive = False  # Nobody reads the request's body.
     client.asrv.vfs.get("", client.uname, True, True, True, True)
     item = parse_item(client.uparam["trash"])
@@ -109,6 +121,7 @@ def answer_get(client, answer=HttpCli.handle_get):
 
 
 def answer_post(client, answer=HttpCli.handle_post):
+    """Put back the item that a request to the trash names. Raises `Pebkac` (404) if it is gone."""
     if "trash" not in client.uparam:
         return answer(client)
     try:

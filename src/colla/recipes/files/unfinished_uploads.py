@@ -91,6 +91,7 @@ def count_free_bytes(up2k):
 
 
 def reserve_name(up2k, folder, job, now, reserve=Up2k._untaken):
+    """Name an upload, after freeing trash to make room. Raises `Pebkac` if it does not fit."""
     TRASH.free(job["size"] - count_free_bytes(up2k))
     if job["size"] > count_free_bytes(up2k):
         raise Pebkac(NO_SPACE.value, "There is not enough space for this file.")
