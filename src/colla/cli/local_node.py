@@ -231,7 +231,7 @@ async def wait_or_kill(
     """
     if process is None or await wait_for_exit(process, timeout_s):
         return
-    context.out.warn("The node is not responding and will be killed. No acknowledged data is lost.")
+    context.out.warn("The node is not responding and will be killed. Volumes keep their acknowledged writes.")
     kill_hung_node(context.find_group_directory(), process, keep_replicas=keep_replicas)
     if not await wait_for_exit(process, KILL_TIMEOUT_S):
         hint = "It may be blocked on a failing disk. Check the output of `dmesg`."

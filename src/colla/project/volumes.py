@@ -157,8 +157,8 @@ def build_volume_spec(settings: VolumeSettings, environment: str, deployed: Path
         )
     if settings.consistency not in ("", *CONSISTENCY_MODES):
         hint = (
-            "Use `consistent` (never loses acknowledged writes) or `available` (keeps running during a "
-            "network partition)."
+            "Use `consistent` (keeps the volume's acknowledged writes) or `available` (keeps running during "
+            "a network partition)."
         )
         raise CollaError("bad_volume", f"{settings.consistency!r} is not a valid consistency mode.", hint)
     if settings.reads not in ("relaxed", "strict"):

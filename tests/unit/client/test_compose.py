@@ -647,3 +647,39 @@ def test_jobs_run_in_the_container_under_which_they_are_listed(read: Read) -> No
     ):
         with pytest.raises(CollaError, match=words):
             read(text.replace(old, new), options=DeployOptions(env={"DB_PASSWORD": "hush"}))
+
+
+AT_ONCE = "--appendonly yes --appendfsync always"
+DATA = "volumes: ['queue:/data']"
+
+
+@pytest.mark.parametrize(
+    ("keys", "cause"),
+    [
+        (f"image: 'redis:7.4', {DATA}", "does not write"),
+        (f"image: 'docker.io/valkey/valkey@sha256:{'0' * 64}', {DATA}", "does not write"),
+        (f"image: 'registry.example:5000/redis/redis-stack-server', {DATA}", "does not write"),
+        (f"image: '${{QUEUE:-redis}}', command: redis-server --appendonly yes, {DATA}", "does not write"),
+        (f"image: redis, command: redis-server {AT_ONCE} --appendfsync no, {DATA}", "does not write"),
+        (f"image: redis, command: redis-server /etc/redis.conf, {DATA}", "configuration file"),
+        (f"image: redis, command: redis-server {AT_ONCE}", "keep its files"),
+        (f"image: redis, command: redis-server {AT_ONCE}, tmpfs: /data", "keep its files"),
+        (f"image: redis, command: redis-server {AT_ONCE} --dir /tmp, {DATA}", "keep its files"),
+        (f"image: redis, command: redis-server {AT_ONCE}, {DATA}", None),
+        (f"image: redis, command: redis-server /etc/redis.conf {AT_ONCE}, {DATA}", None),
+        (f"image: valkey/valkey, command: [sh, -c, 'exec valkey-server {AT_ONCE};'], {DATA}", None),
+        (f"image: redis, command: {AT_ONCE} --dir /queue/a, volumes: ['queue:/queue']", None),
+        ("image: redis/redisinsight", None),
+        ("image: oliver006/redis_exporter", None),
+    ],
+)
+def test_a_deploy_warns_of_a_redis_that_does_not_write_at_once(
+    read: Read, keys: str, cause: str | None
+) -> None:
+    project = read(f"services: {{web: {{image: web}}, jobs: {{{keys}}}}}")
+    warnings = [text for text in project.plan.warnings if "container jobs" in text]
+    if cause is None:
+        assert not warnings
+    else:
+        (warning,) = warnings
+        assert cause in warning

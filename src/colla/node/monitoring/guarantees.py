@@ -16,7 +16,7 @@ from colla.model.service import Service
 from colla.model.volume import NO_POSITION, VolumeStatus
 
 LIMITS: Final = "If a computer fails, the writes that no other has copied yet are lost."
-OUTLOOK: Final = "Three computers that stay on get the full guarantee, so that one failure loses nothing."
+OUTLOOK: Final = "Three computers that stay on get the full guarantee, so the volume survives one failure."
 
 
 def list_overruled_answers(context: Context) -> list[Finding]:

@@ -86,6 +86,7 @@ from colla.project.compose.document import ComposeLoader, bad_compose_error
 from colla.project.compose.mounts import PRIVATE_FILE, ComposeMounts
 from colla.project.compose.nested_keys import note_ignored_keys
 from colla.project.compose.ports import COMMON_HTTP_PORTS, NON_HTTP_PORTS, ComposePorts
+from colla.project.compose.redis_persistence import describe_redis_loss
 from colla.project.compose.variables import ADDRESS_VARIABLE, ComposeVariables
 from colla.project.deploy_plan import (
     CONTAINER,
@@ -333,6 +334,8 @@ class _ProjectReader:
             directory = self.images.setdefault(image, f"images/{len(self.images)}")
             containers.append(replace(container, image_dir=directory, mounts=self.mounts.read_mounts(name)))
             self._validate(name, containers[-1])
+            if warning := describe_redis_loss(containers[-1], image.name):
+                self.compose_context.warnings[warning] = None
         try:
             graphlib.TopologicalSorter(
                 {container.name: container.depends_on for container in containers}
