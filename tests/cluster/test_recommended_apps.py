@@ -227,6 +227,7 @@ async def test_app_keeps_what_it_accepted(tmp_path: Path) -> None:
                 writers.create_task(load.write_until_ended())
             await load.wait_for_writes(time.monotonic())
             assert list(await get_replica_locations(app.gateway, name)) == [primary.name]
+            await client.check_before_power_cut()
             cut_s = time.monotonic()
             await asyncio.to_thread(primary.cut_power)
             resumed_s = await load.wait_for_writes(time.monotonic())

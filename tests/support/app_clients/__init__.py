@@ -99,6 +99,9 @@ class AppClient(ThirdPartyProgram):
         super().__init__(app.send)
         self.app = app
 
+    async def check_before_power_cut(self) -> None:
+        """Assert that the app is in the state in which it could lose something, such as having a backlog."""
+
     async def check_login_limit(self) -> None:
         """Guess passwords from `STRANGER`, and assert that the app attributes them to that address.
 
