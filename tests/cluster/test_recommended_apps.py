@@ -1,4 +1,4 @@
-"""A recommended app says what it needs, installs and fails over.
+"""A well-known app says what it needs, installs and fails over.
 
 The catalog and the image are stand-ins, unless `.ci/app` names a real app in `COLLA_APP`. Its images then
 come from their registries, or from the directory `COLLA_APP_IMAGES` that `.ci/app` describes.
@@ -32,7 +32,7 @@ from wiki_cluster import GatewayResponse
 from colla.api.apps import AppCheckRequest
 from colla.model.errors import CollaError
 from colla.model.volume_layout import VolumeLayout
-from colla.project.recommended_apps import read_recommendations
+from colla.project.recommended_apps import read_known_apps
 
 pytestmark = [
     pytest.mark.cluster,
@@ -201,7 +201,7 @@ async def test_app_keeps_what_it_accepted(tmp_path: Path) -> None:
     name = REAL_APP or "vaultwarden"
     needs_registries = bool(REAL_APP) and not IMAGES
     # Each app has users of its own, so that two apps can be tested at the same time.
-    first_user = 7100 + 3 * list(read_recommendations()).index(name)
+    first_user = 7100 + 3 * list(read_known_apps()).index(name)
     users = range(first_user, first_user + 3)
     async with container_cluster.container_cluster(*users, is_isolated=not needs_registries) as cluster:
         if needs_registries:
@@ -255,7 +255,10 @@ async def test_dashboard_shows_needs_and_the_log_of_a_failure(
             async with open_browser() as browser:
                 await browser.open(attic, "deploy")
                 await browser.tab.get_by_role("link", name="nextcloud").locator("img").wait_for()
-                assert await browser.tab.get_by_text("recommended").count() == 0
+                cards = browser.tab.locator(".app-catalog .card")
+                recommended = await cards.filter(has_text="Recommended").locator("b").all_inner_texts()
+                assert recommended[3:] == [name for name, needs in read_known_apps().items() if needs.tested]
+                await cards.filter(has_text="immich").filter(has_text="Untested").locator("img").wait_for()
                 await browser.check_accessibility("recommended-apps")
                 await browser.tab.get_by_role("link", name="immich").click()
                 await browser.wait_for_text("have not run this app")

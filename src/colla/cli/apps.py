@@ -39,6 +39,7 @@ from colla.model.service_settings import parse_unset
 from colla.project.recommended_apps import (
     HOME_NETWORK_APPS,
     HOME_NETWORK_NOTE,
+    RECOMMENDED_NOTE,
     VIDEO_SERVER_NOTE,
     VIDEO_SERVERS,
     AppNeeds,
@@ -121,9 +122,11 @@ async def list_apps(
             item.category,
             format_requirements(item),
             _format_volumes(item),
-            item.slogan if item.tested else f"Untested. {item.slogan}",
+            f"{'Recommended' if item.tested else 'Untested'}. {item.slogan}",
         ),
     )
+    if any(item.tested for item in found):
+        context.out.note(RECOMMENDED_NOTE)
     if any(map(_get_needs, found)):
         context.out.note("`colla app ls APP --verbose` shows what was tested, and which sizes are estimates.")
     if not word or word in HOME_NETWORK_APPS:
@@ -133,9 +136,9 @@ async def list_apps(
 
 
 def _get_needs(app: CatalogApp) -> AppNeeds | None:
-    from colla.project.app_catalog import RecommendedApp
+    from colla.project.app_catalog import KnownApp
 
-    return app.needs if isinstance(app, RecommendedApp) else None
+    return app.needs if isinstance(app, KnownApp) else None
 
 
 def format_requirements(app: CatalogApp) -> str:
@@ -173,8 +176,7 @@ def _describe_needs(app: CatalogApp) -> list[tuple[str, str]]:
 
 
 def _describe_test(app: CatalogApp) -> str:
-    instead = needs.tested_instead if (needs := _get_needs(app)) else ""
-    return app.tested or f"Nothing. colla's developers have not run this app. {instead}".rstrip()
+    return app.tested or "Nothing. colla's developers have not run this app."
 
 
 def _show_app(context: CommandContext, app: str, source: str) -> None:
@@ -333,7 +335,7 @@ async def _check_needs(
     """Print what an app needs and which nodes can run it, and return `options` with its Internet access.
 
     Raises:
-        CollaError: `no_capacity` if a recommended app must fit, and no node can run it. Another app's memory
+        CollaError: `no_capacity` if a well-known app must fit, and no node can run it. Another app's memory
             is only a guess, which the deploy may still lower.
     """
     out = context.out
@@ -407,7 +409,7 @@ async def _deploy_app(
 
     if not (app.starter or app.source):
         context.out.note(f"Adding Coolify's catalog, which has the Compose file of {app.name}.")
-        app = _open_app_catalog(context).fetch_recommended(app.name)
+        app = _open_app_catalog(context).fetch_known_app(app.name)
     with stage_in(context.home):
         if app.starter:
             await deploy_starter_app(

@@ -51,7 +51,7 @@ from colla.project.recommended_apps import (
     AppNeeds,
     correct_template,
     find_needs,
-    read_recommendations,
+    read_known_apps,
 )
 from colla.project.starter_apps import ICON_NAME, StarterRecipe, hash_recipe, plan_starter_app, read_recipes
 
@@ -109,7 +109,8 @@ class CatalogApp(msgspec.Struct, frozen=True):
         starter: Whether it is one of colla's starter apps, which have a recipe instead of a Compose file.
         usage: How to begin using it, with one short paragraph per line, or "".
         source: The URL or path of its catalog. It is empty for a starter app.
-        tested: What colla's developers have run of it on colla, or "" for nothing. No catalog can set this.
+        tested: What colla's developers have run of it on colla, or "" for nothing. Only an app that has
+            this is recommended, and no catalog can set it.
     """
 
     name: str
@@ -148,8 +149,8 @@ class CatalogApp(msgspec.Struct, frozen=True):
         return AppOrigin(self.name, hash_source(self.source), _hash_text(f"{self.port}\n{self.compose}"))
 
 
-class RecommendedApp(CatalogApp, frozen=True, kw_only=True):
-    """An app of colla's short list. It has no source and no Compose file until a catalog provides them."""
+class KnownApp(CatalogApp, frozen=True, kw_only=True):
+    """An app whose needs colla knows. It has no source and no Compose file until a catalog provides them."""
 
     needs: AppNeeds
 
@@ -283,13 +284,16 @@ def _build_starter_app(name: str, recipe: StarterRecipe) -> CatalogApp:
 
 
 def rank_apps(apps: Sequence[CatalogApp]) -> list[CatalogApp]:
-    """Return a catalog's apps with what colla knows about them: first the recommended ones, then by name."""
-    ranks = {name: rank for rank, name in enumerate(read_recommendations())}
-    recommended: list[CatalogApp] = []
+    """Return a catalog's apps with what colla knows about them.
+
+    The recommended ones come first, then the other well-known ones, and then the rest by name.
+    """
+    ranks = {name: rank for rank, name in enumerate(read_known_apps())}
+    known_apps: list[CatalogApp] = []
     others = []
     for app in sorted(apps, key=lambda app: app.name):
-        # An app without a source stands for a recommended one that no added catalog has.
-        needs = find_needs(app.name, app.images) if app.source else read_recommendations()[app.name]
+        # An app without a source stands for a well-known one that no added catalog has.
+        needs = find_needs(app.name, app.images) if app.source else read_known_apps()[app.name]
         if needs:
             known = replace(
                 app,
@@ -299,14 +303,14 @@ def rank_apps(apps: Sequence[CatalogApp]) -> list[CatalogApp]:
                 usage=needs.usage,
                 tested=needs.tested,
             )
-            recommended.append(RecommendedApp(**asdict(known), needs=needs))
+            known_apps.append(KnownApp(**asdict(known), needs=needs))
         elif app.unsupported and app.name in HOME_NETWORK_APPS:
             others.append(replace(app, unsupported=(HOME_NETWORK_NOTE, *app.unsupported)))
         elif app.name in VIDEO_SERVERS:
             others.append(replace(app, slogan=f"{VIDEO_SERVER_NOTE} {app.slogan}"))
         else:
             others.append(app)
-    return sorted(recommended, key=lambda app: ranks[app.name]) + others
+    return sorted(known_apps, key=lambda app: (not app.tested, ranks[app.name])) + others
 
 
 def _build_app(name: str, entry: _CatalogEntry, validate: bool) -> CatalogApp:
@@ -422,20 +426,20 @@ class AppCatalogStore:
         return sorted(found, key=lambda catalog: catalog.source)
 
     def list_apps(self) -> list[CatalogApp]:
-        """Return the starter apps, the recommended apps, and then the other apps of all added catalogs."""
+        """Return the starter apps, the well-known apps, and then the other apps of all added catalogs."""
         starters = list_starter_apps()
         reserved = {app.name for app in starters}
         added = [app for catalog in self.list_catalogs() for app in catalog.apps if app.name not in reserved]
         names = {app.name for app in added}
         added += [
             CatalogApp(name, "", needs.sources[0], (), 0)
-            for name, needs in read_recommendations().items()
+            for name, needs in read_known_apps().items()
             if name not in names
         ]
         return starters + rank_apps(added)
 
-    def fetch_recommended(self, name: str) -> CatalogApp:
-        """Add Coolify's catalog, and return its template of the recommended app `name`.
+    def fetch_known_app(self, name: str) -> CatalogApp:
+        """Add Coolify's catalog, and return its template of the well-known app `name`.
 
         Raises:
             CollaError: `not_found` if the catalog lacks the app, or an error of `add`.

@@ -1,8 +1,10 @@
-"""The short list of container apps that suit a group, and what each of them needs.
+"""The well-known container apps that suit a group, what each of them needs, and which are recommended.
 
 A Compose file does not say that an app needs 6 GB or HTTPS, and people should learn that before the download.
 
-Invariant: the list holds no Compose files and grants nothing. Only the user gives an app Internet access.
+Invariants:
+- An app is called recommended only if it has `tested`.
+- The list holds no Compose files and grants nothing. Only the user gives an app Internet access.
 """
 
 from __future__ import annotations
@@ -16,6 +18,9 @@ import msgspec
 
 import colla.model  # noqa: F401 - it makes msgspec safe in threads
 
+RECOMMENDED_NOTE: Final = (
+    "Each recommended app ran with a client through a failover, but not from an official image."
+)
 HOME_NETWORK_NOTE: Final = (
     "Apps for one home's network, such as Home Assistant and Pi-hole, are not what colla is for: a service "
     "moves between homes, and cannot reach their devices."
@@ -45,7 +50,6 @@ class AppNeeds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         own_login: Whether it has its own login, which its clients use because they cannot send colla's token.
         clients: Those clients, as words that follow "in".
         usage: As in `CatalogApp`, like `tested`.
-        tested_instead: What was run of a similar app. The app itself still counts as untested.
         corrections: Faulty pieces of its template's text, and their replacements. A correction has no effect
             once the catalog has changed that piece.
         platforms: The only platforms that it supports, or none if it has no known restriction.
@@ -69,29 +73,28 @@ class AppNeeds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     clients: str = ""
     usage: str = ""
     tested: str = ""
-    tested_instead: str = ""
     corrections: dict[str, str] = {}
     platforms: tuple[str, ...] = ()
     logo_color: str = ""
 
 
 @functools.cache
-def read_recommendations() -> Mapping[str, AppNeeds]:
-    """Return the needs of the recommended apps by name, in the order in which they are listed."""
+def read_known_apps() -> Mapping[str, AppNeeds]:
+    """Return the needs of the well-known apps by name, in the order in which they are listed."""
     return msgspec.toml.decode(Path(__file__).with_suffix(".toml").read_bytes(), type=dict[str, AppNeeds])
 
 
 def correct_template(name: str, compose: str) -> str:
     """Return the Compose text of the app `name` without the faults that colla knows of."""
-    if needs := read_recommendations().get(name):
+    if needs := read_known_apps().get(name):
         for faulty, correct in needs.corrections.items():
             compose = compose.replace(faulty, correct)
     return compose
 
 
 def find_needs(name: str, images: Sequence[str]) -> AppNeeds | None:
-    """Return the needs of a catalog's app if it has the name and image of a recommended one, or else None."""
-    needs = read_recommendations().get(name)
+    """Return the needs of a catalog's app if it has the name and image of a well-known one, or else None."""
+    needs = read_known_apps().get(name)
     if needs and any(f"/{needs.image}:" in f"/{image.partition('@')[0]}:" for image in images):
         return needs
     return None

@@ -23,7 +23,7 @@ from colla.model.service import AppOrigin, ContainerSpec, SettingOrigins
 from colla.project import engine
 from colla.project.app_catalog import read_catalog, unpack_app
 from colla.project.compose.project import read_compose
-from colla.project.recommended_apps import read_recommendations
+from colla.project.recommended_apps import read_known_apps
 
 ATTIC = AppNodeCheck("attic", True, True, "attic can run it.")
 APPS = {
@@ -54,7 +54,8 @@ def catalog(tmp_path: Path) -> Path:
 @pytest.mark.extended
 def test_a_catalog_can_be_added_updated_and_removed(colla: Any, catalog: Path) -> None:
     starters = colla("app", "ls")
-    assert "colla app catalog coolify" in starters.stderr and starters.stdout.count("\n") == 14
+    assert "colla app catalog coolify" in starters.stderr
+    assert starters.stdout.count("\n") == 3 + len(read_known_apps())
     assert colla("app", "ls", "--category", "Storage").stdout.startswith("files\tstorage\t")
     assert "Added 3 apps, of which 1 can run" in colla("app", "catalog", catalog).stdout
     assert colla("app", "ls", "pad").stdout == "pad\tother\t512 MiB, 1 setting\t1 volume\tUntested. Nice.\n"
@@ -97,17 +98,29 @@ def test_install_prompts_for_required_settings(
     assert "No pad:7 here." in colla("app", "install", "pad", "--from", catalog, input="\n7\n").stderr
 
 
-def test_recommended_apps_are_listed_without_a_catalog(colla: Any) -> None:
+def test_well_known_apps_are_listed_without_a_catalog(colla: Any) -> None:
     result = colla("app", "ls")
     names = [line.split("\t")[0] for line in result.stdout.splitlines()]
-    assert names[3:8] == ["nextcloud", "immich", "paperless", "vaultwarden", "forgejo"]
+    assert names[3] == "nextcloud" and set(names[3:]) == set(read_known_apps())
     assert "256 MiB, HTTPS\t1 GiB" in result.stdout
     assert "what was tested" in result.stderr and "Pi-hole" in result.stderr
     assert "source\thttps://immich.app/" in colla("app", "ls", "immich", "-v").stdout
 
 
+def test_only_the_apps_that_have_run_are_recommended_and_come_first(colla: Any) -> None:
+    has_run = [bool(app["tested"]) for app in json.loads(colla("app", "ls", "--json").stdout)]
+    assert has_run == sorted(has_run, reverse=True) and not all(has_run)
+    listing = colla("app", "ls")
+    assert ["Recommended" in line for line in listing.stdout.splitlines()] == has_run
+    assert "through a failover" in listing.stderr
+    for flags in ((), ("--json",), ("--verbose",)):
+        untested = colla("app", "ls", "immich", *flags)
+        assert "immich" in untested.stdout
+        assert "recommend" not in (untested.stdout + untested.stderr).lower()
+
+
 @pytest.mark.extended
-def test_a_name_alone_does_not_make_an_app_recommended(colla: Any, catalog: Path) -> None:
+def test_a_name_alone_does_not_make_an_app_well_known(colla: Any, catalog: Path) -> None:
     write_catalog(
         catalog, {"a": "image: a", "immich": "image: b", "vaultwarden": "image: vaultwarden/server"}
     )
@@ -120,7 +133,6 @@ def test_a_name_alone_does_not_make_an_app_recommended(colla: Any, catalog: Path
 def test_each_app_says_what_was_run(colla: Any, catalog: Path) -> None:
     assert "tested\tThis version was used in Chromium" in colla("app", "ls", "wiki", "-v").stdout
     assert "tested\tNothing." in colla("app", "ls", "immich", "-v").stdout
-    assert "have not run this app. Gitea" in colla("app", "ls", "forgejo", "-v").stdout
     assert "Untested." in colla("app", "ls", "forgejo").stdout
     write_catalog(catalog, {"vaultwarden": "image: another"})
     assert "tested\tNothing." in colla("app", "ls", "vaultwarden", "-v", "--from", catalog).stdout
@@ -140,7 +152,7 @@ def test_each_app_says_what_was_run(colla: Any, catalog: Path) -> None:
 def test_a_known_fault_of_a_template_is_corrected(
     catalog: Path, app: str, line: str, variables: dict[str, str]
 ) -> None:
-    image = read_recommendations()[app].image
+    image = read_known_apps()[app].image
     text = f"services:\n  app:\n    image: {image}\n    environment:\n      - '{line}'\n      - TZ=UTC\n"
     catalog.write_text(json.dumps({app: {"compose": base64.b64encode(text.encode()).decode()}}))
     with unpack_app(read_catalog(str(catalog)).apps[0]) as (path, inputs):
@@ -296,9 +308,9 @@ def test_only_an_answer_gives_an_app_internet_access(
     assert all(check["only_grows"] for check in node.bodies("POST app-check"))
 
 
-def test_the_workflow_installs_every_recommended_app() -> None:
+def test_the_workflow_installs_every_well_known_app() -> None:
     workflow = yaml.safe_load((Path(__file__).parents[3] / ".github/workflows/ci.yml").read_bytes())
-    assert workflow["jobs"]["apps"]["strategy"]["matrix"]["app"] == list(read_recommendations())
+    assert workflow["jobs"]["apps"]["strategy"]["matrix"]["app"] == list(read_known_apps())
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,7 @@ from colla.project.app_catalog import (
     find_icon_url,
     list_starter_apps,
 )
-from colla.project.recommended_apps import read_recommendations
+from colla.project.recommended_apps import read_known_apps
 
 PNG = b"\x89PNG\r\n\x1a\n" + bytes(92)
 
@@ -103,7 +103,7 @@ async def test_well_known_apps_have_licensed_logos_without_a_catalog(tmp_path: P
     cache = AppIconCache(tmp_path)
     apps = [app for app in AppCatalogStore(tmp_path).list_summaries() if not app.starter]
     shown = {app.name for app in apps if await cache.fetch_data_url(app)}
-    assert shown == set(read_recommendations()) - {"mattermost", "mealie", "navidrome"}
+    assert shown == set(read_known_apps()) - {"mattermost", "mealie", "navidrome"}
     assert shown == {path.stem for path in app_icons.LOGO_DIRECTORY.glob("*.svg")}
     licenses = (app_icons.LOGO_DIRECTORY.parent / "LICENSES.txt").read_text("utf-8")
     assert [name for name in shown if f"\n{name}.svg: " not in licenses] == []
@@ -154,4 +154,4 @@ async def test_all_icons_share_one_reading_of_the_catalogs(
     assert await installer.handle_request("GET", ["apps", "pad", "icon"], b"") == ""
     AppCatalogStore(tmp_path).remove(str(source))
     listed = await installer.handle_request("GET", ["apps"], b"")
-    assert [app.name for app in listed] == [*names, *read_recommendations()]
+    assert sorted(app.name for app in listed) == sorted([*names, *read_known_apps()])

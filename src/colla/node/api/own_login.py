@@ -21,7 +21,7 @@ from colla.node.ingress.token_lookup import list_service_hosts
 from colla.node.runner import now
 from colla.node.volumes.snapshots.rpc import SnapshotRequest
 from colla.node.volumes.snapshots.service import make_unmarked_error
-from colla.project.recommended_apps import read_recommendations
+from colla.project.recommended_apps import read_known_apps
 
 OBSTACLES: Final[dict[LanOfferState, str]] = {
     "not_ready": "has not received the setting yet",
@@ -107,7 +107,7 @@ async def _describe_own_login(call: ApiContext, service: Service) -> OwnLoginInf
         findings.append(warn_about_service(name, "accounts_not_stored", text))
     urls, obstacles = _check_domains(core, service)
     findings += obstacles
-    needs = read_recommendations().get(service.origins.app.name) if service.origins.app else None
+    needs = read_known_apps().get(service.origins.app.name) if service.origins.app else None
     if needs and needs.https == "required":
         text = f"The clients of {name} need HTTPS, so they do not work with its address in the home network."
         also = "" if specification.public else ", and install it again with --public"

@@ -29,7 +29,7 @@ import aiohttp
 
 from colla.files.atomic_file import write_atomically
 from colla.http.trusted_roots import load_trusted_roots
-from colla.project.app_catalog import CATALOGS_DIRECTORY, CatalogApp, RecommendedApp, find_icon_url
+from colla.project.app_catalog import CATALOGS_DIRECTORY, CatalogApp, KnownApp, find_icon_url
 from colla.project.starter_apps import get_recipe_directory
 
 LOGO_DIRECTORY: Final = Path(__file__).parent / "static" / "vendor" / "logos"
@@ -114,7 +114,7 @@ class AppIconCache:
         """Return the app's icon as a `data:` URL, or "" if it has none or the icon is not available."""
         if app.starter:
             content = await asyncio.to_thread((get_recipe_directory(app.name) / app.icon).read_bytes)
-        elif isinstance(app, RecommendedApp) and app.needs.logo_color:
+        elif isinstance(app, KnownApp) and app.needs.logo_color:
             content = await asyncio.to_thread(_draw_logo, app)
         else:
             url = find_icon_url(app)
@@ -150,7 +150,7 @@ class AppIconCache:
                 file.unlink(missing_ok=True)
 
 
-def _draw_logo(app: RecommendedApp) -> bytes:
+def _draw_logo(app: KnownApp) -> bytes:
     """Return an SVG of the app's included logo in white on its own color, which suits both themes."""
     logo = (LOGO_DIRECTORY / f"{app.name}.svg").read_text("utf-8")
     return (

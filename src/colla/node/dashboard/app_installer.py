@@ -240,7 +240,7 @@ class AppInstaller:
         if app.starter or app.source:
             return app
         async with self._adding_catalog:
-            return await asyncio.to_thread(self._app_catalog.fetch_recommended, app.name)
+            return await asyncio.to_thread(self._app_catalog.fetch_known_app, app.name)
 
     async def _install_app(
         self, app: CatalogApp, options: DeployOptions, *, replacing: bool

@@ -58,6 +58,7 @@ export function AppCatalog() {
         aria-pressed=${String(name === category)} onClick=${() => setCategory(name)}>
         ${name ? labels.category(name) : labels.allCategories}
       </button>`)}</div>
+    ${shown.some(app => app.tested) && html`<p class="muted">${labels.recommended}</p>`}
     <ul>${shown.map(app => html`<li key=${app.name}><a class="card" href=${`#/app/${encode(app.name)}`}>
       <${AppIcon} app=${app} /><b>${app.name}</b><span class="slogan">${app.slogan}</span>
       <small>${app.unsupported.length ? labels.unsupported : labels.summary(app)}</small>

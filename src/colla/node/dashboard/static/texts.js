@@ -448,15 +448,13 @@ export const texts = {
     search: 'Search apps',
     summary: ({ memory_bytes, starter, tested, needs }) => [
       starter && 'Starter app',
-      !tested && 'Untested',
+      tested ? 'Recommended' : 'Untested',
       `${formatSize(memory_bytes)} memory`,
       needs?.internet === 'required' && 'Internet',
       needs?.https === 'required' && 'HTTPS',
     ].filter(Boolean).join(' · '),
-    tested: ({ tested, needs }) => [
-      'Tested',
-      tested || `Nothing. colla’s developers have not run this app. ${needs?.tested_instead ?? ''}`.trim(),
-    ],
+    recommended: 'Each recommended app ran with a client through a failover, but not from an official image.',
+    tested: ({ tested }) => ['Tested', tested || 'Nothing. colla’s developers have not run this app.'],
     homeNetwork: 'Apps for one home’s network, such as Home Assistant and Pi-hole, are not what colla is '
       + 'for: an app moves between homes, and cannot reach their devices.',
     needs: needs => [
