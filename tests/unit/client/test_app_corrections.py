@@ -12,7 +12,7 @@ import templates
 from colla.model.service import ContainerSpec
 from colla.project.app_catalog import read_catalog, unpack_app
 from colla.project.compose.project import ComposeProject, read_compose
-from colla.project.recommended_apps import read_recommendations
+from colla.project.recommended_apps import read_known_apps
 
 needs_catalog = pytest.mark.skipif(not templates.CATALOG.exists(), reason=templates.MISSING)
 
@@ -71,10 +71,10 @@ def find_container(project: ComposeProject, name: str) -> ContainerSpec:
 
 
 @needs_catalog
-@pytest.mark.parametrize("name", [name for name, app in read_recommendations().items() if app.corrections])
+@pytest.mark.parametrize("name", [name for name, app in read_known_apps().items() if app.corrections])
 def test_every_correction_matches_the_catalog_once(name: str) -> None:
     template = read_template(name)
-    counts = {faulty: template.count(faulty) for faulty in read_recommendations()[name].corrections}
+    counts = {faulty: template.count(faulty) for faulty in read_known_apps()[name].corrections}
     assert counts == dict.fromkeys(counts, 1)
 
 
