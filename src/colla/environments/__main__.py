@@ -93,6 +93,9 @@ async def run(kind: str, runtime: Path, isolation: str, only_probe: bool = False
 
     It keeps its state in the directory `runtime`, and `isolation` selects the sandbox for native programs.
     The exit code is 0, or 75 if another server already uses the directory.
+
+    Raises:
+        EnvironmentCallError: The environment does not work on this node.
     """
     directory = RuntimeDirectory(runtime)
     if server.take_lock(directory) is None:

@@ -99,6 +99,10 @@ class EnvironmentClient:
     There is one server each for static sites, programs and containers. The client starts the
     server again if it has died or was stopped for being idle. Create the client with `launch`. Close it with
     `detach`, which leaves the replicas running, or with `shut_down`, which stops them.
+
+    Every method that calls the server raises `EnvironmentCallError`: the server's own error,
+    `environment_gone` if the server cannot be reached, `response_malformed`, or `detached` once the client is
+    closed.
     """
 
     info: EnvironmentInfo
@@ -712,6 +716,9 @@ class EnvironmentClient:
 
         Replicas get `grace_s` seconds to exit before they are killed. A server that is already gone is not an
         error. This does nothing if the client is already closed.
+
+        Raises:
+            EnvironmentCallError: The server responds with an error. The client then stays open.
         """
         if self._detached:
             return

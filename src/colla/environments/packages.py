@@ -166,6 +166,9 @@ class VirtualenvCache:
         """Return the artifact's wheels that fit this node, or None if it has none. See `read_bundle`.
 
         The artifact is the directory with the service's files.
+
+        Raises:
+            EnvironmentCallError: No lock file fits this node, or one is malformed.
         """
         return read_bundle(artifact, self._bubblewrap is not None)
 

@@ -232,6 +232,10 @@ class ReplicaPaths:
 
         They include the temporary home and tmp directories of its program. The record lets a restarted
         environment server find the replica.
+
+        Raises:
+            EnvironmentCallError: A directory is a symlink or belongs to another user.
+            OSError: The record cannot be written.
         """
         make_private_directory(self.path)
         for part in (self.scratch, self.scratch / "home", self.scratch / "tmp"):
@@ -239,7 +243,11 @@ class ReplicaPaths:
         self.write(record)
 
     def write(self, record: ReplicaRecord) -> None:
-        """Atomically save the replica's spec and state (its record), which a restarted server reads back."""
+        """Atomically save the replica's spec and state (its record), which a restarted server reads back.
+
+        Raises:
+            OSError: The write failed. The old record is then unchanged.
+        """
         write_atomically(self._record, msgspec.json.encode(record))
 
     def read_record(self) -> ReplicaRecord | None:
@@ -273,6 +281,9 @@ class ReplicaPaths:
         """Delete an exited replica's sockets and its program's temporary files, including its home directory.
 
         The replica's saved status and its logs are kept, so that they can still be inspected.
+
+        Raises:
+            OSError: Its volume cannot be unmounted, or a file cannot be deleted.
         """
         self.unmount()
         self.endpoint.unlink(missing_ok=True)

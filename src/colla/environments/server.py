@@ -807,6 +807,9 @@ class EnvironmentServer:
 
     It runs as a separate process. `driver` launches the replicas, for example as containers, and their state
     is saved in `directory`, so that a restarted server can take them over.
+
+    Each handler (`on_*`) raises `EnvironmentCallError` for a request that it refuses, which becomes the error
+    response.
     """
 
     def __init__(self, driver: EnvironmentDriver, directory: RuntimeDirectory) -> None:

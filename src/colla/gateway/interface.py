@@ -334,7 +334,7 @@ def listen_as_localhost(address: str, port: int, purpose: str, option: str = "--
     """Return a listening TCP socket for `address`, plus one for ::1 if `address` is 127.0.0.1 and IPv6 works.
 
     Both use the same port. Browsers try ::1 first for `localhost`, so another local user who listened there
-    could impersonate our pages. The arguments and errors are those of `listen`.
+    could impersonate our pages. It takes the same arguments and raises the same errors as `listen`.
     """
     tries_left = 1 if port else PORT_TRIES_MAX
     while True:

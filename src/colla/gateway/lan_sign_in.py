@@ -129,7 +129,12 @@ class LanSignIn:
         self._cookie = TOKEN_COOKIE_PREFIX + tokens.lan_name.removesuffix(".local")
 
     async def authorize(self, incoming: IncomingRequest) -> TokenGrant | web.StreamResponse | None:
-        """Return a grant, a page of the sign-in, or None if the request continues without a token."""
+        """Return a grant, a page of the sign-in, or None if the request continues without a token.
+
+        Raises:
+            GatewayRejectionError: The request comes from outside the LAN or from another site, or names a
+                host that is foreign or closed to it.
+        """
         request = incoming.request
         ip, port = request.get_extra_info("sockname", ("", 0))[:2]
         ip = ip.removeprefix("::ffff:")

@@ -70,7 +70,11 @@ class ReverseTunnelAuthorizer:
         self._sign_in = sign_in
 
     async def authorize(self, incoming: IncomingRequest) -> TokenGrant | web.StreamResponse | None:
-        """Answer a probe or redirect to HTTPS, and otherwise return the decision of the sign-in."""
+        """Answer a probe or redirect to HTTPS, and otherwise return the decision of the sign-in.
+
+        Raises:
+            GatewayRejectionError: The host is not one of the tunnel's, or the sign-in rejects the request.
+        """
         request = incoming.request
         is_https = incoming.visitor.scheme == "https"
         has_host = self._domains.accept_host(incoming.host_name, is_https=is_https)

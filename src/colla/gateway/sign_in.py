@@ -139,7 +139,11 @@ class HttpsSignIn:
         self._authenticator = TokenAuthenticator(tokens)
 
     async def authorize(self, incoming: IncomingRequest) -> TokenGrant | web.StreamResponse | None:
-        """Return a grant, a page of the sign-in, or None if the request continues without a token."""
+        """Return a grant, a page of the sign-in, or None if the request continues without a token.
+
+        Raises:
+            GatewayRejectionError: The request is cross-site, or names an unknown page of the login host.
+        """
         request = incoming.request
         if incoming.visitor.scheme != "https":
             return None

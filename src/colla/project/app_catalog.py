@@ -426,7 +426,11 @@ class AppCatalogStore:
         return sorted(found, key=lambda catalog: catalog.source)
 
     def list_apps(self) -> list[CatalogApp]:
-        """Return the starter apps, the well-known apps, and then the other apps of all added catalogs."""
+        """Return the starter apps, the well-known apps, and then the other apps of all added catalogs.
+
+        Raises:
+            CollaError: `bad_catalog` if an added catalog is corrupt.
+        """
         starters = list_starter_apps()
         reserved = {app.name for app in starters}
         added = [app for catalog in self.list_catalogs() for app in catalog.apps if app.name not in reserved]

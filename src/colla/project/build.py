@@ -153,6 +153,9 @@ def blank_denied_files(directory: Path, denied: frozenset[str]) -> None:
 
     Args:
         denied: The protected paths, as in `HtaccessReport`.
+
+    Raises:
+        CollaError: `unreadable` if a directory cannot be listed.
     """
     for path, location, kind in walk(directory):
         if kind != "directory" and location.name != htaccess.FILE_NAME and htaccess.is_denied(denied, path):

@@ -147,7 +147,12 @@ class DeployDestination:
     async def publish(
         self, plan: DeployPlan, directory: Path, report: Callable[[str], None]
     ) -> PublishedVersion:
-        """Upload the files in `directory`, and make the plan the service's next version with its data."""
+        """Upload the files in `directory`, and make the plan the service's next version with its data.
+
+        Raises:
+            CollaError: The node's error. If only copying the data fails, the version is published, and does
+                not start until a later deploy has copied it.
+        """
         stored = await self._upload(directory)
         report("publishing the new version")
         request = replace(

@@ -176,7 +176,11 @@ def open_source(text: str, report: Callable[[str], None] = lambda text: None) ->
 def open_repository(
     address: GitAddress, report: Callable[[str], None]
 ) -> AbstractContextManager[DeploySource]:
-    """Fetch a repository like `open_source`, also if a local path is spelled like its address."""
+    """Fetch a repository like `open_source`, also if a local path is spelled like its address.
+
+    Raises:
+        CollaError: As `open_source`, when the context is entered.
+    """
     return _open_remote(address, "", report)
 
 

@@ -178,6 +178,9 @@ def list_image_digests(name: str) -> list[str]:
 
     Two images are the same release if they share any of these. The ID alone would not tell, because it
     differs between engines and between processor architectures.
+
+    Raises:
+        CollaError: `bad_image` for an invalid name, or `no_engine`.
     """
     _check_image_name(name)
     inspect = [_engine(), "image", "inspect", "--format", "{{.Id}} {{.RepoDigests}}"]

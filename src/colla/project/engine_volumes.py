@@ -112,7 +112,11 @@ class LocalEngine:
         ]
 
     def export(self, data: LocalData, archive: Path) -> None:
-        """Write the files of `data` to the new tar `archive`, with the owners that a container sees."""
+        """Write the files of `data` to the new tar `archive`, with the owners that a container sees.
+
+        Raises:
+            CollaError: `engine_failed` if the engine cannot provide the files.
+        """
         with contextlib.ExitStack() as stack, archive.open("xb") as file:
             if self.command == "podman":
                 # `podman cp` would give all files to one owner.

@@ -476,6 +476,9 @@ def detect_persistent_writes(directory: Path, command: tuple[str, ...]) -> tuple
 
     Returns:
         The evidence as a short sentence and the directory to persist, or None if there is no such sign.
+
+    Raises:
+        CollaError: `unreadable` if `package.json` is malformed.
     """
     sources = [path for suffix in ("py", "js", "mjs", "php") for path in _list_sources(directory, suffix)]
     texts = [

@@ -126,7 +126,11 @@ def read_pinned_reference(directory: Path) -> str:
 
 
 def list_image_layers(directory: Path) -> list[Path]:
-    """Return the layer archives of the image unpacked in `directory`, lowest first."""
+    """Return the layer archives of the image unpacked in `directory`, lowest first.
+
+    Raises:
+        CollaError: `bad_image` if its manifest is missing or invalid.
+    """
     return [directory / name for name in _read_manifest(directory).layers]
 
 

@@ -60,6 +60,9 @@ def add_program_data(plan: DeployPlan, deployed: Specification | None) -> Deploy
     Those are `instance` for `--volume instance`, `data` for `--volume /data`, and the SQLite databases for
     `--volume .`. A directory of the program that is plainly source code stays in the upload. So does, with a
     warning, one that the program may need and that has never moved in and does not move in now.
+
+    Raises:
+        CollaError: `bad_volume` for an invalid volume directory, or `unreadable`.
     """
     volumes = [
         specification.volume

@@ -80,7 +80,11 @@ def list_group_platforms(nodes: Iterable[NodeSummary], environment: str) -> tupl
 
 
 def find_program_platforms(directory: Path) -> FilePlatforms:
-    """Return where the staged files of a `process` service run, judging by their wheels and binaries."""
+    """Return where the staged files of a `process` service run, judging by their wheels and binaries.
+
+    Raises:
+        CollaError: `unreadable` if a directory or a file cannot be read.
+    """
     heads = list(_read_file_heads(directory))
     native = _find_native_platforms(heads)
     wheels = _list_wheel_targets(directory / DIRECTORY)
@@ -93,7 +97,11 @@ def find_program_platforms(directory: Path) -> FilePlatforms:
 
 
 def find_image_platforms(images: Iterable[Path]) -> FilePlatforms:
-    """Return the platforms for which every one of these image directories has an image."""
+    """Return the platforms for which every one of these image directories has an image.
+
+    Raises:
+        CollaError: `bad_image` if a directory holds no valid image.
+    """
     common = list(IMAGE_ARCHITECTURES)
     for image in images:
         variants = (image, *sorted((image / IMAGE_VARIANTS).glob("*")))

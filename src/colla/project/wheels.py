@@ -118,6 +118,9 @@ class PackageRequirements(msgspec.Struct, frozen=True):
         """Return the requirements with targets for the nodes in `group`, where `settings` leaves them open.
 
         The first of `group` takes the place of this machine, and the others become optional targets.
+
+        Raises:
+            CollaError: `bad_colla_toml` if no packages can be bundled for a Python version or a platform.
         """
         versions = self.settings.versions
         platforms = self.settings.platforms

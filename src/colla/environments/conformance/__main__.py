@@ -47,6 +47,9 @@ async def run_suite(program: Sequence[str], sample: SampleService | None, as_jso
 
     `sample` is the service to test with, or None for a default one. `as_json` prints JSON lines instead of
     text with a summary. The result is 1 if any check failed, and otherwise 0.
+
+    Raises:
+        EnvironmentCallError: The environment server could not be started.
     """
     counts = dict.fromkeys(VERDICT_LABELS, 0)
     began_s = time.monotonic()

@@ -41,6 +41,9 @@ class InMemoryCaptureReceiver:
         If the service's program has already started, this sends a listing of the files held in memory.
         Otherwise it sends the files that differ on disk and tells the program to start, with a new volume if
         it holds no files.
+
+        Raises:
+            OSError: The sidecar cannot be reached, closes the connection, or does not respond in time.
         """
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self._socket.settimeout(self._timeout_s)
@@ -81,6 +84,9 @@ class InMemoryCaptureReceiver:
         """Receive messages until one of `message_types` arrives, and return it.
 
         Meanwhile, each complete transaction is applied to the files in memory.
+
+        Raises:
+            OSError: The sidecar closes the connection, or does not respond in time.
         """
         while True:
             message = self._receive()

@@ -914,7 +914,11 @@ async def run_checks(make: Callable[[Path], EnvironmentUnderTest]) -> AsyncItera
 
 
 async def run_isolated(check: ConformanceCheck, subject: EnvironmentUnderTest) -> CheckOutcome:
-    """Start an environment server, run one check against it, and shut it down."""
+    """Start an environment server, run one check against it, and shut it down.
+
+    Raises:
+        EnvironmentCallError: The environment server could not be started.
+    """
     subject.base.mkdir()
     await subject.open()
     try:

@@ -269,7 +269,12 @@ class DockerPodBuilder:
         )
 
     def start_network(self, program: str) -> int:
-        """Start the pause container of the container `program` unless it runs, and return its host pid."""
+        """Start the pause container of the container `program` unless it runs, and return its host pid.
+
+        Raises:
+            EnvironmentCallError: Docker fails or refuses.
+            OSError: Docker no longer maps user IDs as it did when the node started.
+        """
         name = self._pause_containers[program]
         self._engine.call("POST", f"/containers/{name}/start")
         pid = self._engine.get_init_pid(name)
@@ -281,5 +286,9 @@ class DockerPodBuilder:
 
 
 def measure_writable_layer(engine: ContainerEngine, container: str) -> int:
-    """Ask Docker how many bytes a container has written to its root. This is slow, and ignores inodes."""
+    """Ask Docker how many bytes a container has written to its root. This is slow, and ignores inodes.
+
+    Raises:
+        EnvironmentCallError: As `ContainerEngine.call`.
+    """
     return int(engine.call("GET", f"/containers/{container}/json?size=true").get("SizeRw") or 0)

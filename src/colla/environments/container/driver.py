@@ -269,7 +269,12 @@ class ContainerReplica:
     async def open_terminal(
         self, request: TerminalRequest, inputs: asyncio.Queue[TerminalInput]
     ) -> AsyncIterator[ReplicaExecOutput]:
-        """Run a command on a terminal in one of the containers, as `SupportsTerminal` describes."""
+        """Run a command on a terminal in one of the containers, as `SupportsTerminal` describes.
+
+        Raises:
+            EnvironmentCallError: `exec_failed` if there is no such container, or too many commands are
+                running.
+        """
         from colla.environments.container.terminal import run_terminal
 
         container = self._container(request.container)
@@ -676,6 +681,9 @@ class ContainerDriver:
         `artifact` is the directory with the service's files. It is itself an image, or contains images at
         most two levels down. Images that the engine already has are skipped. Afterward, this yields counts of
         the directory's files as progress updates.
+
+        Raises:
+            EnvironmentCallError: The directory or an image is invalid, or the engine does not load it.
         """
         root = check_artifact(artifact)
         cached_bytes = 0

@@ -156,7 +156,11 @@ class ContainerEngine:
         archive: IO[bytes] | None = None,
         bytes_max: int | None = None,
     ) -> tuple[http.client.HTTPMessage, bytes]:
-        """Like `call`, but return the response's headers and up to `bytes_max` of its undecoded body."""
+        """Like `call`, but return the response's headers and up to `bytes_max` of its undecoded body.
+
+        Raises:
+            EnvironmentCallError: As `call`.
+        """
         kind = "application/x-tar" if archive else "application/json"
         content = archive or (None if body is None else msgspec.json.encode(body))
         try:
@@ -354,7 +358,11 @@ class ContainerEngine:
         tty: bool = False,
         stdin: bool = False,
     ) -> str:
-        """Create an exec session for a command in a container, without starting it, and return its ID."""
+        """Create an exec session for a command in a container, without starting it, and return its ID.
+
+        Raises:
+            EnvironmentCallError: `exec_failed` if the engine is unreachable or refuses.
+        """
         wanted = {"Cmd": command, "AttachStdout": True, "AttachStderr": True}
         if env:
             wanted["Env"] = env

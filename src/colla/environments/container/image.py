@@ -185,6 +185,7 @@ def read_image(directory: Path) -> ContainerImage:
 
     Raises:
         EnvironmentCallError: The image is missing, malformed or not built for Linux.
+        OSError: Its configuration is unreadable or too large.
     """
     architecture = IMAGE_ARCHITECTURES.get(f"linux-{platform.machine()}", "unknown")
     variant = directory.resolve() / IMAGE_VARIANTS / architecture

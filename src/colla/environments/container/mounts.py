@@ -83,6 +83,9 @@ class PodMounts:
 
         Args:
             etc: Additional files to mount in /etc, as name -> content.
+
+        Raises:
+            OSError: A volume is a symbolic link, or the files are too large or cannot be written.
         """
         found = {}
         for name, text in etc.items():
@@ -242,6 +245,9 @@ def resolve_in_root(root: Path, path: str, visit: Callable[[Path], None] = lambd
     """Resolve `path` as if `root` were the root directory, so that no symlink leads outside it.
 
     `visit` is called with each entry on the way before it is examined.
+
+    Raises:
+        OSError: The path leads through more than `LINKS_MAX` symbolic links.
     """
     current = root
     left = path.split("/")

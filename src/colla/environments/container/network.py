@@ -226,6 +226,9 @@ class ContainerNetwork:
         """Connect the container to each of its networks with a veth pair.
 
         The MAC address is derived from the IP address, so neighbors' ARP caches stay valid after a restart.
+
+        Raises:
+            OSError: The kernel refuses, for example because it lacks `veth` support.
         """
         for number, (at, address) in enumerate(self._addresses.items()):
             name = f"eth{number}"
@@ -324,7 +327,11 @@ class ContainerNetwork:
         return await connect_socket(made, (address, port))
 
     def close(self) -> None:
-        """Stop the listeners inside the container, and delete its veth pairs."""
+        """Stop the listeners inside the container, and delete its veth pairs.
+
+        Raises:
+            OSError: The kernel does not delete a pair.
+        """
         for server in self._servers:
             server.close()
         if self._egress is not None:

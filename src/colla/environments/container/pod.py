@@ -251,7 +251,11 @@ class PodContainer:
         )
 
     def find_processes(self) -> None:
-        """Look up the container's init process, cgroups and writable layer, once it has them. This blocks."""
+        """Look up the container's init process, cgroups and writable layer, once it has them. This blocks.
+
+        Raises:
+            EnvironmentCallError: As `ContainerEngine.call`.
+        """
         info = self.pod.engine.call("GET", f"/containers/{self.name}/json")
         if upper := ((info.get("GraphDriver") or {}).get("Data") or {}).get("UpperDir"):
             self.writable_layer = Path(upper)
@@ -902,7 +906,11 @@ class Pod:
         return self._create_container(program, image, request | {"work_dir": working_dir})
 
     def mount_root(self, program: str) -> Path:
-        """Mount the root file system of the container `program`, and return its host path. This blocks."""
+        """Mount the root file system of the container `program`, and return its host path. This blocks.
+
+        Raises:
+            EnvironmentCallError: As `ContainerEngine.call`.
+        """
         return Path(self.engine.call("POST", f"{LIBPOD}/containers/{self.containers[program].name}/mount"))
 
     async def _watch_containers(self) -> None:
@@ -1186,6 +1194,10 @@ class Pod:
         """Tell the engine to start a container that has already been created.
 
         If the containers are suspended so that their volume can be read, this blocks until they have resumed.
+
+        Raises:
+            EnvironmentCallError: The engine fails or refuses.
+            OSError: Other containers write a volume of which it mounts a part, and cannot be frozen.
         """
         with self._freeze_lock, ExitStack() as stack:
             if self.docker is not None:

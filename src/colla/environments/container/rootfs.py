@@ -29,6 +29,9 @@ def check_root(root: Path, mounts: list[dict[str, Any]]) -> None:
     Args:
         root: The host path of the container's root file system.
         mounts: The container's mounts, in the format of Podman's API.
+
+    Raises:
+        OSError: The image is rejected. The message says why.
     """
     for name in ("proc", "sys", "dev"):
         if (root / name).is_symlink():
@@ -44,7 +47,11 @@ def check_root(root: Path, mounts: list[dict[str, Any]]) -> None:
 
 
 def check_mounted_accounts(mounts: list[dict[str, Any]]) -> None:
-    """Reject a mount at /etc whose user or group file is a link, which Podman would follow on the host."""
+    """Reject a mount at /etc whose user or group file is a link, which Podman would follow on the host.
+
+    Raises:
+        OSError: One of these files is not a regular file of ordinary size.
+    """
     for mount in mounts:
         if mount["type"] == "bind" and mount["destination"] == "/etc":
             for name in ACCOUNT_FILES:
@@ -66,6 +73,9 @@ def resolve_working_dir(root: Path, working_dir: str, mounts: list[dict[str, Any
 
     Args:
         working_dir: An absolute container path without `..`.
+
+    Raises:
+        OSError: The image links the directory into one of the kernel's file systems.
     """
     resolved = _resolve(root, working_dir)
     if is_kernel_path(str(resolved)):

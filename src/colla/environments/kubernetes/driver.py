@@ -320,7 +320,11 @@ class KubernetesReplica:
         await self._ended.wait()
 
     async def exec(self, request: ReplicaExecRequest) -> AsyncIterator[ReplicaExecOutput]:
-        """Run a command in the pod. Kubernetes cannot kill it, so a timeout only closes its output."""
+        """Run a command in the pod. Kubernetes cannot kill it, so a timeout only closes its output.
+
+        Raises:
+            EnvironmentCallError: Kubernetes refuses the command, or cannot be reached.
+        """
         output: asyncio.Queue[ExecMessage] = asyncio.Queue(16)
         decoder = codecs.getincrementaldecoder("utf-8")("replace")
         deadline_s = time.monotonic() + request.timeout_s
@@ -371,7 +375,7 @@ class KubernetesReplica:
         return problem
 
     async def signal(self, signal: ReplicaSignal) -> None:
-        """Not called, because Kubernetes cannot signal a container."""
+        """Raise `not_supported`. This is not called, because Kubernetes cannot signal a container."""
         raise make_error("not_supported", "Kubernetes cannot send signals.", "Restart the service instead.")
 
     def stats(self) -> ReplicaStats:

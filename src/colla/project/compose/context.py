@@ -241,7 +241,11 @@ def as_texts(value: Any) -> tuple[str, ...]:
 
 
 def as_pairs(value: Any) -> YamlMapping:
-    """Return a mapping, or a list of `NAME=VALUE` entries, as a dict. A bare `NAME` gets the value None."""
+    """Return a mapping, or a list of `NAME=VALUE` entries, as a dict. A bare `NAME` gets the value None.
+
+    Raises:
+        ComposeValueError: As `as_texts`, if the value is not a mapping.
+    """
     if isinstance(value, dict):
         return dict(value)
     split = [pair.partition("=") for pair in as_texts(value) if pair]
@@ -281,6 +285,9 @@ def parse_seconds(value: Any, default: float) -> float:
     """Parse a duration such as `1m30s` into seconds.
 
     As in Compose, zero or an empty value means `default`.
+
+    Raises:
+        ComposeValueError: The value is not a duration.
     """
     if _TIME.sub("", as_text(value)):
         raise ComposeValueError(f"{value!r} is not a duration such as 1m30s")
@@ -288,7 +295,11 @@ def parse_seconds(value: Any, default: float) -> float:
 
 
 def parse_file_mode(value: Any) -> int | None:
-    """Parse file permissions as octal, or as decimal if the digits are not octal. Return None if empty."""
+    """Parse file permissions as octal, or as decimal if the digits are not octal. Return None if empty.
+
+    Raises:
+        ComposeValueError: The value is not a number.
+    """
     digits = as_text(value).removeprefix("0o")
     if re.fullmatch("[0-7]{1,5}", digits):
         return int(digits, 8)

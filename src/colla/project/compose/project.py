@@ -861,6 +861,9 @@ def mount_image_volumes(
     Args:
         directory: Holds the project's files.
         volumes: The `VOLUME`s of each image, by `ContainerSpec.image_dir`.
+
+    Raises:
+        CollaError: `bad_volume` if a volume must be added and its settings are invalid.
     """
     specification = plan.specification
     names = {}

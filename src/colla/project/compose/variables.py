@@ -112,6 +112,9 @@ class ComposeVariables:
         This notes which variables are passwords that only the app itself uses, so that `resolve` can generate
         them. It also detects Coolify's template dialect, in which a variable's first default applies to all
         services.
+
+        Raises:
+            ComposeValueError: An `environment` is malformed, or its variables are nested too deeply.
         """
         users: dict[str, set[str]] = {}
         defaults: dict[str, str] = {}
