@@ -39,7 +39,11 @@ TEMPORARY_PATH: Final = re.compile(
     r"^(/var)?/(run|lock)/|^/(dev|proc|sys)/|/(tmp|temp|logs?)/|_history$|\.sock$"
     r"|^/etc/(hosts|hostname|resolv\.conf|mtab)$"
 )
-SYSTEM_PATH: Final = re.compile(r"/(etc|(usr/(local/)?)?(s?bin|lib|lib64|etc|share)|var/lib/(apt|dpkg))/")
+SYSTEM_PATH: Final = re.compile(
+    r"/(etc|(usr/(local/)?)?(s?bin|lib|lib64|etc|share)|var/lib/(apt|dpkg)|var/spool/cron)/"
+)
+SAVE_S_MAX: Final = 60.0
+"""The longest time from writing a file to its last change of metadata, such as renaming it into place."""
 
 
 class PodWriteScanner:
@@ -141,11 +145,18 @@ class UnpersistedFileFinder:
             and not f"{path}/".startswith(self._mounted)
             and not (TEMPORARY_PATH.search(path) or TRANSIENT_FILE.search(path))
         ]
-        return [path for path in candidates[:INSPECTED_MAX] if _has_content(root, PurePosixPath(path))]
+        return [
+            path
+            for path in candidates[:INSPECTED_MAX]
+            if _has_new_content(root, PurePosixPath(path), is_added=changes[path] == ADDED)
+        ]
 
 
-def _has_content(root: str, path: PurePosixPath) -> bool:
-    """Return whether `path` is a regular file that is not empty. Links could lead to the host's files."""
+def _has_new_content(root: str, path: PurePosixPath, *, is_added: bool) -> bool:
+    """Return whether `path` is a regular file with content that is not the image's.
+
+    It follows no links, which could lead to the host's files.
+    """
     with ExitStack() as stack:
         try:
             descriptor = os.open(root, os.O_PATH)
@@ -158,4 +169,6 @@ def _has_content(root: str, path: PurePosixPath) -> bool:
         except OSError:
             return False  # It has been deleted or replaced.
         found = os.fstat(descriptor)
-    return stat.S_ISREG(found.st_mode) and found.st_size > 0
+    # The engine also lists the image's files on which a start script has only run chown or chmod.
+    is_written = is_added or found.st_ctime - found.st_mtime <= SAVE_S_MAX
+    return stat.S_ISREG(found.st_mode) and found.st_size > 0 and is_written
