@@ -41,6 +41,7 @@ class Client(AppClient):
         self._computer = app.directory / "computer"
         self._computer.mkdir()
         self._sync_lock = asyncio.Lock()
+        self._synced_notes: list[str] = []
 
     async def set_up(self) -> None:
         form = {"install": "true", "adminlogin": USER, "adminpass": PASSWORD, "directory": "/data"}
@@ -65,9 +66,14 @@ class Client(AppClient):
         async with self._sync_lock:
             (self._computer / note).write_bytes(content)
             result = await self._sync(self._computer)
-        return GatewayResponse(200 if result.returncode == 0 else 0, result.stderr[-600:])
+        if result.returncode != 0:
+            return GatewayResponse(0, result.stderr[-600:])
+        self._synced_notes.append(note)
+        return GatewayResponse(200, "")
 
     async def find_lost(self, notes: Sequence[str]) -> list[str]:
+        print(f"nextcloudcmd uploaded {self._synced_notes}.")
+        assert self._synced_notes
         new_computer = Path(tempfile.mkdtemp(dir=self.app.directory))
         result = await self._sync(new_computer)
         assert result.returncode == 0, result.stderr[-4000:]
