@@ -5,9 +5,10 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 
-from app_clients import FAMILY, STRANGER, AppClient
 from waiting import eventually
 from wiki_cluster import GatewayResponse
+
+from app_clients import FAMILY, STRANGER, AppClient
 
 USER = "anna"
 PASSWORD = "a-long-password-for-the-test"

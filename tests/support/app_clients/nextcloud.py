@@ -11,8 +11,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import aiohttp
-from app_clients import FAMILY, STRANGER, AppClient, InstalledApp
 from wiki_cluster import GatewayResponse
+
+from app_clients import FAMILY, STRANGER, AppClient, InstalledApp
 
 USER = "anna"
 PASSWORD = "a long password for the test"
@@ -27,6 +28,10 @@ GUESSES_MAX = 15
 
 def _build_login_headers(password: str) -> dict[str, str]:
     return {"Authorization": aiohttp.BasicAuth(USER, password).encode(), "OCS-APIRequest": "true"}
+
+
+def _read_files(directory: Path) -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in directory.iterdir()}
 
 
 class Client(AppClient):
@@ -77,7 +82,7 @@ class Client(AppClient):
         new_computer = Path(tempfile.mkdtemp(dir=self.app.directory))
         result = await self._sync(new_computer)
         assert result.returncode == 0, result.stderr[-4000:]
-        synced = {path.name: path.read_bytes() for path in new_computer.iterdir()}
+        synced = await asyncio.to_thread(_read_files, new_computer)
         intact = {note for note, content in self._contents.items() if synced.get(note) == content}
         return [note for note in notes if note not in intact]
 
