@@ -16,10 +16,8 @@ from wiki_cluster import GatewayResponse
 
 from app_clients import FAMILY, STRANGER, AppClient, InstalledApp
 
-PROCESSING_TIMEOUT_S = 900
+TIMEOUT_S = 900
 POLL_S = 2.0
-GUESSES_MAX = 60
-"""Paperless allows ten wrong passwords a minute from one address."""
 FIRST_NOTE = "first"
 """Is a finished document before the failover."""
 LAST_NOTE = "last"
@@ -75,12 +73,15 @@ class Client(AppClient):
         return lost
 
     async def check_login_limit(self) -> None:
-        for _ in range(GUESSES_MAX):
-            if await self._is_guess_refused():
-                break
+        async def is_only_stranger_refused() -> bool:
+            if not await self._is_refused(STRANGER):
+                return False
+            assert not await self._is_refused(FAMILY), "a stranger has locked the family out"
+            return await self._is_refused(STRANGER)  # Otherwise, the limit may have ended for both.
+
+        await eventually(is_only_stranger_refused, "the login page refuses the stranger", TIMEOUT_S)
         response = await self._log_in(FAMILY, self._user, self._password)
         assert response.status == 302, response.text[-2000:]
-        assert await self._is_guess_refused(), "the stranger must be locked out while the family logs in"
 
     async def _read_secret(self, name: str) -> str:
         return (await self.app.colla("secret", "ls", self.app.name, name, "--show")).strip()
@@ -98,13 +99,13 @@ class Client(AppClient):
             await asyncio.sleep(POLL_S)
             return note in await self._list_documents()
 
-        await eventually(is_processed, f"Paperless has processed the upload {note}", PROCESSING_TIMEOUT_S)
+        await eventually(is_processed, f"Paperless has processed the upload {note}", TIMEOUT_S)
 
-    async def _is_guess_refused(self) -> bool:
-        # Each guess has another name, because there is also a limit for each name.
-        response = await self._log_in(STRANGER, secrets.token_hex(8), "wrong")
+    async def _is_refused(self, source: str) -> bool:
+        # An address may fail 30 times a minute. A busy machine could not hash that many passwords.
+        response = await self._log_in(source, "nobody", "")
         assert response.status in (200, 429), response
-        return response.status == 429 or "Too many failed login attempts" in response.text
+        return response.status == 429
 
     async def _log_in(self, source: str, user: str, password: str) -> GatewayResponse:
         """Submit the login page. Django accepts any CSRF token that equals the cookie."""
