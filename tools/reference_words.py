@@ -327,10 +327,10 @@ HEALTHCHECK = {
         "An HTTP path that returns a status below 400 while the program is healthy. Default: the program "
         "only has to accept connections."
     ),
-    "start_period_s": "The seconds that the program may take to start responding.",
+    "start_period_s": "The seconds that the program may take to start responding. Images get 600.",
     "tcp": "Instead of `path`: the program is healthy if it accepts a connection and keeps it open.",
     "command": (
-        "Instead of `path`: a list of arguments to run in the program's sandbox (`process`). Exit code 0 "
+        "Instead of `path`: a list of arguments to run in the program's sandbox or container. Exit code 0 "
         "means healthy."
     ),
     "interval_s": "Seconds between two checks.",

@@ -46,8 +46,8 @@ def podman(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.skipif(bool(oci.problem()), reason=oci.problem() or "podman works")
 async def test_an_image_is_deployed(tmp_path: Path, podman: None, attic: RealNode) -> None:
-    # A container's first process only exits on SIGTERM if it installs a handler.
-    script = "trap 'exit 0' TERM; /bin/busybox httpd -f -p 8080 -h /www & wait"
+    # It insists on being process 1, like s6-overlay. That only exits on SIGTERM if it installs a handler.
+    script = "[ $$ = 1 ] || exit 100; trap 'exit 0' TERM; /bin/busybox httpd -f -p 8080 -h /www & wait"
     site = ["/bin/sh", "-c", script]
     archive = oci.write_archive(
         tmp_path / "shop.tar", oci.image(site, {"www/index.html": b"from a container"})

@@ -101,6 +101,7 @@ class ContainerHarness:
             await asyncio.sleep(0.05)
 
     async def launch(self, spec: ReplicaSpec) -> tuple[Any, ReplicaPaths]:
+        spec = self.driver.convert_to_pod(spec)
         self.driver.check(spec, allow_unsandboxed=False)
         place = self.runtime.replica_paths(spec.replica_id)
         place.create(ReplicaRecord(spec=spec.without_secrets, started_at=time.time()))

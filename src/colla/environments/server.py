@@ -249,6 +249,14 @@ class SupportsScratchScan(Protocol):
 
 
 @runtime_checkable
+class SupportsPods(Protocol):
+    """A driver that runs only specifications with `containers`."""
+
+    def convert_to_pod(self, spec: ReplicaSpec) -> ReplicaSpec:
+        """Return `spec` in that form. Raises `EnvironmentCallError`."""
+
+
+@runtime_checkable
 class SupportsRepair(Protocol):
     """A driver that can detect damage in what it has prepared."""
 
@@ -594,7 +602,7 @@ class ManagedReplica:
             self._publish_pod_health(running)
 
     def _publish_pod_health(self, running: RunningReplica) -> None:
-        if isinstance(running, SupportsPodHealth) and self.record.spec.specification.containers:
+        if isinstance(running, SupportsPodHealth):
             pod = running.read_pod_health()
             if pod != self._pod:
                 self._pod = pod
@@ -700,14 +708,13 @@ class ManagedReplica:
                 return
 
     async def _run_health_check(self, running: RunningReplica, check: HealthCheck) -> HealthProblem | None:
-        if self.record.spec.specification.containers and (problem := await running.get_health_error()):
+        has_own_check = check.command or self.record.spec.specification.containers
+        if has_own_check and (problem := await running.get_health_error()):
             return HealthProblem(problem)
         if check.path:
             return await probe_http(self.paths.endpoint, check.path, check.timeout_s)
         if check.tcp:
             return await probe_tcp(self.paths.endpoint, check.timeout_s)
-        if check.command and (problem := await running.get_health_error()):
-            return HealthProblem(problem)
         return None
 
     def _emit_ready(self) -> None:
@@ -876,9 +883,11 @@ class EnvironmentServer:
             EnvironmentCallError: The spec is invalid, unsupported or differs from the existing replica's, too
                 many replicas are running, or the launch failed.
         """
+        _check_spec(spec)
+        if isinstance(self._driver, SupportsPods):
+            spec = self._driver.convert_to_pod(spec)
         known = self._replicas.get(spec.replica)
         if known is None:
-            _check_spec(spec)
             if (
                 spec.specification.healthcheck.command
                 and "check_command" not in self._driver.info.capabilities

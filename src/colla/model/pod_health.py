@@ -9,6 +9,8 @@ from msgspec import Meta
 
 from colla.model.service import PROGRAMS_MAX
 
+POD_START_PERIOD_S: Final = 600.0
+"""The time allowed for all containers to start. A first start may create and migrate databases."""
 CONTAINER_DOWN_S_MAX: Final = 180.0
 """How long the main container, or one that it depends on, may stay down before the replica fails."""
 CHECK_HEALTHY_S: Final = 30.0

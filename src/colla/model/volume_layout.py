@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 import posixpath
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from fnmatch import fnmatchcase
 
 from msgspec.structs import replace
@@ -27,6 +27,34 @@ def volume_name(program: str, target: str) -> str:
     """
     words = re.sub(r"[^\w.-]+", "-", program + target, flags=re.ASCII)[:100]
     return f"{words}-{hashlib.sha256((program + target).encode()).hexdigest()[:8]}"
+
+
+def mount_volume_path(paths: Sequence[str], target: str) -> ContainerMount:
+    """Return the mount at `target` in a single image whose volume has `paths`. See `locate_volume`."""
+    top = _find_outermost(paths, target) if target in paths else target
+    if top == VOLUMES and target != VOLUMES:
+        return ContainerMount("volume", target, target.removeprefix(f"{VOLUMES}/"))
+    return ContainerMount(
+        "volume", target, volume_name(SINGLE_CONTAINER_NAME, top) + target.removeprefix(top)
+    )
+
+
+def locate_volume(paths: Sequence[str], source: str) -> str:
+    """Return the stored path of a mount's `source`, in a volume that has `paths`.
+
+    Those of a single image stay in their place, also if it becomes a Compose app. A path inside another one
+    has no name of its own, because the checks against symbolic links must see that it is a subpath.
+    """
+    name = source.partition("/")[0]
+    for path in paths:
+        is_named = path != VOLUMES and path == _find_outermost(paths, path)
+        if is_named and name == volume_name(SINGLE_CONTAINER_NAME, path):
+            return path + source.removeprefix(name)
+    return f"{VOLUMES}/{source}"
+
+
+def _find_outermost(paths: Sequence[str], path: str) -> str:
+    return min((top for top in (VOLUMES, *paths) if is_within(path, top)), key=len)
 
 
 def to_stored_volume(specification: Specification) -> VolumeSpec | None:
@@ -57,13 +85,9 @@ class VolumeLayout:
         self._name = specification.name
         self._is_pod = bool(specification.containers)
         paths = specification.volume.paths if specification.volume else ()
-        # A service that began as a single image keeps that data in its place.
-        earlier = {volume_name(SINGLE_CONTAINER_NAME, path): path for path in paths if path != VOLUMES}
 
         def locate(mount: ContainerMount) -> str | None:
-            if mount.kind != "volume" or not paths:
-                return None
-            return earlier.get(mount.source, f"{VOLUMES}/{mount.source}")
+            return locate_volume(paths, mount.source) if mount.kind == "volume" and paths else None
 
         self._mounts: dict[str, dict[str, str | None]] = {
             container.name: {_normalize(mount.target): locate(mount) for mount in container.mounts}

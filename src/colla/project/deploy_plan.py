@@ -32,6 +32,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import check_name
 from colla.model.manifest import EMPTY_DIRECTORY_MARKER
 from colla.model.node_platform import NodePlatform, format_platforms
+from colla.model.pod_health import POD_START_PERIOD_S
 from colla.model.processes import check_processes, get_main_worker, split_command
 from colla.model.service import (
     ALL_MEMBERS,
@@ -870,6 +871,8 @@ def _complete_plan(
         memory_bytes = (512 if has_large_program else 256) * MIB
         limits = {"memory_bytes": max(recipe.memory_bytes, memory_bytes), "processes": LARGE_PROCESSES}
         health = {"start_period_s": LARGE_START_S}
+    if specification.environment == CONTAINER:
+        health = {"start_period_s": POD_START_PERIOD_S}
     extra = len(specification.workers) - bool(get_main_worker(specification)) + bool(specification.jobs)
     limits["memory_bytes"] += extra * EXTRA_PROCESS_BYTES
     if requested_memory_bytes:

@@ -376,7 +376,7 @@ def format_unpersisted_warning(specification: Specification, files: Sequence[str
     if specification.containers:
         how = "To keep it, mount a volume there in the Compose file."
     elif specification.environment == "container":
-        how = suggest_volume(specification, files[0].rpartition("/")[0] or "/")
+        how = suggest_volume(specification, "/" + files[0].partition("/")[2].rpartition("/")[0])
     elif any(file.startswith("~") for file in files):
         how = suggest_volume(specification, "~")
     else:

@@ -17,6 +17,7 @@ from waiting import eventually
 
 from colla.environments.protocol import (
     EnvironmentCallError,
+    PodHealthEvent,
     ReplicaExecRequest,
     ReplicaReadyEvent,
     ReplicaUnhealthyEvent,
@@ -81,7 +82,7 @@ async def test_exec_runs_inside_the_container(bench: ContainerHarness, site, tmp
     text, code = await run(site, "/bin/sh", "-c", script)
     assert code == 3
     assert set(text.split("\n")) - {""} == {
-        "from the image", f"blue {SECRET}", "not the host", "writable", "interfaces lo",
+        "from the image", f"blue {SECRET}", "not the host", "writable", "interfaces eth0 lo",
         "CapEff: 00000000800405fb", "NoNewPrivs: 0", "Seccomp: 2", "oh",
     }  # fmt: skip
     assert beyond.read_text() == "of the host"
@@ -144,7 +145,7 @@ async def test_failing_health_command_marks_replica_unhealthy(bench: ContainerHa
         command=("/bin/busybox", "test", "-e", "/tmp/in/healthy"), interval_s=0.2,
         timeout_s=30.0, start_period_s=60.0, retries=2,
     )  # fmt: skip
-    spec = bench.make_spec(["/bin/sh", "-c", script], healthcheck=check)
+    spec = bench.driver.convert_to_pod(bench.make_spec(["/bin/sh", "-c", script], healthcheck=check))
     running, place = await bench.launch(spec)
     events = ReplicaEventLog("instance")
     replica = ManagedReplica(
@@ -159,7 +160,7 @@ async def test_failing_health_command_marks_replica_unhealthy(bench: ContainerHa
         assert replica.status.unhealthy_reason == "the health check command exited with code 1"
         assert (await run(running, "touch", "/tmp/in/healthy"))[1] == 0
         await eventually(lambda: replica.phase == "ready")
-        kinds = [type(event) for event in events.after(0)]
+        kinds = [type(event) for event in events.after(0) if not isinstance(event, PodHealthEvent)]
         assert kinds[1:] == [ReplicaReadyEvent, ReplicaUnhealthyEvent, ReplicaReadyEvent]
     finally:
         await replica.stop("SIGTERM", 0.2)

@@ -6,20 +6,23 @@ import asyncio
 import os
 import signal
 from collections.abc import AsyncIterator
+from contextlib import closing
 from pathlib import Path
 
 import aiohttp
+import msgspec
 import oci
 import pytest
 import pytest_asyncio
 from container_harness import ContainerHarness, isolated_podman, run_in, shell
+from waiting import eventually
 
 from colla.environments.container.engine import container_name
 from colla.environments.container.plan import read_report
 from colla.environments.container.processes import set_frozen
 from colla.environments.protocol import EnvironmentCallError
 from colla.environments.runtime import ReplicaPaths, make_error
-from colla.model.service import ContainerSpec, HealthCheck
+from colla.model.service import ContainerPort, ContainerSpec, HealthCheck
 
 pytestmark = [
     pytest.mark.skipif(bool(oci.problem()), reason=oci.problem() or "podman works"),
@@ -65,6 +68,61 @@ async def test_image_serves_requests(bench: ContainerHarness) -> None:
     assert (await replica.wait_for_exit()).reason == "stopped"
     with pytest.raises(OSError):
         await http_get(place)
+
+
+async def test_program_of_an_image_is_process_1(bench: ContainerHarness) -> None:
+    """The script refuses to run under another init, as that of s6-overlay does."""
+    script = f"[ $$ = 1 ] || {{ echo can only run as pid 1; exit 100; }}; exec {' '.join(SITE)}"
+    _, place = await bench.start_until_ready(bench.make_spec([*shell(script)], {"www/index.html": b"up"}))
+    assert await http_get(place) == (200, "up")
+
+
+async def test_image_sees_requests_come_from_the_same_address_as_a_compose_service(
+    bench: ContainerHarness,
+) -> None:
+    """Apps believe `X-Forwarded-For` only from Docker's range of addresses."""
+    command = shell("exec httpd -f -vv -p ${HOST:-0.0.0.0}:8080 -h /www")
+    image = oci.image([*command])
+    compose = bench.pod_spec(image, ContainerSpec("web"), ports=(ContainerPort("web"),))
+    for spec in (compose, bench.spec_of(image)):
+        _, place = await bench.start_until_ready(spec)
+        await http_get(place)
+        await bench.wait_for_log(place, "url:/")
+        assert {line.text.partition(":")[0] for line in bench.driver.logs(place, 0)} == {"172.29.0.2"}
+
+
+async def test_health_check_of_an_image_applies(bench: ContainerHarness) -> None:
+    config = {"Env": ["PATH=/bin"], "Healthcheck": {"Test": ["CMD", "cat", "/tmp/healthy"]}}
+    replica, place = await bench.launch(bench.spec_of(oci.image([], config=config | {"Cmd": SITE})))
+
+    def has_been_checked() -> bool:
+        report = read_report(place.path)
+        return report.ready or "exited with code 1" in report.problem
+
+    await eventually(has_been_checked)
+    assert not read_report(place.path).ready
+    await run_in(replica, "app", "touch /tmp/healthy")
+    await replica.wait_until_listening()
+
+
+async def test_program_that_ignores_sigterm_is_killed_and_the_log_says_why(bench: ContainerHarness) -> None:
+    """httpd has no handler for SIGTERM, so the kernel does not deliver it to process 1."""
+    spec = bench.make_spec(SITE)
+    replica, place = await bench.start_until_ready(spec)
+    await replica.stop("SIGTERM", spec.specification.stop_grace_s)
+    assert (await replica.wait_for_exit()).reason == "stopped"
+    assert not bench.driver._engine.list_containers(spec.replica)
+    assert [line.text.split()[0] for line in bench.driver.logs(place, 0)] == ["[colla:stop_timeout]"]
+
+
+async def test_log_explains_a_further_port_that_listens_only_on_loopback(bench: ContainerHarness) -> None:
+    script = f"httpd -p 127.0.0.1:2222; exec {' '.join(SITE)}"
+    _, place = await bench.start_until_ready(bench.make_spec([*shell(script)], expose=("2222",)))
+    reader, writer = await asyncio.open_unix_connection(place.ports)
+    with closing(writer):
+        writer.write(msgspec.json.encode(ContainerPort("app", 2222, "tcp")) + b"\n")
+        await bench.wait_for_log(place, "[colla:loopback_port]")
+        assert await reader.read() == b""
 
 
 async def test_memory_is_bounded(bench: ContainerHarness) -> None:

@@ -16,7 +16,6 @@ import pytest
 import zstandard
 
 from colla.environments.container.image import (
-    PORT_DEFAULT,
     InvalidLayerError,
     LayerSize,
     measure_layer,
@@ -40,7 +39,7 @@ def test_image_is_parsed(tmp_path: Path) -> None:
 
 
 def test_the_port_is_guessed_only_where_one_is_exposed(tmp_path: Path) -> None:
-    assert read_image(oci.write_directory(tmp_path, oci.image(["/bin/true"], port=None))).port == PORT_DEFAULT
+    assert read_image(oci.write_directory(tmp_path, oci.image(["/bin/true"], port=None))).port == 8080
 
 
 def test_image_tags_are_stripped(tmp_path: Path) -> None:

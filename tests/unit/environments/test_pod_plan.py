@@ -6,14 +6,17 @@ import os
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import oci
 import pytest
 
 from colla.environments.conformance.subject import make_replica_spec
 from colla.environments.container.mounts import PodMounts, resolve_in_root, resolve_user_ids
-from colla.environments.container.plan import SINGLE_CONTAINER_NAME, resolve_containers, volume_name
+from colla.environments.container.plan import convert_to_pod, resolve_containers
 from colla.environments.protocol import EnvironmentCallError
-from colla.model.service import ContainerMount, ContainerSpec, VolumeSpec
+from colla.model.service import ContainerMount, ContainerPort, ContainerSpec, HealthCheck, VolumeSpec
+from colla.model.service_ports import SINGLE_CONTAINER_NAME
+from colla.model.volume_layout import volume_name
 
 pytestmark = pytest.mark.skipif(not oci.BUSYBOX.exists(), reason="busybox-static is not installed")
 
@@ -71,10 +74,11 @@ def test_workers_get_no_persistent_path_inside_another(tmp_path: Path, outer: st
 
     def resolve(inner: str) -> object:
         volume = VolumeSpec(paths=("/data", inner))
-        return resolve_containers(make_replica_spec(image, workers={"mail": ("true",)}, volume=volume))
+        spec = make_replica_spec(image, workers={"mail": ("true",)}, volume=volume)
+        return resolve_containers(convert_to_pod(spec))
 
     assert resolve(f"{outer}-2")
-    with pytest.raises(EnvironmentCallError, match="lies inside"):
+    with pytest.raises(EnvironmentCallError, match="a volume subpath"):
         resolve(f"{outer}/a/b")
 
 
@@ -89,6 +93,52 @@ def test_persistent_path_is_never_a_subpath_of_another_volume(artifact: Path, tm
     )
     (mount,) = PodMounts(spec, tmp_path, tmp_path, tmp_path, os.getuid()).prepare_mounts(web, {})
     assert Path(mount["source"]).parent == tmp_path / "volumes"
+
+
+def test_image_becomes_a_compose_app_with_default_settings(tmp_path: Path) -> None:
+    config = {"ExposedPorts": {"80/tcp": {}, "443/tcp": {}}, "Healthcheck": {"Test": ["CMD", "check"]}}
+    image = oci.write_directory(tmp_path, oci.image([], config=config))
+    spec = make_replica_spec(
+        image, env={"MODE": "live"}, secrets={"KEY": "hush"}, workers={"mail": ("send",)}, expose=("22",)
+    )
+    pod = convert_to_pod(spec)
+    env = {"PORT": "80", "HOST": "0.0.0.0", "MODE": "live", "KEY": "{{secret:KEY}}"}
+    assert pod.specification.containers[0] == ContainerSpec("app", env=env)
+    assert pod.specification.ports == (ContainerPort("app"), ContainerPort("app", 22, "tcp"))
+    assert b"hush" not in msgspec.json.encode(pod.without_secrets)
+    (main, _), (worker, _) = resolve_containers(pod)
+    assert main.env == worker.env == env | {"KEY": "hush"}
+    assert main.healthcheck and main.healthcheck.command == ("check",)
+    assert (worker.command, worker.network_of, worker.healthcheck) == (("send",), "app", HealthCheck())
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [{"healthcheck": HealthCheck(command=("true",))}, {"command": ("up",), "release_command": ("up",)}],
+)
+def test_own_check_or_release_turns_off_the_images_check(tmp_path: Path, settings: dict[str, Any]) -> None:
+    image = oci.write_directory(tmp_path, oci.image([], config={"Healthcheck": {"Test": ["CMD", "check"]}}))
+    ((main, _),) = resolve_containers(convert_to_pod(make_replica_spec(image, **settings)))
+    assert main.healthcheck == HealthCheck()
+
+
+def test_image_with_more_ports_than_a_pod_is_rejected(artifact: Path) -> None:
+    with pytest.raises(EnvironmentCallError) as raised:
+        convert_to_pod(make_replica_spec(artifact, expose=tuple(map(str, range(1, 33)))))
+    assert raised.value.code == "pod_malformed"
+
+
+def test_volume_paths_of_an_image_stay_in_their_place(tmp_path: Path) -> None:
+    config = {"Volumes": {"/data/db": {}, "/declared": {}}}
+    image = oci.write_directory(tmp_path / "image", oci.image([], config=config))
+    paths = ("/data/db", "/data", "/volumes/own")
+    spec = convert_to_pod(make_replica_spec(image, volume=VolumeSpec(paths=paths)))
+    ((main, _),) = resolve_containers(spec)
+    mounts = PodMounts(spec, tmp_path, tmp_path, tmp_path, os.getuid()).prepare_mounts(main, {})
+    stored = {mount["destination"]: mount["source"].removeprefix(str(tmp_path)) for mount in mounts}
+    assert stored.pop("/declared") == f"/volumes/{volume_name('app', '/declared')}"
+    assert stored == {path: path for path in paths}
+    assert main.env["COLLA_DATA"] == "/data/db"
 
 
 def test_volume_owner_is_resolved_from_the_image(tmp_path: Path) -> None:

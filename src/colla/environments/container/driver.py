@@ -45,6 +45,7 @@ from colla.environments.container.plan import (
     WORKLOAD_API_DIR,
     WORKLOAD_API_SOCKET,
     PodPlan,
+    convert_to_pod,
     get_default_container,
     get_secrets_dir,
     read_report,
@@ -301,9 +302,7 @@ class ContainerReplica:
         await self._inner.append_log(lines)
 
     def _container(self, program: str = "") -> str:
-        names = [container.name for container in self._spec.specification.containers] or [
-            get_default_container(self._spec)
-        ]
+        names = [container.name for container in self._spec.specification.containers]
         if program and program not in names:
             raise make_error(
                 "exec_failed",
@@ -670,6 +669,8 @@ class ContainerDriver:
                 self._helper_image = await asyncio.to_thread(write_helper_image, directory)
         await self._load(self._helper_image, self._helper_image.directory)
         return self._helper_image
+
+    convert_to_pod = staticmethod(convert_to_pod)
 
     def check(self, spec: ReplicaSpec, allow_unsandboxed: bool) -> None:
         for program, _ in resolve_containers(spec):

@@ -47,7 +47,7 @@ SECURITY_KEYS: Final = ("config", "Env", "WorkingDir", "User", "Volumes")
 _BLOB = re.compile(r"blobs/sha256/([0-9a-f]{64})")
 _VOLUME = re.compile(r"(/\.?[\w@+-][\w .@+-]{0,127}){1,16}/?")
 """Allows no `..` and no characters that separate mount options."""
-PORT_DEFAULT: Final = 8080
+HTTP_PORTS: Final = (8080, 3000, 8000, 80)
 
 
 class ImageManifestEntry(msgspec.Struct, frozen=True, rename="pascal"):
@@ -126,8 +126,10 @@ class ContainerImage(msgspec.Struct, frozen=True):
 
     @property
     def port(self) -> int:
-        """The image's assumed listening port: the one it exposes, or 8080 if none or several."""
-        return self.ports[0] if len(self.ports) == 1 else PORT_DEFAULT
+        """The image's assumed listening port: the only one it exposes, else a usual one for HTTP."""
+        if len(self.ports) == 1:
+            return self.ports[0]
+        return next((port for port in HTTP_PORTS if port in self.ports), HTTP_PORTS[0])
 
     def write_archive(self, file: IO[bytes], name: str = "") -> None:
         """Verify the image and write it to `file` as a tar archive that engines can load.

@@ -18,16 +18,12 @@ from pathlib import Path
 from typing import Any, Final
 
 from colla.environments.container.image import ContainerImage
-from colla.environments.container.plan import (
-    SINGLE_CONTAINER_NAME,
-    list_persistent_paths,
-    resolve_in_artifact,
-)
+from colla.environments.container.plan import resolve_in_artifact
 from colla.environments.protocol import EnvironmentCallError, ReplicaSpec
 from colla.environments.runtime import FILE_BYTES_MIN, check_artifact, measure_disk_usage
 from colla.model.base_url import substitute_base_url
-from colla.model.service import VOLUMES, ContainerMount, ContainerSpec, substitute_secrets
-from colla.model.volume_layout import volume_name
+from colla.model.service import ContainerMount, ContainerSpec, substitute_secrets
+from colla.model.volume_layout import locate_volume
 
 WRITTEN_BYTES_MAX: Final = 4 << 30
 """How much a replica's containers may write in total outside their volumes."""
@@ -59,18 +55,7 @@ class PodMounts:
         self._memory = memory
         self._root_host_id = root_host_id
         self._artifact = check_artifact(spec.artifact)
-        persistent_paths = list_persistent_paths(spec)
-        # A nested path would be a volume subpath that `plan.has_volume_subpath` does not detect.
-        outer = (
-            tuple(f"{directory}/" for directory in (VOLUMES, *persistent_paths))
-            if spec.specification.containers
-            else ()
-        )
-        self._persistent_paths = {
-            volume_name(SINGLE_CONTAINER_NAME, target): target
-            for target in persistent_paths
-            if not target.startswith(outer)
-        }
+        self._volume_paths = spec.specification.volume.paths if spec.specification.volume else ()
         self._created: set[Path] = set()
         self._content: dict[object, Path] = {}
         self._copied_bytes = 0
@@ -122,7 +107,7 @@ class PodMounts:
 
     def _volume(self, mount: ContainerMount) -> Path:
         path = self._volumes
-        for part in self._persistent_paths.get(mount.source, f"{VOLUMES}/{mount.source}").split("/")[1:]:
+        for part in locate_volume(self._volume_paths, mount.source).split("/")[1:]:
             path /= part
             if path.is_symlink():
                 raise OSError(f"the volume {mount.source} is a symbolic link, which is not allowed")

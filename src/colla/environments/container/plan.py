@@ -19,7 +19,6 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from colla.capture.protocol import to_volume_path
 from colla.environments.cgroups import CPU_PERIOD_US
 from colla.environments.container.engine import DIRECTORY_LABEL, LABEL, EngineCapabilities, container_name
 from colla.environments.container.image import ContainerImage, is_kernel_path, normalize_path, read_image
@@ -38,14 +37,13 @@ from colla.model.service import (
     ContainerSpec,
     HealthCheck,
     LimitName,
+    Specification,
     substitute_secrets,
 )
-from colla.model.service_ports import SINGLE_CONTAINER_NAME as SINGLE_CONTAINER_NAME
-from colla.model.service_ports import list_extra_ports
-from colla.model.volume_layout import volume_name
+from colla.model.service_ports import SINGLE_CONTAINER_NAME, list_extra_ports
+from colla.model.volume_layout import mount_volume_path, volume_name
 from colla.platforms.process_identity import ProcessIdentity
 
-"""The name of the container in a pod that consists of a single image."""
 ROOT_HOST_ID: Final = 0x7000_0000
 """The host uid of container root if the agent runs as root.
 
@@ -156,10 +154,45 @@ def get_secrets_dir(replica: str) -> Path:
     return Path(f"/dev/shm/colla-replica-{replica}")
 
 
-def list_ports(spec: ReplicaSpec) -> tuple[ContainerPort, ...]:
-    """Return the ports that the pod exposes. A single image has one default port before those declared."""
-    main = () if spec.specification.containers else (ContainerPort(SINGLE_CONTAINER_NAME),)
-    return (*main, *list_extra_ports(spec.specification))
+def convert_to_pod(spec: ReplicaSpec) -> ReplicaSpec:
+    """Return a single image as a Compose app with the service `app`, and one more for each worker.
+
+    A Compose app is returned as it is. The server calls this first, so drivers know only that form.
+
+    Raises:
+        EnvironmentCallError: The image or `PORT` is invalid, or the result exceeds the limits of a pod.
+    """
+    service = spec.specification
+    if service.containers:
+        return spec
+    image = read_image(check_artifact(spec.artifact))
+    port = service.env.get("PORT") or str(image.port)
+    if not (port.isdecimal() and 0 < int(port) < 65536):
+        raise make_error(
+            "port_malformed", f"PORT={port!r} is not a valid port.", "Use a number from 1 to 65535."
+        )
+    paths = [path for path in service.volume.paths if path != VOLUMES] if service.volume else []
+    env = {"PORT": port, "HOST": "0.0.0.0"} | ({DATA_VARIABLE: paths[0]} if paths else {})
+    is_release = service.release_command and service.command == service.release_command
+    main = ContainerSpec(
+        SINGLE_CONTAINER_NAME,
+        command=service.command,
+        env=env | service.env | {name: f"{{{{secret:{name}}}}}" for name in spec.secrets},
+        # The image's check is for its server, and the service's own command takes its place.
+        healthcheck=HealthCheck() if is_release or service.healthcheck.command else None,
+        mounts=tuple(mount_volume_path(paths, path) for path in dict.fromkeys((*image.volumes, *paths))),
+    )
+    worker = replace(main, healthcheck=HealthCheck(), network_of=main.name, restart="always")
+    workers = (replace(worker, name=name, command=command) for name, command in service.workers.items())
+    ports = (ContainerPort(main.name), *list_extra_ports(service))
+    pod = replace(service, containers=(main, *workers), ports=ports, expose=(), public_ports=())
+    try:
+        msgspec.convert(msgspec.to_builtins(pod), Specification)
+    except msgspec.ValidationError as error:
+        raise _make_spec_error(
+            f"The service has too many ports, or a path that is too long: {error}"
+        ) from None
+    return replace(spec, specification=pod)
 
 
 def get_primary_port(spec: ReplicaSpec) -> ContainerPort | None:
@@ -167,7 +200,7 @@ def get_primary_port(spec: ReplicaSpec) -> ContainerPort | None:
 
     The result is None if there is no such port, as for a service that has only background workers.
     """
-    return next((port for port in list_ports(spec) if port.protocol != "udp"), None)
+    return next((port for port in spec.specification.ports if port.protocol != "udp"), None)
 
 
 def get_default_container(spec: ReplicaSpec) -> str:
@@ -183,21 +216,20 @@ def resolve_containers(spec: ReplicaSpec) -> list[tuple[ContainerSpec, Container
     """Return the specification and image of each of a replica's containers, with dependencies first.
 
     The specifications are validated, secrets are filled in, and each image's default volumes, health check
-    and stop signal are applied. A service that is a single image results in one container named `app`, and
-    one for each worker.
+    and stop signal are applied.
 
     Raises:
         EnvironmentCallError: The specification or an image is invalid.
     """
     artifact = check_artifact(spec.artifact)
-    specified = spec.specification.containers or _list_image_containers(spec, read_image(artifact))
+    specified = spec.specification.containers
     programs = {program.name: program for program in specified}
     waits = {
         program.name: [*program.depends_on, *filter(None, [program.network_of])] for program in specified
     }
     named = [
         *(name for names in waits.values() for name in names),
-        *(port.container for port in list_ports(spec)),
+        *(port.container for port in spec.specification.ports),
     ]
     if missing := [name for name in named if name not in programs]:
         raise _make_spec_error(f"The service refers to a container {missing[0]}, which it does not define")
@@ -221,70 +253,6 @@ def resolve_containers(spec: ReplicaSpec) -> list[tuple[ContainerSpec, Container
         _validate_container(program, artifact)
         found.append((program, image))
     return found
-
-
-def _list_image_containers(spec: ReplicaSpec, image: ContainerImage) -> tuple[ContainerSpec, ...]:
-    """Return the container of a single image, and those of its workers, which share its files and network."""
-    main = _single_container_spec(spec, image)
-    shared = (ContainerMount("volume", path, volume_name(main.name, path)) for path in image.volumes)
-    if spec.specification.workers:
-        _check_no_nested_path(spec, image)
-    worker = replace(main, mounts=(*shared, *main.mounts), network_of=main.name)
-    return main, *(
-        replace(worker, name=name, command=command, restart="always")
-        for name, command in spec.specification.workers.items()
-    )
-
-
-def _check_no_nested_path(spec: ReplicaSpec, image: ContainerImage) -> None:
-    """Reject a persistent path inside another mount. It is a subpath that `has_volume_subpath` cannot see."""
-    paths = list_persistent_paths(spec)
-    declared = (f"{VOLUMES}/{volume_name(SINGLE_CONTAINER_NAME, path)}" for path in image.volumes)
-    outer = tuple(f"{path}/" for path in (*paths, *declared))
-    if nested := [path for path in paths if path.startswith(outer)]:
-        raise make_error(
-            "pod_malformed",
-            f"The volume path {nested[0]} lies inside another one, which is not allowed with workers.",
-            "List only the outer path, and deploy again.",
-        )
-
-
-def _single_container_spec(spec: ReplicaSpec, image: ContainerImage) -> ContainerSpec:
-    port = spec.specification.env.get("PORT") or str(image.port)
-    if not (port.isdecimal() and 0 < int(port) < 65536):
-        raise make_error(
-            "port_malformed", f"PORT={port!r} is not a valid port.", "Use a number from 1 to 65535."
-        )
-    persistent_paths = list_persistent_paths(spec)
-    env = {"PORT": port, "HOST": "127.0.0.1"} | (
-        {DATA_VARIABLE: persistent_paths[0]} if persistent_paths else {}
-    )
-    return ContainerSpec(
-        SINGLE_CONTAINER_NAME,
-        command=spec.specification.command,
-        env=env | spec.variables,
-        healthcheck=HealthCheck(),
-        mounts=tuple(
-            ContainerMount("volume", directory, volume_name(SINGLE_CONTAINER_NAME, directory))
-            for directory in persistent_paths
-        ),
-        networks=(),
-        init=True,
-    )
-
-
-def list_persistent_paths(spec: ReplicaSpec) -> list[str]:
-    """Return the absolute container paths that the service lists as persistent in its volume settings.
-
-    The reserved directory that holds Compose and image volumes is left out. The result is empty if the
-    service has no volume.
-    """
-    volume = spec.specification.volume
-    return (
-        [f"/{to_volume_path(directory)}" for directory in volume.paths if directory != VOLUMES]
-        if volume
-        else []
-    )
 
 
 def _apply_image_and_secrets(
@@ -381,7 +349,7 @@ def stop_signal(program: ContainerSpec) -> int:
 
 
 def _make_spec_error(why: str) -> Exception:
-    return make_error("pod_malformed", f"{why}.", "Change its Compose file, and deploy again.")
+    return make_error("pod_malformed", f"{why}.", "Change its Compose file or settings, and deploy again.")
 
 
 # -- requests to the engine --

@@ -51,7 +51,7 @@ from colla.environments.container.engine import (
     read_stream_chunks,
     run_health_command,
 )
-from colla.environments.container.image import ContainerImage
+from colla.environments.container.image import HTTP_PORTS, ContainerImage
 from colla.environments.container.pod_policy import ContainerPhase, ExceededPodQuota, PodPolicy
 from colla.environments.protocol import EnvironmentCallError, ReplicaExit
 from colla.environments.runtime import (
@@ -77,6 +77,7 @@ from colla.model.service import (
     HealthCheck,
     VolumeSpec,
 )
+from colla.model.service_ports import list_extra_ports
 from colla.model.volume import add_reserve
 from colla.model.volume_layout import VolumeLayout
 from colla.platforms.local_sockets import listen_on
@@ -497,9 +498,7 @@ class PodContainer:
         that its image exposes, with common HTTP ports first. The list may be empty.
         """
         text = self.program.env.get("PORT", "")
-        exposed = sorted(
-            self.image.ports, key=lambda number: (number not in (80, 8080, 3000, 8000), number < 1024)
-        )
+        exposed = sorted(self.image.ports, key=lambda number: (number not in HTTP_PORTS, number < 1024))
         if port.number:
             return [port.number]
         return [int(text)] if text.isdecimal() else exposed
@@ -553,8 +552,19 @@ class PodContainer:
             async with asyncio.timeout(self.pod.spec.specification.stop_grace_s / 2):
                 await self.pod.wait_until(lambda: not any(container.running for container in needing))
         if self.running:
+            signaled_s = time.monotonic()
             self.send_signal(plan.stop_signal(self.program))
             await self.pod.wait_until(lambda: not self.running)
+            waited_s = time.monotonic() - signaled_s
+            if self.code == 128 + signal.SIGKILL and waited_s >= 1.0 and self.pod.policy.has_been_ready:
+                log_warning(
+                    f"[colla:stop_timeout] The container {self.program.name} was killed {waited_s:.0f} s "
+                    "after its stop signal, which delays each update and move. Process 1 ignores signals "
+                    "that it does not handle. Handle SIGTERM, or put an init such as tini in front."
+                )
+
+
+_warn_once = functools.cache(log_warning)
 
 
 def _write_readable(path: Path, data: bytes) -> None:
@@ -613,7 +623,7 @@ class Pod:
         self.addresses = network.PodAddressTable(
             [program for program, _ in self._programs], self.spec.own_hosts
         )
-        self.ports = plan.list_ports(pod_plan.spec)
+        self.ports = list_extra_ports(self.spec.specification)
         self._inbound = network.PodConnectionLimiter(network.INBOUND_CONNECTIONS_MAX)
         self.outbound = network.PodConnectionLimiter(network.OUTBOUND_CONNECTIONS_MAX)
         self.outbound_handlers = [
@@ -999,6 +1009,11 @@ class Pod:
                 container.port_targets.pop(port, None)
                 raise
             await network.relay_streams(client, upstream)
+        elif inside is not None and port.number in inside.list_listening_ports(True):
+            _warn_once(
+                f"[colla:loopback_port] Connections to port {port.number} fail, because the container "
+                f"{port.container} listens only on a loopback address. Make it listen on 0.0.0.0."
+            )
 
     # --- limits of the whole pod ---
 
@@ -1088,11 +1103,10 @@ class Pod:
         from colla.environments import sandbox
 
         layout = VolumeLayout(self.spec.specification)
+        paths = volume.paths if self.spec.specification.volume else ()
         sidecar_config = SidecarConfig(
             root=jail.VOLUME_ROOT,
-            folders=[
-                to_volume_path(directory) for directory in (VOLUMES, *plan.list_persistent_paths(self.spec))
-            ],
+            folders=[to_volume_path(directory) for directory in dict.fromkeys((VOLUMES, *paths))],
             ignore=list(layout.to_stored_patterns(volume.exclude)),
             bytes_max=add_reserve(volume.max_size_bytes),
             replica=self.spec.replica,

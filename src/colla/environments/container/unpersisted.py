@@ -50,8 +50,8 @@ class PodWriteScanner:
     """Scans the containers of one replica.
 
     Attributes:
-        files: A few of the files of the latest scan, new ones first. In a Compose app, each has the form
-            `CONTAINER:PATH`.
+        files: A few of the files of the latest scan, new ones first. With several containers, each has the
+            form `CONTAINER:PATH`.
     """
 
     def __init__(self, engine: ContainerEngine, spec: ReplicaSpec, replica_dir: Path) -> None:
@@ -89,8 +89,8 @@ class PodWriteScanner:
                 log_warning(f"cannot list the files that the container {name} has written: {error.message}")
                 continue
             if name not in self._finders:
-                self._finders[name] = UnpersistedFileFinder([mount.target for mount in mounts.get(name, ())])
-            prefix = f"{name}:" if mounts else ""
+                self._finders[name] = UnpersistedFileFinder([mount.target for mount in mounts[name]])
+            prefix = f"{name}:" if len(mounts) > 1 else ""
             for path in self._finders[name].select(changes, f"/proc/{init.pid}/root"):
                 found.append(prefix + path[:PATH_CHARS_MAX])
         return found

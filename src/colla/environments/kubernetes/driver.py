@@ -31,7 +31,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from colla.environments.container.network import connect_socket, relay_streams
-from colla.environments.container.plan import get_primary_port, resolve_containers
+from colla.environments.container.plan import convert_to_pod, get_primary_port, resolve_containers
 from colla.environments.kubernetes import manifests
 from colla.environments.kubernetes.cluster import (
     POLICIES,
@@ -468,6 +468,7 @@ class KubernetesDriver:
             raise make_error("too_many_replicas", message, "Run it on another node.", retryable=True)
         resolve_containers(spec)
 
+    convert_to_pod = staticmethod(convert_to_pod)
     prepare = staticmethod(count_artifact)
 
     async def launch(self, spec: ReplicaSpec, paths: ReplicaPaths) -> KubernetesReplica:
@@ -476,8 +477,6 @@ class KubernetesDriver:
         if user[0] == 0 and self.info.isolation != HOST_ROOT_ISOLATION:
             user = (manifests.NOBODY, manifests.NOBODY)
         variables = {"COLLA_SERVICE": spec.specification.name, "COLLA_REPLICA": spec.replica} | container.env
-        if not spec.specification.containers and "HOST" not in spec.variables:
-            variables["HOST"] = "0.0.0.0"  # The node connects from outside the pod.
         variables |= {name: word for word, name in manifests.name_secret_words(spec, container).items()}
         metadata = {"metadata": manifests.build_metadata(spec, self._node)}
         self._live.add(spec.replica)

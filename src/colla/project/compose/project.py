@@ -31,6 +31,7 @@ from colla.model.errors import CollaError, ErrorDetail
 from colla.model.ids import check_name
 from colla.model.manifest import CACHE_NAMES, EXCLUDED_NAMES
 from colla.model.node_platform import NodePlatform
+from colla.model.pod_health import POD_START_PERIOD_S
 from colla.model.processes import check_processes, split_command
 from colla.model.service import (
     APP_DIGESTS_MAX,
@@ -115,8 +116,6 @@ EXTENSION_KEYS: Final = (
 )  # fmt: skip
 DEFAULT_CONTAINER_MEMORY_BYTES: Final = 256 << 20
 """The memory that is reserved for each container without a limit, plus once for the pod."""
-START_PERIOD_S: Final = 600.0
-"""The time allowed for all containers to start. A first start may create and migrate databases."""
 SPECIFICATION_BYTES_MAX: Final = 44 * 1024
 """The largest specification that fits in one record together with its signed metadata."""
 DEFAULT_INPUTS: Final = ComposeInputs()
@@ -496,7 +495,7 @@ class _ProjectReader:
             ),
             limits=self._compute_limits(),
             healthcheck=HealthCheck(
-                path=requested.health_path or "", start_period_s=START_PERIOD_S + starts_s
+                path=requested.health_path or "", start_period_s=POD_START_PERIOD_S + starts_s
             ),
             stop_grace_s=max(
                 parse_seconds(service.get("stop_grace_period"), 10.0) for service in self.services.values()
