@@ -11,7 +11,7 @@ unset PYTHONDONTWRITEBYTECODE
 TEST_PACKAGES=(
   bwrap=bubblewrap ip=iproute2 iptables=iptables unshare=util-linux cc=build-essential
   chromium=chromium npm=npm php=php-cli git=git wget=wget curl=curl debootstrap=debootstrap
-  newuidmap=uidmap podman=podman runc=runc conmon=conmon busybox=busybox-static
+  newuidmap=uidmap podman=podman runc=runc conmon=conmon catatonit=catatonit busybox=busybox-static
   /usr/lib/postgresql=postgresql restic=restic fusermount3=fuse3 ssh-keygen=openssh-client
 )
 

@@ -270,7 +270,7 @@ class PodPolicy:
         name = state.program.name
         if state.check_error:
             return f"The container {name} is not healthy: {state.check_error}."
-        if state.phase is ContainerPhase.STRANDED:
+        if state.phase is ContainerPhase.STRANDED and len(self.states) > 1:
             failure = state.failure or f"The container {name} has exited."
             return f"{failure} It can restart only with the whole service."
         if state.phase in (ContainerPhase.RUNNING, ContainerPhase.EXITING):
