@@ -860,7 +860,7 @@ def _complete_plan(
             path, content.top_level, settings.python, recipe.framework, recipe.server
         )
     limits: dict[str, Any] = {"memory_bytes": recipe.memory_bytes}
-    health: dict[str, Any] = {}
+    health = {"start_period_s": POD_START_PERIOD_S} if specification.environment == CONTAINER else {}
     has_large_program = program and any(_is_large_executable(path / name) for name in content.top_level)
     if (
         packages
@@ -870,9 +870,7 @@ def _complete_plan(
     ):
         memory_bytes = (512 if has_large_program else 256) * MIB
         limits = {"memory_bytes": max(recipe.memory_bytes, memory_bytes), "processes": LARGE_PROCESSES}
-        health = {"start_period_s": LARGE_START_S}
-    if specification.environment == CONTAINER:
-        health = {"start_period_s": POD_START_PERIOD_S}
+        health.setdefault("start_period_s", LARGE_START_S)
     extra = len(specification.workers) - bool(get_main_worker(specification)) + bool(specification.jobs)
     limits["memory_bytes"] += extra * EXTRA_PROCESS_BYTES
     if requested_memory_bytes:
