@@ -27,7 +27,7 @@ GUESSES_MAX = 15
 
 
 def _build_login_headers(password: str) -> dict[str, str]:
-    return {"Authorization": aiohttp.BasicAuth(USER, password).encode(), "OCS-APIRequest": "true"}
+    return {"Authorization": aiohttp.encode_basic_auth(USER, password), "OCS-APIRequest": "true"}
 
 
 def _read_files(directory: Path) -> dict[str, bytes]:
