@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import random
+import re
 import sqlite3
 import sys
 import tempfile
@@ -525,6 +526,27 @@ def test_excluded_files_that_exceed_the_disk_quota_are_gone_after_the_kill(follo
     followed.stop()
     followed.start(**settings)
     assert followed.do("answer = sorted(os.listdir(data))") == ["cache", "file"]
+
+
+@for_each_method
+def test_temporary_files_may_grow_to_the_free_size_of_the_volume(followed, monkeypatch):
+    monkeypatch.setattr("colla.environments.process.SCRATCH_BYTES_MAX", 8 << 20)
+    followed.start(max_size_bytes=32 << 20)
+    # The kill could come before the program's answer, so the test writes in its place.
+    for name in ("one", "two"):
+        (followed.place.scratch / "tmp" / name).write_bytes(bytes(40 << 20))
+    limit_bytes = int(
+        re.findall(r"more than (\d+) bytes into its scratch", followed.wait_for_exit().message)[0]
+    )
+    assert 30 << 20 < limit_bytes <= 64 << 20  # Plain files count with the volume's reserve.
+
+
+def test_temporary_files_beyond_the_fixed_quota_do_not_fill_the_disk(followed, monkeypatch):
+    monkeypatch.setattr("colla.environments.process.SCRATCH_BYTES_MAX", 8 << 20)
+    monkeypatch.setattr("colla.environments.process.DISK_FREE_BYTES_MIN", 1 << 60)
+    followed.start(max_size_bytes=32 << 20)
+    (followed.place.scratch / "tmp/upload").write_bytes(bytes(20 << 20))
+    assert "disk cannot spare" in followed.wait_for_exit().message
 
 
 @pytest.fixture

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import io
 import os
+import re
 import subprocess
 import tarfile
 import tempfile
@@ -297,6 +298,53 @@ async def test_tracked_volume_is_captured_with_its_whole_seed_and_its_owners(ben
     node.shut_down()
     place.clear_scratch()
     assert str(place.mount) not in await asyncio.to_thread(Path("/proc/mounts").read_text)
+
+
+async def write_until_killed(bench: ContainerHarness, script: str, *, is_mounted: bool) -> str:
+    """Run a script in a pod with a volume of 32 MiB, and return why the pod has ended."""
+    if is_mounted and not os.access("/dev/fuse", os.W_OK):
+        pytest.skip("this user cannot open /dev/fuse")
+    await bench.driver.probe()
+    live = Path(tempfile.mkdtemp(dir=bench.directory), "live")
+    node = StoreNode(live.parent) if is_mounted else InMemoryCaptureReceiver()
+    spec = bench.pod_spec(
+        image(),
+        ContainerSpec("php", command=shell(f"{script}; sleep 600"), mounts=(SHARED,)),
+        volume=VolumeSpec(max_size_bytes=32 << 20),
+        volume_dir=str(live),
+        volume_store=node.begin_mount() if is_mounted else "",
+    )
+    replica, place = await bench.launch(spec)
+    await asyncio.to_thread(node.connect, str(place.capture_socket))
+    assert await asyncio.to_thread(node.flush) == ""
+    message = (await replica.wait_for_exit()).message
+    if is_mounted:
+        node.shut_down()
+    else:
+        node.close()
+    place.clear_scratch()
+    return message
+
+
+@pytest.mark.parametrize("is_mounted", [True, pytest.param(False, marks=pytest.mark.nightly)])
+async def test_temporary_files_may_grow_to_the_free_size_of_the_volume(
+    bench: ContainerHarness, monkeypatch: pytest.MonkeyPatch, is_mounted: bool
+) -> None:
+    monkeypatch.setattr("colla.environments.container.driver.WRITTEN_BYTES_MAX", 8 << 20)
+    script = "for n in $(seq 80); do dd if=/dev/zero of=/upload$n bs=1M count=1; done"
+    message = await write_until_killed(bench, script, is_mounted=is_mounted)
+    (limit_mib,) = re.findall(r"more than (\d+) MiB outside its volumes", message)
+    assert 30 < int(limit_mib) <= (32 if is_mounted else 64)  # Plain files count with the volume's reserve.
+
+
+@pytest.mark.nightly
+async def test_temporary_files_beyond_the_fixed_quota_do_not_fill_the_disk(
+    bench: ContainerHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("colla.environments.container.driver.WRITTEN_BYTES_MAX", 8 << 20)
+    monkeypatch.setattr("colla.environments.container.driver.DISK_FREE_BYTES_MIN", 1 << 60)
+    message = await write_until_killed(bench, "dd if=/dev/zero of=/upload bs=1M count=20", is_mounted=True)
+    assert "disk is nearly full" in message
 
 
 @pytest.mark.nightly

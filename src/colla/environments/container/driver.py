@@ -103,6 +103,7 @@ from colla.environments.runtime import (
 )
 from colla.environments.sandbox import list_exhaustion_threats
 from colla.environments.server import HealthProblem, make_builtin_info
+from colla.environments.shim.scratch_quota import DISK_FREE_BYTES_MIN
 from colla.environments.start_period import WorkCounters, read_work_counters
 from colla.environments.volume_mounts import open_test_store
 from colla.files.atomic_file import write_atomically
@@ -740,6 +741,7 @@ class ContainerDriver:
             endpoint=str(paths.endpoint),
             node_variables=node_variables,
             written_bytes_max=WRITTEN_BYTES_MAX,
+            disk_free_bytes_min=DISK_FREE_BYTES_MIN,
             outbound_preambles=tuple(line for line, _ in routes),
             helper_image=helper_image,
             is_mounted=is_mounted,

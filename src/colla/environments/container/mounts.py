@@ -26,7 +26,7 @@ from colla.model.service import ContainerMount, ContainerSpec, substitute_secret
 from colla.model.volume_layout import locate_volume
 
 WRITTEN_BYTES_MAX: Final = 4 << 30
-"""How much a replica's containers may write in total outside their volumes."""
+"""How much a replica's containers may always write outside their volumes. See `ScratchQuota`."""
 TEXT_BYTES_MAX: Final = 1 << 20
 """The maximum size of files with secrets, and of an image's user list."""
 LINKS_MAX: Final = 40

@@ -86,7 +86,8 @@ class PodPlan(msgspec.Struct, frozen=True, kw_only=True):
         endpoint: The path of the Unix socket on which the replica accepts connections.
         node_variables: The variables that tell each container how to reach the workload API and the outbound
             routes.
-        written_bytes_max: How much the containers may write to disk outside their volumes.
+        written_bytes_max: How much the containers may always write to disk outside their volumes.
+        disk_free_bytes_min: How much of the disk must stay free if they write more (`ScratchQuota`).
         outbound_preambles: For each outbound route, in the order of the routes' ports, the first line to send
             to the node on a connection. It names the replica and the destination.
     """
@@ -99,6 +100,7 @@ class PodPlan(msgspec.Struct, frozen=True, kw_only=True):
     endpoint: str
     node_variables: dict[str, str]
     written_bytes_max: int
+    disk_free_bytes_min: int
     outbound_preambles: tuple[str, ...]
     helper_image: str = ""
     """On Docker, the ID of the image of colla's own containers."""

@@ -21,7 +21,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -65,6 +65,7 @@ from colla.environments.runtime import (
     wait_for_process_exit,
 )
 from colla.environments.shim.direct_egress import describe_fallback
+from colla.environments.shim.scratch_quota import ScratchQuota, measure_available_bytes
 from colla.environments.start_period import SAMPLE_INTERVAL_S, WorkCounters, read_work_counters
 from colla.files.atomic_file import write_atomically
 from colla.files.bad_sectors import ignore_bad_sectors
@@ -225,7 +226,7 @@ class PodContainer:
             if self.writable_layer is None:
                 self.writable_layer = await asyncio.to_thread(pod.mount_root, self.program.name)
                 size_bytes = await asyncio.to_thread(measure_disk_usage, [self.writable_layer], sys.maxsize)
-                pod.written_bytes_max += size_bytes
+                pod.image_bytes += size_bytes
         self.network = network.ContainerNetwork(network_pid, pod.addresses.by_container[self.program.name])
         self._cleanup.callback(self.network.close)
         if not self.program.network_of:
@@ -632,7 +633,9 @@ class Pod:
             if pod_plan.spec.workload_api
         ]
         self.has_direct_egress = False
-        self.written_bytes_max = pod_plan.written_bytes_max
+        self.image_bytes = 0
+        """What the measured directories held before the containers wrote to them."""
+        self._scratch_quota = ScratchQuota(pod_plan.written_bytes_max, pod_plan.disk_free_bytes_min)
         self.ending = asyncio.Event()
         self._report = plan.PodReport()
         self._changed = asyncio.Event()
@@ -1066,18 +1069,37 @@ class Pod:
                 free = now
                 measured_s = time.monotonic()
 
-    def _check_disk_quota(self, directories: Iterable[Path]) -> ExceededPodQuota | None:
-        if (
-            measure_disk_usage(directories, self.written_bytes_max)
+    def _check_scratch_quota(self, directories: Sequence[Path]) -> ExceededPodQuota | None:
+        quota = self._scratch_quota
+        scanned_bytes_max = quota.bytes_max
+        used_bytes = (
+            measure_disk_usage(directories, self.image_bytes + scanned_bytes_max)
+            - self.image_bytes
             + mounts.count_deleted_open_bytes(self.list_pids())
             + sum(
                 docker.measure_writable_layer(self.engine, container.name)
                 for container in self.containers.values()
                 if self.docker and container.running and container.writable_layer is None
             )
-            > self.written_bytes_max
-        ):
-            return ExceededPodQuota("scratch", self.plan.written_bytes_max)
+        )
+        excess = quota.check(used_bytes, directories, self._measure_free_volume_bytes)
+        if excess is None and used_bytes > scanned_bytes_max:
+            return self._check_scratch_quota(directories)  # The scan had stopped at the old limit.
+        if excess == "disk":
+            return ExceededPodQuota("disk", used_bytes)
+        return ExceededPodQuota("scratch", quota.bytes_max) if excess else None
+
+    def _measure_free_volume_bytes(self) -> int:
+        if self.plan.is_mounted:
+            return measure_available_bytes(self._paths.mount)
+        if not self.spec.volume_dir:
+            return 0
+        bytes_max = self._read_size_limit()
+        return bytes_max - measure_disk_usage([Path(self.spec.volume_dir)], bytes_max)
+
+    def _check_disk_quota(self, directories: Sequence[Path]) -> ExceededPodQuota | None:
+        if violation := self._check_scratch_quota(directories):
+            return violation
         if self.plan.is_mounted:  # The volume's server refuses what does not fit.
             return None
         # The sidecar enforces the size of captured files. This check also covers excluded files.

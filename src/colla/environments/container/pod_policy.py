@@ -43,14 +43,17 @@ IDLE_AFTER_S: Final = 5.0
 class ExceededPodQuota(NamedTuple):
     """A disk quota that a pod has exceeded, which ends the pod. `str` gives a clause for users."""
 
-    space: Literal["scratch", "volumes"]
+    space: Literal["scratch", "disk", "volumes"]
     bytes_max: int
 
     def __str__(self) -> str:
         if self.space == "volumes":
             return f"its volumes exceed {self.bytes_max >> 20} MiB"
+        if self.space == "disk":
+            return f"it wrote {self.bytes_max >> 20} MiB outside its volumes, and the disk is nearly full"
         return (
-            f"it wrote more than {self.bytes_max >> 20} MiB outside its volumes; add a volume for that data"
+            f"it wrote more than {self.bytes_max >> 20} MiB outside its volumes; add a volume for that data, "
+            "or enlarge its volume if the files are temporary"
         )
 
 

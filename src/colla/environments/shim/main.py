@@ -51,6 +51,7 @@ from colla.capture.freezer import Freezer, is_stopped
 
 from . import HEALTH_CHECK_VARIABLE
 from .port_finder import PortFinder, choose_free_port
+from .scratch_quota import ScratchQuota, measure_available_bytes
 
 if TYPE_CHECKING:
     from .terminal import TerminalRelay
@@ -68,9 +69,10 @@ DRAIN_BYTES_MAX = 1 << 20
 PR_SET_CHILD_SUBREAPER = 36
 THAW_WAIT_S = 10.0
 
-ScratchLimit = Literal["bytes", "files", "depth"]
+ScratchLimit = Literal["bytes", "disk", "files", "depth"]
 EXCESS_TEXTS: dict[ScratchLimit, str] = {
     "bytes": "more than {} bytes",
+    "disk": "{} bytes, which the node's disk cannot spare,",
     "files": "more than {} files",
     "depth": "directories nested deeper than {} levels",
 }
@@ -412,6 +414,7 @@ class Shim:
         """
         if "kept" in self.config:
             self.volume = ShimVolumeWorkload(self)
+            self.scratch_quota.measure_volume = self.volume.measure_free_bytes
         self.launch()
         pause: float | None = None if self.config["listen"] in ("fds", "none") else POLL_FIRST_S
         search_deadline_s = time.monotonic() + self.config["start_period_s"]
@@ -968,6 +971,8 @@ class ShimVolumeWorkload:
         self.shim = shim
         config = shim.config
         self.holds_freezer_lock = False
+        self.plain_free_bytes = 0
+        """What the plain files left of the volume's limit at their latest scan."""
         for file in config["kept_files"]:
             os.set_inheritable(file, False)
         if config["contained"]:
@@ -989,6 +994,13 @@ class ShimVolumeWorkload:
         if shim.scratch_quota.bytes_max and control is None:
             _thread.start_new_thread(self.enforce_quota, ())
 
+    def measure_free_bytes(self) -> int:
+        """Return how much more the volume can hold."""
+        config = self.shim.config
+        if "control" in config["kept"]:
+            return measure_available_bytes(config["kept_mount"])
+        return self.plain_free_bytes
+
     def enforce_quota(self) -> None:
         """Watch the volume's directory, and kill the program once it holds too many bytes or files.
 
@@ -1006,10 +1018,13 @@ class ShimVolumeWorkload:
         )
         try:
             while not (found := monitor.step())[1]:
+                limit_bytes = monitor.bytes_max - self.shim.scratch_quota.bytes_max
+                self.plain_free_bytes = limit_bytes - monitor.used_bytes
                 time.sleep(found[0] or 0.0)
                 for file in self.shim.config["kept_files"][2:]:  # The volume may have been resized.
                     resized_bytes = int(os.pread(file, 32, 0) or 0) + self.shim.scratch_quota.bytes_max
                     monitor.bytes_max = max(bytes_max, resized_bytes)
+                    monitor.quota.fixed_bytes = monitor.bytes_max
         except Exception as error:
             self.abort(f"the size of its volume could not be monitored ({type(error).__name__})")
         else:
@@ -1338,6 +1353,10 @@ class DiskQuotaMonitor:
         self.files_max = files_max or FILES_MAX
         self.directories: list[str] = config.get("scratch", [])
         self.bytes_max: int = config.get("scratch_bytes_max", 0)
+        self.quota = ScratchQuota(self.bytes_max, config.get("disk_free_bytes_min", 0))
+        self.measure_volume: Callable[[], int] = lambda: 0
+        """Returns the volume's free bytes, up to which the directories may exceed `bytes_max`."""
+        self.used_bytes = 0
         self.due = time.monotonic() + QUOTA_CHECK_INTERVAL_S
         self.unpersisted_dir = ""
         """Where the program appears to store data that is not persisted: a path in `~`, `/tmp`, or ""."""
@@ -1418,12 +1437,11 @@ class DiskQuotaMonitor:
                             if depth == self.depth_max:
                                 return "depth", self.depth_max
                             pending.append((entry.path, depth + 1))
-            if written > self.bytes_max:
-                break
-        else:
-            written += count_deleted_open_bytes(self.directories)
-            self.detect_unpersisted_writes(bytes_by_directory)
-        return ("bytes", self.bytes_max) if written > self.bytes_max else None
+        self.used_bytes = written + count_deleted_open_bytes(self.directories)
+        if excess := self.quota.check(self.used_bytes, self.directories, self.measure_volume):
+            return excess, self.quota.bytes_max if excess == "bytes" else self.used_bytes
+        self.detect_unpersisted_writes(bytes_by_directory)
+        return None
 
     def detect_unpersisted_writes(self, bytes_by_directory: dict[str, int]) -> None:
         """Set `unpersisted_dir` if the program seems to keep data in a directory that is lost when it exits.
