@@ -66,7 +66,7 @@ def read_app(catalog: Path, name: str) -> ComposeProject:
 
 
 def find_container(project: ComposeProject, name: str) -> ContainerSpec:
-    (container,) = (one for one in project.plan.specification.containers if one.name == name)
+    (container,) = (found for found in project.plan.specification.containers if found.name == name)
     return container
 
 
