@@ -84,6 +84,8 @@ async def test_a_directory_with_a_dockerfile_is_built(tmp_path: Path, podman: No
         "/notes",
     )
     await attic.ask(lambda client: client.deactivate("shop"))
+    # As process 1, its program ignores SIGTERM.
+    await eventually(lambda: "[colla:stop_timeout]" in attic.log_tail())
     await eventually(
         lambda: str(tmp_path) not in Path("/proc/mounts").read_text(), "the container is removed"
     )

@@ -114,6 +114,9 @@ ExitCause = Literal[
     "not_listening",
     "not_http",
 ]
+STOP_TIMEOUT_TAG: Final = "[colla:stop_timeout]"
+"""Begins the log line about a container that had to be killed after its stop signal."""
+
 ReplicaSignal = Literal["SIGTERM", "SIGINT", "SIGQUIT", "SIGHUP", "SIGUSR1", "SIGUSR2"]
 StopSignal = Literal["SIGTERM", "SIGINT", "SIGQUIT", "SIGHUP"]
 

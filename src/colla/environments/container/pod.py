@@ -53,7 +53,7 @@ from colla.environments.container.engine import (
 )
 from colla.environments.container.image import HTTP_PORTS, ContainerImage
 from colla.environments.container.pod_policy import ContainerPhase, ExceededPodQuota, PodPolicy
-from colla.environments.protocol import EnvironmentCallError, ReplicaExit
+from colla.environments.protocol import STOP_TIMEOUT_TAG, EnvironmentCallError, ReplicaExit
 from colla.environments.runtime import (
     ReplicaPaths,
     list_process_tree,
@@ -559,7 +559,7 @@ class PodContainer:
             waited_s = time.monotonic() - signaled_s
             if self.code == 128 + signal.SIGKILL and waited_s >= 1.0 and self.pod.policy.has_been_ready:
                 log_warning(
-                    f"[colla:stop_timeout] The container {self.program.name} was killed {waited_s:.0f} s "
+                    f"{STOP_TIMEOUT_TAG} The container {self.program.name} was killed {waited_s:.0f} s "
                     "after its stop signal, which delays each update and move. Process 1 ignores signals "
                     "that it does not handle. Handle SIGTERM, or put an init such as tini in front."
                 )

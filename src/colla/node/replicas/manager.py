@@ -62,6 +62,7 @@ from colla.model.ids import RANDOM_ID_BYTES, MemberId, ObjectId, ReplicaId, Serv
 from colla.model.kubernetes import KUBERNETES, choose_environment
 from colla.model.service import SignedSpecification, Specification
 from colla.model.single_sign_on import OIDC_SIGNING_KEY
+from colla.model.text import escape_controls
 from colla.node.objects import ObjectStore
 from colla.node.replicas.failures import PROGRAM_FAULTS, classify_exit, classify_launch_error, log_crashes
 from colla.node.replicas.hangs import kill_hung_servers, wait_for_hung_replica
@@ -1096,6 +1097,9 @@ class ReplicaManager:
             self._attempts[tracked.service].record_timeout()
         if replica_exit.reason != "stopped" and tracked is not None:
             await self._record_exit(replica, replica_exit, code)
+        for line in replica_exit.last_lines:
+            if line.startswith(protocol.STOP_TIMEOUT_TAG):  # The replica's own log is deleted with it.
+                log.warning("replica %s: %s", short_id(replica), escape_controls(line))
         if self._volumes:
             await self._volumes.on_replica_ended(replica)
         is_crash = replica_exit.reason not in ("stopped", "lost")
