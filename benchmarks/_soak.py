@@ -17,6 +17,8 @@ What the events are here:
 - A *partition* silently drops the packets between a site and the Internet. A *missing link* drops those to
   one other site, so that a forwarder or a relay must carry them.
 - A *new address* replaces the public address of a site's router, which forgets its mappings.
+- A *bad sector* replaces 4 KiB of one volume's files at one site with zeros or junk: its database, its
+  content or one of its logs. It waits until all sites have intact, current copies. Reads do not fail.
 - The *upgrade* moves one node after another from this checkout to a bundle that is built from it, unless
   `$COLLA_VM_BUNDLE` names one.
 
@@ -55,6 +57,7 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "support"))
 
 import postgresql_program
+from bad_sectors import SectorFault, count_sectors, damage_sector
 from homes import Home, HomeInternet, HomeKind
 from postgresql_cluster import CONTRIBUTION
 from real_nodes import RealNode, deploy
@@ -75,10 +78,14 @@ from waiting import eventually
 from wiki_cluster import fail_power, signal_all
 
 from colla.api.backups import BackupEnableRequest, BackupRepository
-from colla.api.volumes import VolumeStatusResponse
+from colla.api.volumes import VolumeReplicaInfo, VolumeStatusResponse
+from colla.client.client import Client
 from colla.model.errors import CollaError
 from colla.model.service import HealthCheck, ResourceLimits, VolumeSpec
+from colla.node.daemon import VOLUMES_DIRECTORY
+from colla.node.volumes.storage.write_log import LOG_SUFFIX
 from colla.platforms.processes import raise_open_file_limit
+from colla.volume_format.rows import CONTENT_FILE, STORE_FILE
 from demo import wiki
 
 T = TypeVar("T")
@@ -119,6 +126,10 @@ SHORT_S = (2.0, 25.0)
 """How long a short event lasts."""
 LONG_S = (45.0, 90.0)
 """How long a long event lasts. Only it shows that the other sites continue before it has ended."""
+DAMAGE_AT_S = (STORM_S + SHORT_S[1], ROUND_S)
+"""When in each round a sector goes bad at the earliest."""
+VOLUME_FILES = (STORE_FILE, f"{STORE_FILE}-wal", f"{STORE_FILE}{LOG_SUFFIX}", CONTENT_FILE)
+CURRENT_LAG_S = 2.0
 WRITE_PAUSE_S = 0.3
 READ_PAUSE_S = 1.0
 SAMPLE_PAUSE_S = 5.0
@@ -164,6 +175,12 @@ def plan_events(rng: Random, total_s: float, interval_s: float) -> list[PlannedE
     return plan
 
 
+def plan_bad_sectors(rng: Random, total_s: float) -> list[PlannedEvent]:
+    """Return one bad sector for each round, at any site."""
+    times_s = [number * ROUND_S + rng.uniform(*DAMAGE_AT_S) for number in range(int(total_s / ROUND_S))]
+    return [PlannedEvent(at_s, "bad sector", rng.choice(SITES), 0, rng.getrandbits(32)) for at_s in times_s]
+
+
 class SoakCluster(HomeInternet):
     """Three sites, their clients, and the events that happen to them."""
 
@@ -174,6 +191,7 @@ class SoakCluster(HomeInternet):
         self._began_s = time.monotonic()
         self._notes = {service: itertools.count() for service in PROGRAMS}
         self._busy: set[tuple[str, str]] = set()
+        self._damaging = asyncio.Lock()
         self._site_homes: dict[str, Home] = {}
 
     def now_s(self) -> float:
@@ -256,6 +274,7 @@ class SoakCluster(HomeInternet):
             await asyncio.gather(*map(self._inject, plan), *([upgrade_all()] if release else []))
         for place in places:
             await eventually(partial(self._read, *place), "{} answers at {} in the end".format(*place))
+        await self._wait_for_current_copies(OWNER)
 
     # -- clients
 
@@ -300,6 +319,11 @@ class SoakCluster(HomeInternet):
         await asyncio.sleep(event.at_s - self.now_s())
         kind = event.kind
         site = event.site
+        if kind == "bad sector":
+            async with self._damaging:
+                await self._wait_for_current_copies(site)
+                await self._record_event(kind, site, self._damage_sector(site, Random(event.seed)))
+            return
         claim = ("processes" if kind in (*RESTARTS, "sleep") else kind, "" if kind == "drain" else site)
         if claim not in self._busy:
             self._busy.add(claim)
@@ -381,6 +405,26 @@ class SoakCluster(HomeInternet):
                 for service in PROGRAMS:
                     await self._retry(OWNER, partial(self._back_up, service))
 
+    async def _wait_for_current_copies(self, site: str) -> None:
+        """Wait until `site` sees intact, current copies at all sites. A timeout ends the run."""
+
+        async def check(client: Client) -> None:
+            for service in PROGRAMS:
+                volume = await client.get_volume(service)
+                if sum(map(is_current, volume.replicas)) < len(SITES):
+                    raise CollaError("copies_behind", f"A site lacks a current copy of {service}.")
+
+        await asyncio.wait_for(self._retry(site, lambda: self.sites[site].ask(check)), EVENT_TIMEOUT_S)
+
+    async def _damage_sector(self, site: str, rng: Random) -> None:
+        store = rng.choice(sorted(self.sites[site].directory.glob(f"{VOLUMES_DIRECTORY}/*/{STORE_FILE}")))
+        paths = [store.with_name(name) for name in VOLUME_FILES]
+        path = rng.choice([path for path in paths if path.exists() and count_sectors(path)])
+        sector = rng.randrange(count_sectors(path))
+        fault = rng.choice((SectorFault.ZEROS, SectorFault.JUNK))
+        with damage_sector(path, sector, fault, rng):
+            self.log(f"{site}: {fault} in sector {sector} of {path.parent.name}/{path.name}")
+
     async def _back_up(self, service: str) -> None:
         """Make a backup. One of SQLite is restored with plain restic, and is checked like a read."""
         sent_s = self.now_s()
@@ -428,6 +472,11 @@ def is_in_force(volume: VolumeStatusResponse) -> bool:
     return volume.min_replicas == 2 and not any(replica.lag_writes for replica in volume.replicas)
 
 
+def is_current(replica: VolumeReplicaInfo) -> bool:
+    """Return whether a copy is online and intact. Clients keep writing, so it may be a moment behind."""
+    return replica.online and replica.has_data and not replica.error and replica.lag_s < CURRENT_LAG_S
+
+
 def read_backup(repository: Path, backup: str) -> str:
     """Return the notes in a backup of the SQLite wiki, one per line."""
     with tempfile.TemporaryDirectory() as directory:
@@ -461,7 +510,7 @@ async def run_soak(base: Path, options: argparse.Namespace) -> None:
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(32))  # Several tasks wait in threads.
     rng = Random(options.seed)
     total_s = options.minutes * 60
-    plan = plan_events(rng, total_s, options.interval)
+    plan = plan_events(rng, total_s, options.interval) + plan_bad_sectors(rng, total_s)
     if options.plant:
         plan = [PlannedEvent(10 + 40 * index, "partition", site, 25, 0) for index, site in enumerate(SITES)]
         (base / "sitecustomize.py").write_text(PLANTED_FAULT)
