@@ -1,4 +1,4 @@
-"""Deploys third-party programs into a group of three nodes, and kills each node while clients write.
+"""Deploys a third-party program into a group of three nodes, and kills each node while its client writes.
 
 The nodes are in network namespaces without a route out. Only `colla deploy` runs outside, and downloads
 packages.
@@ -163,70 +163,62 @@ async def wait_until_all_survive(cluster: WikiCluster, services: Sequence[str]) 
     return await eventually(locate, "all services survive a failure", RECOVERY_LIMIT_S)
 
 
-async def kill_each_node(cluster: WikiCluster, clients: Sequence[ProgramClient]) -> None:
-    """Kill the busiest node that has not been killed yet, check the programs, start it again, and repeat."""
+async def kill_each_node(cluster: WikiCluster, client: ProgramClient) -> None:
+    """Kill the busiest node that has not been killed yet, check the program, start it again, and repeat."""
     spared = list(cluster.nodes)
-    services = [name for client in clients for name in client.services]
     while spared:
-        places = await wait_until_all_survive(cluster, services)
-        spared.remove(victim := max(spared, key=lambda node: list(places.values()).count(node.name)))
-        for client, gateway in zip(clients, itertools.cycle(cluster.running_except(victim))):
-            client.gateway = gateway
+        places = await wait_until_all_survive(cluster, client.services)
+        victim = max(spared, key=lambda node: list(places.values()).count(node.name))
+        spared.remove(victim)
+        client.gateway = cluster.running_except(victim)[0]
         for _ in range(3):
-            await asyncio.gather(*(client.wait_for_acknowledgment(time.monotonic()) for client in clients))
+            await client.wait_for_acknowledgment(time.monotonic())
         print(f"Killing {victim.name}. The services are on {places}.")
         killed_s, _ = await fail_power(victim)
         dead_s = time.monotonic()
-        for client in clients:
-            downtime_s = dead_s - killed_s + await client.wait_for_acknowledgment(dead_s)
-            moved = [name for name in client.services if places[name] == victim.name]
-            launches = [
-                f"{name} launched at {await client.find_launch_s(name) - killed_s:.1f}" for name in moved
-            ]
-            client.results.append(f"{downtime_s:.1f} s ({', '.join(launches) or 'not moved'})")
-        for client in clients:
-            await client.assert_nothing_lost()
+        downtime_s = dead_s - killed_s + await client.wait_for_acknowledgment(dead_s)
+        moved = [name for name in client.services if places[name] == victim.name]
+        launches = [f"{name} launched at {await client.find_launch_s(name) - killed_s:.1f}" for name in moved]
+        client.results.append(f"{downtime_s:.1f} s ({', '.join(launches) or 'not moved'})")
+        await client.assert_nothing_lost()
         await victim.up()
-    await wait_until_all_survive(cluster, services)
+    await wait_until_all_survive(cluster, client.services)
 
 
-async def assert_programs_come_back(base: Path, kinds: Sequence[type[ThirdPartyProgram]]) -> str:
-    """Assert that the programs answer after each failure, with every acknowledged write.
+async def assert_program_comes_back(base: Path, kind: type[ThirdPartyProgram]) -> str:
+    """Assert that a program answers after each failure, with every acknowledged write.
+
+    The program has the group to itself, so that its downtime does not include waiting for a processor.
 
     Returns:
-        A table of each program's cold start and downtimes.
+        A table of its cold start and its downtimes.
     """
-    if missing := [kind.missing for kind in kinds if kind.missing]:
-        pytest.skip(missing[0])
+    if kind.missing:
+        pytest.skip(kind.missing)
     async with wiki_cluster(base, 3) as cluster:
         for node in cluster.nodes:
             assert_indexes_unreachable(node)
             await node.ask(lambda client: client.contribute(CONTRIBUTION))
-        clients = [ProgramClient(cluster, kind) for kind in kinds]
+        client = ProgramClient(cluster, kind)
         try:
-            for client in clients:
-                await client.deploy()
-            await wait_until_all_survive(cluster, [name for client in clients for name in client.services])
-            for client in clients:
-                starts_s = [await client.measure_cold_start(name) for name in reversed(client.services)]
-                client.results.append(" and ".join(f"{start_s:.1f} s" for start_s in starts_s))
+            await client.deploy()
+            await wait_until_all_survive(cluster, client.services)
+            starts_s = [await client.measure_cold_start(name) for name in reversed(client.services)]
+            client.results.append(" and ".join(f"{start_s:.1f} s" for start_s in starts_s))
             async with asyncio.TaskGroup() as group:
-                writers = [group.create_task(client.write_forever()) for client in clients]
-                await kill_each_node(cluster, clients)
-                for writer in writers:
-                    writer.cancel()
-            for client in clients:
-                await client.assert_nothing_lost()
+                writer = group.create_task(client.write_forever())
+                await kill_each_node(cluster, client)
+                writer.cancel()
+            await client.assert_nothing_lost()
         except Exception:
-            for client, words in itertools.product(clients, (["why"], ["logs", "--tail", "40"])):
-                for name in client.services:
-                    await client.gateway.run_colla(
-                        *words, name, code=None, cwd=client.cluster.base, prefix=()
-                    )
+            for name, words in itertools.product(client.services, (["why"], ["logs", "--tail", "40"])):
+                await client.gateway.run_colla(*words, name, code=None, cwd=cluster.base, prefix=())
             raise
-    rows = [["program", "cold start", "first failure", "second failure", "third failure", "writes kept"]]
-    rows += [[*client.results, str(len(client.acknowledged))] for client in clients]
+    rows = [
+        ["program", "cold start", "first failure", "second failure", "third failure", "writes kept"],
+        [*client.results, str(len(client.acknowledged))],
+    ]
     table = "\n".join(" | ".join(row) for row in rows)
     return (
-        f"{table}\nThe load average over five minutes was {os.getloadavg()[1]:.1f} on {os.cpu_count()} cores."
+        f"{table}\nThe load average over one minute was {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores."
     )
