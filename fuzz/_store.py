@@ -41,7 +41,6 @@ from colla.node.volumes.storage.store import (
 )
 from colla.volume_format.changes import (
     ChunkChange,
-    ContentCopy,
     HoleChange,
     InodeChange,
     LostPageChange,
@@ -195,7 +194,7 @@ class HostileWriter:
         block = self._choose(BLOCKS)
         chunk = ChunkChange(inode, block, self._choose((hash_block(content), ZERO_BLOCK_HASH)))
         hole = HoleChange(inode, block, self._choose(BLOCKS))
-        return self._choose((page, page, page, chunk, hole, ContentCopy(inode, self._choose(INODES))))
+        return self._choose((page, page, page, chunk, hole))
 
     def _resize(self) -> None:
         inode, record = self._choose_inode(stat.S_ISREG)

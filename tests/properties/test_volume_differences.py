@@ -27,7 +27,6 @@ from colla.node.volumes.storage.diff import (
 from colla.node.volumes.storage.store import EMPTY_VERSION, CorruptStoreError, VolumeStore, VolumeVersion
 from colla.volume_format.changes import (
     ChunkChange,
-    ContentCopy,
     HoleChange,
     InodeChange,
     NameChange,
@@ -106,11 +105,8 @@ class RandomProgram:
         self.write(InodeChange(inode, record._replace(size=size, blocks=0)))
         page = random.choice([0, random.randint(0, size // PAGE_BYTES)])
         length = min(size - page * PAGE_BYTES, random.choice([PAGE_BYTES, 3 * PAGE_BYTES, size]))
-        source = self.store.reader.find_inode(inode - 1)
         if random.random() < 0.15:
             self.write(HoleChange(inode, page // 16, page // 16 + 2))
-        elif random.random() < 0.15 and source and source.record.size:
-            self.write(ContentCopy(inode, inode - 1))
         elif length:
             self.write(
                 PageChange(inode, page, random.randbytes(length) if random.random() < 0.8 else bytes(length))

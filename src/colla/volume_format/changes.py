@@ -104,19 +104,13 @@ class ChunkChange(NamedTuple):
     hash: bytes
 
 
-class ContentCopy(NamedTuple):
-    """Replaces a file's content with what the file `source` has at this point, cut off at its own size."""
-
-    inode: int
-    source: int
-
-
-RowChange = InodeChange | NameChange | HoleChange | PageChange | LostPageChange | ChunkChange | ContentCopy
+RowChange = InodeChange | NameChange | HoleChange | PageChange | LostPageChange | ChunkChange
 
 _HEADER: Final = struct.Struct("<BQQI")
 """A change's kind, its inode or parent, one further number, and the length of the bytes that follow."""
 _END: Final = struct.Struct("<Q")
-_INODE, _NAME, _HOLE, _PAGE, _CHUNK, _COPY, _LOST = range(7)
+_INODE, _NAME, _HOLE, _PAGE, _CHUNK = range(5)
+_LOST: Final = 6
 
 
 def make_property_change(inode: int, value: bytes) -> InodeChange:
@@ -214,8 +208,6 @@ def _is_well_formed(change: RowChange) -> bool:
             return 0 <= block < END_BLOCK and len(chunk_hash) == HASH_BYTES
         case HoleChange(_, first_block, end_block):
             return 0 <= first_block <= end_block <= END_BLOCK
-        case ContentCopy(inode, source):
-            return ROOT < source <= INODE_MAX and source != inode
         case _:
             assert_never(change)
 
@@ -249,8 +241,6 @@ def _split_change(change: RowChange) -> tuple[int, int, bytes]:
             return _CHUNK, block, chunk_hash
         case HoleChange(_, first_block, end_block):
             return _HOLE, first_block, _END.pack(end_block)
-        case ContentCopy(_, source):
-            return _COPY, source, b""
         case _:
             assert_never(change)
 
@@ -269,8 +259,6 @@ def _join_change(kind: int, inode: int, number: int, tail: bytes) -> RowChange:
         return ChunkChange(inode, number, tail)
     if kind == _HOLE:
         return HoleChange(inode, number, _END.unpack(tail)[0])
-    if kind == _COPY and not tail:
-        return ContentCopy(inode, number)
     raise MalformedMessageError("unknown or oversized row change")
 
 

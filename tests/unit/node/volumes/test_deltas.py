@@ -21,7 +21,6 @@ from colla.node.volumes.storage.diff import PageSpan, PlannedChange
 from colla.node.volumes.storage.store import VolumeStore
 from colla.volume_format.changes import (
     ChunkChange,
-    ContentCopy,
     HoleChange,
     InodeChange,
     NameChange,
@@ -102,7 +101,6 @@ async def test_standby_refuses_a_bad_delta_with_the_right_digest(tmp_path: Path,
         ([], 3 << 20),
         ([ChunkChange(10, 0, ZERO_BLOCK_HASH)] * 129, 0),
         ([NameChange(ROOT, b"..", 10)], 0),
-        ([ContentCopy(10, 11)], 0),
         ([PageChange(10, 0, b"unmeasured")], 0),
     ],
 )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import itertools
 import math
 import os
 import sqlite3
@@ -37,7 +38,6 @@ from colla.node.volumes.storage.store import (
 )
 from colla.volume_format.changes import (
     ChunkChange,
-    ContentCopy,
     HoleChange,
     InodeChange,
     LostPageChange,
@@ -144,10 +144,10 @@ class ModelFile:
 
 
 def change_model(rng: Random, files: dict[int, ModelFile], store: VolumeStore) -> list[RowChange]:
-    inode, source = rng.sample(range(2, 6), 2)
+    inode = rng.randrange(2, 6)
     model = files.setdefault(inode, ModelFile())
     size = len(model.data)
-    action = rng.choice(["delete", "resize", "share", "hole", "copy", "chunk", "block", *["pages"] * 3])
+    action = rng.choice(["delete", "resize", "share", "hole", "chunk", "block", *["pages"] * 3])
     block = rng.randrange(count_blocks(size) or 1)
     content: list[RowChange] = []
     if action == "resize" or not size:
@@ -161,11 +161,6 @@ def change_model(rng: Random, files: dict[int, ModelFile], store: VolumeStore) -
         model.write(block * BLOCK_BYTES, BLOCKS[0])
         model.present.remove(block)
         content = [HoleChange(inode, block, block + 1)]
-    elif action == "copy" and source in files:
-        model.data = files[source].data
-        model.present = set(files[source].present)
-        model.resize(size)
-        content = [ContentCopy(inode, source)]
     elif action == "chunk":
         chunk = VolumeChunk.from_data(model.write(block * BLOCK_BYTES, rng.choice(BLOCKS)))
         store.stage([chunk], CAPACITY_BYTES, CAPACITY_BYTES)
@@ -308,8 +303,6 @@ def test_invalid_open_version_is_refused_also_after_a_restart(tmp_path: Path, li
         PageChange(2, 0, b"xx"),
         PageChange(2, -1, b"x"),
         HoleChange(2, 0, 1 << 63),
-        ContentCopy(2, 2),
-        ContentCopy(2, 9),
         ChunkChange(2, 0, hash_block(b"?")),
         ChunkChange(2, 0, hash_block(b"xx")),
         ChunkChange(2, 1, hash_block(b"")),
@@ -345,7 +338,7 @@ def test_damaged_encoding_is_refused_or_canonical() -> None:
         *delete(3),
         make_property_change(RULES_INODE, b"r"),
         HoleChange(2, 0, 1),
-        ContentCopy(2, 3),
+        LostPageChange(2, 0, hash_block(b"x")),
     ]
     data = encode_changes(changes)
     assert decode_changes(data) == changes
@@ -363,13 +356,11 @@ def test_work_and_space_of_short_changes_are_bounded(
 ) -> None:
     pages = [PageChange(2, page, NOISE[:PAGE_BYTES]) for page in range(16)]
     commit(store, [*file(2, size=BLOCK_BYTES, blocks=1, xattrs=((b"a", NOISE),)), *pages, *file(3)])
-    copies = (change for at in range(4, 99) for change in (*file(at, size=BLOCK_BYTES), ContentCopy(at, 2)))
+    lost_pages = (LostPageChange(3, page, hash_block(b"x")) for page in range(999))
     with pytest.raises(NoRoomError):
-        store.write(copies, store.used_bytes)
-    assert next(copies)
-    monkeypatch.setattr(row_writer, "COPIED_BLOCKS_MIN", 50)
-    with pytest.raises(MalformedMessageError):
-        commit(store, [ContentCopy(3, 2)] * 99)
+        store.write(itertools.chain(file(3, size=999 * PAGE_BYTES), lost_pages), store.used_bytes)
+    assert next(lost_pages)
+    monkeypatch.setattr(row_writer, "REWRITTEN_PAGES_MIN", 50)
     monkeypatch.setattr(row_writer, "OPEN_INODES_MAX", 1)
     with pytest.raises(MalformedMessageError):
         commit(store, pages)

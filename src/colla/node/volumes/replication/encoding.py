@@ -35,7 +35,6 @@ from colla.node.volumes.storage.store import (
     translate_store_errors,
 )
 from colla.volume_format.changes import (
-    ContentCopy,
     PageChange,
     RowChange,
     encode_changes,
@@ -225,6 +224,6 @@ def _decode_item(item: bytes | PageSpan) -> PlannedChange:
             raise MalformedMessageError("a page range exceeds the limits")
         return item
     changes = list(islice(iterate_changes(item), 2))
-    if len(changes) != 1 or isinstance(change := changes[0], PageChange | ContentCopy):
+    if len(changes) != 1 or isinstance(change := changes[0], PageChange):
         raise MalformedMessageError("the part's plan has an unexpected change")
     return change

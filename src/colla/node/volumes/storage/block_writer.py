@@ -265,39 +265,6 @@ class BlockWriter:
             return self._reader.read(file.number, page, size_bytes)
         return None
 
-    def copy(self, file: OpenInode, source: OpenInode) -> None:
-        """Apply a `ContentCopy`. Chunks are not read, and equal blocks keep their rows.
-
-        Raises:
-            CorruptPageError: A single page has failed for the first time. Later, its copy is corrupt too.
-        """
-        end = 0
-        for row in self._reader.iterate_blocks(source.number, 0, count_blocks(file.size)):
-            self.punch_hole(file, end, row.block)
-            end = row.block + 1
-            old = self._find_block(file, row.block)
-            if old and old.hash == row.hash:
-                continue
-            overlays = {}
-            lost = []
-            for index, (page_hash, _) in decode_overlays(row.overlays).items():
-                try:
-                    (page,) = self._reader.read_block(source.number, row, index, index + 1)
-                except CorruptPageError as error:
-                    if not error.has_failed_before:
-                        raise
-                    page = b""
-                    lost.append(error.page[1])
-                overlays[index] = self._insert_page(page_hash, page)
-            if row.chunk:
-                self._chunks.add_reference(row.chunk)
-            self._replace(file, old, row.block, row.hash, row.chunk, overlays)
-            for number in lost:
-                self._list_as_corrupt(file, number)
-        self.punch_hole(file, end, END_BLOCK)
-        if source.size > file.size:
-            self.truncate(file)
-
     def _find_block(self, file: OpenInode, block: int) -> BlockRow | None:
         return self._reader.find_block(file.number, block) if file.stored_blocks else None
 

@@ -33,7 +33,7 @@ class PageFault(enum.IntEnum):
 class CorruptPageError(CollaError):
     """A stored page of a volume does not match its hash, or cannot be read."""
 
-    def __init__(self, page: PageKey, path: bytes | None = None, *, has_failed_before: bool = False) -> None:
+    def __init__(self, page: PageKey, path: bytes | None = None) -> None:
         subject = repr(path.decode(errors="replace")[-200:]) if path else "a file"
         super().__init__(
             "volume_corrupt",
@@ -42,7 +42,6 @@ class CorruptPageError(CollaError):
             "with `colla restore SERVICE@WHEN`.",
         )
         self.page = page
-        self.has_failed_before = has_failed_before
 
 
 class CorruptStoreError(CollaError):

@@ -19,7 +19,6 @@ from colla.node.volumes.storage.errors import CorruptStoreError
 from colla.node.volumes.storage.versions import LocalTotals, OpenChanges, StoreMetadata, VolumeTotals
 from colla.volume_format.changes import (
     ChunkChange,
-    ContentCopy,
     HoleChange,
     InodeChange,
     LostPageChange,
@@ -53,8 +52,8 @@ from colla.volume_format.rows import (
 OPEN_INODES_MAX = 256
 UNCHECKED_BYTES_MAX: Final = 1 << 20
 """A short message can ask for many rows, so the free space is checked after each such growth."""
-COPIED_BLOCKS_MIN = 65536
-"""One write may copy this many blocks, and as many as the volume had before twice over."""
+REWRITTEN_PAGES_MIN = 65536
+"""One write may rewrite this many pages of extended attributes, and two more for each block of the volume."""
 
 
 class RowWriter:
@@ -91,7 +90,7 @@ class RowWriter:
         self._has_shared_rows = metadata.changes.has_shared_rows
         self._miscounted_files = metadata.changes.miscounted_files
         self._initial_bytes = self._size_bytes + self._local_bytes
-        self._copyable_blocks = COPIED_BLOCKS_MIN + 2 * self._initial_bytes // BLOCK_BYTES
+        self._rewritable_pages = REWRITTEN_PAGES_MIN + 2 * self._initial_bytes // BLOCK_BYTES
         self._has_changed = False
         self._unchecked_bytes = 0
         self._added_rows = 0
@@ -115,8 +114,6 @@ class RowWriter:
                 self._blocks.write_chunk(self._open_file(inode), block, chunk_hash)
             case HoleChange(inode, first_block, end_block):
                 self._blocks.punch_hole(self._open_content(inode), first_block, end_block)
-            case ContentCopy(inode, source):
-                self._copy(self._open_file(inode), self._open_file(source))
             case _:
                 assert_never(change)
 
@@ -180,7 +177,9 @@ class RowWriter:
         inode = self._open_inode(number)
         # A change of a few bytes has the inode's row rewritten, with all of its extended attributes.
         if inode.record and inode.record.xattrs:
-            self._count_copied(len(encode_record(inode.record)) // PAGE_BYTES)
+            self._rewritable_pages -= len(encode_record(inode.record)) // PAGE_BYTES
+            if self._rewritable_pages < 0:
+                raise MalformedMessageError("the changes rewrite too many extended attributes")
         return inode
 
     def _open_file(self, number: int) -> OpenInode:
@@ -188,15 +187,6 @@ class RowWriter:
         if file.record is None or not stat.S_ISREG(file.record.mode):
             raise MalformedMessageError("the content does not belong to a file")
         return file
-
-    def _copy(self, file: OpenInode, source: OpenInode) -> None:
-        self._count_copied(source.stored_blocks)
-        self._blocks.copy(file, source)
-
-    def _count_copied(self, blocks: int) -> None:
-        self._copyable_blocks -= blocks
-        if self._copyable_blocks < 0:
-            raise MalformedMessageError("the changes copy too much")
 
     def _set_inode(self, change: InodeChange) -> None:
         inode = self._open_inode(change.inode)

@@ -672,9 +672,8 @@ class VolumeStore:
     def _report_corruption(self, error: CorruptRowError) -> CollaError:
         if error.page is None:
             return CorruptStoreError(error.strerror)
-        is_listed = error.page in self.corrupt_pages
         self.note_corrupt_page(error.page, PageFault.DISK)
-        return CorruptPageError(error.page, self._find_last_path(error.page[0]), has_failed_before=is_listed)
+        return CorruptPageError(error.page, self._find_last_path(error.page[0]))
 
     def _find_last_path(self, inode: int) -> bytes | None:
         """Return the path of a file, or the one that it had if it is only in snapshots."""
