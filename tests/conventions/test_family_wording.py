@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 from nodejs import find_nodejs
 
+from colla.api.snapshots import PROTECTION_DAYS, REMOVED_RETENTION_DAYS
 from colla.core.messaging import group_events
 from colla.core.services import state_causes
 from colla.core.volumes import mode_switch
@@ -42,6 +43,11 @@ const losses = ['none', 'last_writes', 'replication_lag'].map(data_loss =>
 const parts = ['overview', 'diagram', 'forecast', 'activity', 'nodeStatus', 'thisNode', 'nodeStopped',
   'unreachable', 'unexpectedResponse', 'views']
 console.log(JSON.stringify(list([parts.map(part => texts[part]), texts.upgrade.restarting, losses])))
+"""
+LIST_REMOVAL_QUESTIONS = """
+const { texts } = await import(`${process.argv[1]}/texts.js`)
+const labels = Object.values(texts).find(part => part.confirmWithVolume)
+console.log(JSON.stringify([labels.confirmRemove('blog'), labels.confirmWithVolume('wiki')]))
 """
 LIST_ACTIVITY = """
 globalThis.fetch = async path =>
@@ -111,3 +117,9 @@ def test_the_activity_list_does_not_repeat_the_reports_of_the_core() -> None:
     assert [line for line in lines if "MiB" in line] == []
     assert "cellar is getting a copy of wiki, which ben can read." in lines
     assert lines[-1].startswith("cellar, a computer of ben, took over wiki")
+
+
+def test_the_question_before_a_removal_says_how_long_it_can_be_undone() -> None:
+    without_volume, with_volume = run_script(LIST_REMOVAL_QUESTIONS)
+    assert f"{PROTECTION_DAYS} days" in without_volume
+    assert f"{REMOVED_RETENTION_DAYS} days" in with_volume

@@ -309,9 +309,12 @@ async def remove_service(
         report = await client.get_service(name)
         has_volume = report.specification.volume is not None
         retention = f"Its nodes keep its protected snapshots for at least {PROTECTION_DAYS} more days."
-        how = f"? Its volume is kept for {REMOVED_RETENTION_DAYS} days." if has_volume else " permanently?"
-        if has_volume and purge:
+        if not has_volume:
+            how = f"? Its snapshots are kept for {PROTECTION_DAYS} days."
+        elif purge:
             how = f" permanently, with its volume? {retention}"
+        else:
+            how = f"? Its volume is kept for {REMOVED_RETENTION_DAYS} days."
         context.confirm(
             f"Remove {report.name} (owner: {report.owner}){how}", yes, f"{report.name} was not removed."
         )

@@ -255,6 +255,20 @@ def test_removal_is_confirmed(
     assert len(node.bodies("DELETE services/blog")) == (1 if code == 0 else 0)
 
 
+def test_the_question_before_a_removal_says_how_long_it_can_be_undone(
+    colla: RunColla, node: Any, samples: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    questions = []
+    monkeypatch.setattr(
+        "colla.cli.context.CommandContext.confirm", lambda _, question, *rest: questions.append(question)
+    )
+    node.respond("GET services/blog", samples.service("blog"))
+    node.respond("DELETE services/blog", ServiceChangeResponse("11" * 16, "blog", 2))
+    colla("rm", "blog")
+    (question,) = questions
+    assert "7 days" in question and "permanently" not in question
+
+
 def test_an_invite_prints_two_lines(colla: RunColla, node: Any) -> None:
     node.respond("POST invites", InviteResponse("colla3abc", "club", 2e9, 1))
     result = colla("invite", "--expires", "12h", "--my-node")

@@ -246,7 +246,7 @@ export const texts = {
     stop: 'Stop',
     confirmStop: 'Stop all replicas? You can start the service again later.',
     remove: 'Remove',
-    confirmRemove: service => `Remove ${service} permanently? This cannot be undone.`,
+    confirmRemove: service => `Remove ${service}? Its snapshots stay for 7 days, and can bring it back.`,
     confirmWithVolume: service => `Remove ${service}? For 30 days, you can bring it back under Snapshots.`,
   },
   volume: {
