@@ -458,7 +458,7 @@ WITHOUT_CASE = {
     "The problem needs a third node, or a lost node, member or volume, which would spoil the shared group.": (
         "group leave --force",
         "join --member", "join --with-invite", "invite create --member",
-        "node drain", "service set --owner",
+        "service set --owner",
         "failover --force", "restore --from",
     ),
     "The problem needs nodes that sleep. `test_volume_remedies.py` runs these commands.": (

@@ -438,9 +438,7 @@ async def fail_over(
             context.confirm(f"Continue {name} from the copy on {node_name}?", yes)
         elif not force:
             text = f"{name} needs no failover: {report.primary} is its primary."
-            raise CollaError(
-                "bad_usage", text, f"To move it, run `colla node drain`{ELSEWHERE}on {report.primary}."
-            )
+            raise CollaError("bad_usage", text, f"To move it, run `colla service move {name} NODE`.")
         change = await client.force_failover(name, node_name)
         context.out.warn(*change.findings)
         with context.out.show_progress(f"{name}: starting on {node_name}"):

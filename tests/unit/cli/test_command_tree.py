@@ -229,6 +229,13 @@ def test_a_failover_needs_force(colla: RunColla, node: Any, samples: Any) -> Non
     assert not [path for method, path, _ in node.requests if method == "POST"]
 
 
+def test_a_needless_failover_suggests_a_move(colla: RunColla, node: Any, samples: Any) -> None:
+    node.respond("GET services/wiki/volume", VOLUME)
+    node.respond("GET services/wiki", stateful_service(samples))
+    result = colla("failover", "wiki", columns=300)
+    assert result.exit_code == 2 and "`colla service move wiki NODE" in result.stderr
+
+
 def test_restore_refuses_a_service_that_was_not_removed(colla: RunColla, node: Any, samples: Any) -> None:
     node.respond("GET services/wiki", stateful_service(samples, active=False))
     node.respond("POST services/wiki/activate", WRITTEN)

@@ -48,7 +48,6 @@ from colla.model.own_login import needs_setup_marker, require_setup, warn_about_
 from colla.model.service import SecretText, Service, SignedSpecification, Specification, VolumeSpec
 from colla.model.service_ports import make_ports_private
 from colla.model.service_settings import ACCESS_SETTINGS, ServiceSettings, format_setting
-from colla.model.text import ELSEWHERE
 from colla.model.volume import (
     VolumeContents,
     VolumeReplicaStatus,
@@ -749,11 +748,7 @@ async def _force_failover(call: ApiCall[VolumeFailoverRequest]) -> ServiceChange
     name = core.display_name(service)
     if status.primary and not status.blocker:
         text = f"{name} needs no failover: its primary on {core.node_name(status.primary)} is healthy."
-        raise CollaError(
-            "failover_not_needed",
-            text,
-            f"To move the service, run `colla node drain`{ELSEWHERE}on that node.",
-        )
+        raise CollaError("failover_not_needed", text, f"To move it, run `colla service move {name} NODE`.")
     if node not in core.context.executors_for(service.id):
         text = f"{core.node_name(node)} is offline or is not allowed to run {name}."
         raise CollaError(
