@@ -20,8 +20,8 @@ ALIASES = {
     "service ls": "ls",
     "service list": "ls",
     "service ps": "ls",
-    "volume ls": "df",
-    "volume list": "df",
+    "volume ls": "volume inspect",
+    "volume list": "volume inspect",
     **{f"{path.removesuffix(' ls')} list": path for path in COMMANDS if path.endswith(" ls")},
 }
 NOUNS = (

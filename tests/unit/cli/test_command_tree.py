@@ -292,7 +292,7 @@ def test_a_guess_leads_to_the_command(colla: RunColla, guess: str, command: str)
         ("leave", "group leave"),
         ("ps", "ls"),
         ("service ls", "ls"),
-        ("volume ls", "df"),
+        ("volume ls", "volume inspect"),
         ("node list", "node ls"),
     ],
 )
