@@ -127,6 +127,7 @@ async def test_a_stranger_reaches_a_node_that_joined_after_the_file_was_saved(tm
     (desk,) = await make_group(tmp_path, "hashing", 1)
     ben = RealNode(tmp_path, "ben")
     laptop = RealNode(tmp_path, "laptop")
+    laptop.marks_commands = True  # `colla join` starts a new node.
     with contextlib.ExitStack() as stack:
         for node in (desk, ben, laptop):
             stack.callback(node.cut_power)
