@@ -198,7 +198,8 @@ class VolumeContents(msgspec.Struct, frozen=True):
     Attributes:
         position: The last transaction that is safely on this node's disk, whether or not other nodes have
             it.
-        size_bytes: The size of the volume's content at that position.
+        size_bytes: The size of the volume's content. Storage reports it once a second, while a primary
+            advances `position` with each write. Only `position` tells whether a copy has data.
         disk_bytes: The total disk use, including the write log and the branches.
         written_ms: When that transaction arrived, as Unix time in milliseconds.
         branches: Diverged states of the volume that lost to another and were saved here, newest first.
