@@ -262,6 +262,19 @@ def test_unsent_writes_are_reported_to_the_services_owner_while_their_node_is_of
     expect(group, Alert("unsent_writes", "wiki on n1", "ok"))
 
 
+def test_a_lost_file_is_reported_to_the_services_owner_and_a_failing_disk_to_the_nodes() -> None:
+    group = start_group(3)
+    service = deploy_on(group, "wiki", group[0])
+    subscribe(group, group[0], is_own_only=True)
+    failing = make_problem("disk_failing")
+    group[0].post(NodeInspected((failing,)))
+    group[1].post(NodeInspected((make_problem("files_damaged", service.hex()), failing)))
+    expect(group, Alert("files_damaged", "wiki on n1"), Alert("disk_failing", "n0"))
+    for host in group.hosts:
+        host.post(NodeInspected(()))
+    expect(group, Alert("files_damaged", "wiki on n1", "ok"), Alert("disk_failing", "n0", "ok"))
+
+
 def test_the_end_of_a_token_is_announced_only_to_its_issuer_whose_node_is_off() -> None:
     group = start_group(3)
     key = derive_token_key(group[0].core.identity.group, "sesame")

@@ -62,6 +62,13 @@ def unsent_writes_warning(service_name: str, node_name: str) -> Finding:
     return Finding("warning", "unsent_writes", text, "", (fix,), service_name, node_name)
 
 
+def damaged_files_warning(service_name: str, node_name: str) -> Finding:
+    """Return the warning for files that no node could repair. It names none, so any member may read it."""
+    text = f"{node_name} cannot read some files of {service_name}, and no intact copy is online."
+    hint = "The app's owner can see their names, and what to do, with `colla status`."
+    return Finding("warning", "files_damaged", text, hint, (), service_name, node_name)
+
+
 def halted_warning(service_name: str, node_name: str, blocker: VolumeBlocker) -> Finding:
     """Return the warning for a volume replica that has violated an invariant."""
     text = f"{service_name} on {node_name}: {blocker.describe()}."
@@ -174,6 +181,9 @@ SpaceState = Literal["ample", "standby_only", "full"]
 """A node's room for a volume: enough to run it, only enough to store its writes, or at most the reserve."""
 
 
+REPEATED_FAULTS_MIN = 2
+
+
 class DiskFaultCounts(msgspec.Struct, frozen=True, array_like=True):
     """What a node's disk has done to its copy of a volume.
 
@@ -190,6 +200,11 @@ class DiskFaultCounts(msgspec.Struct, frozen=True, array_like=True):
     unreadable_files: Count = 0
     kept_bytes: Count = 0
     is_received: bool = False
+
+    @property
+    def is_disk_failing(self) -> bool:
+        """Whether the disk has had faults repeatedly, although each was repaired."""
+        return self.repairs >= REPEATED_FAULTS_MIN
 
 
 class VolumeContents(msgspec.Struct, frozen=True):

@@ -31,7 +31,7 @@ from colla.model.domains import GroupDomain
 from colla.model.findings import Finding, Fix, Subject, choose_status
 from colla.model.ids import NodeId, ServiceId
 from colla.model.service import Service
-from colla.model.volume import VolumeStatus, unsent_writes_warning
+from colla.model.volume import VolumeStatus, damaged_files_warning, unsent_writes_warning
 
 NODES_NAMED_MAX = 4
 UNATTENDED_SHARE = 0.75
@@ -48,6 +48,8 @@ INFERRED_CODES = (
     "backups_missed", "renewal_overdue",
 )  # fmt: skip
 """The findings that a node may infer from the silence of others."""
+VOLUME_WARNINGS = {"unsent_writes": unsent_writes_warning, "files_damaged": damaged_files_warning}
+"""The wording of the problems that a node reports about its copy of a volume, by code."""
 
 
 def _measure_age(certificate: IssuedCertificate, now_s: float) -> float:
@@ -404,7 +406,7 @@ class ConditionEvaluator:
         node = self._context.membership.node(NodeId(problem.subject)) if problem.code in NODE_CODES else None
         service = self._context.catalog.service(ServiceId(problem.subject))
         text = problem.text
-        if node and problem.code == "unsent_writes":
+        if node and problem.code in VOLUME_WARNINGS:
             services = self._context.catalog.services()
             if (
                 service := next((known for known in services if known.id.hex() == problem.name), None)
@@ -412,7 +414,7 @@ class ConditionEvaluator:
                 return None
             subject = self._make_subject(service)
             # Any node can report this problem, so its own text is not passed on to the service's owner.
-            text = str(unsent_writes_warning(subject.name, node.name))
+            text = str(VOLUME_WARNINGS[problem.code](subject.name, node.name))
             subject = replace(
                 subject, name=f"{subject.name} on {node.name}", members=(*subject.members, node.member)
             )

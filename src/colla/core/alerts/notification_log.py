@@ -47,6 +47,8 @@ TITLES = {
         "The last writes of {} were not sent",
         "The unsent writes of {} need no more attention",
     ),
+    "files_damaged": ("Files of {} are damaged", "Files of {} are no longer reported as damaged"),
+    "disk_failing": ("The disk of {} is probably failing", "The disk of {} is no longer reported as failing"),
     "snapshot_lost": ("A snapshot of {} was lost", "The lost snapshot of {} needs no more attention"),
     "service_purged": ("{} was purged by someone else", "The purge of {} needs no more attention"),
     "backup_problem": ("The backup of {} failed", "The backup of {} no longer fails"),

@@ -514,6 +514,8 @@ class AlertNotifier:
             "token_suspended": True,
             "snapshot_lost": service is not None,
             "unsent_writes": service is not None,
+            "files_damaged": service is not None,
+            "disk_failing": True,
         }.get(entry.code, False)
         text = ""
         if not entry.is_firing:

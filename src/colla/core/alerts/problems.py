@@ -48,7 +48,10 @@ from colla.model.volume import Count
 
 KIND_PROBLEM = "problem"
 KIND_BACKUP_DEADLINE = "deadline"
-NODE_CODES = ("node_nearly_full", "certificate_failed", "upgrade_offered", "unsent_writes")
+NODE_CODES = (
+    "node_nearly_full", "certificate_failed", "upgrade_offered", "unsent_writes", "files_damaged",
+    "disk_failing",
+)  # fmt: skip
 SERVICE_CODES = ("job_failed", "backup_problem", "snapshot_lost")
 ALERT_KEY_BYTES = 16
 NAME_CHARS_MAX = 253

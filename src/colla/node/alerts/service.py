@@ -27,7 +27,7 @@ from colla.http.destinations import PORTS_REFUSED
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix, Subject
 from colla.model.ids import MemberId
-from colla.model.volume import unsent_writes_warning
+from colla.model.volume import damaged_files_warning, unsent_writes_warning
 from colla.node.domains.service import HttpsService
 from colla.node.install.upgrades.report import UpgradingNode, check_upgrade, describe_upgrade
 from colla.node.monitoring.causes import group_by_cause, list_causes
@@ -171,7 +171,8 @@ class AlertService:
             disk = [
                 _file_under(describe_shortage(core.node_name(core.context.me), shortage), "node_nearly_full")
             ]
-        return (*disk, *self.inspect_volumes(), *self._inspect_upgrade(), *self._inspect_certificates())
+        volumes = (*self.inspect_volumes(), *self._inspect_disk_faults())
+        return (*disk, *volumes, *self._inspect_upgrade(), *self._inspect_certificates())
 
     def inspect_volumes(self) -> list[Finding]:
         """Return a problem for each volume with unsent writes, until they are sent or deleted."""
@@ -182,6 +183,23 @@ class AlertService:
                 warning = unsent_writes_warning(core.display_name(service), core.node_name(core.context.me))
                 found.append(_file_under(warning, warning.code, service.id.hex()))
         return found
+
+    def _inspect_disk_faults(self) -> Iterator[Finding]:
+        """Yield a problem for each volume with files that are lost, and one if the disk keeps failing."""
+        core = self._node.core
+        node_name = core.node_name(core.context.me)
+        is_disk_failing = False
+        for service in core.catalog.services():
+            if (controller := core.volumes.controllers.get(service.id)) is None:
+                continue
+            faults = controller.voter.contents.faults
+            is_disk_failing |= faults.is_disk_failing
+            if faults.unreadable_files:
+                warning = damaged_files_warning(core.display_name(service), node_name)
+                yield _file_under(warning, warning.code, service.id.hex())
+        if is_disk_failing:
+            text = "It has recently had several errors, which were repaired."
+            yield Finding("warning", "disk_failing", text, "Replace that disk.")
 
     def _inspect_upgrade(self) -> Iterator[Finding]:
         core = self._node.core

@@ -12,7 +12,6 @@ import contextlib
 import shlex
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final
 
 from colla.core.node import Core
 from colla.model.errors import CollaError
@@ -27,8 +26,6 @@ from colla.node.volumes.snapshots.files import format_path
 from colla.node.volumes.snapshots.rpc import SnapshotRequest, SnapshotResponse
 from colla.node.volumes.snapshots.service import SnapshotService
 from colla.tasks import run_all
-
-REPEATED_FAULTS_MIN: Final = 2
 
 
 async def check_disks(
@@ -155,7 +152,7 @@ class DiskWarnings:
     def about_repairs(self) -> list[Finding]:
         """Warn if the disk has had faults repeatedly, although each was repaired."""
         faults = self._contents.faults
-        if faults.repairs < REPEATED_FAULTS_MIN:
+        if not faults.is_disk_failing:
             return []
         text = (
             f"The disk of {self._node} has recently had errors {faults.repairs} times in the data of "
