@@ -23,13 +23,11 @@ class GatewayStats(msgspec.Struct):
     Attributes:
         delivered: The requests that a replica responded to.
         interrupted: The number of streamed responses that the replica ended early.
-        undelivered: The requests that no replica responded to.
     """
 
     requests: int = 0
     delivered: int = 0
     interrupted: int = 0
-    undelivered: int = 0
 
 
 class ServiceRequestCounts(msgspec.Struct):

@@ -44,15 +44,13 @@ class UpstreamConnection(ResponseReader):
     or None for its main port.
     """
 
-    __slots__ = ("caller", "idle_since", "idle_until", "port", "replica", "responses_served")
+    __slots__ = ("caller", "idle_since", "idle_until", "port", "replica")
 
     def __init__(self, stream: ByteStream, replica: ReplicaId, caller: CallerClaim, port: int | None) -> None:
         super().__init__(stream)
         self.port = port
         self.caller = caller
         self.replica = replica
-        self.responses_served = 0
-        """The number of responses completed on this connection."""
         self.idle_since = self.idle_until = 0.0
 
 
@@ -142,7 +140,6 @@ class UpstreamConnectionPool:
         else:
             self._idle.move_to_end(connection.replica)
         loop = asyncio.get_running_loop()
-        connection.responses_served += 1
         connection.idle_since = loop.time()
         connection.idle_until = connection.idle_since + idle_s
         idle.append(connection)

@@ -124,7 +124,6 @@ class RequestForwarder:
         except UpstreamError as failure:
             page = upstream_error_page(failure, show_details=route.request.caller == MEMBER_CALLER)
             self._requests.count(service, page.status, clock() - began_s)
-            self._stats.undelivered += 1
             self._failures.record(str(failure))
             raise GatewayRejectionError(page) from failure
         assert attempt.head is not None

@@ -137,11 +137,9 @@ class LinkCounters(msgspec.Struct):
     bytes_in: int = 0
     bytes_out: int = 0
     datagrams_in: int = 0
-    datagrams_out: int = 0
     stream_bytes_in: int = 0
     stream_bytes_out: int = 0
     links_opened: int = 0
-    links_closed: int = 0
     dials_failed: int = 0
     drops: dict[str, int] = {}
     """Counts of rejected or lost frames, links and streams by reason, such as `queue_full` or `malformed`."""

@@ -1142,7 +1142,6 @@ class IrohLinks:
             replaced = "a newer link took its place"
             old.fail(ABANDONED, replaced)
             self._background.spawn(old.wait_closed())
-            self._counters.links_closed += 1
             self._events.on_link_closed(peer_state.node_id, replaced)
         link.start()
         if not peer_state.accepted:
@@ -1190,7 +1189,6 @@ class IrohLinks:
         peer_state.link_up.clear()
         peer_state.negotiation.on_link_lost()
         peer_state.cancel_accept_timer()
-        self._counters.links_closed += 1
         self._forget_if_untracked(peer_state)
         self._events.on_link_closed(peer_state.node_id, reason)
 

@@ -612,7 +612,6 @@ class IrohLink:
         except iroh.IrohError:
             # The path MTU shrank or the connection is closing. The caller falls back to the reliable queue.
             return False
-        self._counters.datagrams_out += 1
         self._counters.bytes_out += len(frame)
         self.used_at = asyncio.get_running_loop().time()
         return True

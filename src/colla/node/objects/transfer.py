@@ -120,14 +120,12 @@ class ServeResult:
     Attributes:
         not_held: The number of requested chunks that this node lacked.
         violation: How the peer broke the protocol or stalled, or "" if it did not.
-        disconnect_reason: Why the stream ended early. This is normal if the peer got the rest elsewhere.
     """
 
     chunks: int = 0
     size: int = 0
     not_held: int = 0
     violation: str = ""
-    disconnect_reason: str = ""
 
 
 async def serve_objects(stream: LinkStream, source: ChunkSource) -> ServeResult:
@@ -145,8 +143,8 @@ async def serve_objects(stream: LinkStream, source: ChunkSource) -> ServeResult:
         served.violation = str(error)
     except TimeoutError:
         served.violation = "the peer stalled"
-    except LinkError as error:
-        served.disconnect_reason = str(error) or "the link was lost"
+    except LinkError:
+        pass  # This is normal if the peer got the rest elsewhere.
     except BaseException:
         await stream.abort()
         raise

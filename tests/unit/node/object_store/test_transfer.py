@@ -627,5 +627,4 @@ async def test_peer_may_disconnect_mid_transfer(stores: Any, streams: Any, noise
     assert await near.read(10)
     await near.abort()
     served = await serving
-    assert served.disconnect_reason
     assert (served.violation, served.chunks) == ("", 0)

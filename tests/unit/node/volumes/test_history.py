@@ -20,7 +20,7 @@ from colla.core.contract.events import VolumeOperationFailed
 from colla.model.errors import CollaError
 from colla.node.volumes.snapshots import retention
 from colla.node.volumes.snapshots.history import STANDBY_DELAY_S, VolumeHistory, release_history
-from colla.node.volumes.snapshots.retention import HOUR_S, WEEK_S
+from colla.node.volumes.snapshots.retention import HOUR_S, WEEK_S, count_freed_bytes
 from colla.node.volumes.storage.chunks import ChunkTable
 from colla.node.volumes.storage.store import VolumeStore
 from colla.tasks import race
@@ -165,7 +165,9 @@ async def test_the_measured_space_is_what_a_deletion_frees(group: SnapshotGroup,
     ids = [await group.take()]
     await group.commit(*map(PathDeletion, paths))
     history = get_history(group.primary)
-    measured_bytes = await history.measure_freed_bytes(ids)
+    state = await history.measure_state()
+    remaining = [entry for entry in state.entries if entry.id not in ids]
+    measured_bytes = count_freed_bytes(state, remaining) - count_freed_bytes(state, state.entries)
     before_bytes = history.volume_replica.disk_bytes
     await history.delete(ids)
     assert measured_bytes == pytest.approx(before_bytes - history.volume_replica.disk_bytes, rel=0.15)

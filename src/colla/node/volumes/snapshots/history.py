@@ -671,14 +671,6 @@ class VolumeHistory(SnapshotHistory):
         self._measure_again_s = ended_s + min((ended_s - began_s) / MEASURE_SHARE, MEASURE_PAUSE_MAX_S)
         return self.space
 
-    async def measure_freed_bytes(self, ids: Collection[str]) -> int:
-        """Return the space that deleting all entries with these IDs would free."""
-        state = await self.measure_state()
-        remaining = [entry for entry in state.entries if entry.id not in ids]
-        return retention.count_freed_bytes(state, remaining) - retention.count_freed_bytes(
-            state, state.entries
-        )
-
     def give_way(self, plan: retention.RetentionPlan) -> None:
         """Apply a plan that releases space, and announce each manual snapshot that it costs."""
         self._set_entries(plan.entries)

@@ -65,13 +65,6 @@ class ScratchTable(Generic[ValueT]):
             last = rows[-1][0]
             yield from (self._decode(value) for _, value in rows)
 
-    def list_between(self, after: bytes, before: bytes) -> Iterator[ValueT]:
-        """Yield the values of the keys between two bounds, which are excluded, in the order of the keys."""
-        query = "SELECT key, value FROM items WHERE key > ? AND key < ? ORDER BY key LIMIT ?"
-        while rows := self._execute(query, after, before, READ_ROWS):
-            after = rows[-1][0]
-            yield from (self._decode(value) for _, value in rows)
-
     def _execute(self, query: str, *values: object) -> list[Any]:
         try:
             return self._db.execute(query, values).fetchall() if self._db else []
