@@ -500,11 +500,7 @@ class SimVolumeReplica:
         notes = state.readable_notes
         if any((branch.position, kept) == (position, notes) for branch, kept in state.branches):
             return state
-        name = f"branch{len(state.branches) + 1}"
-        size_bytes = self._bytes_between((), notes)
-        branch = VolumeBranch(
-            name, position, self._now_ms(), effect.why, effect.answers, size_bytes, effect.until_ms
-        )
+        branch = VolumeBranch(position, effect.answers, effect.until_ms)
         return replace(state, branches=(*state.branches, (branch, notes)))
 
     def _become_primary(self, effect: BecomePrimary) -> None:
@@ -571,7 +567,7 @@ class SimVolumeReplica:
         state = self.state
         size_bytes = self._bytes_between((), state.notes)
         branches = tuple(branch for branch, _ in state.branches)
-        disk_bytes = size_bytes + sum(branch.size_bytes for branch in branches)
+        disk_bytes = size_bytes + sum(self._bytes_between((), notes) for _, notes in state.branches)
         return VolumeContents(
             state.position,
             size_bytes,

@@ -378,7 +378,7 @@ async def test_a_forged_count_of_answers_leaves_the_store_readable(siege: Siege)
         for term, number in enumerate((COUNT_MAX, 0, COUNT_MAX))
     )
     loss = describe_loss(lineage, (BallotRange(VolumeBallot(0, 9), 1),))
-    outcome = await siege.victim.do(SaveBranch, loss.why, loss.answers, 0)
+    outcome = await siege.victim.do(SaveBranch, loss.answers, 0)
     await siege.restart()
     assert [await siege.read(entry) for entry in siege.entries] == [precious, precious]
     assert isinstance(outcome, VolumeOperationSucceeded)
@@ -386,7 +386,7 @@ async def test_a_forged_count_of_answers_leaves_the_store_readable(siege: Siege)
 
 async def test_a_store_refuses_what_it_could_not_read_again(siege: Siege) -> None:
     precious = await create_precious_state(siege)
-    outcome = await siege.victim.do(SaveBranch, "forged", COUNT_MAX + 1, 0)
+    outcome = await siege.victim.do(SaveBranch, COUNT_MAX + 1, 0)
     await siege.restart()
     assert [await siege.read(entry) for entry in siege.entries] == [precious]
     assert isinstance(outcome, VolumeOperationFailed)

@@ -288,7 +288,7 @@ async def attack(node: ModelNode) -> None:
             volume.head = VolumeVersion(volume.head.number + 1)
             volume.versions[volume.head.number] = Blocks()
         case 9 if not any(entry.branch for entry in volume.history.entries):
-            await volume.snapshots.save_branch("it lost", 1, 0)
+            await volume.snapshots.save_branch(1, 0)
 
 
 async def flood_with_requests(volume: ModelVolume, reason: Any) -> None:

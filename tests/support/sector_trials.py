@@ -386,7 +386,7 @@ class SectorTrial:
     async def _save_branch(self, host: VolumeHost, primary: VolumeHost) -> None:
         if host is not primary:
             host.definition = DEFINITION
-            assert (await self._do(host, SaveBranch, "its disk has failed", 1, 0)).branches
+            assert (await self._do(host, SaveBranch, 1, 0)).branches
             host.definition = None
 
     async def _wait_replicated(self) -> None:

@@ -159,21 +159,14 @@ class VolumeBranch(msgspec.Struct, frozen=True):
     """A diverged state of a volume that lost to another, as after a partition, and was saved on one node.
 
     Attributes:
-        name: The name that the saving node chose.
         position: The last write that the saved state contains.
-        made_ms: When it was saved, as Unix time in milliseconds.
-        why: The reason for the divergence, as text for users.
         answers: How many responses to clients acknowledged writes that the surviving state lacks.
         until_ms: When it is deleted, as Unix time in milliseconds, or 0 to keep it until a user deletes
             it.
     """
 
-    name: Annotated[str, Meta(max_length=64)]
     position: VolumePosition
-    made_ms: Count
-    why: ReasonText
     answers: Count = 0
-    size_bytes: Count = 0
     until_ms: Count = 0
 
 

@@ -30,7 +30,7 @@ from colla.volume_format.costs import measure_inode_parts
 from colla.volume_format.limits import DENSE_BYTES, FILE_BYTES_MAX
 from colla.volume_format.pages import BLOCK_BYTES, HASH_BYTES, PAGE_BYTES, hash_bytes
 
-STORE_VERSION: Final = 9
+STORE_VERSION: Final = 10
 """The format version of the file, stored as SQLite's `user_version`. SQLite reports 0 if it is unset."""
 STORE_FILE: Final = "store.db"
 CONTENT_FILE: Final = "store.db-content"

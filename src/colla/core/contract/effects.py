@@ -285,13 +285,11 @@ class SaveBranch(VolumeEffect, frozen=True):
     already saved. Of a damaged copy, what is left is saved under its `damaged_position`.
 
     Attributes:
-        why: The reason, for users.
         answers: How many responses to clients acknowledged writes that only this state has.
         until_ms: When the runtime deletes the backup, as Unix time in milliseconds. 0 means never.
     """
 
     id: int
-    why: str
     answers: int
     until_ms: int
 

@@ -757,7 +757,7 @@ class VolumeVoter:
                 self._context.outbox.notify("volume_branched", text, service=self.service, node=me)
 
         until_ms = 0 if loss.needs_attention else now.later(self._config.branch_retention_s).wall_ms
-        self.run_operation(partial(SaveBranch, why=loss.why, answers=loss.answers, until_ms=until_ms), done)
+        self.run_operation(partial(SaveBranch, answers=loss.answers, until_ms=until_ms), done)
         return False
 
     def _describe_loss(self, winner: Lineage) -> branches.BranchReason | None:

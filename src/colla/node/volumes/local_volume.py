@@ -213,7 +213,7 @@ class LocalVolume:
                         self.connector.resume()
             case SaveBranch():
                 if volume_replica.exists:
-                    await self.history.save_branch(effect.why, effect.answers, effect.until_ms)
+                    await self.history.save_branch(effect.answers, effect.until_ms)
             case DropVolumeReplica():
                 if effect.branches:
                     self.history.drop_manual_and_diverged()

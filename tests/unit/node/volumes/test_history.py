@@ -181,7 +181,7 @@ async def test_only_what_helps_gives_way_and_a_manual_snapshot_goes_last(group: 
     await group.keep_photo(2, "update")
     free_of_charge = await group.keep_photo(4, "update")
     await group.commit(*file(b"photo", PHOTOS[3]))
-    await primary.do(SaveBranch, "it lost", 1, 0)
+    await primary.do(SaveBranch, 1, 0)
     await group.commit(PathDeletion(b"photo"))
     space = await history.measure_space(at_once=True)
     assert [round(part / PHOTO_BYTES) for part in space] == [1, 1, 1, 2]
@@ -210,9 +210,9 @@ async def test_a_branch_is_reported_only_once_it_is_synced(
 
     with monkeypatch.context() as patch:
         patch.setattr(VolumeStore, "sync", fail_to_sync)
-        assert isinstance(await group.standby.do(SaveBranch, "it lost", 1, 0), VolumeOperationFailed)
+        assert isinstance(await group.standby.do(SaveBranch, 1, 0), VolumeOperationFailed)
     assert not reported and not group.standby.volume_replica.contents.branches
-    assert len((await group.standby.do(SaveBranch, "it lost", 1, 0)).contents.branches) == 1
+    assert len((await group.standby.do(SaveBranch, 1, 0)).contents.branches) == 1
 
 
 @pytest.mark.extended
@@ -233,8 +233,9 @@ async def test_collection_races_with_snapshots_branches_and_staging(group: Snaps
             await primary.data.get_chunk_transfer(SERVICE).precopy(content)
             await group.commit(*file(b"photo", content), PageWrite(b"db", number, rng.randbytes(4096)))
             if number % 2:
-                saved = await group.standby.do(SaveBranch, "it lost", 1, 0)
-                trees[saved.contents.branches[-1].name] = group.program.tree
+                branch = (await group.standby.do(SaveBranch, 1, 0)).contents.branches[-1]
+                (saved,) = [entry for entry in get_history(group.standby).entries if entry.branch == branch]
+                trees[saved.id] = group.program.tree
             else:
                 trees[await group.take()] = group.program.tree
             await group.commit(PathDeletion(b"photo"))

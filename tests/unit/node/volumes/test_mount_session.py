@@ -199,8 +199,8 @@ async def test_branch_can_be_saved_after_a_failed_sync(pair: Pair) -> None:
     await b.do(FenceVolume, b"")
     b.definition = DEFINITION
     with patch.object(database, "sync_file", side_effect=OSError(errno.EIO, "Input/output error")):
-        assert isinstance(await b.do(SaveBranch, "diverged", 1, 0), VolumeOperationFailed)
-    assert isinstance(await b.do(SaveBranch, "diverged", 1, 0), VolumeOperationSucceeded)
+        assert isinstance(await b.do(SaveBranch, 1, 0), VolumeOperationFailed)
+    assert isinstance(await b.do(SaveBranch, 1, 0), VolumeOperationSucceeded)
     assert len(b.volume_replica.branches) == 1
 
 

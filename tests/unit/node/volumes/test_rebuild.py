@@ -398,12 +398,13 @@ async def test_kept_database_holds_its_content_until_the_owner_deletes_it(volume
 
 async def test_what_is_left_of_unreplicated_writes_becomes_a_branch(volume) -> None:
     await lose_both_copies(volume, "inodes")
-    contents = (await volume.primary.do(SaveBranch, "a test says so", 3, 0)).contents
+    contents = (await volume.primary.do(SaveBranch, 3, 0)).contents
     assert (contents.position, contents.damaged_position) == (NO_POSITION, volume.position)
     assert (await restart(volume)).damaged_position == volume.position
     (branch,) = contents.branches
     assert branch.position == volume.position
-    assert (await volume.primary.tree(branch.name))[b"newest"][1] == b"the last write"
+    (saved,) = [entry for entry in volume.primary.data.get_history(SERVICE).entries if entry.branch == branch]
+    assert (await volume.primary.tree(saved.id))[b"newest"][1] == b"the last write"
 
 
 @pytest.mark.parametrize("loss", ["rows", "database"])

@@ -107,7 +107,7 @@ def test_only_times_that_are_out_of_order_are_corrected(
 
 @pytest.mark.extended
 async def test_the_owner_deletes_writes_that_were_set_aside(wiki: Wiki) -> None:
-    await wiki.eve.history.save_branch("it lost", 1, 0)
+    await wiki.eve.history.save_branch(1, 0)
     (diverged,) = (row for row in await wiki.list_rows() if row.reason == "diverged")
     assert (await wiki.delete(diverged.id)).deleted_on == (wiki.eve.host.name,)
     assert diverged.id not in [row.id for row in await wiki.list_rows()]
@@ -254,7 +254,7 @@ async def test_leaving_or_removing_the_last_holder_says_so_first(wiki: Wiki) -> 
 
 @pytest.mark.parametrize("until_ms", [0, 2**45])
 async def test_only_a_branch_that_does_not_expire_holds_up_a_departure(wiki: Wiki, until_ms: int) -> None:
-    await wiki.eve.history.save_branch("it lost", 1, until_ms)
+    await wiki.eve.history.save_branch(1, until_ms)
     assert bool(await LossFinder(wiki.eve, [wiki.eve.host.node]).list_snapshots()) == (until_ms == 0)
 
 

@@ -221,7 +221,7 @@ async def test_a_delegate_cannot_make_a_manual_snapshot_disappear(
 
 async def test_deleting_an_ordinary_row_spares_writes_that_another_node_has_set_aside(wiki: Wiki) -> None:
     entry = await wiki.anna.history.retain("hourly")
-    await wiki.ben.history.save_branch("it lost", 5, 0)
+    await wiki.ben.history.save_branch(5, 0)
     with pytest.raises(CollaError, match="set aside"):
         await wiki.delete(entry.id)
     assert (await find_summary(wiki, entry.id)).acknowledged_writes == 5

@@ -312,7 +312,8 @@ async def test_writes_of_fenced_primary_are_unacknowledged_and_kept_as_branch(gr
     assert (await c.do(FetchVolumeState, b.node, newest)).contents.position == newest
     await a.do(FenceVolume, b"")
     a.definition = DEFINITION
-    (branch,) = (await a.do(SaveBranch, "it lost", 1, 0)).contents.branches
+    (branch,) = (await a.do(SaveBranch, 1, 0)).contents.branches
+    (saved,) = [entry for entry in a.data.get_history(SERVICE).entries if entry.branch == branch]
     await c.become_primary(a, b)
     successor = await c.launch()
     assert successor.tree == truth and not successor.fresh
@@ -329,7 +330,7 @@ async def test_writes_of_fenced_primary_are_unacknowledged_and_kept_as_branch(gr
     a.boot_offset_s += 100 * 86400
     await a.data.histories.update(SERVICE)
     await a.volume_replica.collect_garbage()
-    assert (await restart(a)).position == NO_POSITION and await a.tree(branch.name) == program.tree
+    assert (await restart(a)).position == NO_POSITION and await a.tree(saved.id) == program.tree
     assert (
         await a.do(DropVolumeReplica, True)
     ).contents == VolumeContents() and not a.volume_replica.directory.exists()
@@ -641,5 +642,5 @@ async def test_read_view_is_stable_and_can_be_restored(group: Group) -> None:
         name = await VolumeRestore(a.data, SERVICE).restore_tree(snapshot.changes())
     await a.wait_replicated_to(b)
     assert (await a.launch()).tree == await b.tree() == before and await a.tree(name) == program.tree
-    assert not isinstance(await a.do(SaveBranch, "its time is over", 0, 1), VolumeOperationFailed)
+    assert not isinstance(await a.do(SaveBranch, 0, 1), VolumeOperationFailed)
     await eventually(lambda: not a.volume_replica.branches)

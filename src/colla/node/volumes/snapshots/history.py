@@ -574,7 +574,7 @@ class VolumeHistory(SnapshotHistory):
                 return await self.retain(reason, name=name, version=version, service_version=service_version)
         raise CollaError("not_found", "This node does not have that state of the volume.", "Try again.")
 
-    async def save_branch(self, why: str, acknowledged_writes: int, until_ms: int) -> None:
+    async def save_branch(self, acknowledged_writes: int, until_ms: int) -> None:
         """Durably retain the newest state as a branch, unless it is one. See `SaveBranch` for the arguments.
 
         Raises:
@@ -598,16 +598,7 @@ class VolumeHistory(SnapshotHistory):
         # Damage may have taken the stored definition too.
         definition = (self.definition or self._describe()) if is_damaged else None
         entry = self._build_entry("diverged", head, definition or self._require_definition())
-        made_ms = int(entry.at_s * 1000)
-        branch = VolumeBranch(
-            entry.id,
-            head.position,
-            made_ms,
-            why[:600],
-            acknowledged_writes,
-            head.totals.content_bytes,
-            until_ms,
-        )
+        branch = VolumeBranch(head.position, acknowledged_writes, until_ms)
         await self._add_durably(replace(entry, branch=branch))
 
     def drop_manual_and_diverged(self) -> None:
