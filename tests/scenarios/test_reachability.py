@@ -72,18 +72,6 @@ def test_nodes_without_a_group_agent_repair_after_losing_all_others(group_agents
     group.run_until(lambda: group.count_serving(web) == 1, 10.0, "it runs again")
 
 
-def test_all_nodes_learn_which_link_depends_on_a_forwarder() -> None:
-    group = start_sim_group(3)
-    forwarder, source, target = group.hosts
-    group.run(3.0)
-    event = source.reachability.make_addresses_event()
-    source.post(replace(event, forwarded=((target.node, forwarder.node),)))
-    link = (*sorted((source.node, target.node)), forwarder.node)
-    group.run_until(lambda: all(host.core.presence.forwarded_links() == (link,) for host in group.hosts), 5.0)
-    group.crash(target)
-    group.run_until(lambda: not forwarder.core.presence.forwarded_links(), 10.0)
-
-
 @pytest.mark.parametrize("seed", range(3))
 def test_node_that_returns_with_a_new_address_dials_without_waiting_for_its_backoff(seed: int) -> None:
     group = start_sim_group(3, seed=seed)

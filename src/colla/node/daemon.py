@@ -839,9 +839,7 @@ class NodeDaemon:
     async def _watch_addresses(self) -> None:
         while True:
             self._addresses_dirty.clear()
-            current_addresses = AddressesChanged(
-                self.links.my_addresses(), self.links.is_reachable(), self.forwarding.list_forwarded_links()
-            )
+            current_addresses = AddressesChanged(self.links.my_addresses(), self.links.is_reachable())
             if current_addresses != self._addresses:
                 self._addresses = current_addresses
                 self.runner.post(current_addresses)

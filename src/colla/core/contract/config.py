@@ -311,8 +311,6 @@ class PresenceConfig(msgspec.Struct, frozen=True):
     """How long, in seconds, a node stops reporting a peer it suspected wrongly and still cannot reach."""
     unreachable_after_s: float = 4.0
     """A node announces a missing link after probing an online peer in vain for this many seconds."""
-    forwarded_max: int = 16
-    """The most forwarded links that a node lists in its announcement."""
     unreachable_max: int = 24
     """The most unreachable peers that a node keeps probing and lists in its announcement."""
     clock_interval_s: float = 600.0

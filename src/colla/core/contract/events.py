@@ -193,12 +193,10 @@ class AddressesChanged(CoreEvent, frozen=True):
 
     Attributes:
         reachable: Whether peers can connect without NAT traversal.
-        forwarded: The links that depend on another node, as (peer, forwarder).
     """
 
     addresses: tuple[str, ...]
     reachable: bool = False
-    forwarded: tuple[tuple[NodeId, NodeId], ...] = ()
 
 
 class DialSlow(CoreEvent, frozen=True):

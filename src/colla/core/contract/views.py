@@ -154,7 +154,6 @@ class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
         began_ms: The Unix time of the start, which distinguishes two runs with the same `start`.
         stable: Whether it is online nearly all the time.
         unreachable: The online nodes with which it has tried and failed to exchange messages.
-        forwarded: Its links that depend on another node, as (peer, forwarder).
         upgrading: Whether it claims or holds the lock with which nodes upgrade one at a time.
         platform: Its operating system, processor architecture and Python version.
         protocol_version: The newest version of the protocol between nodes that it speaks.
@@ -176,7 +175,6 @@ class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
     began_ms: int = 0
     stable: bool = True
     unreachable: tuple[NodeId, ...] = ()
-    forwarded: tuple[tuple[NodeId, NodeId], ...] = ()
     upgrading: bool = False
     platform: NodePlatform = NodePlatform()
     protocol_version: int = PEER_PROTOCOL_VERSION
@@ -245,13 +243,6 @@ class PresenceView(Protocol):
 
     def unlinked_from(self, node: NodeId) -> tuple[NodeId, ...]:
         """Return the nodes for which `has_link` with `node` is False."""
-
-    def forwarded_links(self) -> tuple[tuple[NodeId, NodeId, NodeId], ...]:
-        """Return the links between online nodes that depend on a third one, as (one, other, forwarder).
-
-        The result is sorted, and `one` is the lower id. A link appears twice if its ends use different
-        forwarders. `has_link` is True for such a link while it works.
-        """
 
     def is_neighbor(self, node: NodeId) -> bool:
         """Return whether `node` and this node watch each other for failures, in either direction.

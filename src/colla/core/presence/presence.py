@@ -131,7 +131,6 @@ class Presence:
         """The start number and revision of this node's latest announcement."""
         self._addresses: tuple[str, ...] = ()
         self._reachable = False
-        self._forwarded: tuple[tuple[NodeId, NodeId], ...] = ()
         self._table = PresenceTable(config, membership.role_of)
         self._heartbeats = HeartbeatTracker(config, outbox)
         self.echo_tracker = EchoTracker(config, rng)
@@ -178,16 +177,6 @@ class Presence:
 
     def unlinked_from(self, node: NodeId) -> tuple[NodeId, ...]:
         return self._table.unlinked().get(node, ())
-
-    def forwarded_links(self) -> tuple[tuple[NodeId, NodeId, NodeId], ...]:
-        entries = filter(None, map(self.entry, self.present()))
-        links = {
-            (min(entry.node, peer), max(entry.node, peer), forwarder): None
-            for entry in entries
-            for peer, forwarder in entry.announcement.forwarded[: self._config.forwarded_max]
-            if self.is_present(peer)
-        }
-        return tuple(sorted(links))
 
     def last_contact_age_s(self, node: NodeId, now_s: float) -> float | None:
         """Return the seconds since the last message from `node`, or None if this node does not monitor it.
@@ -394,22 +383,16 @@ class Presence:
 
     @handles(AddressesChanged)
     def on_addresses_changed(
-        self,
-        addresses: Sequence[str],
-        reachable: bool,
-        forwarded: Sequence[tuple[NodeId, NodeId]],
-        now: Instant,
+        self, addresses: Sequence[str], reachable: bool, now: Instant
     ) -> list[PresenceChanged]:
         """Store this node's new network addresses and gossip them to the group.
 
-        `reachable` is published with them, and says whether peers can connect without NAT traversal. So is
-        `forwarded`, which lists the links that depend on another node, as (peer, forwarder).
+        `reachable` is published with them, and says whether peers can connect without NAT traversal.
 
         A new address may be why other nodes seem to be offline. They cannot know it, so this node dials them.
         """
         if self._addresses and any(address not in self._addresses for address in addresses):
             self._links.reset_backoff(now)
-        self._forwarded = tuple(forwarded[: self._config.forwarded_max])
         self._addresses = tuple(addresses[: self._config.addresses_max])
         self._reachable = reachable
         self._announce(now)
@@ -487,7 +470,6 @@ class Presence:
             # A node that does not vote is typically a laptop, so nothing should rely on it being online.
             self._own.stable and self._own.contribution.is_voting,
             unreachable=self._reachability.unreachable,
-            forwarded=self._forwarded,
             upgrading=self._own.upgrading,
             platform=self._own.platform,
             untracked=self._own.untracked,
@@ -498,7 +480,7 @@ class Presence:
         signed = sign_announcement(self._identity, announcement)
         if len(signed.payload) > ANNOUNCEMENT_BYTES_MAX:
             # Peers would reject the whole announcement. The other ends still report these links.
-            announcement = replace(announcement, unreachable=(), forwarded=(), primaries=())
+            announcement = replace(announcement, unreachable=(), primaries=())
             signed = sign_announcement(self._identity, announcement)
         self._table.apply_announcement(announcement, signed, now.boot_s)
         self._gossip.publish(self._identity.node, None, signed, now)

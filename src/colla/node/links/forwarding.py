@@ -183,11 +183,6 @@ class PacketForwarding:
         self._routes.clear()
         await self._tasks.cancel_and_wait()
 
-    def list_forwarded_links(self) -> tuple[tuple[NodeId, NodeId], ...]:
-        """Return the links that depend on a forwarder now, as sorted pairs of (peer, forwarder)."""
-        paths = ((peer, self._links.path(peer)) for peer in sorted(self._routes))
-        return tuple((peer, path.forwarder) for peer, path in paths if path and path.forwarder)
-
     def on_dial_slow(self, peer: NodeId) -> None:
         """Start to look for a forwarder to `peer`, whose addresses have not responded yet."""
         if peer not in self._dialing and (route := self._need_route(peer)) is not None:
