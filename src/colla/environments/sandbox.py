@@ -7,8 +7,8 @@ controlling terminal, and cannot create user namespaces.
 
 **Under Landlock** (applied by `capture.landlock`) the program sees host paths. It can read the same
 directories and write its scratch directory. It has no Unix sockets except the inherited one, because access
-to the sockets of the owner's session would compromise that session. It can listen only on its own TCP port
-and connect only to its outbound ports.
+to the sockets of the owner's session would compromise that session. It can bind only its own TCP port and
+connect only to its outbound ports, but at any address. Without binding, it can listen on a random port.
 
 **A seccomp filter** (classic BPF; seccomp(2), linux/filter.h) denies system calls that programs do not need
 and that are common in kernel exploits. It is assembled here to avoid a dependency. A wrong architecture kills
@@ -168,7 +168,9 @@ def list_uncontained_threats(
     """
     if containment is None:
         return tuple(THREATS)
-    return (("names",) if isinstance(containment, Landlock) else ()) + list_exhaustion_threats(limits)
+    # Landlock hides no file names, and restricts ports but not addresses.
+    gaps = ("names", "network") if isinstance(containment, Landlock) else ()
+    return gaps + list_exhaustion_threats(limits)
 
 
 def list_exhaustion_threats(limits: tuple[LimitName, ...]) -> tuple[str, ...]:

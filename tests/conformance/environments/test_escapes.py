@@ -258,10 +258,14 @@ async def found(contained, tmp_path_factory):
 @pytest.mark.standard
 async def test_all_undeclared_escapes_fail(contained, found):
     remaining = contained.client.info.not_contained
-    assert remaining is not None and set(remaining) <= {"names", "fork_bomb", "memory_bomb"}
+    assert remaining is not None
+    gaps = {"names", "network"} if contained.kind == "process-landlock" else set()
+    assert set(remaining) - {"fork_bomb", "memory_bomb"} == gaps
     assert len(found) > 50
+    # Landlock's gap in the network is limited to the program's own ports, which no attempt uses.
+    excused = gaps - {"network"}
     escaped = [
-        name for name, result in found.items() if result == "done" and name.split(":")[0] not in remaining
+        name for name, result in found.items() if result == "done" and name.split(":")[0] not in excused
     ]
     assert not escaped, escaped
 

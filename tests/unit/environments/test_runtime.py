@@ -328,6 +328,12 @@ def test_unknown_processors_have_no_filter():
 # --- the sandbox -----------------------------------------------------------------------------------------
 
 
+def test_landlock_does_not_claim_to_contain_the_network() -> None:
+    """It restricts ports but not addresses, so a program reaches any host on its outbound ports."""
+    threats = sandbox.list_uncontained_threats(sandbox.Landlock(b""), ("memory_bytes", "processes"))
+    assert threats == ("names", "network")
+
+
 def test_interpreter_mounts_exclude_the_home_directory(monkeypatch, tmp_path):
     home = tmp_path / "home"
     (home / ".pyenv" / "versions" / "3" / "bin").mkdir(parents=True)
