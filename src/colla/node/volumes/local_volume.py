@@ -3,7 +3,7 @@
 Invariants:
 - The effects for one volume replica are performed in order, but a fence takes effect as soon as it is
   requested.
-- A store that has snapshots, or a damaged database beside it, is never deleted.
+- A store that has snapshots, or a damaged database or rescued files beside it, is never deleted.
 """
 
 from __future__ import annotations
@@ -331,14 +331,14 @@ class LocalVolume:
         volume_replica = self.volume_replica
         # A store that could not be opened only looks empty.
         is_damaged = not volume_replica.exists or volume_replica.contents.damaged_position is not None
-        return not is_damaged and not any(volume_replica.directory.glob(DAMAGED_FILES))
+        return not is_damaged and not _has_salvage(volume_replica.directory)
 
     async def _drop(self) -> None:
         volume_replica = self.volume_replica
         volume_replica.recovery.check_assessed()  # A store that is out of use lists no snapshots.
         volume_replica.replacements += 1
         history = self.history
-        deletes_store = not history.entries and not any(volume_replica.directory.glob(DAMAGED_FILES))
+        deletes_store = not history.entries and not _has_salvage(volume_replica.directory)
         if deletes_store:
             await volume_replica.close()
             volume_replica.faults.note_unreadable(())
@@ -352,6 +352,11 @@ class LocalVolume:
         await history.free_space()
         if volume_replica.directory.parent.exists():
             await volume_replica.run(partial(sync_directory, volume_replica.directory.parent))
+
+
+def _has_salvage(directory: Path) -> bool:
+    """Return whether a damaged database or rescued plain files are here, which only the owner may delete."""
+    return any(directory.glob(DAMAGED_FILES)) or _may_have_files(directory / SALVAGED_DIRECTORY)
 
 
 def _may_have_files(directory: Path) -> bool:

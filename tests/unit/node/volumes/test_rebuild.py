@@ -396,6 +396,26 @@ async def test_kept_database_holds_its_content_until_the_owner_deletes_it(volume
     await eventually(lambda: not content_path.exists() or not content_path.stat().st_size)
 
 
+async def test_rescued_plain_files_stay_until_the_owner_deletes_them(volume) -> None:
+    await lose_both_copies(volume, "names")
+    host = volume.primary
+    (live := volume.path.with_name("live")).mkdir(exist_ok=True)
+    (live / "photo").write_bytes(b"plain")
+    await host.become_primary()
+    (kept,) = volume.list_kept()
+    kept.unlink()
+    await host.do(DropVolumeReplica, True)
+    history = host.data.get_history(SERVICE)
+    await history.delete([entry.id for entry in history.entries], including_protected=True)
+    await host.data._volumes[SERVICE].delete_if_unused()
+    await host.do(DropVolumeReplica, True)
+    rescued = volume.path.with_name("damaged")
+    assert (rescued / "photo").read_bytes() == b"plain"
+    shutil.rmtree(rescued)
+    await host.data._volumes[SERVICE].delete_if_unused()
+    assert not volume.path.parent.exists()
+
+
 async def test_what_is_left_of_unreplicated_writes_becomes_a_branch(volume) -> None:
     await lose_both_copies(volume, "inodes")
     contents = (await volume.primary.do(SaveBranch, 3, 0)).contents
