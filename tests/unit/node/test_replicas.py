@@ -255,6 +255,49 @@ async def test_idle_environment_is_stopped_and_restarted_on_demand(
         await store.close()
 
 
+def make_client(shutdown_error: Exception | None = None) -> AsyncMock:
+    client = AsyncMock()
+    client.shut_down.side_effect = shutdown_error
+    return client
+
+
+async def test_environment_that_fails_to_shut_down_stays_managed(tmp_path: Path) -> None:
+    events: list[Any] = []
+    replicas = ReplicaManager(tmp_path, AsyncMock(), events.append, bool)
+    failing = make_client(protocol.EnvironmentCallError("environment_failed", "It failed.", "Try again."))
+    reconnected = make_client()
+    clients = {"container": [failing, reconnected], "process": [make_client()], "static": [make_client()]}
+
+    async def attach(kind: str) -> None:
+        replicas._clients[kind] = clients[kind].pop(0)
+        await asyncio.Event().wait()
+
+    cast(Any, replicas)._supervise_environment = attach
+    await replicas.set_kinds(("container", "process"))
+    await eventually(lambda: replicas.attached_kinds() == ("container", "process"))
+    replicas._tracked[REPLICA] = TrackedReplica("container", LAUNCH.service, 1, "")
+    events.clear()
+    with pytest.raises(protocol.EnvironmentCallError):
+        await replicas.set_kinds(("static",))
+    assert events == [EnvironmentsChanged((), (), (), ())]
+    await eventually(lambda: replicas.attached_kinds() == ("container", "static"))
+    failing.detach.assert_awaited_once()
+    assert await replicas.stop(STOP) == ReplicaStopped(STOP.id, REPLICA)
+    reconnected.stop.assert_awaited_once()
+    await replicas.set_kinds(())
+    reconnected.shut_down.assert_awaited_once()
+
+
+async def test_node_shuts_down_although_an_environment_fails_to(tmp_path: Path, caplog) -> None:
+    replicas = ReplicaManager(tmp_path, AsyncMock(), lambda event: None, bool)
+    failing = make_client(protocol.EnvironmentCallError("environment_failed", "It failed.", "Try again."))
+    replicas._clients["container"] = failing
+    await replicas.close(keep_replicas=False)
+    failing.detach.assert_awaited_once()
+    assert not replicas.attached_kinds()
+    assert "It failed." in caplog.text
+
+
 class SurvivingEnvironment:
     """An environment that still runs replicas from before the node restarted."""
 

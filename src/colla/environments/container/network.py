@@ -17,7 +17,7 @@ import selectors
 import socket
 import struct
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -330,7 +330,7 @@ class ContainerNetwork:
         """Stop the listeners inside the container, and delete its veth pairs.
 
         Raises:
-            OSError: The kernel does not delete a pair.
+            OSError: The kernel does not delete a pair. Everything else is still released.
         """
         for server in self._servers:
             server.close()
@@ -339,9 +339,10 @@ class ContainerNetwork:
         if self._resolver is not None:
             asyncio.get_running_loop().remove_reader(self._resolver)
             self._resolver.close()
-        for veth_name in self._veth_names:
-            _send_netlink_request(DELETE_LINK, 0, _link(veth_name))
-        os.close(self._namespace)
+        with ExitStack() as cleanup:
+            cleanup.callback(os.close, self._namespace)
+            for veth_name in self._veth_names:
+                cleanup.callback(_send_netlink_request, DELETE_LINK, 0, _link(veth_name))
 
 
 # -- relays --

@@ -320,19 +320,30 @@ class ReplicaManager:
         """Start and stop runtimes, such as `container`, so that exactly those in `kinds` are enabled.
 
         New ones start in the background. Stopping one also stops its replicas.
+
+        Raises:
+            EnvironmentCallError: A runtime failed to stop, and stays enabled. All other changes are made.
         """
+        failures: dict[str, protocol.EnvironmentCallError] = {}
         for kind in [kind for kind in self._supervisors if kind not in kinds]:
             await self._cancel_supervisor(kind)
             client = self._clients.pop(kind, None)
             if client is not None:
-                await client.shut_down()
+                try:
+                    await client.shut_down()
+                except protocol.EnvironmentCallError as error:
+                    # Its replicas may still run. A new connection lets the core stop them one by one.
+                    log.warning("the environment %s failed to stop: %s", kind, error)
+                    failures[kind] = error
+                    await client.detach()
+                    continue
                 # The environment's replicas are gone, even if the core never asks to stop them.
                 self._unsurveyed_kinds.pop(kind, None)
                 for replica in [
                     replica for replica, tracked in self._tracked.items() if tracked.kind == kind
                 ]:
                     await self._forget(replica)
-        for kind in kinds:
+        for kind in (*kinds, *failures):
             if kind not in self._supervisors:
                 self._errors.pop(kind, None)
                 self._unsurveyed_kinds[kind] = None
@@ -340,6 +351,8 @@ class ReplicaManager:
         if not kinds:
             self._all_attached.set()
         self.publish_kinds()
+        if failures:
+            raise next(iter(failures.values()))
 
     async def wait_all_attached(self, timeout_s: float) -> None:
         """Wait during startup until all enabled runtimes are connected, or until one fails to start.
@@ -1261,6 +1274,9 @@ async def _shut_down(kind: str, client: EnvironmentClient, grace_s: float) -> No
         killed = await client.kill_if_hung(RESPONSE_WAIT_S)
         outcome = "did not respond and was killed" if killed else "is still stopping and will exit on its own"
         log.warning("%sthe environment %s %s", STOPPING_LOG_PREFIX, kind, outcome)
+    except protocol.EnvironmentCallError as error:
+        log.warning("%sthe environment %s may still run replicas: %s", STOPPING_LOG_PREFIX, kind, error)
+        await client.detach()
 
 
 def _missing_capability(effect: LaunchReplica, info: protocol.EnvironmentInfo) -> LaunchObstacle | None:
