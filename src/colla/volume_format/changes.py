@@ -109,8 +109,7 @@ RowChange = InodeChange | NameChange | HoleChange | PageChange | LostPageChange 
 _HEADER: Final = struct.Struct("<BQQI")
 """A change's kind, its inode or parent, one further number, and the length of the bytes that follow."""
 _END: Final = struct.Struct("<Q")
-_INODE, _NAME, _HOLE, _PAGE, _CHUNK = range(5)
-_LOST: Final = 6
+_INODE, _NAME, _HOLE, _PAGE, _CHUNK, _LOST = range(6)
 
 
 def make_property_change(inode: int, value: bytes) -> InodeChange:
