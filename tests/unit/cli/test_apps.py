@@ -205,7 +205,7 @@ def read_nextcloud(catalog: Path) -> tuple[ContainerSpec, dict[str, Any]]:
 def test_nextcloud_keeps_its_volumes_and_gets_time_to_start_and_respond(catalog: Path) -> None:
     container, files = read_nextcloud(catalog)
     assert {mount.target for mount in container.mounts if mount.kind == "volume"} == {"/config", "/data"}
-    assert container.healthcheck and container.healthcheck.start_period_s == 300
+    assert container.healthcheck and container.healthcheck.start_period_s == 1200
     assert files["/etc/nginx/http.d/colla.conf"] == b"absolute_redirect off; fastcgi_read_timeout 1h;"
 
 
