@@ -683,3 +683,5 @@ def test_a_deploy_warns_of_a_redis_that_does_not_write_at_once(
     else:
         (warning,) = warnings
         assert cause in warning
+        # Redis ignores its dump if it starts with an append-only file turned on.
+        assert "--appendonly" not in warning or "config set appendonly yes" in warning

@@ -33,7 +33,10 @@ def describe_redis_loss(container: ContainerSpec, image: str) -> str | None:
         cause = "does not write each change to the volume at once"
         if any(word.endswith(".conf") for word in words):
             cause = "may not write each change at once (colla does not read its configuration file)"
-        remedy = "A new Redis does with `--appendonly yes --appendfsync always` and a volume at /data."
+        remedy = (
+            "It needs `--appendonly yes --appendfsync always` and a volume at /data. If it already has data, "
+            "first run `redis-cli config set appendonly yes` in it, or it will start empty."
+        )
     elif not _is_in_volume(container, options.get("dir", container.workdir or _DATA_DIRECTORY)):
         cause = "is not known to keep its files in the volume"
         remedy = "Mount a volume at its data directory."
