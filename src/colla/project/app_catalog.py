@@ -50,6 +50,7 @@ from colla.project.recommended_apps import (
     VIDEO_SERVERS,
     AppNeeds,
     correct_template,
+    describe_missing_corrections,
     find_needs,
     read_known_apps,
 )
@@ -295,13 +296,14 @@ def rank_apps(apps: Sequence[CatalogApp]) -> list[CatalogApp]:
         # An app without a source stands for a well-known one that no added catalog has.
         needs = find_needs(app.name, app.images) if app.source else read_known_apps()[app.name]
         if needs:
+            lacks_corrections = app.source and describe_missing_corrections(app.name, app.compose)
             known = replace(
                 app,
                 slogan=needs.slogan,
                 category=needs.category,
                 memory_bytes=needs.memory_mib << 20,
                 usage=needs.usage,
-                tested=needs.tested,
+                tested="" if lacks_corrections else needs.tested,
             )
             known_apps.append(KnownApp(**asdict(known), needs=needs))
         elif app.unsupported and app.name in HOME_NETWORK_APPS:
@@ -356,6 +358,7 @@ def unpack_app(
     cannot read files outside that directory. The service is named after the app unless `options` has a name.
     """
     needs = find_needs(app.name, app.images)
+    warning = describe_missing_corrections(app.name, app.compose) if needs else ""
     with tempfile.TemporaryDirectory(prefix="colla-app-") as directory:
         path = Path(directory) / f"{app.name}.yaml"
         path.write_text(app.compose, "utf-8")
@@ -369,6 +372,7 @@ def unpack_app(
                 reserved_memory_bytes=needs.memory_mib << 20 if needs else 0,
                 only_grows=needs.only_grows if needs else False,
                 exclude=needs.exclude if needs else (),
+                warnings=(warning,) if warning else (),
             ),
         )
 

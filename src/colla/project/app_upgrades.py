@@ -165,6 +165,7 @@ def compare_app(
             project = call_with_limits(partial(read_compose, path, inputs), f"The app {app.name}")
         if is_changed:
             changes.append("a newer definition from its catalog")
+            warnings += inputs.warnings
         else:
             project.check_required_variables()
         if missing := [variable.name for variable in project.variables if variable.required]:

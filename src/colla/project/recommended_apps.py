@@ -3,7 +3,7 @@
 A Compose file does not say that an app needs 6 GB or HTTPS, and people should learn that before the download.
 
 Invariants:
-- An app is called recommended only if it has `tested`.
+- An app is called recommended only if it has `tested`, and its template has all corrections.
 - The list holds no Compose files and grants nothing. Only the user gives an app Internet access.
 """
 
@@ -50,8 +50,8 @@ class AppNeeds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         own_login: Whether it has its own login, which its clients use because they cannot send colla's token.
         clients: Those clients, as words that follow "in".
         usage: As in `CatalogApp`, like `tested`.
-        corrections: Faulty pieces of its template's text, and their replacements. A correction has no effect
-            once the catalog has changed that piece.
+        corrections: Faulty pieces of its template's text, and their replacements. If the catalog changes
+            such a piece, see `describe_missing_corrections`.
         platforms: The only platforms that it supports, or none if it has no known restriction.
         logo_color: The background of its logo in the dashboard's `vendor/logos`, or "" if it has none there.
     """
@@ -90,6 +90,18 @@ def correct_template(name: str, compose: str) -> str:
         for faulty, correct in needs.corrections.items():
             compose = compose.replace(faulty, correct)
     return compose
+
+
+def describe_missing_corrections(name: str, compose: str) -> str:
+    """Return a warning if a result of `correct_template` lacks one of the app's corrections, or else ""."""
+    needs = read_known_apps().get(name)
+    if needs is None or all(correct in compose for correct in needs.corrections.values()):
+        return ""
+    return (
+        f"This template of {name} is not the one that colla knows, so some of colla's corrections do not "
+        "apply. The app may not start, or lose accepted work in a failover. Upgrade colla, and then reload "
+        "the catalog with `colla app catalog`."
+    )
 
 
 def find_needs(name: str, images: Sequence[str]) -> AppNeeds | None:

@@ -8,11 +8,13 @@ from pathlib import Path, PurePosixPath
 
 import pytest
 import templates
+from api_samples import Samples
 
 from colla.model.service import ContainerSpec
-from colla.project.app_catalog import read_catalog, unpack_app
+from colla.project.app_catalog import rank_apps, read_catalog, unpack_app
+from colla.project.app_upgrades import compare_app
 from colla.project.compose.project import ComposeProject, read_compose
-from colla.project.recommended_apps import read_known_apps
+from colla.project.recommended_apps import correct_template, describe_missing_corrections, read_known_apps
 
 needs_catalog = pytest.mark.skipif(not templates.CATALOG.exists(), reason=templates.MISSING)
 
@@ -35,6 +37,13 @@ STAND_INS = {
     image: postgres
     environment:
       POSTGRES_INITDB_ARGS: ''
+""",
+    "mealie": """services:
+  mealie:
+    image: ghcr.io/mealie-recipes/mealie
+    environment:
+      - SERVICE_FQDN_MEALIE_9000
+      - 'ALLOW_SIGNUP=${ALLOW_SIGNUP:-true}'
 """,
     "bookstack": """services:
   bookstack:
@@ -111,3 +120,29 @@ def test_a_missing_variable_is_added(
     catalog: Path, name: str, container: str, variable: str, value: str
 ) -> None:
     assert find_container(read_app(catalog, name), container).env.get(variable) == value
+
+
+@pytest.mark.parametrize("has_changed", [False, True])
+def test_an_app_that_misses_a_correction_is_not_recommended(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_changed: bool
+) -> None:
+    text = STAND_INS["mealie"]
+    if has_changed:
+        text = text.replace("${ALLOW_SIGNUP:-true}", "true")
+    path = tmp_path / "apps.json"
+    path.write_text(json.dumps({"mealie": {"compose": base64.b64encode(text.encode()).decode()}}))
+    (app,) = rank_apps(read_catalog(str(path)).apps)
+    assert bool(app.tested) != has_changed
+    warnings = [text for text in read_app(path, "mealie").plan.warnings if "corrections" in text]
+    assert len(warnings) == has_changed
+
+    monkeypatch.setattr("colla.project.app_upgrades._find_newer_images", lambda *_: [])
+    monkeypatch.setattr("colla.project.app_upgrades._preview_hidden_data", lambda *_: [])
+    service = Samples().service()
+    assert compare_app(app, service, {}, (), print).warnings == tuple(warnings)
+
+
+@needs_catalog
+def test_the_real_templates_have_all_corrections() -> None:
+    for name in read_known_apps():
+        assert not describe_missing_corrections(name, correct_template(name, read_template(name)))

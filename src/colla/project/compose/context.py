@@ -67,6 +67,8 @@ class ComposeInputs(msgspec.Struct, frozen=True):
     """Whether an app is known to hold a library, as in `VolumeSettings`."""
     exclude: tuple[str, ...] = ()
     """An app's known caches, in addition to those that its file excludes from the volume."""
+    warnings: tuple[str, ...] = ()
+    """What the deploy says about an app's template, before its warnings about the file."""
 
     def keeps_estimate(self, path: str) -> bool:
         """Return whether the deployed value of a setting may be colla's own choice, and not the user's.
@@ -92,7 +94,7 @@ class ComposeContext:
         self.directory = path.parent.resolve()
         self.inputs = inputs
         self.errors: dict[str, None] = {}
-        self.warnings: dict[str, None] = {}
+        self.warnings: dict[str, None] = dict.fromkeys(inputs.warnings)
         self.requests: list[GrantRequest] = []
         """The paths outside the project that were not read, because the user has not granted them."""
         self.secret_files: set[Path] = set()
