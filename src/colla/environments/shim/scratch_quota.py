@@ -3,7 +3,8 @@
 Many programs keep an upload in a temporary file, so whatever fits into the volume must fit there too.
 
 Invariant: beyond their fixed quota, these files use only free disk space. The node does not charge them to
-its budget, and the program ends before the disk is so full that snapshots give way.
+its budget, and the program ends before they alone make snapshots give way. A write that the node admits in
+advance finds the disk as it is, so it can still be refused or displace snapshots.
 """
 
 from __future__ import annotations
