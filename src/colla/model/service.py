@@ -161,6 +161,11 @@ class VolumeSpec(msgspec.Struct, frozen=True):
     those that nothing mounts anymore.
     """
 
+    @property
+    def stored_paths(self) -> tuple[str, ...]:
+        """`paths`, and `VOLUMES` if a single image keeps a `VOLUME` there that is not one of them."""
+        return self.add_paths((VOLUMES,)) if self.names else self.paths
+
     def add_paths(self, requested: tuple[str, ...]) -> tuple[str, ...]:
         """Return `paths`, followed by those of `requested` that they do not cover."""
         covered = tuple(f"{path}/" for path in self.paths)

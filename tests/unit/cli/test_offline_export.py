@@ -11,17 +11,20 @@ from dataclasses import replace
 from pathlib import Path
 from random import Random
 
+import msgspec
 import pytest
 from stored_files import damage_content, plan_rename
 from volume_replicas import DEFINITION
 
 from colla.capture.protocol import DIRECTORY, FILE, FileEntry, PageWrite, PathDeletion
 from colla.model.errors import CollaError
+from colla.model.service import VolumeSpec
 from colla.model.volume import NO_POSITION
 from colla.node.volumes.replica.snapshot_entries import HistoryRecord, SnapshotEntry
 from colla.node.volumes.storage.path_writer import write_paths
 from colla.node.volumes.storage.salvage import StoreFile
 from colla.node.volumes.storage.store import VolumeStore
+from colla.node.volumes.transfer.tar import VolumeArchive
 from colla.volume_format.pages import PAGE_BYTES
 
 CAPACITY_BYTES = 1 << 40
@@ -106,6 +109,20 @@ def test_the_newest_commit_is_read_from_the_log_and_the_source_is_untouched(disk
     assert result.exit_code == 0, result.output
     assert files == FILES | dict.fromkeys(("data/film", "data/twin"), b"n" * PAGE_BYTES + FILM[PAGE_BYTES:])
     assert describe_source() == before
+
+
+def test_an_images_volume_outside_the_volume_paths_keeps_its_place(disk):
+    volume = VolumeSpec(("/data",), names={"app-db": "app:/db"})
+    specification = msgspec.structs.replace(DEFINITION.specification, volume=volume)
+    definition = msgspec.structs.replace(DEFINITION, specification=specification)
+    directories = [FileEntry(path, DIRECTORY) for path in (b"volumes", b"volumes/app-db")]
+    commit(disk.store, *directories, FileEntry(b"volumes/app-db/rows", FILE))
+    disk.store.set_history(HistoryRecord(definition=definition), 0.0)
+    disk.copy()
+    _, files = disk.export()
+    assert files.keys() - FILES.keys() == {"volumes/app-db/rows"}
+    with contextlib.closing(VolumeArchive(disk.target, volume.stored_paths, keep_owners=True)) as archive:
+        assert not archive.loss_count
 
 
 @pytest.mark.parametrize("offset", [17, 200])

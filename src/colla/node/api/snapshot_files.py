@@ -126,7 +126,7 @@ async def open_export(
     """Return the contents and the directories of an export: the volume, or without one the program."""
     specification = definition.specification
     if specification.volume is not None:
-        return node.snapshots.read(holder, request), specification.volume.paths
+        return node.snapshots.read(holder, request), specification.volume.stored_paths
     await node.files.ensure_local(specification.object, holder)
     return _read_program(node.objects, specification.object), (f"/{PROGRAM_DIRECTORY.decode()}",)
 

@@ -393,7 +393,11 @@ async def _import_archive(call: ApiCall[VolumeImportRequest]) -> VolumeRestoreRe
     owners = service.specification.environment != "process"
     layout = VolumeLayout(service.specification) if service.specification.containers else None
     archive = await asyncio.to_thread(
-        VolumeArchive, parse_absolute_path(call.body.path), volume.paths, keep_owners=owners, layout=layout
+        VolumeArchive,
+        parse_absolute_path(call.body.path),
+        volume.stored_paths,
+        keep_owners=owners,
+        layout=layout,
     )
     with contextlib.closing(archive):
         if archive.size_bytes > add_reserve(volume.max_size_bytes):
@@ -659,7 +663,7 @@ async def _export_volume(call: ApiCall[VolumeExportRequest]) -> VolumeExportResp
         target,
         commit_at_end(call, call.node.snapshot_service.read(node, service.id)),
         secrets,
-        _require_volume(service).paths,
+        _require_volume(service).stored_paths,
     )
     note = VolumeLayout(service.specification).describe_archive()
     return VolumeExportResponse(str(target), files, size_bytes, tuple(secrets), missing, note)
@@ -714,7 +718,7 @@ async def create_clone(
     specification = isolate_clone(specification)
     if volume := specification.volume:
         single = VolumeSpec(volume.paths, "available", 1, volume.exclude, volume.max_size_bytes, "owner")
-        specification = replace(specification, volume=single)
+        specification = replace(specification, volume=replace(single, names=volume.names))
     written: ServiceWritten = await call.submit(CreateService(specification, 1, False))
     clone = Service(written.service, specification, False, 1)
     try:

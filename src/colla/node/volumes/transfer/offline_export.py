@@ -103,7 +103,7 @@ def _describe_store(path: Path) -> StoreSummary:
     return StoreSummary(
         definition.specification.name if definition else service,
         str(path),
-        volume.paths if volume else (),
+        volume.stored_paths if volume else (),
         metadata.head.totals.content_bytes if metadata else None,
         metadata.head.written_ms / 1000 if metadata else 0,
     )
