@@ -152,7 +152,7 @@ def compare_app(
     current = app.describe_origin()
     is_changed = current.definition != installed.definition
     changes = []
-    warnings = []
+    warnings: list[str] = []
     if app.starter and current.revision < installed.revision:
         text = f"{service.name} has a newer recipe than this version of colla knows."
         raise CollaError("not_supported", text, "Upgrade it from a node with the latest version of colla.")
