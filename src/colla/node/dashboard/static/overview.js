@@ -99,13 +99,16 @@ export function Overview({ status, activity, refresh }) {
   const isUrgent = apps.some(app => !['safe', 'basic'].includes(app.safety)
     && findings[0]?.services.includes(app.service.name))
   const { nodes } = status
+  // Preact can reorder the siblings of parts that disappear together, so elements enclose those parts.
   return html`
     <h1 aria-live="polite" aria-atomic="true"><em class=${severity}>${headline}</em> ${detail}</h1>
     <p class="subtitle">${labels.summary(apps.length, nodes.filter(isUp).length, nodes.length)}</p>
-    <${ErrorNotice} error=${error?.code !== 'unreachable' && error} />
-    <${Findings} findings=${losses} ...${{ status, refresh }} />
-    ${isUrgent && html`<${FindingNotice} key=${findings[0].code + findings[0].node} finding=${findings[0]}
-      ...${{ status, refresh }} />`}
+    <div class="findings">
+      <${ErrorNotice} error=${error?.code !== 'unreachable' && error} />
+      <${Findings} findings=${losses} ...${{ status, refresh }} />
+      ${isUrgent && html`<${FindingNotice} key=${findings[0].code + findings[0].node} finding=${findings[0]}
+        ...${{ status, refresh }} />`}
+    </div>
     <ul class=${apps.length > 2 * ROW_TILES ? 'apps compact' : 'apps'} aria-label=${labels.apps}>
       ${apps.map(app => html`<${AppTile} key=${app.service.id} ...${app} select=${select} />`)}
       ${!session.readOnly && apps.length < ROW_TILES && html`
@@ -113,16 +116,20 @@ export function Overview({ status, activity, refresh }) {
         <li class="app add"><${Glyph} name="add" />
           <a class="name" href="#/deploy">${apps.length ? labels.add : labels.more}</a></li>`}
     </ul>
-    ${health?.guarantees?.length > 0 && html`
-      <details class="more-warnings guarantees"><summary>${labels.guarantees}</summary>
-        ${health.guarantees.map(({ text, hint }) => html`<p class="muted">${text} ${hint}</p>`)}</details>`}
-    ${!apps.length && !losses.length && !session.readOnly && html`
-      <p class="muted">${labels.lostComputer} <a href="#/recovery">${labels.useRecovery}</a></p>`}
-    <${UpgradeNotice} ...${{ status, refresh }} />
+    <div class="findings">
+      ${health?.guarantees?.length > 0 && html`
+        <details class="more-warnings guarantees"><summary>${labels.guarantees}</summary>
+          ${health.guarantees.map(({ text, hint }) => html`<p class="muted">${text} ${hint}</p>`)}</details>`}
+      ${!apps.length && !losses.length && !session.readOnly && html`
+        <p class="muted">${labels.lostComputer} <a href="#/recovery">${labels.useRecovery}</a></p>`}
+      <${UpgradeNotice} ...${{ status, refresh }} />
+    </div>
     <${SiteDiagram} tolerance=${health?.fault_tolerance} dependencies=${health?.dependencies}
       ...${{ nodes, apps, clicked, select }} />
-    <${Findings} findings=${findings.slice(isUrgent ? 1 : 0)} ...${{ status, refresh }} />
-    <${DismissedFindings} findings=${health?.dismissed || []} ...${{ status, refresh }} />
+    <div class="findings">
+      <${Findings} findings=${findings.slice(isUrgent ? 1 : 0)} ...${{ status, refresh }} />
+      <${DismissedFindings} findings=${health?.dismissed || []} ...${{ status, refresh }} />
+    </div>
     <${Card} title=${labels.activity}><${Activity} entries=${activity} /><//>`
 }
 
