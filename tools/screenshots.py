@@ -6,8 +6,8 @@ wiki meanwhile and their acknowledgments. If a write is lost or resumes too late
 Two starter apps are installed from PyPI. The invite on `members.webp` is useless once its group is gone, but
 it contains this machine's addresses. Record in a network namespace to avoid publishing them.
 
-`recovery.webp` and `files.webp` come from the nightly parts `recovery` and `sources`, which save their views
-in the directory that `COLLA_SCREENSHOTS` names.
+`recovery.webp` comes from the nightly part `recovery`, which saves its views in the directory that
+`COLLA_SCREENSHOTS` names.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from aiohttp.test_utils import RawTestServer
 from dashboard_group import (
     CHROMIUM,
     GUESTBOOK,
+    MEMBERS,
     PAGES,
     SITES,
     DashboardGroup,
@@ -38,6 +39,7 @@ from dashboard_group import (
     deploy_guestbook,
     sign_guestbook,
 )
+from group_picture import capture_calendar, capture_dashboard, capture_files, save_in_frames
 from msgspec.structs import replace
 from PIL import Image, ImageDraw, ImageFont
 from real_nodes import deploy, everything, fetch_front_page, get_replica_locations
@@ -53,7 +55,7 @@ ENDING_S = 2.0
 FRAME_S = 0.1
 CRASH_AT_S = 0.7
 WIDTH = 1040
-HEIGHT = 930
+HEIGHT = 946
 STRIP = 112
 MARGIN = 28
 SENTENCES = (
@@ -120,9 +122,11 @@ async def take_program_screenshots(club: DashboardGroup, base: Path) -> None:
     await club.visit(f"service/{GUESTBOOK}/terminal")
     await club.button("Open terminal").click()
     await club.wait_for_text("Connected to cellar.")
+    screen = tab.frame_locator("iframe").locator(".xterm-rows")
+    await screen.get_by_text("$").first.wait_for()  # What is typed before the prompt appears twice.
     for line, output in (("ls", "guestbook.py"), ("echo $GREETING", "hello")):
         await tab.keyboard.type(f"{line}\n")
-        await tab.frame_locator("iframe").locator(".xterm-rows").get_by_text(output).first.wait_for()
+        await screen.get_by_text(output).first.wait_for()
     await save_screenshot(club, "terminal")
     await club.visit(f"service/{GUESTBOOK}/variables")
     await club.fill({"Secret name": "SMTP_PASSWORD", "Secret value": "sesame"})
@@ -189,17 +193,28 @@ async def take_volume_screenshots(club: DashboardGroup) -> None:
     await save_screenshot(club, "restore")
 
 
-async def take_home_screenshot(club: DashboardGroup, victim: str) -> None:
-    """Replace two of the sites with starter apps, and save the home page with the forecast for `victim`."""
+async def install_starter_apps(club: DashboardGroup, base: Path, victim: str) -> None:
+    """Replace two of the sites with starter apps. Then save a recovery file, and schedule backups."""
+    attic = club.nodes["attic"]
     for name in SITES[1:]:
-        await club.nodes["attic"].ask(lambda client, name=name: client.remove_service(name))
+        await attic.ask(lambda client, name=name: client.remove_service(name))
     for app in STARTER_APPS:
         await club.visit(f"app/{app}")
         await club.button("Install").click()
         await club.wait_for_text("is ready.")
+    await attic.run_colla("group", "recovery", "export", base / "book-club.recovery")
+    (friend,) = (member for node, member in MEMBERS.items() if node not in ("attic", victim))
+    await attic.run_colla("backup", "enable", "--all", "--to", f"member:{friend}")
+
+
+async def take_home_screenshots(club: DashboardGroup, base: Path, victim: str) -> None:
+    """Save the starter apps in use, and the home page with the forecast for `victim`."""
+    calendar = await capture_calendar(club)
+    files = await capture_files(club, base)
+    Image.open(io.BytesIO(files)).save(DIRECTORY / "files.webp")
+    await save_in_frames(club, DIRECTORY / "group.webp", await capture_dashboard(club), calendar, files)
     await club.visit("")
     await club.wait_for_text("They can survive a computer failure.")
-    await club.tab.locator(".app img").nth(1).wait_for()
     await club.button(f"{victim}: What if it fails?").click()
     await club.tab.locator(".forecast").wait_for()
     await save_screenshot(club, "overview")
@@ -213,7 +228,9 @@ async def deploy_wiki(club: DashboardGroup, base: Path) -> str:
     # The starter apps need room too.
     roomy = replace(everything(("static", "process")), memory_bytes=4 << 30, disk_bytes=8 << 30)
     for node in others:
-        await node.ask(lambda client: client.contribute(roomy))
+        # The nodes stand for three homes, but on one machine they would count as one site.
+        at_home = replace(roomy, labels=(("site", MEMBERS[node.name]),))
+        await node.ask(lambda client, gives=at_home: client.contribute(gives))
     (base / "wiki").mkdir()
     shutil.copy(wiki.__file__, base / "wiki")
     await deploy(
@@ -325,7 +342,8 @@ async def main(base: Path) -> None:
         await take_program_screenshots(club, base)
         victim = await deploy_wiki(club, base)
         await take_volume_screenshots(club)
-        await take_home_screenshot(club, victim)
+        await install_starter_apps(club, base, victim)
+        await take_home_screenshots(club, base, victim)
         shown, acknowledged_s = await record(club, victim)
     duration_s, _ = max(shown)
     moments = [number * FRAME_S for number in range(int(duration_s / FRAME_S))]
