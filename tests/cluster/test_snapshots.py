@@ -415,7 +415,7 @@ async def test_dashboard_restores_snapshots_and_forecasts_failover(cluster: Snap
         holder = (await cluster.wait_for_voters(3)).primary
         await club.visit("", "laptop")
         await tab.get_by_text("can survive a computer failure.").wait_for()
-        await press(f"{holder}: What if it fails?", "No changes saved in a volume are lost.")
+        await press(f"{holder}: What if it fails?", "Nothing that it has saved in its data folder is lost.")
         forecast = await tab.locator(".forecast > ul > li").inner_text()
         await tab.screenshot(path=cluster.base / "overview.png", full_page=True, animations="disabled")
         cluster.nodes[holder].cut_power()

@@ -44,7 +44,7 @@ def describe_full_guarantee(context: Context, voters: Sequence[NodeId]) -> str:
     """Return what `consistent` mode with two disks gives and needs, as sentences without the last period."""
     needed = "two" if len(voters) <= CONSISTENT_VOTERS_MIN else "a majority"
     return (
-        "What the app has written to its volume before it responds is kept if one computer fails. "
+        "What the app saves in its data folder before it responds is kept if one computer fails. "
         f"In return, {needed} of these computers must be on: {format_node_names(context, voters)}"
     )
 

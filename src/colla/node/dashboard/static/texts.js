@@ -42,7 +42,7 @@ const formatLag = seconds => seconds < 120 ? `${Math.round(seconds)} s` : `${Mat
 
 // The keys are the values of `data_loss` in a failure forecast.
 const DATA_LOSS = {
-  none: 'No changes saved in a volume are lost.',
+  none: 'Nothing that it has saved in its data folder is lost.',
   last_writes: 'The most recent changes may be lost.',
   replication_lag: 'The other copies are behind, so changes that they have not received are lost.',
 }
