@@ -28,13 +28,13 @@ if "colla.node" in sys.orig_argv:
     from colla.node.volumes.ingest.change_ingest import ChangeIngest
 
     ChangeIngest.wait_for_release = lambda *_, **__: asyncio.sleep(0)
-    send_delta = replication.ReplicationSender._send_delta
+    send_next = replication.ReplicationSender._send_next
 
-    async def send_delta_late(*arguments, **options):
+    async def send_next_late(*arguments, **options):
         await asyncio.sleep(2)
-        await send_delta(*arguments, **options)
+        await send_next(*arguments, **options)
 
-    replication.ReplicationSender._send_delta = send_delta_late
+    replication.ReplicationSender._send_next = send_next_late
 """
 """Asynchronous replication: the primary acknowledges a write at once, and sends it two seconds later."""
 PLANTED_CRASH = """

@@ -235,6 +235,11 @@ def test_the_paths_of_the_nightly_parts_exist(root: Path) -> None:
     assert [path for paths in PARTS.values() for path in paths if not (root / path).exists()] == []
 
 
+def test_the_script_lists_every_nightly_part_for_the_workflow(root: Path) -> None:
+    listed = subprocess.check_output([root / ".ci/nightly", "--list"], text=True)
+    assert listed.split() == list(PARTS)
+
+
 @pytest.mark.extended
 def test_repeating_selects_tests_by_what_they_do_and_reports_each_failed_round(project: Path) -> None:
     (project / "test_it.py").write_text(FLAKY, "utf-8")

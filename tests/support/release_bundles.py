@@ -17,6 +17,7 @@ from colla.host import distribution
 from colla.host.bundle import get_local_platform, read_bundle_header
 from colla.model.bundle_header import BundleHeader, format_bundle_header
 from colla.project.starter_apps import get_recipe_directory
+from colla.volume_format.rows import STORE_VERSION
 
 ROOT = Path(__file__).parents[2]
 SourceEdit = tuple[str, str, str]
@@ -28,7 +29,7 @@ CRASHES_ON_IMPORT = (
 HANGS = (("node/daemon.py", "    raise_open_file_limit()\n", "    time.sleep(10**6)\n"),)
 CONVERTS_FORMATS = (
     ("model/formats.py", "if found < supported:", "if False:"),
-    ("volume_format/rows.py", "\nSTORE_VERSION: Final = 9", "\nSTORE_VERSION: Final = 99"),
+    ("volume_format/rows.py", f"\nSTORE_VERSION: Final = {STORE_VERSION}", "\nSTORE_VERSION: Final = 99"),
     (
         "node/volumes/storage/database.py",
         "executescript(_PRAGMAS)",

@@ -27,6 +27,7 @@ from colla.node.storage.sqlite_salvage import WriteAheadLog
 from colla.node.volumes.storage.store import VolumeStore
 from colla.node.volumes.transfer.tar import VolumeArchive, write_archive
 from colla.project.app_catalog import CATALOGS_DIRECTORY, AppCatalogStore
+from colla.volume_format.rows import STORE_VERSION
 
 OLD = 1
 NEW = 99
@@ -85,7 +86,7 @@ async def test_settings_of_another_version_are_refused(directory: Path, version:
 def test_volume_replica_of_another_version_is_refused(tmp_path: Path, version: int) -> None:
     VolumeStore(tmp_path / "store.db").close()
     with contextlib.closing(sqlite3.connect(tmp_path / "store.db")) as database:
-        assert database.execute("PRAGMA user_version").fetchone() == (9,)
+        assert database.execute("PRAGMA user_version").fetchone() == (STORE_VERSION,)
         database.executescript(f"PRAGMA user_version = {version}; UPDATE metadata SET value = 'other'")
     with refused(tmp_path, version):
         VolumeStore(tmp_path / "store.db")

@@ -401,7 +401,12 @@ async def test_rescued_plain_files_stay_until_the_owner_deletes_them(volume) -> 
     host = volume.primary
     (live := volume.path.with_name("live")).mkdir(exist_ok=True)
     (live / "photo").write_bytes(b"plain")
-    await host.become_primary()
+    with patch.object(local_volume, "LocalEvent", wraps=local_volume.LocalEvent) as create_event:
+        await host.become_primary()
+    rescued = volume.path.with_name("damaged")
+    create_event.assert_called_once()
+    assert f"last files are in {rescued}." in create_event.call_args.args[1]
+    assert host.notices[-1] == "volume_corrupt"
     (kept,) = volume.list_kept()
     kept.unlink()
     await host.do(DropVolumeReplica, True)
@@ -409,7 +414,6 @@ async def test_rescued_plain_files_stay_until_the_owner_deletes_them(volume) -> 
     await history.delete([entry.id for entry in history.entries], including_protected=True)
     await host.data._volumes[SERVICE].delete_if_unused()
     await host.do(DropVolumeReplica, True)
-    rescued = volume.path.with_name("damaged")
     assert (rescued / "photo").read_bytes() == b"plain"
     shutil.rmtree(rescued)
     await host.data._volumes[SERVICE].delete_if_unused()

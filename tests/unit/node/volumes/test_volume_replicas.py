@@ -430,6 +430,21 @@ async def test_full_volume_replica_reports_keeps_state_and_recovers(group: Group
     await a.wait_replicated_to(b)
 
 
+@pytest.mark.extended
+async def test_full_database_is_reported_as_a_full_disk_and_recovers(group: Group) -> None:
+    a, b, c, program = group
+    reader = b.volume_replica.store.reader
+    # SQLite raises this limit to the current size, so the database cannot grow.
+    await b.volume_replica.run(lambda: reader.query("PRAGMA max_page_count = 1"))
+    await program.commit(*(change for number in range(2000) for change in file(b"note-%d" % number, b"x")))
+    await eventually(lambda: b.volume_replica.contents.space == "full")
+    assert not b.events_of(VolumeReplicaFailed)
+    await restart(b)
+    await a.feed(b, c)
+    await a.wait_replicated_to(b)
+    assert await b.tree() == program.tree
+
+
 async def test_volume_warns_at_80_percent_and_enforces_size_limit(group: Group) -> None:
     a, _, _, program = group
     a.bytes_max = 400_000
