@@ -359,6 +359,8 @@ async def test_the_oldest_thumbnails_are_removed(empty_album: RealNode) -> None:
     await send(album, "album", "PUT", "/a.heic", data=HEIC.read_bytes())
     await send(album, "album", "GET", "/a.heic?th=j")
     await run_in_album(album, "find /tmp/ -name '*.jpg' -exec truncate -s 300M {} +")
+    # copyparty rounds its times down, so a new thumbnail of the same second would look older.
+    await run_in_album(album, "find /tmp/ -name '*.jpg' -exec touch -d '1 minute ago' {} +")
     assert await run_in_album(album, "find /tmp/ -size +1M")
     await run_in_album(album, "for number in $(seq 100); do ln a.heic b$number.heic; done")
     for number in range(1, 101):
