@@ -215,7 +215,8 @@ DATABASE = "import sqlite3\nsqlite3.connect({}).execute('create table if not exi
 FAILURES = {
     "database-in-project": (DATABASE.format("'a.db'"), "", "--volume"),
     "file-in-var": ("open('/var/lib/x/state', 'w')", "--volume .", "--volume"),
-    "directory-in-var": ("import os; os.makedirs('/var/lib/x', exist_ok=True)", "--volume .", "--volume"),
+    # The advice is the top directory. That cannot be /var, which has the interpreters of `.ci/run`.
+    "directory-in-srv": ("import os; os.makedirs('/srv/lib/x', exist_ok=True)", "--volume .", "--volume"),
     "shell-in-var": ("import os; os.system('date > /var/lib/x/state') and exit(1)", "", "--volume"),
     "memory": ("import time; x = b'x' * (300 << 20); time.sleep(3)", "--memory 128MiB", "--memory"),
 }
