@@ -57,17 +57,20 @@ class ComposeCase(NamedTuple):
         logs: The lines under Docker Compose. Those that begin with `stop` appear during the stop.
         colla_logs: The logs that differ under colla.
         note: What the deploy must say about that difference.
+        warnings: The labels of the lines that colla itself adds to the logs.
     """
 
     services: dict[str, dict[str, Any]]
     logs: Logs
     colla_logs: Logs | None = None
     note: str = ""
+    warnings: tuple[str, ...] = ()
 
 
 class AppBehavior(NamedTuple):
     page: str
     logs: Logs
+    warnings: tuple[str, ...] = ()
 
 
 def container(script: str, **keys: Any) -> dict[str, Any]:
@@ -184,6 +187,7 @@ CASES = {
     "stop-kill": ComposeCase(
         {"web": web("trap 'echo stop; sleep 9; echo stop late' TERM", stop_grace_period="2s")},
         {"web": ["stop"]},
+        warnings=("[colla:stop_timeout]",),
     ),
     "stop-own-period": ComposeCase(
         {"side": container(f"trap 'sleep 5; echo stop late' TERM; {COUNT}; {IDLE}", stop_grace_period="1s")},
@@ -281,12 +285,16 @@ async def observe_colla(cluster: ContainerCluster, directory: Path, expected: Lo
     (node,) = cluster.nodes
     name = directory.name
     lines: list[str] = []
+    warnings: list[str] = []
 
     async def follow() -> None:
         async with node.client() as client:
             is_alone = len((await client.get_service(name)).specification.containers) == 1
             async for line in client.stream_logs(name, follow=True):
-                lines.append(f"web | {line.text}" if is_alone else line.text)
+                if line.text.startswith("[colla:"):
+                    warnings.append(line.text.split()[0])
+                else:
+                    lines.append(f"web | {line.text}" if is_alone else line.text)
 
     async def read_logs() -> Logs:
         return group_lines(lines)
@@ -304,12 +312,12 @@ async def observe_colla(cluster: ContainerCluster, directory: Path, expected: Lo
         await node.ask(lambda client: client.deactivate(name))
         await eventually(has_stopped, "the replica has stopped")
         following.cancel()
-    return AppBehavior(page, await read_logs())
+    return AppBehavior(page, await read_logs(), tuple(warnings))
 
 
 def drop_marker(behavior: AppBehavior) -> AppBehavior:
     behavior.logs["web"].remove("settled")
-    return AppBehavior(behavior.page, {name: lines for name, lines in behavior.logs.items() if lines})
+    return behavior._replace(logs={name: lines for name, lines in behavior.logs.items() if lines})
 
 
 @pytest.mark.parametrize("name", CASES)
@@ -323,7 +331,5 @@ async def test_colla_behaves_like_compose(cluster: ContainerCluster, name: str) 
     compose = drop_marker(await observe_compose(cluster, directory, case.logs))
     assert compose == AppBehavior("web\n", case.logs)
     expected = compose.logs | (case.colla_logs or {})
-    assert drop_marker(await observe_colla(cluster, directory, expected, case.note)) == (
-        compose.page,
-        expected,
-    )
+    colla = drop_marker(await observe_colla(cluster, directory, expected, case.note))
+    assert colla == AppBehavior(compose.page, expected, case.warnings)
