@@ -97,6 +97,7 @@ KINDS = (
     FileKind("group.db.lock", FileRole.HINT),
     FileKind("founding.msgpack", FileRole.HINT),
     FileKind("api.token", FileRole.HINT),
+    FileKind("disk-size", FileRole.HINT),
     FileKind("node.pid", FileRole.HINT),
     FileKind("node.log", FileRole.HINT),
     FileKind("node.log.1", FileRole.HINT, b"an earlier line\n"),
