@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
 import re
@@ -11,8 +12,10 @@ from typing import NamedTuple
 
 from colla.api.paths import VOLUMES_NAME
 from colla.node.volumes.storage.path_reader import PathReader
+from colla.node.volumes.storage.salvage import StoreFile
 from colla.node.volumes.storage.store import VolumeStore
 from colla.volume_format.changes import InodeChange, NameChange, RowChange
+from colla.volume_format.pages import PAGE_BYTES
 from colla.volume_format.reader import StoreReader, connect_read_only
 from colla.volume_format.rows import CONTENT_FILE, ROOT, STORE_FILE
 
@@ -85,3 +88,17 @@ def plan_rename(store: VolumeStore, source: bytes, target: bytes) -> list[RowCha
         NameChange(*locate(source), 0),
         NameChange(parent, name, moved.inode),
     ]
+
+
+def overwrite(path: Path, offset: int, data: bytes) -> None:
+    with path.open("r+b") as opened:
+        opened.seek(offset)
+        opened.write(data)
+
+
+def destroy_rows(path: Path, *trees: str) -> None:
+    """Clear the page of each B-tree that has its last row."""
+    with contextlib.closing(StoreFile(path)) as opened:
+        pages = [[*opened.list_cells(opened.roots[tree])][-1].page for tree in trees]
+    for page in pages:
+        overwrite(path, (page - 1) * PAGE_BYTES, bytes(PAGE_BYTES))

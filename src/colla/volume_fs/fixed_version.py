@@ -1,7 +1,8 @@
 """Serves one retained version read-only, for a backup program that runs as the node's user.
 
 The control socket keeps message boundaries. The server sends `READY`, and then a `PAGE_KEY` for each corrupt
-page, which the node sends back once it has tried to repair it. The server ends when that socket does.
+page, which the node sends back once it has tried to repair it. `DAMAGED_ROW` gets no answer. The server ends
+when that socket does.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from colla.volume_format.pages import HASH_BYTES
 from colla.volume_format.reader import CorruptRowError, ServerStoreReader, StoreConnection, connect_read_only
 from colla.volume_format.rows import NEWEST, ROOT, InodeRow, PageKey
 from colla.volume_fs.config import VolumeServerConfig
-from colla.volume_fs.device import FuseDevice
+from colla.volume_fs.device import DAMAGED_ROW, FuseDevice
 from colla.volume_fs.owners import FileOwners
 from colla.volume_fs.requests import StoreFileSystem
 from colla.volume_fs.startup import open_fixed_tree
@@ -100,6 +101,7 @@ def serve_version(
                 FuseDevice(StoreFileSystem(tree, owners), device, request_repair), device, control
             )
     except (CorruptRowError, sqlite3.Error) as error:
+        request_repair(DAMAGED_ROW)
         raise SystemExit(f"the volume's store could not be read: {error}") from error
 
 

@@ -72,7 +72,9 @@ class VersionMount:
             while len(request := await loop.sock_recv(self._control, PAGE_KEY.size)) == PAGE_KEY.size:
                 page = PAGE_KEY.unpack(request)
                 if not page[0]:
-                    raise _mount_error("its store is damaged")
+                    # If nothing else reads these rows, each backup would fail until the weekly scrub.
+                    self._volume_replica.scrubber.suspect_damage()
+                    raise _mount_error("its store is damaged, and this node has begun to check it")
                 # Reading the page here repairs it. If that fails, restic gets EIO and leaves the file out.
                 read = partial(self._store.reader.read_pages, page[0], page[1], page[1] + 1, self._version)
                 await self._volume_replica.run(self._store.drop_cache)

@@ -19,12 +19,13 @@ import psutil
 import pytest
 from capture_methods import CAN_MOUNT
 from restic_repositories import KEY, create_fast_repository
-from stored_files import damage_content, plan_long_paths
+from stored_files import damage_content, destroy_rows, plan_long_paths
 from volume_replicas import DEFINITION, SERVICE, VolumeHost, apply_changes, file, three_hosts
 from waiting import eventually
 
 from colla.capture.protocol import DIRECTORY, FILE, SYMLINK, FileChange, FileEntry, PageWrite
 from colla.core.contract.effects import FenceVolume
+from colla.core.contract.events import VolumeReplicaFailed
 from colla.model.errors import CollaError
 from colla.model.volume import VolumePosition
 from colla.node.backups import committed_state, version_mount
@@ -33,6 +34,7 @@ from colla.node.backups.committed_state import CommittedStateReader
 from colla.node.backups.restic import ResticRepository, ResticSummary
 from colla.node.backups.schedule import BackupTarget
 from colla.node.backups.sources import BackupSource, BackupSources
+from colla.node.volumes.replica import scrubber
 from colla.node.volumes.snapshots.restore import VolumeRestore
 from colla.node.volumes.storage.path_writer import write_paths
 from colla.platforms.process_identity import ProcessIdentity
@@ -209,6 +211,30 @@ async def test_the_mount_shows_one_version_and_cannot_be_written(group: BackupGr
 async def test_a_corrupt_page_is_repaired(group: BackupGroup) -> None:
     await corrupt_photo(group.hosts[1])
     await group.restore(await group.back_up(group.hosts[1]))
+
+
+@pytest.fixture
+def no_scheduled_scrub(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scrubber, "VERIFY_AFTER_S", scrubber.SCRUB_INTERVAL_S)
+
+
+@pytest.mark.usefixtures("no_scheduled_scrub")
+@pytest.mark.parametrize("table", ["blocks", "names", "inodes", "metadata"])
+async def test_damaged_rows_that_only_a_backup_reads_are_repaired_for_the_next(
+    group: BackupGroup, table: str
+) -> None:
+    standby = group.hosts[1]
+    local = standby.volume_replica
+    await group.back_up(standby)  # The node's own connection now has the rows in its cache.
+    await local.run(lambda: local.store.reader.query("PRAGMA wal_checkpoint(TRUNCATE)"))
+    destroy_rows(local.store.path, table)
+    with pytest.raises(CollaError, match="could not be read for the backup"):
+        await group.back_up(standby)
+    await eventually(lambda: standby.events_of(VolumeReplicaFailed), "the node has found the damage")
+    await standby.do(FenceVolume, b"")
+    assert standby.notices == ["volume_repaired"]
+    await group.primary.feed(*group.hosts[1:])
+    await group.restore(await group.back_up(standby))
 
 
 @pytest.mark.parametrize("methods", [(), (NAMESPACE,)])

@@ -13,6 +13,7 @@ from typing import IO, NamedTuple
 from unittest.mock import Mock, patch
 
 import pytest
+from stored_files import destroy_rows, overwrite
 from volume_replicas import DEFINITION, SERVICE, Tree, VolumeHost, file, three_hosts
 from waiting import eventually
 
@@ -24,7 +25,6 @@ from colla.node.volumes import local_volume
 from colla.node.volumes.replica import rebuild, store_recovery
 from colla.node.volumes.storage import block_writer, database
 from colla.node.volumes.storage.path_writer import write_paths
-from colla.node.volumes.storage.salvage import StoreFile
 from colla.node.volumes.storage.scrub import verify_indexes, verify_version
 from colla.node.volumes.storage.sqlite_file import SqliteFile
 from colla.node.volumes.storage.store import CorruptPageError, CorruptStoreError, VolumeStore
@@ -94,20 +94,6 @@ async def volume(tmp_path: Path) -> AsyncIterator[Volume]:
         await program.commit(*file(b"newest", b"the last write"))
         position = primary.volume_replica.head.position
         yield Volume(primary, standby, entry.id, snapshot, program.tree, position)
-
-
-def overwrite(path: Path, offset: int, data: bytes) -> None:
-    with path.open("r+b") as opened:
-        opened.seek(offset)
-        opened.write(data)
-
-
-def destroy_rows(path: Path, *trees: str) -> None:
-    """Clear the page of each B-tree that has its last row."""
-    with contextlib.closing(StoreFile(path)) as opened:
-        pages = [[*opened.list_cells(opened.roots[tree])][-1].page for tree in trees]
-    for page in pages:
-        overwrite(path, (page - 1) * PAGE_BYTES, bytes(PAGE_BYTES))
 
 
 async def notice_damage(volume: Volume) -> VolumeContents:
