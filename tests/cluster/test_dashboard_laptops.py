@@ -81,7 +81,15 @@ async def test_family_can_accept_that_the_library_has_outgrown_the_laptop(tmp_pa
             await club.colla(name, "node contribute --label site=home")
         await club.create_wiki(copies=1)
         await club.colla("attic", "volume set wiki --size 100MiB")
-        await eventually(lambda: club.request("attic", data=os.urandom(30 * 2**20)))
+        # A laptop that refuses one large write still has room, so the library first fills most of it.
+        await eventually(lambda: club.request("attic", data=os.urandom(8 * 2**20)))
+
+        async def is_laptop_full() -> bool:
+            health = await attic.ask(lambda client: client.get_health())
+            return any(cause.code == "laptop_full" for cause in health.causes)
+
+        await eventually(is_laptop_full)
+        await club.colla("attic", "exec wiki -- dd if=/dev/urandom of=/data/film bs=1M count=30")
 
         async def warns_of(*codes: str) -> bool:
             health = await attic.ask(lambda client: client.get_health())
