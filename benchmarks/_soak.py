@@ -531,7 +531,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         prog="make soak", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--minutes", type=float, default=60.0, help="how long new events begin (at least 6)")
+    parser.add_argument("--minutes", type=float, default=60.0, help="how long new events begin (at least 15)")
     parser.add_argument("--seed", type=int, default=1, help="the random seed of the events")
     parser.add_argument("--interval", type=float, default=15.0, help="the mean seconds between events")
     parser.add_argument("--plant", action="store_true", help="patch the nodes so that they lose writes")

@@ -29,6 +29,8 @@ from typing import Literal, NamedTuple, TypeVar
 
 import msgspec
 
+from colla.node.memory import TRIM_INTERVAL_S
+
 T = TypeVar("T")
 SITES = ("anna", "ben", "carla")
 HEALTHY_S = 60.0
@@ -43,6 +45,8 @@ MEMORY_GROWTH_MAX = 1.05
 """The factor by which memory use may grow during a run, before the slack is added."""
 MEMORY_SLACK_BYTES = 8 << 20
 """A node that becomes the primary of both volumes takes about 6 MB more."""
+LIFETIME_MIN_S = 4 * TRIM_INTERVAL_S
+"""A process is judged only if each quarter of its life has a moment at which it returns its free memory."""
 DESCRIPTOR_SLACK = 32
 """A node that becomes the primary of both volumes takes about 25 descriptors more."""
 DISK_BYTES_PER_WRITE = 1024
@@ -259,9 +263,10 @@ class SoakChecker:
         for sample in self.samples:
             for name, usage in sample.processes.items():
                 series[f"{sample.site}: {name}"].append((sample.at_s, *usage))
-        lasting = {name: rows for name, rows in series.items() if rows[-1][0] - rows[0][0] >= self.end_s / 3}
+        lifetime_s = max(self.end_s / 3, LIFETIME_MIN_S)
+        lasting = {name: rows for name, rows in series.items() if rows[-1][0] - rows[0][0] >= lifetime_s}
         if not lasting:
-            yield SoakViolation("unverified", "No process ran for a third of the time, so none shows a leak.")
+            yield SoakViolation("unverified", f"No process ran for {lifetime_s:.0f} s, so none shows a leak.")
         for name, rows in lasting.items():
             (from_s, early_bytes, early_count), (_, late_bytes, late_count) = summarize_quarters(rows, min)
             text = (

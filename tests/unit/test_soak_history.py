@@ -19,7 +19,7 @@ from soak_history import (
     read_history,
 )
 
-END_S = 300
+END_S = 600
 
 
 def create_read(at_s: float, notes: Iterable[int], kind: str = "read", site: str = "anna") -> SoakRequest:
@@ -51,7 +51,7 @@ def test_correct_history_passes_after_it_was_saved(tmp_path: Path) -> None:
     (tmp_path / "history").write_bytes(msgspec.json.Encoder().encode_lines(history))
     checker = SoakChecker(read_history(tmp_path / "history"))
     assert not checker.violations
-    assert "Service was due for 239 of 300 s" in " ".join(checker.summary)
+    assert "Service was due for 539 of 600 s" in " ".join(checker.summary)
 
 
 @pytest.mark.parametrize(
@@ -62,7 +62,7 @@ def test_correct_history_passes_after_it_was_saved(tmp_path: Path) -> None:
         (create_read(10.2, range(32), "backup"), "stale"),
         (create_read(10.2, range(34)), "phantom"),
         (create_read(10.2, [*range(33), 5]), "duplicate"),
-        (SoakRequest("wiki", "ben", "write", END_S, END_S + 1, note=999), "unverified"),
+        (SoakRequest("wiki", "ben", "write", END_S, END_S + 1, note=9999), "unverified"),
         (SoakRequest("wiki", "ben", "read", 100, 101, "502"), "failed_request"),
         (SoakEvent("upgrade", "ben", 10, 20, "It was rolled back."), "event_failed"),
     ],
@@ -77,8 +77,8 @@ def test_read_may_lack_a_write_that_was_acknowledged_after_it_was_sent() -> None
 
 @pytest.mark.parametrize(("kind", "codes"), [("read", set()), ("strict read", {"lost"})])
 def test_only_a_relaxed_read_may_show_a_write_that_is_then_undone(kind: str, codes: set[str]) -> None:
-    unanswered = SoakRequest("wiki", "ben", "write", 10.1, 12, "timeout", 999)
-    assert find_codes([*create_history(), unanswered, create_read(10.2, [*range(33), 999], kind)]) == codes
+    unanswered = SoakRequest("wiki", "ben", "write", 10.1, 12, "timeout", 9999)
+    assert find_codes([*create_history(), unanswered, create_read(10.2, [*range(33), 9999], kind)]) == codes
 
 
 @pytest.mark.parametrize(
@@ -112,11 +112,12 @@ def test_run_in_which_service_was_hardly_ever_due_fails() -> None:
 @pytest.mark.parametrize(
     ("change", "codes"),
     [
-        (lambda at_s: {"processes": {"node": ((60 << 20) + at_s * 100_000, 50)}}, {"memory_growth"}),
-        (lambda at_s: {"processes": {"node": (60 << 20, 50 + at_s // 3)}}, {"descriptor_growth"}),
-        (lambda at_s: {"processes": {"node": (60 << 20, 1250 if 240 < at_s < 290 else 50)}}, set()),
+        (lambda at_s: {"processes": {"node": ((60 << 20) + at_s * 50_000, 50)}}, {"memory_growth"}),
+        (lambda at_s: {"processes": {"node": (60 << 20, 50 + at_s // 6)}}, {"descriptor_growth"}),
+        (lambda at_s: {"processes": {"node": (60 << 20, 1250 if 480 < at_s < 590 else 50)}}, set()),
         (lambda at_s: {"processes": {f"node {at_s // 50}": (60 << 20, 50)}}, {"unverified"}),
-        (lambda at_s: {"disk_bytes": at_s * 400_000}, {"disk_growth"}),
+        (lambda at_s: {"processes": {f"node {at_s // 300}": (60 << 20, 50)}}, {"unverified"}),
+        (lambda at_s: {"disk_bytes": at_s * 200_000}, {"disk_growth"}),
     ],
 )
 def test_resources_must_be_seen_to_stay_flat(change: Callable[[int], dict], codes: set[str]) -> None:
