@@ -49,6 +49,12 @@ async def wait_for_summaries(cluster: WikiCluster, text: str, count: int = 1) ->
     await eventually(is_reported, f"the report says {text!r}")
 
 
+def list_installations(node: RealNode) -> dict[Path, int]:
+    """Return when each complete virtual environment was created, in nanoseconds, by its marker."""
+    markers = node.home.glob("*/run/process/python/*/complete")
+    return {marker: (marker.parent / "env/bin/python").lstat().st_ctime_ns for marker in markers}
+
+
 async def test_standby_keeps_the_packages_of_six_services(tmp_path: Path) -> None:
     async with wiki_cluster(tmp_path, 1, track_unsynced=False) as cluster:
         (first,) = cluster.nodes
@@ -71,11 +77,12 @@ async def test_standby_keeps_the_packages_of_six_services(tmp_path: Path) -> Non
         standby = await cluster.add()
         await standby.up()
         await wait_for_summaries(cluster, "survives", 6)
-        assert standby.log_tail(1000).count("installing 1 Python packages") == 6
+        installed = list_installations(standby)
+        assert len(installed) == 6
         await fail_power(first)
         for name in names:
             await cluster.get_until_ok(standby, "/", name)
-        assert standby.log_tail(1000).count("installing 1 Python packages") == 6
+        assert list_installations(standby) == installed
 
 
 async def test_standby_names_a_program_that_it_lacks(tmp_path: Path) -> None:
