@@ -221,7 +221,8 @@ async def test_a_backup_whose_program_is_a_link_publishes_nothing(cluster: Backu
     key = ((await desk.run_colla(*f"backup enable wiki --to {disk}".split(), merge=True)).output).split()[-1]
     await wait_for_schedule(desk, lambda schedule: schedule.last_backup_s and not schedule.running_on)
     await run("restic", "--no-cache", "-r", disk, "restore", "latest", "--target", files, RESTIC_PASSWORD=key)
-    forge = f"cd {files} && restic --no-cache -r {disk} backup --host colla-00 --tag service=wiki --tag $0 *"
+    host = f"colla-{(await desk.ask(lambda client: client.get_service('wiki'))).id}"
+    forge = f"cd {files} && restic --no-cache -r {disk} backup --host {host} --tag service=wiki --tag $0 *"
     await run("sh", "-c", forge, "sequence=8", RESTIC_PASSWORD=key)
     restored = await desk.run_colla("backup", "restore", "wiki", "--name", "control")
     assert "This brought back the program" in restored.text
