@@ -532,6 +532,11 @@ async def test_removing_a_dead_computer_names_its_recovery_file_without_an_id(cl
     desk = await cluster.found("desk", everything(("process",)))
     await desk.run_colla("group", "recovery", "export", str(desk.home.with_name("desk.recovery")))
     laptop = await cluster.join("laptop", desk, everything(("process",)))
+
+    async def knows_the_file() -> bool:
+        return bool((await laptop.ask(lambda client: client.get_recovery())).files)
+
+    await eventually(knows_the_file, "the laptop has the record of the recovery file")
     desk.cut_power()
     shown = await type_into(laptop, "node rm desk --retire", "n\n", code=1)
     assert "the recovery file from desk" in shown and "should save a new file" in shown
