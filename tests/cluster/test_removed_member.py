@@ -64,6 +64,9 @@ async def test_a_removed_node_says_so_and_its_advice_saves_the_latest_data(
     async def knows() -> bool:
         return not (await laptop.ask(Client.get_node)).joined
 
+    async def names_a_copy() -> bool:
+        return any(cause.services for cause in (await laptop.ask(Client.get_health)).causes)
+
     async def has_snapshot() -> bool:
         return bool((await laptop.ask(Client.list_snapshots)).snapshots)
 
@@ -83,6 +86,7 @@ async def test_a_removed_node_says_so_and_its_advice_saves_the_latest_data(
             laptop.marks_commands = True
             await laptop.run_colla("up", "-d")
         await eventually(knows, "the laptop learns of its removal")
+        await eventually(names_a_copy, "the laptop has read its disk")
 
         (finding,) = (await laptop.ask(Client.get_health)).causes
         assert (finding.code, finding.services) == ("node_excluded", ("notes",))
