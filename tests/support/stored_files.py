@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import os
 import re
@@ -98,7 +97,7 @@ def overwrite(path: Path, offset: int, data: bytes) -> None:
 
 def destroy_rows(path: Path, *trees: str) -> None:
     """Clear the page of each B-tree that has its last row."""
-    with contextlib.closing(StoreFile(path)) as opened:
+    with closing(StoreFile(path)) as opened:
         pages = [[*opened.list_cells(opened.roots[tree])][-1].page for tree in trees]
     for page in pages:
         overwrite(path, (page - 1) * PAGE_BYTES, bytes(PAGE_BYTES))
