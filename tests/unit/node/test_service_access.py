@@ -6,6 +6,8 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
 from colla.core.services.discovery import LocateService
 from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
@@ -71,6 +73,17 @@ async def test_each_lookup_has_own_timeout() -> None:
     assert not patient.done()
     asking.answer.set_exception(CollaError("timeout", "nobody"))
     assert await patient is not None
+
+
+async def test_lookup_that_fails_after_its_timeout_logs_no_error(caplog: pytest.LogCaptureFixture) -> None:
+    """Since Python 3.14, `asyncio.shield` would log such a failure with a traceback."""
+    asking = FakeRequester()
+    found = resolver(asking)
+    assert await found.locate_fresh("blog", 0.01) is not None
+    running = list(found._lookups.values())
+    asking.answer.set_exception(CollaError("timeout", "nobody"))
+    await asyncio.wait(running)
+    assert not caplog.records
 
 
 async def test_domain_leads_to_its_holder_only_if_that_is_public() -> None:

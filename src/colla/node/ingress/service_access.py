@@ -159,9 +159,8 @@ class NodeResolver:
         if service is None:
             return None
         if service.active:
-            with contextlib.suppress(CollaError, TimeoutError):
-                async with asyncio.timeout(timeout_s):
-                    await asyncio.shield(self._start_lookup(service.id, timeout_s))
+            # Since Python 3.14, `asyncio.shield` would log a lookup that fails after the timeout as an error.
+            await asyncio.wait([self._start_lookup(service.id, timeout_s)], timeout=timeout_s)
         return self._describe_location(service)
 
     def _start_lookup(self, service: ServiceId, timeout_s: float) -> asyncio.Future[object]:
