@@ -264,6 +264,7 @@ async def test_volume_equals_a_plain_directory(tmp_path: Path, seed: int) -> Non
         for event in run.rng.sample(events, len(events)):
             await wait_for_standbys(run.cluster)
             if run.is_fallback:
+                await run.commit()  # An earlier primary keeps its excluded files until another node writes.
                 await run.move(nodes[0])
             await run.play_round()
             print(f"== {event.__name__}")
