@@ -342,17 +342,19 @@ async def test_the_key_value_store_comes_back(club: Club, has_volume: bool) -> N
     await club.wait_for_snapshot("attic")
 
     # A node that has seen an update after these writes has seen the keys too.
-    async def update_and_find_snapshot() -> str | None:
+    async def update_and_find_snapshot(key_count: int) -> str | None:
         await club.colla("attic", "secret set wiki KEY", typed=secrets.token_hex())
         snapshots = await club.list_snapshots("attic", reason="update")
-        return next((snapshot.id for snapshot in snapshots if snapshot.version > 1), None)
+        later = [snapshot for snapshot in snapshots if snapshot.version > 1]
+        return next((snapshot.id for snapshot in later if snapshot.key_count == key_count), None)
 
-    snapshot = await eventually(update_and_find_snapshot, "a later version has a snapshot")
+    snapshot = await eventually(lambda: update_and_find_snapshot(2), "a later version has a snapshot")
 
     await write_keys(club, b"a=vandalized", b"b=", b"c=cedar")
     output = " ".join((await club.colla("attic", f"restore wiki@{snapshot} --yes")).split())
     assert await eventually(lambda: club.request("attic")) == "apple birch cedar"
     assert "still set: 'c'." in output
+    await eventually(lambda: update_and_find_snapshot(3), "the node has seen the restored keys")
 
     # Only the archive of a removed node is left, and no key was wrapped for Anna's new node.
     await club.colla("laptop", "rm wiki --purge --yes")
