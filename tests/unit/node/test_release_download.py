@@ -206,7 +206,8 @@ async def let_days_pass(node: NodeDaemon, days: float) -> list[str]:
 
 
 async def list_upgrade_alerts(node: NodeDaemon) -> list[str]:
-    return [name for cause, name, _ in await node.alerts.inspect() if cause == "upgrade"]
+    failing = [finding for finding in await node.alerts.inspect() if finding.is_failing]
+    return [finding.subject.name for finding in failing if finding.code == "upgrade_offered"]
 
 
 @pytest.mark.nightly
