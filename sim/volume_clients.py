@@ -373,6 +373,8 @@ class VolumeClients(HostObserver):
         if len(open_hosts) != 1 or running != open_hosts:
             return f"(5) {len(open_hosts)} open output gates and {len(running)} programs"
         primary = open_hosts[0]
+        if not missing_links and primary in self.disk_count.list_excluded_hosts():
+            return f"(5) {primary.name} serves only because it has not learned of its exclusion"
         if not self.writes or self.writes[-1][0] < since_s or self.writes[-1][2] is not primary:
             self.send_request(primary)
             return "(5) no write is acknowledged"
