@@ -159,10 +159,10 @@ async def test_owner_is_warned_about_settings_outside_every_volume(attic: RealNo
 
     async def is_warned() -> bool:
         status = await attic.ask(lambda client: client.get_status())
-        return any("written to pad:/config are lost" in finding.text for finding in status.findings)
+        return any("written to /config are lost" in finding.text for finding in status.findings)
 
     await eventually(is_warned, "the owner is warned")
-    assert "wrote pad:/config/settings outside a volume" in (await attic.run_colla("why", "pad")).output
+    assert "wrote /config/settings outside a volume" in (await attic.run_colla("why", "pad")).output
     await remove_pad(attic)
 
 
