@@ -226,7 +226,7 @@ def test_server_of_a_repository_cannot_redirect_into_the_lan(
     url, paths = redirector
     assert fail(f"{url}/http/device").code == "fetch_failed"
     assert paths == ["/http/device/info/refs?service=git-upload-pack"]
-    subprocess.run(["git", "ls-remote", f"{url}/http/device"], capture_output=True, check=False)
+    subprocess.run(["git", "ls-remote", f"{url}/http/device"], cwd=tmp_path, capture_output=True, check=False)
     assert paths[-1].startswith("/device/"), "git follows this redirect by default"
 
 
