@@ -179,6 +179,9 @@ def main() -> int:
         for election in ElectionKind:
             found = [(s, seed) for what, which, seed, s in results if (what, which) == (name, election.value)]
             found = sorted((seconds, seed) for seconds, seed in found if seconds == seconds)
+            if not found:
+                table.add_row(name, election.value, "0")
+                continue
             values = [seconds for seconds, _ in found]
             p50 = rank(values, 0.5)
             p99 = rank(values, 0.99)
