@@ -279,6 +279,25 @@ async def wait_until_idle(cluster: WikiCluster) -> None:
         busy = meter.measure_cpu_s() / 6
 
 
+async def make_first_backup(cluster: WikiCluster, primary: RealNode) -> float:
+    """Enable backups, and return the seconds until the first one is complete."""
+    began_s = time.monotonic()
+    await run_cli(primary, "backup", "enable", "wiki", "--to", cluster.base / "repository")
+
+    # Idle nodes prove nothing, because the backup starts only when the schedule is next checked.
+    async def is_complete() -> bool:
+        (schedule,) = await primary.ask(lambda client: client.list_backup_schedules())
+        assert not schedule.error, schedule.error
+        return schedule.last_backup_s > 0
+
+    async with asyncio.timeout(3600):
+        while not await is_complete():
+            await asyncio.sleep(1)  # Asking more often would slow the backup down.
+    took_s = time.monotonic() - began_s
+    await wait_until_idle(cluster)
+    return took_s
+
+
 async def measure_library(cluster: WikiCluster, scale: float) -> None:
     library = cluster.base / "library"
     size_bytes = round(PHOTOS * scale) * PHOTO_BYTES
@@ -322,8 +341,7 @@ async def measure_snapshot_and_backup(cluster: WikiCluster, primary: RealNode) -
     disk_bytes = measure_disk_bytes(primary.directory) - disk_bytes
     print(f"snapshot after one new photo: {took_s:.2f} s, {disk_bytes / 1e6:.2f} MB of disk", flush=True)
 
-    await run_cli(primary, "backup", "enable", "wiki", "--to", cluster.base / "repository")
-    await wait_until_idle(cluster)
+    await make_first_backup(cluster, primary)
     await cluster.ask(primary, "PUT", "/direct/two", data=os.urandom(PHOTO_BYTES))
     began_s = time.monotonic()
     result = await primary.ask(lambda client: client.run_backup("wiki"))

@@ -196,10 +196,8 @@ async def measure_library(cluster: WikiCluster, files: int, outages: int) -> Non
         print(f"memory, {half * files // 2} files: {describe_memory(cluster)}", flush=True)
     print(f"import: {import_s:.0f} CPU s, {import_s / rsync_s:.1f} x rsync ({rsync_s:.1f} CPU s)", flush=True)
 
-    began_s = time.monotonic()
-    await run_cli(primary, "backup", "enable", "wiki", "--to", cluster.base / "repository")
-    await wait_until_idle(cluster)
-    print(f"first backup: {time.monotonic() - began_s:.0f} s", flush=True)
+    backup_s = await large_volumes.make_first_backup(cluster, primary)
+    print(f"first backup: {backup_s:.0f} s", flush=True)
     disk_bytes = max(measure_disk_bytes(node.directory) for node in cluster.nodes)
     print(
         f"disk, with a backup scheduled: {disk_bytes / files / large_volumes.PHOTO_BYTES:.2f} x", flush=True
