@@ -8,6 +8,10 @@ from collections.abc import Callable
 from colla.model.ids import NodeId
 from colla.node.links import LinkStream
 
+STATELESS_RESET = "reset by peer"
+"""What iroh reports in place of a peer's reason, if a busy node answers the close after the peer has
+forgotten the connection. See RFC 9000, section 10.3."""
+
 
 class LinkRecorder:
     """An implementation of `LinkEvents` that records every event."""
@@ -54,6 +58,10 @@ class LinkRecorder:
         while not condition():
             self._changed.clear()
             await self._changed.wait()
+
+    def assert_closed_by(self, peer: NodeId, reason: str) -> None:
+        """Assert that `peer` has closed one link, and that its reason has arrived unless QUIC lost it."""
+        assert self.closed[peer] in ([reason], [STATELESS_RESET]), self.closed[peer]
 
     async def frames_from(self, peer: NodeId, count: int) -> list[bytes]:
         """Wait for at least `count` frames from `peer`, and return all of its frames."""

@@ -103,7 +103,7 @@ async def test_frames_queued_before_close_link_arrive_and_the_reason_is_shown(pa
     assert a.heard.closed[b.id] == ["you are not a member any more"]
     await b.heard.until(lambda: a.id in b.heard.closed)
     assert b.heard.frames[a.id] == [b"%d" % number for number in range(1000)]
-    assert b.heard.closed[a.id] == ["you are not a member any more"]
+    b.heard.assert_closed_by(a.id, "you are not a member any more")
     assert a.links.path(b.id) is None
 
 
@@ -134,7 +134,7 @@ async def test_frames_that_are_unread_when_the_peer_closes_arrive(pair, monkeypa
     frames = [number.to_bytes(frame_bytes) for number in range(1000)]
     await close_before_peer_reads(a, b, frames, monkeypatch)
     assert b.heard.frames[a.id] == [b"first", *frames]
-    assert b.heard.closed[a.id] == ["goodbye"]
+    b.heard.assert_closed_by(a.id, "goodbye")
 
 
 @pytest.mark.parametrize("method", ["close_link", "replace_link"])
@@ -161,7 +161,7 @@ async def test_close_flushes_queued_frames(pair) -> None:
     a.links.send(b.id, b"goodbye", datagram=False)
     await asyncio.gather(a.links.close(), b.heard.until(lambda: a.id in b.heard.closed))
     assert b.heard.frames[a.id] == [b"goodbye"]
-    assert b.heard.closed[a.id] == ["the node has stopped"]
+    b.heard.assert_closed_by(a.id, "the node has stopped")
 
 
 async def test_counters_reflect_traffic(pair) -> None:

@@ -47,7 +47,8 @@ async def test_large_untrusted_frame_closes_the_link(untrusted_pair) -> None:
     a.links.send(b.id, bytes(UNTRUSTED_FRAME_BYTES_MAX), datagram=False)
     a.links.send(b.id, bytes(UNTRUSTED_FRAME_BYTES_MAX + 1), datagram=False)
     await a.heard.until(lambda: b.id in a.heard.closed)
-    assert "malformed" in a.heard.closed[b.id][0]
+    assert "malformed" in b.heard.closed[a.id][0]
+    a.heard.assert_closed_by(b.id, b.heard.closed[a.id][0])
     assert all(len(frame) <= UNTRUSTED_FRAME_BYTES_MAX for frame in b.heard.frames.get(a.id, []))
     assert b.links.counters().drops["malformed"] == 1
 
@@ -62,7 +63,8 @@ async def test_excess_untrusted_traffic_closes_the_link(untrusted_pair, size: in
     for _ in range(count):
         a.links.send(b.id, bytes(size), datagram=False)
     await a.heard.until(lambda: b.id in a.heard.closed)
-    assert a.heard.closed[b.id] == ["traffic limit exceeded before the peer was accepted"]
+    assert b.heard.closed[a.id] == ["traffic limit exceeded before the peer was accepted"]
+    a.heard.assert_closed_by(b.id, "traffic limit exceeded before the peer was accepted")
     assert sum(len(frame) for frame in b.heard.frames[a.id]) <= UNTRUSTED_BYTES_MAX
     assert len(b.heard.frames[a.id]) == count - 1
 
@@ -94,7 +96,8 @@ async def test_untrusted_link_times_out(bind, monkeypatch) -> None:
     a.links.set_accepted(b.id, True)
     assert await a.links.dial(b.id, b.address)
     await a.heard.until(lambda: b.id in a.heard.closed)
-    assert a.heard.closed[b.id] == ["not accepted in time"]
+    assert b.heard.closed[a.id] == ["not accepted in time"]
+    a.heard.assert_closed_by(b.id, "not accepted in time")
     assert await a.links.dial(b.id, b.address)
     await b.heard.until(lambda: a.id in b.heard.up)
     b.links.set_accepted(a.id, True)

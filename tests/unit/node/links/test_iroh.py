@@ -15,6 +15,7 @@ from typing import Any
 
 import iroh
 import pytest
+from link_recorder import STATELESS_RESET
 from waiting import eventually
 
 from colla.model.errors import CollaError
@@ -197,12 +198,17 @@ async def raw(bind):
     await endpoint.close()
 
 
+async def assert_closed(connection: iroh.Connection, reason: str) -> None:
+    description = await connection.closed()
+    assert reason in description or description == STATELESS_RESET
+
+
 @pytest.mark.parametrize("first", [b"x" * 100, b"GET / HTTP/1.1\r\n\r\n" * 10], ids=["noise", "http"])
 async def test_invalid_hello_is_dropped_and_counted(raw, first: bytes) -> None:
     links, heard, connection = raw
     control = await connection.open_bi()
     await control.send().write_all(first)
-    assert "not needed" in await connection.closed()
+    await assert_closed(connection, "not needed")
     assert links.counters().drops == {"handshake_failed": 1} and not heard.opened
 
 
@@ -215,7 +221,7 @@ async def test_incomplete_hello_times_out(short_handshake_timeout, raw) -> None:
     links, heard, connection = raw
     second = await connection.open_bi()
     await second.send().write_all(b"coll")
-    assert "not needed" in await connection.closed()
+    await assert_closed(connection, "not needed")
     assert links.counters().drops == {"handshake_failed": 1} and not heard.opened
 
 
@@ -244,7 +250,7 @@ async def test_oversized_frame_closes_link(raw) -> None:
     await heard.until(lambda: heard.closed)
     assert heard.frames[peer] == [b"ok"]
     assert links.counters().drops == {"malformed": 1}
-    assert "malformed" in await connection.closed()
+    await assert_closed(connection, "malformed")
 
 
 async def test_stream_with_invalid_header_is_rejected(raw) -> None:
