@@ -283,15 +283,13 @@ async def make_first_backup(cluster: WikiCluster, primary: RealNode) -> float:
     """Enable backups, and return the seconds until the first one is complete."""
     began_s = time.monotonic()
     await run_cli(primary, "backup", "enable", "wiki", "--to", cluster.base / "repository")
-
     # Idle nodes prove nothing, because the backup starts only when the schedule is next checked.
-    async def is_complete() -> bool:
-        (schedule,) = await primary.ask(lambda client: client.list_backup_schedules())
-        assert not schedule.error, schedule.error
-        return schedule.last_backup_s > 0
-
     async with asyncio.timeout(3600):
-        while not await is_complete():
+        while True:
+            (schedule,) = await primary.ask(lambda client: client.list_backup_schedules())
+            assert not schedule.error, schedule.error
+            if schedule.last_backup_s:
+                break
             await asyncio.sleep(1)  # Asking more often would slow the backup down.
     took_s = time.monotonic() - began_s
     await wait_until_idle(cluster)
