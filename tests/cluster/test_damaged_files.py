@@ -104,6 +104,7 @@ KINDS = (
     FileKind("start.err", FileRole.HINT, b"an earlier error\n"),
     FileKind("start-check.log", FileRole.HINT, b"an earlier check\n"),
     FileKind("last-runs", FileRole.HINT, b"\x80"),
+    FileKind("forwards.json", FileRole.HINT, b'{"format_version": 1, "ports": []}'),
     FileKind("origins.json", FileRole.HINT, b'{"format_version": 2, "origins": {}}'),
     FileKind("upgrades.json", FileRole.HINT, b"{}"),
     FileKind("monitoring/usage-v1", FileRole.HINT),

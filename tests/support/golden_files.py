@@ -53,6 +53,7 @@ from colla.node.backups.backup_tree import BackupManifest
 from colla.node.backups.coordination import KEEP_INITIAL_KEY
 from colla.node.backups.recovery import KeyEscrow, RecoveryState
 from colla.node.backups.schedule import BackupPlan, BackupRunStatus
+from colla.node.ingress.forward_file import StoredForwards
 from colla.node.ingress.lan_offers import READ_LAN_OFFER
 from colla.node.ingress.origin_file import StoredOrigins
 from colla.node.install.installer_server import InstallerQuery
@@ -185,6 +186,7 @@ _TYPES: dict[str, Any] = {
     "backup/run-status": BackupRunStatus,
     "json/program-state": ProgramState,
     "json/upgrade-consent": UpgradeConsent,
+    "json/forwards": StoredForwards,
     "json/origins": StoredOrigins,
     "json/recovery-file": RecoveryFile,
     "json/recovery-state": RecoveryState,

@@ -546,7 +546,7 @@ class PortForwardRequest(msgspec.Struct, frozen=True):
     to: str = ""
     """The container port to forward to, as `[CONTAINER:]PORT[/udp]`. Defaults to the service's main port."""
     shared: bool = False
-    """Whether to reuse one forward to the service's main port, which the caller then need not close."""
+    """Whether to reuse one forward to the service's main port, which stays open, also after a restart."""
 
 
 class PortForwardResponse(msgspec.Struct, frozen=True):

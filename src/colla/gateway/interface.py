@@ -248,6 +248,10 @@ class Resolver(Protocol):
         """
         ...
 
+    def find_name(self, service: ServiceId) -> str | None:
+        """Return the name by which `locate` finds a service now, or None if it is unknown or removed."""
+        ...
+
     def list_services(self) -> Sequence[ListedService]:
         """Return a summary of every service in the group, including private ones.
 

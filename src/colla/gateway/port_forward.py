@@ -12,6 +12,7 @@ Invariants:
 - A forward has at most `CONNECTIONS_MAX` connections.
 - On loopback, connections from other local users are rejected. So are cross-site browser requests, as on the
   gateway's private listener.
+- A shared forward belongs to one service, whatever its name. Its port is stored, so a restart keeps it.
 - The node's image opens no forward, because only a user ID could identify its clients (`local_auth`).
 """
 
@@ -20,10 +21,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from random import Random
 from socket import socket
+from typing import Annotated
+
+import msgspec
 
 from colla.fair_pool import MEMBERS, PoolSlot, find_client_share, fit_to_file_limit
 from colla.gateway.balancer import ReplicaBalancer
@@ -47,13 +51,14 @@ from colla.gateway.interface import (
     listen_as_localhost,
     listen_preferring,
 )
-from colla.gateway.local_auth import can_identify_peers, find_peer_uid, find_udp_uids
+from colla.gateway.local_auth import can_identify_peers, find_peer_uid, find_udp_uids, trusts_user_ids
 from colla.gateway.stages.forward import strip_gateway_cookies
 from colla.gateway.tunnels import BUFFER_BYTES, ConnectionLimiter, SocketStream, pump
 from colla.gateway.waiting import QueuedRequest, ReplacementQueue, WaitingClient
 from colla.host.prerequisites import is_node_image
 from colla.http.head import HEAD_END, split_head
 from colla.model.errors import CollaError
+from colla.model.ids import ServiceId
 from colla.model.lan import preferred_port
 from colla.model.service import ContainerPort
 from colla.platforms import get_user_id
@@ -158,6 +163,34 @@ class PortForward:
             )
         # Browsers send the gateway's session cookie to every port of its host name, so remove it.
         return _COOKIES.sub(lambda cookies: strip_gateway_cookies(cookies[0]), text).encode("latin-1")
+
+
+class SharedPort(msgspec.Struct, frozen=True):
+    """The loopback port of a service's shared forward."""
+
+    service: ServiceId
+    port: Annotated[int, msgspec.Meta(ge=1, le=65535)]
+
+
+class SharedPortForward(PortForward):
+    """A loopback port for programs that keep a service's address, such as a network drive.
+
+    It follows a rename. It never leads to another service that takes the name, because a program that
+    synchronizes files would send them there, or delete its own copies.
+    """
+
+    def __init__(self, forwards: PortForwardManager, service: ServiceId, port: int) -> None:
+        super().__init__(
+            forwards, forwards.resolver.find_name(service) or service.hex(), LOOPBACK, port, None
+        )
+        self._service = service
+
+    async def _serve(self, client: SocketStream, slot: PoolSlot) -> None:
+        name = self._forwards.resolver.find_name(self._service)
+        if name is None:
+            raise TunnelError("unreachable", "the service was removed, or this node does not know it yet")
+        self.host_name = name
+        await super()._serve(client, slot)
 
 
 class UdpSession:
@@ -332,14 +365,28 @@ class _BrowserRejectingStream(SocketStream):
 
 
 class PortForwardManager:
-    """Owns a node's port forwards and connects their clients to replicas."""
+    """Owns a node's port forwards and connects their clients to replicas.
 
-    def __init__(self, resolver: Resolver, tunnels: TunnelOpener, rng: Random) -> None:
+    Args:
+        shared_ports: The ports of the shared forwards before a restart, least recently requested first.
+        save: Stores a new list of these ports.
+    """
+
+    def __init__(
+        self,
+        resolver: Resolver,
+        tunnels: TunnelOpener,
+        rng: Random,
+        shared_ports: Sequence[SharedPort] = (),
+        save: Callable[[list[SharedPort]], Awaitable[None]] | None = None,
+    ) -> None:
         self.resolver = resolver
         self._tunnels = tunnels
         self._balancer = ReplicaBalancer(rng)
         self._open: list[PortForward] = []
-        self._shared: dict[str, PortForward] = {}
+        self._shared: dict[ServiceId, PortForward] = {}
+        self._shared_ports = {shared.service: shared.port for shared in shared_ports[-SHARED_FORWARDS_MAX:]}
+        self._save = save
         self._sharing = asyncio.Lock()
         self._queue = ReplacementQueue(resolver)
 
@@ -361,18 +408,84 @@ class PortForwardManager:
             CollaError: `service_unknown`, `port_unknown`, `not_allowed`, `port_in_use` or
                 `too_many_forwards`.
         """
+        if len(self._open) >= FORWARDS_MAX:
+            raise CollaError(
+                "too_many_forwards",
+                f"The limit of {FORWARDS_MAX} open port forwards has been reached.",
+                "Close one of them first, by stopping the `colla port-forward` that opened it.",
+            )
+        located, target_port = await self._locate_target(host_name, to)
+        what = f"the port forward to {host_name}"
+        kind = PortForward
+        if target_port is not None and target_port.protocol == "udp":
+            listeners = [bind_udp(address, port or 0, what)]
+            kind = UdpPortForward
+        elif port is None:
+            listeners = listen_preferring(address, preferred_port(located.service), what)
+        else:
+            listeners = listen_as_localhost(address, port, what)
+        forward = kind(self, host_name, address, listeners[0].getsockname()[1], target_port)
+        await self._start(forward, listeners)
+        return forward
+
+    async def open_shared(self, host_name: str) -> PortForward:
+        """Return the one forward to the service `host_name` that its callers share and never close.
+
+        It gets its former port if that is free. Beyond `SHARED_FORWARDS_MAX` services, the forward that was
+        requested least recently is closed, so shared forwards cannot use up the limit. Raises as `open`.
+        """
+        async with self._sharing:
+            located, _ = await self._locate_target(host_name, "")
+            service = located.service
+            if self._shared.get(service) not in self._open:
+                port = self._shared_ports.get(service, preferred_port(service))
+                listeners = listen_preferring(LOOPBACK, port, f"the port forward to {host_name}")
+                await self._start_shared(service, listeners)
+            self._shared_ports.pop(service, None)
+            self._shared_ports[service] = self._shared[service].port
+            if len(self._shared_ports) > SHARED_FORWARDS_MAX:
+                oldest = next(iter(self._shared_ports))
+                del self._shared_ports[oldest]
+                if oldest in self._shared:
+                    await self._shared.pop(oldest).close()
+            if self._save is not None:
+                await self._save([SharedPort(*entry) for entry in self._shared_ports.items()])
+            return self._shared[service]
+
+    async def reopen_shared(self) -> list[str]:
+        """Open the shared forwards from before a restart, even if their services are not known yet.
+
+        Nothing is opened on a system that cannot keep other local users out.
+
+        Returns:
+            A warning for each port that could not be opened. The next start tries it again.
+        """
+        if not trusts_user_ids():
+            return []
+        warnings = []
+        async with self._sharing:
+            for service, port in self._shared_ports.items():
+                name = self.resolver.find_name(service)
+                try:
+                    listeners = listen_as_localhost(LOOPBACK, port, name or "a removed service")
+                except CollaError as error:
+                    if name is not None:
+                        warnings.append(
+                            f"{error.message} Unmount any drive that uses this port. Then free the port and "
+                            f"restart the node, or run `colla open {name}` to get another one."
+                        )
+                else:
+                    await self._start_shared(service, listeners)
+        return warnings
+
+    async def _locate_target(self, host_name: str, to: str) -> tuple[ResolvedService, ContainerPort | None]:
+        """Return the service and the container port that a new forward may reach. Raises as `open`."""
         if is_node_image():
             raise CollaError(
                 "not_allowed",
                 "A node in the container image forwards no ports, because it cannot tell your connections "
                 "from those of other programs on its host.",
                 f"Forward the port on another of your nodes, or run `colla open {host_name}` for a browser.",
-            )
-        if len(self._open) >= FORWARDS_MAX:
-            raise CollaError(
-                "too_many_forwards",
-                f"The limit of {FORWARDS_MAX} open port forwards has been reached.",
-                "Close one of them first, by stopping the `colla port-forward` that opened it.",
             )
         located = self.resolver.locate(host_name) or await self.resolver.locate_fresh(
             host_name, CONNECT_TIMEOUT_S
@@ -383,40 +496,22 @@ class PortForwardManager:
                 f"There is no service called {host_name}.",
                 "Run `colla ls` to list the services.",
             )
-        what = f"the port forward to {host_name}"
         target_port = find_port(located, to) if to else None
         index = None if target_port is None else located.ports.index(target_port)
         if denial := self.resolver.find_denial(located.service, index):
             raise CollaError(
                 "not_allowed", str(denial), f"Run `colla inspect {host_name}` to see who may use it."
             )
-        kind = PortForward
-        if target_port is not None and target_port.protocol == "udp":
-            listeners = [bind_udp(address, port or 0, what)]
-            kind = UdpPortForward
-        elif port is None:
-            listeners = listen_preferring(address, preferred_port(located.service), what)
-        else:
-            listeners = listen_as_localhost(address, port, what)
-        forward = kind(self, host_name, address, listeners[0].getsockname()[1], target_port)
+        return located, target_port
+
+    async def _start(self, forward: PortForward, listeners: list[socket]) -> None:
         for listener in listeners:
             await forward.listen(listener)
         self._open.append(forward)
-        return forward
 
-    async def open_shared(self, host_name: str) -> PortForward:
-        """Return the one forward to the service `host_name` that its callers share and never close.
-
-        Beyond `SHARED_FORWARDS_MAX` services, the forward that was requested least recently is closed, so
-        shared forwards cannot use up the limit. Raises as `open`.
-        """
-        async with self._sharing:
-            self._shared = {name: shared for name, shared in self._shared.items() if shared in self._open}
-            forward = self._shared.pop(host_name, None)
-            self._shared[host_name] = await self.open(host_name) if forward is None else forward
-            if len(self._shared) > SHARED_FORWARDS_MAX:
-                await self._shared.pop(next(iter(self._shared))).close()
-            return self._shared[host_name]
+    async def _start_shared(self, service: ServiceId, listeners: list[socket]) -> None:
+        self._shared[service] = SharedPortForward(self, service, listeners[0].getsockname()[1])
+        await self._start(self._shared[service], listeners)
 
     def unregister(self, forward: PortForward) -> None:
         """Remove a forward that is closing from the list of open forwards."""

@@ -49,7 +49,6 @@ from colla.core.contract.views import NodeIdentity
 from colla.core.node import ContributionApplied, Core, SetContribution
 from colla.core.volumes.requests import HandOverVolumes
 from colla.files.atomic_file import write_atomically
-from colla.gateway.port_forward import PortForwardManager
 from colla.host.bundle import get_node_platform
 from colla.model.contribution import Contribution, check_contribution
 from colla.model.errors import CollaError
@@ -70,6 +69,7 @@ from colla.node.dashboard.server import DashboardServer
 from colla.node.directory_guard import DirectoryGuard, abandon_directory, wait_for_previous_node
 from colla.node.domains.service import HttpsService
 from colla.node.effects import NodeEffectPerformer
+from colla.node.ingress.forward_file import load_port_forwards
 from colla.node.ingress.lan_offers import LanOffers
 from colla.node.ingress.origin_file import load_origin_history
 from colla.node.ingress.service_access import (
@@ -361,7 +361,7 @@ class NodeDaemon:
         self.tunnels = tunnels = NodeTunnels(
             core, links, replicas.endpoint_of, self.volumes, replicas.derive_token, replicas.drainer
         )
-        self.forwards = PortForwardManager(resolver, tunnels, SystemRandom())
+        self.forwards = load_port_forwards(self.directory, resolver, tunnels)
         self._create_gateway(resolver, tunnels)
         self.jobs = JobService(self)
         self.replica_rpc = ReplicaRpc(
@@ -568,6 +568,8 @@ class NodeDaemon:
             await self._open_local_gateway()
             self.tunnels.oidc.gateway_port = int(self.gateway.address.rpartition(":")[2])
             await self.gateway.contribute(contributed, may_open_later=settings.is_lan_port_automatic)
+            for warning in await self.forwards.reopen_shared():
+                self.node_events.publish(LocalEvent("forward_not_reopened", warning))
             self.https.start()
             spawn(
                 partial(follow_public_relays, lambda: self.core, self.settings, self.links.set_public_relays)

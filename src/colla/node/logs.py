@@ -38,6 +38,7 @@ RECENT_EVENTS_MAX = 512
 """How many events are kept for subscribers that connect later."""
 WARNING_FIXES: dict[str, FixAction] = {
     "database_corrupt": "run_doctor",
+    "forward_not_reopened": "restart_node",
     "founding_file_repaired": "run_doctor",
     "gateway_moved": "restart_node",
     "port_moved": "run_doctor",

@@ -266,6 +266,9 @@ class FakeGroup:
     def report_failed(self, service: ServiceId, replica: ReplicaId) -> None:
         self.failed.append(replica)
 
+    def find_name(self, service: ServiceId) -> str | None:
+        return "blog" if self.located is not None and self.located.service == service else None
+
     def list_services(self) -> Sequence[ListedService]:
         return self.listed
 

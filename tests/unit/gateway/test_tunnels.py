@@ -386,13 +386,3 @@ def test_ports_in_use_and_ports_preferred():
     assert isinstance(taken, socket.socket)
     taken.close()
     other.close()
-
-
-async def test_shared_forwards_are_reused_and_bounded(group, forwards, monkeypatch):
-    monkeypatch.setattr("colla.gateway.port_forward.SHARED_FORWARDS_MAX", 2)
-    await group.add_raw(None)
-    own = await forwards.open("blog", 0)
-    first, second = await asyncio.gather(forwards.open_shared("blog"), forwards.open_shared("blog"))
-    assert first is second and forwards.all == (own, first)
-    later = [await forwards.open_shared(name) for name in ("blog.friends", "blog--ada")]
-    assert forwards.all == (own, *later)

@@ -212,6 +212,17 @@ class NodeResolver:
         if (known := self._core().catalog.service(service)) is not None:
             self._core().user.get_state(known, now(), ask=True)
 
+    def find_name(self, service: ServiceId) -> str | None:
+        """Return the name by which `locate` finds a service now, or None if it is unknown or removed."""
+        core = self._core()
+        found = core.catalog.service(service)
+        if found is None:
+            return None
+        name = core.display_name(found)
+        # Two services of one owner can have the same name, which then leads to only one of them.
+        holder = self._find_service(name)
+        return name if holder is not None and holder.id == service else None
+
     def list_services(self) -> Sequence[ListedService]:
         """Return the services that this node's member may use, with their cached replica counts."""
         core = self._core()

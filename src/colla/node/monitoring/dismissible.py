@@ -45,6 +45,7 @@ DISMISSALS: Final = {
     "database_corrupt": "repaired-files",
     "founding_file_repaired": "repaired-files",
     "disk_failing": "repaired-files",
+    "forward_not_reopened": "new-port",
     "gateway_moved": "new-port",
     "port_moved": "new-port",
     "base_url_proposed": "unused-name",
