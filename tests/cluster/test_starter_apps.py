@@ -13,7 +13,7 @@ import sys
 import zipfile
 from collections.abc import AsyncIterator, Iterator
 from datetime import date
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Any
 
 import aiohttp
@@ -222,7 +222,6 @@ async def use_calendar(browser: DashboardBrowser, attic: RealNode) -> None:
     assert (await send(attic, "calendar", "GET", "/group/calendar/gym.ics"))[0] == 404
     await save_screenshot(browser, "calendar")
 
-    await browser.button("Connect a phone").click()
     await tab.get_by_role("link", name="Manage calendars").click()
     await browser.wait_for_text("Group calendar")
 
@@ -466,6 +465,8 @@ async def test_an_upload_from_a_vanished_phone_is_removed(
 async def put_files(album: RealNode, *paths: str, size_kib: int = 1) -> None:
     """Upload files that start with their own paths."""
     for path in paths:
+        for folder in reversed(PurePosixPath(path).parents[:-1]):
+            assert (await send(album, "album", "MKCOL", f"/{folder}"))[0] in (201, 405)
         content = io.BytesIO(path.encode().ljust(size_kib << 10))
         assert (await send(album, "album", "PUT", f"/{path}", data=content))[0] == 201
 
@@ -567,7 +568,7 @@ async def test_every_deletion_is_a_rename_and_outlasts_a_restart(empty_album: Re
         ("DELETE", "/a/dav", None),
         ("POST", "/a/post?delete", None),
         ("POST", "/?delete", ["/a/list"]),
-        ("POST", "/.page/?delete", ["/a/elsewhere"]),
+        ("POST", "/b?delete", ["/a/elsewhere"]),
         ("DELETE", "/", None),
     ):
         assert (await send(album, "album", method, path, json=body))[0] == 200
@@ -591,11 +592,9 @@ async def test_an_unfinished_upload_does_not_go_to_the_trash(empty_album: RealNo
 
 async def test_the_trash_is_reached_only_through_its_own_requests(empty_album: RealNode) -> None:
     album = empty_album
-    await put_files(album, "secret", ".hidden", "shown")
-    for name in ("secret", ".hidden"):
-        await send(album, "album", "DELETE", f"/{name}")
-    ((path, item),) = (await list_trash(album)).items()
-    assert path == "secret"
+    await put_files(album, "secret", "shown")
+    await send(album, "album", "DELETE", "/secret")
+    item = (await list_trash(album))["secret"]
     for listing in ("/", "/?ls&dots", "/?tree=&dots", "/?tar&dots", "/?zip&dots"):
         status, body = await send(album, "album", "GET", listing)
         assert status == 200 and TRASH.encode() not in body, listing

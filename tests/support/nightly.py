@@ -101,10 +101,12 @@ PARTS: dict[str, tuple[str, ...]] = {
         "tests/cluster/test_direct_egress.py",
     ),
     "sources": ("tests/cluster/test_deploy_sources.py", "tests/cluster/test_starter_apps.py"),
+    "drive": ("tests/cluster/test_starter_drive.py",),
     "app-upgrades": (
         "tests/cluster/test_app_upgrade.py",
         "tests/cluster/test_recommended_apps.py",
         "tests/cluster/test_starter_calendar.py",
+        "tests/cluster/test_starter_files_page.py",
         "tests/cluster/test_starter_wiki.py",
     ),
     "dashboard": (

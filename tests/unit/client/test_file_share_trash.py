@@ -47,7 +47,7 @@ def write(path: Path, text: str = "old", size_bytes: int = 0) -> Path:
 
 
 def list_paths(trash: Any) -> list[str]:
-    return [trash.describe(item)["path"] for item in trash.list_items()]
+    return [item.path for item in trash.list_items()]
 
 
 def test_an_item_stays_for_30_days(trash: Any) -> None:
@@ -112,7 +112,7 @@ def test_putting_back_spares_a_file_that_appears_after_the_check(
 ) -> None:
     trash.add([write(trash.root / "a")], "anna", 0)
     newer = write(trash.root / "a", "new")
-    monkeypatch.setattr(os.path, "lexists", lambda _: False)
+    monkeypatch.setattr(os.path, "lexists", lambda path: path != newer and path.exists())
     assert trash.restore(*trash.list_items()) == "a (restored)"
     assert newer.read_text() == "new"
 
@@ -137,15 +137,15 @@ def delete_restore_and_remove(trash: Any) -> None:
 
 
 def crash_at(step: int, patch: pytest.MonkeyPatch) -> None:
-    """Make the change to the file system with this number end the process."""
+    """Make the change to the file system with this number end the process, so that no later one happens."""
     steps = itertools.count()
 
     def change(original: Any, *arguments: Any, **options: Any) -> None:
-        if next(steps) == step:
+        if next(steps) >= step:
             raise CrashError
         original(*arguments, **options)
 
-    for name in ("mkdir", "rename", "link", "unlink", "rmdir"):
+    for name in ("mkdir", "rename", "replace", "link", "unlink", "rmdir"):
         patch.setattr(os, name, partial(change, getattr(os, name)))
 
 
@@ -166,3 +166,71 @@ def test_a_crash_at_any_step_loses_nothing_and_leaves_no_half_folder(tmp_path: P
         assert len(list(root.glob("unwanted/*"))) in (0, 2)
         assert not any((root / RECIPE.TRASH_NAME).iterdir())
     assert step > 15
+
+
+def save(trash: Any, name: str, user: str, now_ns: int, size_bytes: int = 0) -> None:
+    """Replace a file with one whose text is the time."""
+    with trash.open_draft() as draft:
+        trash.replace(write(draft, str(now_ns), size_bytes), trash.root / name, user, now_ns)
+
+
+def list_texts(trash: Any) -> list[str]:
+    return [trash.get_content(item).read_text().strip() for item in trash.list_items()]
+
+
+def test_versions_go_before_deleted_files_and_the_first_of_a_persons_saves_goes_last(trash: Any) -> None:
+    trash.add([write(trash.root / "photo", "photo", 200_000)], "anna", 0)
+    write(trash.root / "a", "original", 200_000)
+    for now_ns, user in enumerate(["anna", "anna", "anna", "ben", "ben", "ben"], 1):
+        save(trash, "a", user, now_ns, 200_000)
+        trash = open_trash(trash.root)  # A failover forgets nothing of this.
+    assert list_texts(trash) == ["photo", "original", "3", "5"]
+    trash.add([write(trash.root / "film", "film", 500_000)], "anna", 7)
+    assert list_texts(trash) == ["photo", "3", "film"]
+
+
+def test_a_version_that_fits_only_without_deleted_files_is_dropped_alone(trash: Any) -> None:
+    trash.add([write(trash.root / "photo", "photo", 600_000)], "anna", 0)
+    write(trash.root / "a", "small")
+    save(trash, "a", "anna", 1, 600_000)
+    assert not trash.can_keep_version(trash.root / "a", "ben", 2)
+    save(trash, "a", "ben", 2)
+    assert list_texts(trash) == ["photo", "small"]
+    assert (trash.root / "a").read_text() == "2"
+
+
+def test_a_draft_displaces_nothing(trash: Any) -> None:
+    trash.add([write(trash.root / "a")], "anna", 0)
+    with trash.open_draft() as draft:
+        write(draft, size_bytes=9_000_000)
+        trash.prune(1)
+    assert list_paths(trash) == ["a"] and not draft.exists()
+
+
+def test_the_number_of_versions_is_limited(trash: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(RECIPE.Trash.prune.__globals__, "VERSIONS_MAX", 2)
+    trash.add([write(trash.root / "photo", "photo")], "anna", 0)
+    write(trash.root / "a", "original")
+    for now_ns in range(1, 5):
+        save(trash, "a", "anna", now_ns)
+    assert list_texts(trash) == ["photo", "original", "3"]
+
+
+@pytest.mark.parametrize("inner", ["", "inner"], ids=["file", "folder"])
+def test_a_crash_during_a_replacement_leaves_the_old_or_the_new_content(tmp_path: Path, inner: str) -> None:
+    for step in itertools.count():
+        root = tmp_path / str(step)
+        target = write(root / "a" / inner)
+        source = write(root / "b" / inner, "new")
+        trash = open_trash(root)
+        with pytest.MonkeyPatch.context() as patch, suppress(CrashError):
+            crash_at(step, patch)
+            trash.replace(root / "b", root / "a", "anna", 0)
+            break
+        trash = open_trash(root)
+        if source.exists():
+            assert target.read_text() == "old"
+        else:
+            assert target.read_text() == "new"
+            assert (trash.get_content(*trash.list_items()) / inner).read_text() == "old"
+    assert step > 3

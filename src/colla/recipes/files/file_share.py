@@ -1,4 +1,4 @@
-"""Runs copyparty, in which everyone whom colla has identified may read, write, move and delete."""
+"""Runs copyparty and WsgiDAV, in which everyone whom colla has identified may read and change files."""
 
 import itertools
 import os
@@ -7,7 +7,8 @@ from pathlib import Path
 
 from copyparty.__main__ import main
 from copyparty.th_srv import EXTS_TH, ThumbSrv
-from trash_requests import manage_trash
+from page_requests import route_requests
+from shared_folder import TRASH
 from unfinished_uploads import manage_uploads
 
 CACHE = Path(os.environ["TMPDIR"]) / ".cache"
@@ -43,8 +44,9 @@ def make_thumbnail(server, *arguments, make=ThumbSrv.get):
 
 
 ThumbSrv.get = make_thumbnail
+TRASH.recover()
 manage_uploads()
-manage_trash()
+route_requests()
 CACHE.mkdir(exist_ok=True)
 os.environ["XDG_CONFIG_HOME"] = str(CACHE)
 main(["copyparty", "-c", "copyparty.conf"])

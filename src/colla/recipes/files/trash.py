@@ -1,10 +1,14 @@
-"""Keeps deleted files and folders in the volume, from where they can be put back.
+"""Keeps deleted files and replaced versions in the volume, from where they can be put back.
 
-An item is the directory `DELETED_NS-SIZE_BYTES`, so that one listing tells what to remove. It holds
-`origin.json`, and the file or folder as `content`.
+An item is the directory `DELETED_NS-SIZE_BYTES`. It holds `origin.json`, and the file or folder as `content`.
+The trash's folder also holds drafts, which are new files that do not have their names yet.
 
-Invariant: one rename makes an item complete, and one rename ends it. After a crash or a failover, a file is
-therefore in its folder or in the trash, and a directory without `content` is a leftover.
+Invariants:
+
+- One rename or link makes an item complete, and one rename ends it. After a crash or a failover, a file is
+  therefore in its folder or in the trash, and a directory without `content` is a leftover.
+- Nothing is written in place. A name holds its whole old content, or its whole new content.
+- An item never displaces one of a higher `ItemPriority`.
 """
 
 import errno
@@ -15,31 +19,46 @@ import re
 import shutil
 import stat
 import threading
-from contextlib import suppress
-from dataclasses import dataclass
+import uuid
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from enum import IntEnum
 from pathlib import PurePosixPath
 
 TRASH_NAME = ".deleted-files"
-"""copyparty.conf denies everyone access to this folder."""
+"""copyparty.conf and shared_folder.py deny everyone access to this folder."""
 RETENTION_NS = 30 * 86_400 * 10**9
 SIZE_DIVISOR = 10
 """The trash takes at most this part of the volume."""
 FREE_DIVISOR = 5
 """The trash leaves this part of the volume free."""
+VERSIONS_MAX = 10_000
+"""Each save looks at all items, so years of small autosaves must not slow it down."""
 OVERHEAD_BYTES = 8192
 """More than an item's directory and origin take."""
 SUFFIX_CHARACTERS_MAX = 8
 STEM_BYTES_MAX = 200
 """This leaves room in a name for a number and a suffix."""
 ITEM_NAME = re.compile(r"([0-9]+)-([0-9]+)")
+DRAFT_PREFIX = "draft-"
+PENDING_SUFFIX = ".pending"
+"""Marks an item whose replacement has not taken its name yet."""
 
 
-@dataclass(frozen=True, order=True)
+@dataclass(order=True)
 class TrashItem:
-    """A deleted file or folder. Items sort by the time of their deletion."""
+    """A deleted file or folder, or a replaced version. Items sort by the time at which they arrived.
+
+    Attributes:
+        path: Its former path below the root.
+        user: Who deleted or replaced it.
+    """
 
     deleted_ns: int
     size_bytes: int
+    path: str = field(default="", compare=False)
+    user: str = field(default="", compare=False)
+    is_replaced: bool = field(default=False, compare=False)
 
     @property
     def name(self):
@@ -50,18 +69,55 @@ class TrashItem:
         return self.size_bytes + OVERHEAD_BYTES
 
 
+class ItemPriority(IntEnum):
+    """The order in which items give way. Among equals, the oldest goes first."""
+
+    EXPIRED = 0
+    INTERMEDIATE_VERSION = 1
+    """The person who replaced it had also made the file's previous save."""
+    VERSION = 2
+    DELETED = 3
+
+
 class TrashFullError(Exception):
     """The trash cannot keep a deletion."""
 
 
 def parse_item(name):
-    """Return the item that has this name, or None if the name is not that of an item."""
+    """Return an item that equals the one with this name, or None if the name is not that of an item."""
     match = ITEM_NAME.fullmatch(name)
     return TrashItem(int(match[1]), int(match[2])) if match else None
 
 
+def rank_items(items, now_ns):
+    """Return each of `items`, which are oldest first, with its priority, in the order in which they go."""
+    ranked = []
+    last_savers = {}
+    for item in items:
+        if now_ns - item.deleted_ns >= RETENTION_NS:
+            priority = ItemPriority.EXPIRED
+        elif not item.is_replaced:
+            priority = ItemPriority.DELETED
+            last_savers.pop(item.path, None)
+        elif last_savers.get(item.path) == item.user:
+            priority = ItemPriority.INTERMEDIATE_VERSION
+        else:
+            priority = ItemPriority.VERSION
+            last_savers[item.path] = item.user
+        ranked.append((priority, item))
+    return sorted(ranked, key=lambda pair: pair[0])
+
+
 def is_folder(path):
     return path.is_dir() and not path.is_symlink()
+
+
+def discard(path):
+    """Delete a file or folder for good, if it exists."""
+    if is_folder(path):
+        shutil.rmtree(path)
+    else:
+        path.unlink(missing_ok=True)
 
 
 def measure_bytes(path):
@@ -123,40 +179,60 @@ class Trash:
         self._directory = root / TRASH_NAME
         self._measure_volume = measure_volume
         self._lock = threading.RLock()
+        self._items = {}
+        self._drafts = []
 
     def recover(self):
-        """Remove what a crash has left, and make sure that no upload takes the trash's name."""
+        """Undo what a crash has left half done, and make sure that no upload takes the trash's name."""
         self._directory.mkdir(exist_ok=True)
-        for item in self.list_items():
-            if not os.path.lexists(self._get_content(item)):
-                self.remove(item)
+        for name in self._list_names():
+            if name.startswith(DRAFT_PREFIX):
+                discard(self._directory / name)
+            elif name.endswith(PENDING_SUFFIX):
+                self._settle(name.removesuffix(PENDING_SUFFIX))
 
     def list_items(self):
         """Return all items, oldest first."""
         with self._lock:
-            names = [path.name for path in self._directory.glob("*")]
-        return sorted(filter(None, map(parse_item, names)))
+            items = {name: self._items.get(name) or self._load(name) for name in self._list_names()}
+            self._items = {name: item for name, item in items.items() if item is not None}
+            return sorted(self._items.values())
 
-    def describe(self, item):
-        """Return the item's former `path` below the root, the `user` who deleted it, and `is_folder`.
+    def find_item(self, name):
+        """Return the item that has this name.
 
         Raises:
             FileNotFoundError: The item is not in the trash.
         """
-        content = self._get_content(item)
         with self._lock:
-            content.lstat()
-            try:
-                origin = json.loads(content.with_name("origin.json").read_bytes())
-            except (FileNotFoundError, ValueError):  # The content is worth more than its name.
-                origin = {"path": f"Deleted {item.name}", "user": ""}
-            return origin | {"is_folder": is_folder(content)}
+            item = self._load(name)
+        if item is None:
+            raise FileNotFoundError(name)
+        return item
+
+    def get_content(self, item):
+        """Return the path at which an item's file or folder is stored."""
+        return self._directory / item.name / "content"
+
+    @contextmanager
+    def open_draft(self):
+        """Yield an unused path in the volume that nobody can see. Whatever stays there is deleted."""
+        self._directory.mkdir(exist_ok=True)
+        draft = self._directory / f"{DRAFT_PREFIX}{uuid.uuid4().hex}"
+        with self._lock:
+            self._drafts.append(draft)
+        try:
+            yield draft
+        finally:
+            with self._lock:
+                self._drafts.remove(draft)
+                discard(draft)
 
     def find_displaced(self, sizes_bytes, now_ns):
-        """Return the items that would have to go for new ones of these sizes.
+        """Return the items that would have to go for deletions of these sizes.
 
         Raises:
-            TrashFullError: Some of the new ones would have to go too.
+            TrashFullError: Some of the new items would have to go too.
         """
         items = self.list_items()
         added = [TrashItem(now_ns, size_bytes) for size_bytes in sizes_bytes]
@@ -165,20 +241,57 @@ class Trash:
             raise TrashFullError
         return excess
 
+    def can_keep_version(self, path, user, now_ns):
+        """Return whether a file would be kept if `user` replaced it now with one of the same size."""
+        version = self._describe(path, user, now_ns, is_replaced=True)
+        return version not in self._find_excess([*self.list_items(), version], now_ns, version.cost_bytes)
+
     def add(self, paths, user, now_ns):
-        """Move files and folders into the trash, and remove the oldest items to make room.
+        """Move files and folders into the trash, remove other items to make room, and return the new items.
 
         Raises:
             TrashFullError: The trash could not keep them all, so none has moved. If the volume refuses a
                 write instead, the earlier paths have moved.
         """
         with self._lock:
-            sizes_bytes = [measure_bytes(path) for path in paths]
-            displaced = self.find_displaced(sizes_bytes, now_ns)
-            for number, (path, size_bytes) in enumerate(zip(paths, sizes_bytes, strict=True)):
-                self._move_in(path, TrashItem(now_ns + number, size_bytes), user)
+            items = [self._describe(path, user, now_ns + number) for number, path in enumerate(paths)]
+            displaced = self.find_displaced([item.size_bytes for item in items], now_ns)
+            try:
+                for item in items:
+                    self._store(item, os.rename)
+            except OSError as error:
+                if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.ENAMETOOLONG):
+                    raise TrashFullError from error
+                raise
             for item in displaced:
                 self.remove(item)
+        return items
+
+    def replace(self, source, target, user, now_ns):
+        """Rename `source` to `target`, which exists, and keep what was there.
+
+        A file that replaces a file is a save, whose old version is kept only within the trash's limits. If
+        either is a folder, the old content counts as deleted.
+
+        Raises:
+            TrashFullError: The trash cannot keep what counts as deleted, so nothing has changed.
+            OSError: The volume has refused a write, and `target` is as before.
+        """
+        with self._lock:
+            if is_folder(source) or is_folder(target):
+                self._replace_in_two_steps(source, target, user, now_ns)
+            elif target.stat().st_size == 0:  # Many clients create an empty file before they write it.
+                source.replace(target)
+            else:
+                self._replace_file(source, target, user, now_ns)
+
+    def mark_replaced(self, item, path):
+        """Make a deleted file count as an earlier version of the file at `path`."""
+        relative = path.relative_to(self.root).as_posix()
+        version = TrashItem(item.deleted_ns, item.size_bytes, relative, item.user, is_replaced=True)
+        with self._lock:
+            self._write_origin(version)
+            self._items[item.name] = version
 
     def restore(self, item):
         """Put an item back, under another name if its own is taken, and return its path below the root.
@@ -187,72 +300,144 @@ class Trash:
             FileNotFoundError: The item is not in the trash.
         """
         with self._lock:
-            origin = PurePosixPath("/", self.describe(item)["path"])
+            origin = PurePosixPath("/", self.find_item(item.name).path)
             *folders, name = (part for part in origin.parts[1:] if part != "..")
             folder = self.root
             for folder_name in folders:
                 folder = make_folder(folder, folder_name)
             for candidate in suggest_names(name):
-                if move_unless_taken(self._get_content(item), folder / candidate):
+                if move_unless_taken(self.get_content(item), folder / candidate):
                     break
             self.remove(item)
         return (folder / candidate).relative_to(self.root).as_posix()
 
     def remove(self, item):
         """Delete an item for good, if it exists."""
-        content = self._get_content(item)
+        content = self.get_content(item)
         with self._lock:
             with suppress(FileNotFoundError):
                 content.rename(content.with_name("removed"))  # Half of a folder must not look complete.
-            with suppress(FileNotFoundError):
-                shutil.rmtree(content.parent)
+            self._items.pop(item.name, None)
+            discard(content.parent)
 
     def prune(self, now_ns):
-        """Remove the oldest items until the trash is within its limits."""
+        """Remove items until the trash is within its limits."""
         with self._lock:
             for item in self._find_excess(self.list_items(), now_ns):
                 self.remove(item)
 
-    def free(self, needed_bytes):
-        """Remove the oldest items to free this much. Remove none if all of them would not be enough."""
+    def free(self, needed_bytes, now_ns):
+        """Remove items to free this much. Remove none if all of them would not be enough."""
         with self._lock:
             items = self.list_items()
             if needed_bytes > sum(item.size_bytes for item in items):
                 return
-            for item in items:
+            for _, item in rank_items(items, now_ns):
                 if needed_bytes > 0:
                     self.remove(item)
                     needed_bytes -= item.size_bytes
 
-    def _get_content(self, item):
-        return self._directory / item.name / "content"
+    def _list_names(self):
+        try:
+            return os.listdir(self._directory)  # noqa: PTH208 - Paths would slow each save down.
+        except FileNotFoundError:
+            return []
+
+    def _describe(self, path, user, now_ns, is_replaced=False):
+        relative = path.relative_to(self.root).as_posix()
+        return TrashItem(now_ns, measure_bytes(path), relative, user, is_replaced)
+
+    def _load(self, name):
+        """Return the item with this name, or None. A leftover of that name is removed."""
+        item = parse_item(name)
+        if item is None:
+            return None
+        content = self.get_content(item)
+        if not os.path.lexists(content):
+            self.remove(item)
+            return None
+        try:
+            origin = json.loads(content.with_name("origin.json").read_bytes())
+        except (FileNotFoundError, ValueError):  # The content is worth more than its name.
+            origin = {"path": f"Deleted {name}"}
+        item.path = origin["path"]
+        item.user = origin.get("user", "")
+        item.is_replaced = origin.get("is_replaced", False)
+        return item
+
+    def _write_origin(self, item):
+        origin = {"path": item.path, "user": item.user, "is_replaced": item.is_replaced}
+        unfinished = self.get_content(item).with_name("origin.new")
+        unfinished.write_text(json.dumps(origin))
+        unfinished.replace(unfinished.with_name("origin.json"))
+
+    def _store(self, item, transfer):
+        """Make an item complete, where `transfer` is `os.rename` or `os.link`."""
+        content = self.get_content(item)
+        try:
+            content.parent.mkdir(parents=True)
+            self._write_origin(item)
+            transfer(self.root / item.path, content)
+        except OSError:
+            if not os.path.lexists(content):
+                self.remove(item)
+            raise
+
+    def _replace_file(self, source, target, user, now_ns):
+        version = self._describe(target, user, now_ns, is_replaced=True)
+        self._store(version, os.link)  # A rename would leave the name empty for a moment.
+        try:
+            source.replace(target)
+        except OSError:
+            self.remove(version)
+            raise
+        # A version that cannot stay must not displace others on its way out.
+        if version in self._find_excess(self.list_items(), now_ns):
+            self.remove(version)
+        self.prune(now_ns)
+
+    def _replace_in_two_steps(self, source, target, user, now_ns):
+        item = self._describe(target, user, now_ns)
+        self.find_displaced([item.size_bytes], now_ns)
+        (self._directory / f"{item.name}{PENDING_SUFFIX}").touch()
+        try:
+            self._store(item, os.rename)
+            source.rename(target)
+        finally:
+            self._settle(item.name)
+        self.prune(now_ns)
+
+    def _settle(self, name):
+        """End the replacement of the item `name`. The item returns if nothing has taken its place."""
+        item = self._load(name)
+        if item is not None and not os.path.lexists(self.root / item.path):
+            self.restore(item)
+        (self._directory / f"{name}{PENDING_SUFFIX}").unlink()
+
+    def _measure_drafts_bytes(self):
+        total_bytes = 0
+        with self._lock:
+            for draft in self._drafts:
+                with suppress(FileNotFoundError):  # It has not been created, or already has its name.
+                    total_bytes += measure_bytes(draft)
+        return total_bytes
 
     def _find_excess(self, items, now_ns, growth_bytes=0):
-        """Return the first of `items` that must go, if the volume's usage grows by `growth_bytes`."""
+        """Return those of `items` that must go, if the volume's usage grows by `growth_bytes`."""
         volume = self._measure_volume(self.root)
-        trash_bytes = sum(item.cost_bytes for item in items)
         # `volume.free` would leave out the space that the nodes free on demand.
         free_bytes = volume.total - volume.used - growth_bytes
+        free_bytes += self._measure_drafts_bytes()  # A save that may still fail must displace nothing.
+        trash_bytes = sum(item.cost_bytes for item in items)
+        version_count = sum(1 for item in items if item.is_replaced)
         excess = []
-        for item in items:
+        for priority, item in rank_items(items, now_ns):
             fits = trash_bytes <= volume.total // SIZE_DIVISOR and free_bytes >= volume.total // FREE_DIVISOR
-            if fits and now_ns - item.deleted_ns < RETENTION_NS:
+            if fits and version_count <= VERSIONS_MAX and priority != ItemPriority.EXPIRED:
                 break
             excess.append(item)
             trash_bytes -= item.cost_bytes
             free_bytes += item.size_bytes
+            if item.is_replaced:
+                version_count -= 1
         return excess
-
-    def _move_in(self, path, item, user):
-        content = self._get_content(item)
-        origin = {"path": path.relative_to(self.root).as_posix(), "user": user}
-        try:
-            content.parent.mkdir(parents=True)
-            content.with_name("origin.json").write_text(json.dumps(origin))
-            path.rename(content)
-        except OSError as error:
-            if not os.path.lexists(content):
-                self.remove(item)
-            if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.ENAMETOOLONG):
-                raise TrashFullError from error
-            raise

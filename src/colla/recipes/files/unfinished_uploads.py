@@ -1,23 +1,32 @@
-"""Admits only uploads that fit into the volume, and removes those that will not finish.
+"""Admits only those uploads from the page that fit into the volume, and removes those that will not finish.
 
 copyparty writes an upload to `.NAME.PARTIAL`, reserves its name with an empty file, and describes it with a
 "job" in its registry. Its own options do too little: `df` remembers the free space for five minutes, and
 `rm-partial` keeps the hidden file if someone has deleted the empty one.
+
+Invariant: an upload replaces nothing but its own empty file.
 """
 
-import os
 import shutil
 import time
 from contextlib import suppress
 from http import HTTPStatus
-from pathlib import Path
 
 from copyparty.up2k import Up2k
-from copyparty.util import HTTPCODE, Pebkac
-from trash import Trash
+from copyparty.util import Pebkac
+from shared_folder import (
+    CHANGES,
+    DATA,
+    TRASH,
+    Requester,
+    compute_etag,
+    is_reservation,
+    list_locks,
+    locate,
+    require_unlocked,
+    stamp,
+)
 
-DATA = Path(os.environ["COLLA_DATA"]).resolve()
-TRASH = Trash(DATA)
 IDLE_S_MAX = 3600
 """How long a sleeping phone can resume an upload. After that, it starts the file again."""
 CONTESTED_IDLE_S_MAX = 120
@@ -34,17 +43,8 @@ def get_partial(job):
     return DATA / job["prel"] / job["tnam"]
 
 
-def is_reservation(path):
-    """Return whether an upload's name still has its empty file. A WebDAV client may have overwritten it."""
-    return path.is_file() and path.stat().st_size == 0
-
-
-def list_upload_files(up2k):
-    """Return both files of each unfinished upload."""
-    with up2k.reg_mutex:
-        jobs = list_jobs(up2k)
-    names = (DATA / job["prel"] / job["name"] for job in jobs)
-    return {*map(get_partial, jobs), *filter(is_reservation, names)}
+def get_target(job):
+    return DATA / job["prel"] / job["name"]
 
 
 def remove_files(partial, reservation):
@@ -61,12 +61,13 @@ def remove_orphans(jobs):
 
 
 def remove_abandoned(up2k, idle_s_max=IDLE_S_MAX):
-    """Remove the uploads that are idle or have lost a file. The caller holds the registry's lock."""
+    """Remove the uploads that are idle or have lost a file. The caller holds the locks of `clean_up`."""
     for job in list_jobs(up2k):
         partial = get_partial(job)
-        reservation = partial.with_name(job["name"])
+        reservation = get_target(job)
         try:
-            is_abandoned = time.time() - partial.stat().st_mtime > idle_s_max or not reservation.exists()
+            is_idle = time.time() - partial.stat().st_mtime > idle_s_max
+            is_abandoned = is_idle or not is_reservation(reservation)
         except (FileNotFoundError, NotADirectoryError):
             is_abandoned = True
         # A part that is still being written would count toward a second attempt, whose file lacks it.
@@ -91,27 +92,78 @@ def count_free_bytes(up2k):
 
 
 def reserve_name(up2k, folder, job, now, reserve=Up2k._untaken):
-    """Name an upload, after freeing trash to make room. Raises `Pebkac` if it does not fit."""
-    TRASH.free(job["size"] - count_free_bytes(up2k))
+    """Name an upload, after freeing trash to make room.
+
+    Raises:
+        Pebkac: It does not fit (507).
+        DAVError: Its name is not allowed, or its folder is locked.
+    """
+    target = locate(f"{job['prel']}/{job['name']}")
+    require_unlocked(target.parent, Requester(job["user"]))
+    if not target.exists():  # It gets another name otherwise.
+        require_unlocked(target, Requester(job["user"]))
+    TRASH.free(job["size"] - count_free_bytes(up2k), time.time_ns())
     if job["size"] > count_free_bytes(up2k):
         raise Pebkac(NO_SPACE.value, "There is not enough space for this file.")
     return reserve(up2k, folder, job, now)
 
 
+def forget_finished(up2k, request):
+    """Forget an earlier upload of the same content, unless the request only asks whether it has finished.
+
+    copyparty would copy that file in place, or report success although somebody has replaced it since.
+    """
+    jobs = up2k.registry.get(request["ptop"], {})
+    identifier = up2k._get_wark(request)
+    job = jobs.get(identifier)
+    if job is None or "done" not in job:
+        return
+    target = get_target(job)
+    is_unchanged = target.is_file() and compute_etag(target.stat()) == job["etag"]
+    if target != get_target(request) or not is_unchanged:
+        del jobs[identifier]
+
+
 def answer_handshake(up2k, request, *details, answer=Up2k._handle_json):
     """Start or resume an upload. An idle one yields if it has the space or the same content."""
-    remove_abandoned(up2k)
-    TRASH.prune(time.time_ns())
-    try:
-        return answer(up2k, dict(request), *details)
-    except Pebkac:
-        remove_abandoned(up2k, CONTESTED_IDLE_S_MAX)
-        return answer(up2k, request, *details)
+    request.pop("replace", None)  # copyparty would delete the old file before the new one arrives.
+    with CHANGES:
+        remove_abandoned(up2k)
+        forget_finished(up2k, request)
+        TRASH.prune(time.time_ns())
+        try:
+            return answer(up2k, dict(request), *details)
+        except Pebkac:
+            remove_abandoned(up2k, CONTESTED_IDLE_S_MAX)
+            return answer(up2k, request, *details)
+
+
+def finish_upload(up2k, root, identifier, finish=Up2k._finish_upload):
+    """Give a complete upload its name.
+
+    Raises:
+        Pebkac: 400 if a network drive has taken the name meanwhile. The page then starts again under another.
+    """
+    with CHANGES:
+        job = up2k.registry[root][identifier]
+        target = get_target(job)
+        if not is_reservation(target) or not get_partial(job).exists() or list_locks(target):
+            get_partial(job).unlink(missing_ok=True)
+            del up2k.registry[root][identifier]
+            raise Pebkac(HTTPStatus.BAD_REQUEST.value, "Somebody has taken this name, so upload it again.")
+        finish(up2k, root, identifier)
+        stamp(target, target.stat().st_mtime)
+        job["etag"] = compute_etag(target.stat())
 
 
 def clean_up(up2k):
-    with up2k.mutex, up2k.reg_mutex:
+    with up2k.mutex, up2k.reg_mutex, CHANGES:
         remove_abandoned(up2k)
+
+
+def cancel_orphaned_uploads(client):
+    """Cancel the uploads whose file or folder a request has just deleted."""
+    clean_up(client.conn.hsrv.broker.hub.up2k)
 
 
 def clean_up_regularly(up2k):
@@ -119,28 +171,11 @@ def clean_up_regularly(up2k):
     TRASH.prune(time.time_ns())
 
 
-def forget_file(up2k, root, path, *details, forget=Up2k._forget_file):
-    """Leave an unfinished upload to `remove_abandoned`. copyparty would keep its other file forever."""
-    for job in list_jobs(up2k):
-        if DATA / path in (get_partial(job), DATA / job["prel"] / job["name"]):
-            return False
-    return forget(up2k, root, path, *details)
-
-
-def delete_files(up2k, *arguments, delete=Up2k.handle_rm):
-    """Delete files. Deleting either file of an upload cancels it."""
-    outcome = delete(up2k, *arguments)
-    clean_up(up2k)
-    return outcome
-
-
 def manage_uploads():
     """Remove what the previous replica was still receiving, and extend copyparty before it starts."""
     remove_orphans([])
-    HTTPCODE[NO_SPACE.value] = NO_SPACE.phrase
     Up2k._untaken = reserve_name
     Up2k._handle_json = answer_handshake
-    Up2k._forget_file = forget_file
-    Up2k.handle_rm = delete_files
+    Up2k._finish_upload = finish_upload
     # This runs every five minutes. No later replica could read the snapshot.
     Up2k.do_snapshot = clean_up_regularly

@@ -1,0 +1,386 @@
+"""Finds, saves, moves and deletes the files that people share, for the page and for WebDAV alike.
+
+Invariants:
+
+- Every change of a name holds `CHANGES`, from the check of its preconditions and locks to its last rename.
+  The slow part of a save, which writes a draft, comes before that.
+- No path that a request names leads through a link, into the trash, or to an unfinished upload.
+
+Refusals are `DAVError`s whose text is a sentence for the person.
+"""
+
+import os
+import re
+import shutil
+import threading
+import time
+import unicodedata
+from contextlib import suppress
+from dataclasses import dataclass
+from http import HTTPStatus
+from pathlib import Path
+from urllib.parse import quote, unquote
+
+from trash import TRASH_NAME, Trash, TrashFullError, discard, is_folder, measure_bytes
+from wsgidav.dav_error import DAVError
+from wsgidav.lock_man.lock_manager import LockManager
+from wsgidav.lock_man.lock_storage import LockStorageDict
+
+DATA = Path(os.environ["COLLA_DATA"]).resolve()
+TRASH = Trash(DATA)
+CHANGES = threading.RLock()
+"""Take it after copyparty's locks, never before them."""
+RESERVED_NAMES = (TRASH_NAME, ".page", ".cpr")
+"""The app uses these addresses itself, so the top folder cannot have such files."""
+PARTIAL_NAME = re.compile(r"\..+\.PARTIAL", re.DOTALL)
+"""copyparty's name for the content of an unfinished upload."""
+SECOND_NS = 10**9
+CLOCK_LEAD_S_MAX = 60
+"""How far quick saves may push a file's time ahead."""
+SAVE_NS_MAX = 600 * SECOND_NS
+"""A deletion and a new file of the same name count as one save if a person makes them within this time."""
+RENAMES_MAX = 100
+LOCK_S_MAX = 3600
+LOCKS_MAX = 10_000
+NO_SPACE = "There is not enough space, so delete something or ask the app's owner for more."
+TRASH_FULL = (
+    "The trash has no room for this, so it was not deleted. To delete it for good, use the app's page, "
+    "or add ?permanent to the request."
+)
+
+
+class BoundedLockStorage(LockStorageDict):
+    """Keeps a limited number of locks in memory."""
+
+    def create(self, path, lock):
+        if (
+            len(self.get_lock_list("/", include_root=True, include_children=True, token_only=True))
+            >= LOCKS_MAX
+        ):
+            raise DAVError(HTTPStatus.SERVICE_UNAVAILABLE, "Too many files are locked. Try again later.")
+        return super().create(path, lock)
+
+    def get_lock_list(self, path, *, include_children, **options):
+        # WsgiDAV removes expired locks from the very dictionary that it is searching, and then fails.
+        if include_children:
+            for key in list(self._dict):
+                if key.startswith("opaquelocktoken:"):
+                    self.get(key)
+        return super().get_lock_list(path, include_children=include_children, **options)
+
+
+LockStorageDict.LOCK_TIME_OUT_MAX = LOCK_S_MAX  # Its methods ignore the value of a subclass.
+LOCKS = LockManager(BoundedLockStorage())
+recent_renames = {}
+"""For the new path of each recently renamed file: its old path, the user, and the time in nanoseconds."""
+
+
+@dataclass(frozen=True)
+class Requester:
+    """The person who asks for a change, with the tokens of the locks that the request presents."""
+
+    user: str
+    lock_tokens: tuple[str, ...] = ()
+
+
+def locate(address):
+    """Return the path in the volume for a decoded address such as `a/b.txt`. It need not exist.
+
+    Raises:
+        DAVError: 403 if the app uses the name itself, or if the address leads through a link.
+    """
+    names = [name for name in address.split("/") if name]
+    is_reserved = bool(names) and names[0] in RESERVED_NAMES
+    if is_reserved or any(name in (".", "..") or PARTIAL_NAME.fullmatch(name) for name in names):
+        raise DAVError(HTTPStatus.FORBIDDEN, "The app uses this name itself, so choose another.")
+    path = DATA.joinpath(*names)
+    if os.path.realpath(path) != str(path):
+        raise DAVError(HTTPStatus.FORBIDDEN, "This is behind a link, which could leave the shared folder.")
+    return path
+
+
+def require_existing(path):
+    if not path.exists():
+        raise DAVError(HTTPStatus.NOT_FOUND, "This has already been moved or deleted.")
+
+
+def get_address(path):
+    """Return the encoded address of a path in the volume, such as `/a%20b`."""
+    return "/" + quote(os.fsencode("/".join(path.relative_to(DATA).parts)))
+
+
+def list_entries(folder):
+    """Return an `os.DirEntry` for each file and folder that people have put into `folder`."""
+    with os.scandir(folder) as scan:
+        entries = {entry.name: entry for entry in scan}
+    listed = []
+    for name, entry in entries.items():
+        if PARTIAL_NAME.fullmatch(name) or (name in RESERVED_NAMES and Path(folder) == DATA):
+            continue
+        if f".{name}.PARTIAL" in entries and is_reservation(Path(entry)):
+            continue
+        if entry.is_file(follow_symlinks=False) or entry.is_dir(follow_symlinks=False):
+            listed.append(entry)
+    return listed
+
+
+def is_reservation(path):
+    """Return whether an upload's name still has its empty file. A WebDAV client may have replaced it."""
+    return path.is_file() and path.stat().st_size == 0
+
+
+def fold(text):
+    """Return a text without its case and accents."""
+    if text.isascii():
+        return text.lower()
+    decomposed = unicodedata.normalize("NFKD", text.casefold())
+    return "".join(character for character in decomposed if not unicodedata.combining(character))
+
+
+def find_entries(query):
+    """Yield an `os.DirEntry` for each name that contains all words of `query`, the upper folders first."""
+    words = fold(query).split()
+    folders = [DATA] if words else []
+    for folder in folders:
+        with suppress(FileNotFoundError, NotADirectoryError):  # Somebody has just moved it.
+            for entry in list_entries(folder):
+                if entry.is_dir():
+                    folders.append(entry.path)
+                name = fold(entry.name)
+                if all(word in name for word in words):
+                    yield entry
+
+
+def list_locks(path, *, with_children=False):
+    """Return WsgiDAV's description of each lock that covers `path`."""
+    locks = LOCKS.get_indirect_url_lock_list(get_address(path))
+    if with_children:
+        locks += LOCKS.get_url_lock_list(get_address(path), recursive=True)
+    return locks
+
+
+def require_unlocked(path, requester, *, with_children=False):
+    """Raise `DAVError` (423), with the name of its holder, if a lock keeps the requester from `path`."""
+    for lock in list_locks(path, with_children=with_children):
+        if lock["principal"] != requester.user or lock["token"] not in requester.lock_tokens:
+            raise DAVError(
+                HTTPStatus.LOCKED,
+                f"{lock['principal']} has locked “{name_lock(lock)}” in a network drive. "
+                "Try again when it is closed there, or in an hour.",
+            )
+
+
+def name_lock(lock):
+    return unquote(lock["root"]).rpartition("/")[2] or "All files"
+
+
+def require_writable(path, requester):
+    """Check that the requester may create or replace `path`.
+
+    Raises:
+        DAVError: 409 if its folder does not exist, or 423 if it is locked.
+    """
+    if not path.parent.is_dir():
+        raise DAVError(HTTPStatus.CONFLICT, "The folder does not exist, so create it first.")
+    require_unlocked(path, requester, with_children=path.is_dir())
+    if not path.exists():
+        require_unlocked(path.parent, requester)
+
+
+def require_removable(path, requester):
+    """Raise `DAVError` if `path` is gone (404), or if a lock keeps the requester from removing it (423)."""
+    require_existing(path)
+    require_unlocked(path, requester, with_children=True)
+    require_unlocked(path.parent, requester)
+
+
+def compute_etag(status):
+    """Return the unquoted entity tag of a file. It is the same on every node, unlike the inode."""
+    return f"{status.st_mtime_ns:x}-{status.st_size:x}"
+
+
+def stamp(path, modified_s):
+    """Set a file's time in seconds, with a fraction that gives this version an entity tag of its own."""
+    modified_ns = int(modified_s) * SECOND_NS + time.time_ns() % SECOND_NS
+    os.utime(path, ns=(modified_ns, modified_ns))
+
+
+def publish(source, target, user, *, keeps_time=False):
+    """Give a draft or a file the name `target`, and keep what had it. The caller holds `CHANGES`.
+
+    Args:
+        keeps_time: Whether the client has chosen the time of `source`. Otherwise, a version that follows
+            another within a second gets the next one, because HTTP's dates and many clients count no finer.
+    Raises:
+        DAVError: 409 if the trash has no room for a folder that would be replaced.
+    """
+    now_ns = time.time_ns()
+    if not target.exists():
+        source.rename(target)
+        recognize_save_after_deletion(target, user, now_ns)
+        TRASH.prune(now_ns)
+        return
+    if source.is_file() and not keeps_time:
+        old_s = int(target.stat().st_mtime)
+        if 0 <= old_s - int(source.stat().st_mtime) < CLOCK_LEAD_S_MAX:
+            stamp(source, old_s + 1)
+    try:
+        TRASH.replace(source, target, user, now_ns)
+    except TrashFullError:
+        raise DAVError(HTTPStatus.CONFLICT, TRASH_FULL) from None
+
+
+def recognize_save_after_deletion(path, user, now_ns):
+    """Count what `user` has just deleted under this name as a version, because some clients save that way."""
+    relative = path.relative_to(DATA).as_posix()
+    for item in TRASH.list_items():
+        is_own_deletion = not item.is_replaced and item.user == user and item.path == relative
+        is_recent = now_ns - item.deleted_ns < SAVE_NS_MAX
+        if is_own_deletion and is_recent and path.is_file() and TRASH.get_content(item).is_file():
+            TRASH.mark_replaced(item, path)
+
+
+def recognize_save_after_rename(item):
+    """Count a deleted file as a version if an editor had only set it aside to save a new one."""
+    rename = recent_renames.pop(DATA / item.path, None)
+    if rename is None:
+        return
+    old_path, user, renamed_ns = rename
+    if user == item.user and item.deleted_ns - renamed_ns < SAVE_NS_MAX and old_path.is_file():
+        TRASH.mark_replaced(item, old_path)
+
+
+def count_available_bytes():
+    """Return how large a draft may be. The volume would accept more, from its reserve for deletions."""
+    volume = shutil.disk_usage(DATA)
+    trash_bytes = sum(item.size_bytes for item in TRASH.list_items())
+    # `volume.free` would leave out the space that the nodes free on demand.
+    return volume.total - volume.used + trash_bytes
+
+
+def save(chunks, target, user, check, modified_s=None):
+    """Write a file from an iterable of bytes.
+
+    Args:
+        check: Raises to refuse the save. It runs before the first chunk, and again after the last.
+        modified_s: The file's time as the client states it, in seconds of Unix time.
+    Returns:
+        Whether the file is new, and its `os.stat_result`.
+    Raises:
+        DAVError: 507 if it does not fit beside the old version.
+    """
+    check()
+    available_bytes = count_available_bytes()
+    with TRASH.open_draft() as draft:
+        with draft.open("wb") as file:
+            for chunk in chunks:
+                if file.tell() + len(chunk) > available_bytes:
+                    raise DAVError(HTTPStatus.INSUFFICIENT_STORAGE, NO_SPACE)
+                file.write(chunk)
+        with CHANGES:
+            check()
+            is_new = not target.exists()
+            stamp(draft, time.time() if modified_s is None else modified_s)
+            publish(draft, target, user, keeps_time=modified_s is not None)
+            return is_new, target.stat()
+
+
+def require_transferable(source, target, requester, may_overwrite):
+    """Check that `source` may be copied to `target`. Raises `DAVError` with the status of RFC 4918."""
+    require_existing(source)
+    if source.is_relative_to(target) or target.is_relative_to(source):
+        raise DAVError(HTTPStatus.FORBIDDEN, "This cannot replace itself, its content or a folder around it.")
+    if target.exists() and not may_overwrite:
+        raise DAVError(
+            HTTPStatus.PRECONDITION_FAILED, f"The name “{target.name}” is taken, so choose another."
+        )
+    require_writable(target, requester)
+
+
+def move(source, target, requester, *, may_overwrite):
+    """Rename a file or folder, and return whether `target` is new. Raises `DAVError` to refuse."""
+    with CHANGES:
+        require_transferable(source, target, requester, may_overwrite)
+        require_removable(source, requester)
+        is_new = not target.exists()
+        publish(source, target, requester.user)
+        release_locks(source)
+        if target.is_file():
+            remember_rename(source, target, requester.user)
+    return is_new
+
+
+def remember_rename(source, target, user):
+    recent_renames.pop(target, None)
+    recent_renames[target] = (source, user, time.time_ns())
+    if len(recent_renames) > RENAMES_MAX:
+        del recent_renames[next(iter(recent_renames))]
+
+
+def copy_tree(source, target, *, with_children):
+    if is_folder(source):
+        target.mkdir()
+        for entry in list_entries(source) if with_children else []:
+            copy_tree(Path(entry), target / entry.name, with_children=True)
+    else:
+        shutil.copyfile(source, target)
+        stamp(target, source.stat().st_mtime)
+
+
+def copy(source, target, requester, check, *, may_overwrite, with_children):
+    """Copy a file or folder, and return whether `target` is new. `check` is as for `save`."""
+    check()
+    require_transferable(source, target, requester, may_overwrite)
+    if with_children and measure_bytes(source) > count_available_bytes():
+        raise DAVError(HTTPStatus.INSUFFICIENT_STORAGE, NO_SPACE)
+    with TRASH.open_draft() as draft:
+        copy_tree(source, draft, with_children=with_children)
+        with CHANGES:
+            check()
+            require_transferable(source, target, requester, may_overwrite)
+            is_new = not target.exists()
+            publish(draft, target, requester.user)
+    return is_new
+
+
+def release_locks(path):
+    LOCKS.remove_all_locks_from_url(get_address(path), recursive=True)
+
+
+def select_for_deletion(paths, requester):
+    """Return the outermost of `paths`, where the top folder stands for its content.
+
+    Raises:
+        DAVError: As `require_removable`.
+    """
+    selected = set(paths)
+    if DATA in selected:
+        selected = {Path(entry) for entry in list_entries(DATA)}
+    outermost = sorted(path for path in selected if selected.isdisjoint(path.parents))
+    for path in outermost:
+        require_removable(path, requester)
+    return outermost
+
+
+def delete(paths, requester, *, is_permanent):
+    """Delete files and folders, and return their items in the trash.
+
+    Raises:
+        DAVError: As `require_removable`, or 409 if the trash has no room. Nothing is deleted then.
+    """
+    with CHANGES:
+        paths = select_for_deletion(paths, requester)
+        kept = [] if is_permanent else [path for path in paths if not is_unfinished(path)]
+        try:
+            items = TRASH.add(kept, requester.user, time.time_ns())
+        except TrashFullError:
+            raise DAVError(HTTPStatus.CONFLICT, TRASH_FULL) from None
+        for path in paths:
+            discard(path)
+            release_locks(path)
+    return items
+
+
+def is_unfinished(path):
+    """Return whether `path` only reserves the name of an upload."""
+    return is_reservation(path) and os.path.lexists(path.with_name(f".{path.name}.PARTIAL"))

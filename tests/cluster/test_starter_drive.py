@@ -1,0 +1,638 @@
+"""Two members use the starter app `files` as a network drive, and neither loses what the other has saved."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import hashlib
+import io
+import itertools
+import json
+import os
+import random
+import re
+import shutil
+import subprocess
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import aiohttp
+import pytest
+from network_drive import NetworkDrive, connect_drive
+from real_nodes import RealNode, get_replica_locations, make_group
+from sandboxes import needs_bubblewrap
+from waiting import eventually
+
+pytestmark = [pytest.mark.cluster, pytest.mark.nightly, pytest.mark.timeout(900), needs_bubblewrap]
+
+MIB = 1 << 20
+KILLS = 6
+DAVFS_SETTINGS = "dav_user root\nask_auth 0\ndelay_upload 0\nretry 1\nmax_retry 2\ndir_refresh 1\n"
+WAIT_FOR_STUMP = "until find /data -size +10M -size -30M | grep .; do sleep 0.1; done"
+BEN = "member-of-home2"
+LIST_PARAMETERS = """
+import inspect, pathlib, re
+from copyparty import httpcli
+source = inspect.getsource(httpcli) + "".join(path.read_text() for path in pathlib.Path().glob("*.py"))
+names = re.findall(r'"(\\w+)" (?:not )?in \\w+\\.o?uparam', source)
+names += re.findall(r'uparam(?:\\.get\\(|\\[)"(\\w+)"', source)
+print(*set(names))
+"""
+"""copyparty chooses its handlers by the parameters of the query, so those are its routes."""
+
+
+@dataclass
+class Team:
+    """Two members' drives for a volume of 24 MiB, whose trash holds 2.4 MiB."""
+
+    node: RealNode
+    anna: NetworkDrive
+    ben: NetworkDrive
+
+    async def run(self, script: str) -> str:
+        """Run a shell script in the app's volume, and return its output."""
+        return (await self.node.run_colla("exec", "files", "--", "sh", "-c", f"cd /data && {script}")).stdout
+
+    async def describe_volume(self) -> list[str]:
+        return sorted(
+            (await self.run("find -mindepth 1 ! -type d -printf '%P %s %T@\\n' -o -print")).splitlines()
+        )
+
+
+async def install(nodes: list[RealNode], size: str) -> None:
+    await nodes[0].run_colla("app", "install", "files")
+    await nodes[0].run_colla("volume", "set", "files", "--size", size)
+    for node in nodes:
+        drive = await eventually(lambda node=node: connect_drive(node), f"{node.name} knows the app")
+        await wait_until_served(drive)
+
+
+async def wait_until_served(drive: NetworkDrive) -> None:
+    async def is_served() -> bool:
+        with suppress(aiohttp.ClientError):
+            return (await drive.send("OPTIONS", "")).status == 200
+        return False
+
+    await eventually(is_served, "the app answers")
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[RealNode]]:
+    started = asyncio.run(make_group(tmp_path_factory.mktemp("team"), "hashing", 2, ("process",)))
+    try:
+        asyncio.run(install(started, "24M"))
+        yield started
+    finally:
+        for node in started:
+            node.cut_power()
+
+
+@pytest.fixture
+async def team(nodes: list[RealNode]) -> Team:
+    team = Team(nodes[0], await connect_drive(nodes[0]), await connect_drive(nodes[1]))
+    await team.run("find -mindepth 1 -delete && mkdir .deleted-files")
+    return team
+
+
+def make_version(label: str, size_bytes: int) -> bytes:
+    return label.encode().ljust(size_bytes)
+
+
+async def list_labels(drive: NetworkDrive) -> list[str]:
+    """Return the label of each `make_version` in the trash, oldest first."""
+    return [content.decode().strip() for content in await drive.read_trash()]
+
+
+def make_form(**fields: str) -> aiohttp.FormData:
+    form = aiohttp.FormData(default_to_multipart=True)
+    for name, value in fields.items():
+        form.add_field(name, value)
+    return form
+
+
+async def save_by_put(drive: NetworkDrive, content: bytes) -> None:
+    await drive.save("table.csv", content)
+
+
+async def save_by_rename(drive: NetworkDrive, content: bytes) -> None:
+    await drive.save("table.tmp", content)
+    assert await drive.transfer("MOVE", "table.tmp", "table.csv") == 204
+
+
+async def save_by_copy(drive: NetworkDrive, content: bytes) -> None:
+    await drive.save("table.tmp", content)
+    assert await drive.transfer("COPY", "table.tmp", "table.csv") == 204
+    await drive.send("DELETE", "table.tmp", query="permanent")
+
+
+async def save_after_deletion(drive: NetworkDrive, content: bytes) -> None:
+    """Save as `rclone move` does."""
+    await drive.save("table.tmp", content)
+    assert (await drive.send("DELETE", "table.csv")).status == 200
+    assert await drive.transfer("MOVE", "table.tmp", "table.csv") == 201
+
+
+async def save_beside_a_backup(drive: NetworkDrive, content: bytes) -> None:
+    """Save as Word and Vim do."""
+    assert await drive.transfer("MOVE", "table.csv", "table.csv~") == 201
+    await drive.save("table.csv", content)
+    assert (await drive.send("DELETE", "table.csv~")).status == 200
+
+
+async def save_in_editor(drive: NetworkDrive, content: bytes) -> None:
+    known = (await drive.send("GET", "table.csv")).headers["X-Lastmod3"]
+    response = await drive.send(
+        "POST", "table.csv", make_form(act="tput", lastmod=known, body=content.decode())
+    )
+    assert json.loads(response.body)["ok"]
+
+
+Save = Callable[[NetworkDrive, bytes], Awaitable[None]]
+SAVES = [save_by_put, save_by_rename, save_by_copy, save_after_deletion, save_beside_a_backup, save_in_editor]
+
+
+@pytest.mark.parametrize("save", SAVES)
+async def test_a_save_keeps_what_a_colleague_has_saved(team: Team, save: Save) -> None:
+    await team.anna.save("table.csv", b"header")
+    await save(team.anna, b"header, row of anna")
+    await save(team.ben, b"header, row of ben")
+    assert await team.anna.read("table.csv") == b"header, row of ben"
+    assert await team.anna.read_trash() == [b"header", b"header, row of anna"]
+    versions = json.loads(await team.anna.read("table.csv", "versions"))["versions"]
+    assert [(row["user"], row["is_replaced"]) for row in versions] == [(BEN, True), ("anna", True)]
+    assert await team.anna.list_paths() == ["table.csv"]
+
+
+@pytest.mark.parametrize("save", SAVES)
+async def test_autosaves_spare_deleted_files_and_the_version_of_a_colleague(team: Team, save: Save) -> None:
+    await team.ben.save("photo", make_version("photo", 800_000))
+    await team.ben.send("DELETE", "photo")
+    await team.ben.save("table.csv", make_version("ben", 400_000))
+    for number in range(1, 9):
+        await save(team.anna, make_version(f"anna {number}", 400_000))
+    assert await list_labels(team.anna) == ["photo", "ben", "anna 5", "anna 6", "anna 7"]
+
+
+async def test_the_page_cannot_replace_a_file_or_skip_the_trash_in_other_ways(team: Team) -> None:
+    await team.anna.save("notes", b"kept")
+    await team.anna.save("other", b"other")
+    upload = make_form(act="bput")
+    upload.add_field("f", b"new", filename="notes")
+    assert (await team.ben.send("POST", "", upload, query="replace")).status == 405
+    assert (await team.ben.send("POST", "notes", b"new", query="raw&apnd")).status == 405
+    assert (await team.ben.send("POST", "other", query="copy=/notes")).status == 405
+    assert (await team.ben.send("POST", "other", query="move=/notes")).status == 412
+    stale = await team.ben.send("POST", "notes", make_form(act="tput", lastmod="1", body="new"))
+    assert not json.loads(stale.body)["ok"]
+    handshake = json.dumps({"name": "notes", "size": 3, "lmod": 1, "hash": ["a" * 44], "replace": True})
+    assert json.loads((await team.ben.send("POST", "", handshake)).body)["name"] != "notes"
+    assert await team.anna.read("notes") == b"kept"
+    await team.ben.send("POST", "notes", query="delete&unpost")
+    assert await team.anna.read_trash() == [b"kept"]
+
+
+async def begin_upload(drive: NetworkDrive, name: str, content: bytes) -> dict[str, str]:
+    """Announce an upload of one part as the page does, and return the headers for sending that part."""
+    digest = base64.urlsafe_b64encode(hashlib.sha512(content).digest()[:33]).decode()
+    handshake = json.dumps({"name": name, "size": len(content), "lmod": 1, "hash": [digest]})
+    answer = json.loads((await drive.send("POST", "", handshake)).body)
+    assert answer["hash"] == [digest], "the app asks for the content"
+    return {"X_Up2k_Hash": digest, "X_Up2k_Wark": answer["wark"]}
+
+
+async def test_an_upload_from_the_page_spares_a_save_that_has_taken_its_name(team: Team) -> None:
+    headers = await begin_upload(team.anna, "notes", b"anna")
+    assert await team.ben.list_paths() == [], "an unfinished upload is not listed"
+    await team.ben.save("notes", b"ben!")
+    assert (await team.anna.send("POST", "", b"anna", **headers)).status == 400
+    headers = await begin_upload(team.anna, "notes", b"anna")
+    assert (await team.anna.send("POST", "", b"anna", **headers)).status == 200
+    assert [await team.ben.read(path) for path in await team.ben.list_paths()] == [b"ben!", b"anna"]
+
+
+async def test_an_upload_is_not_taken_for_an_earlier_one_that_has_been_replaced(team: Team) -> None:
+    await team.anna.send("POST", "", b"anna", **await begin_upload(team.anna, "plan", b"anna"))
+    await team.ben.save("plan", b"ben!")
+    await team.anna.send("POST", "", b"anna", **await begin_upload(team.anna, "plan", b"anna"))
+    assert [await team.ben.read(path) for path in await team.ben.list_paths()] == [b"ben!", b"anna"]
+
+
+@asynccontextmanager
+async def begin_save(
+    drive: NetworkDrive, path: str, first_part: bytes, *headers: str
+) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
+    """Send the first chunk of a `PUT`, and leave at the end of the block."""
+    reader, writer = await asyncio.open_connection("127.0.0.1", drive.port)
+    head = [f"PUT /{path} HTTP/1.1", f"Host: 127.0.0.1:{drive.port}", "Transfer-Encoding: chunked", *headers]
+    writer.write("\r\n".join([*head, "", f"{len(first_part):x}", ""]).encode() + first_part + b"\r\n")
+    try:
+        await writer.drain()
+        yield reader, writer
+    finally:
+        writer.close()
+
+
+async def count_large_files(node: RealNode) -> int:
+    found = await node.run_colla("exec", "files", "--", "find", "/data", "-type", "f", "-size", "+500k")
+    return len(found.stdout.splitlines())
+
+
+async def wait_for_large_files(node: RealNode, count: int) -> None:
+    async def has_them() -> bool:
+        return await count_large_files(node) == count
+
+    await eventually(has_them, f"the volume has {count} large files")
+
+
+@pytest.mark.parametrize("name", ["report", "new"])
+async def test_a_client_that_leaves_during_a_save_changes_nothing(team: Team, name: str) -> None:
+    await team.anna.save("report", b"whole")
+    before = await team.describe_volume()
+    async with begin_save(team.ben, name, os.urandom(2 * MIB)):
+        await wait_for_large_files(team.node, 1)
+        assert await team.anna.read("report") == b"whole"
+        assert await team.anna.list_paths() == ["report"]
+    await wait_for_large_files(team.node, 0)
+    assert await team.describe_volume() == before
+
+
+async def test_a_precondition_is_checked_again_when_a_slow_save_ends(team: Team) -> None:
+    etag = (await team.anna.save("report", b"first")).headers["ETag"]
+    async with begin_save(team.ben, "report", os.urandom(2 * MIB), f"If-Match: {etag}") as (reader, writer):
+        await wait_for_large_files(team.node, 1)
+        await team.anna.save("report", b"second", If_Match=etag)
+        writer.write(b"0\r\n\r\n")
+        assert b" 412 " in await reader.readline()
+    assert await team.ben.read("report") == b"second"
+
+
+@pytest.mark.parametrize("is_chunked", [False, True])
+async def test_a_save_that_does_not_fit_beside_the_old_version_changes_nothing(
+    team: Team, is_chunked: bool
+) -> None:
+    old = os.urandom(14 * MIB)
+    await team.anna.save("film", old)
+    await team.anna.save("deleted", b"deleted")
+    await team.anna.send("DELETE", "deleted")
+    before = await team.describe_volume()
+
+    async def stream() -> AsyncIterator[bytes]:
+        for _ in range(14):
+            yield os.urandom(MIB)
+
+    content = stream() if is_chunked else io.BytesIO(os.urandom(14 * MIB))
+    assert (await team.ben.send("PUT", "film", content)).status == 507
+    await wait_for_large_files(team.node, 1)
+    assert await team.describe_volume() == before
+    assert await team.ben.read("film") == old
+
+
+async def test_a_version_that_exceeds_the_trash_is_announced_and_displaces_nothing(team: Team) -> None:
+    for label in ("small", "smaller"):
+        await team.anna.save("small", label.encode())
+    await team.anna.save("film", make_version("old", 3 * MIB))
+    assert json.loads(await team.ben.read("small", "versions"))["keeps_versions"]
+    assert not json.loads(await team.ben.read("film", "versions"))["keeps_versions"]
+    await team.ben.save("film", b"new")
+    assert await list_labels(team.ben) == ["small"]
+
+
+async def test_a_move_that_fails_deletes_nothing(team: Team) -> None:
+    await team.anna.send("MKCOL", "papers")
+    await team.anna.save("draft", b"text")
+    await team.anna.save("papers/what", b"other")
+    assert await team.anna.transfer("MOVE", "draft", "papers/what?;#") == 201
+    before = await team.describe_volume()
+    for method in ("MOVE", "COPY"):
+        assert await team.anna.transfer(method, "draft", "papers/what?;#") == 404, "it is repeated"
+        assert await team.anna.transfer(method, "papers/what", "papers/what") == 403
+        assert await team.anna.transfer(method, "papers/what", "papers") == 403
+        assert await team.anna.transfer(method, "papers", "papers/inner") == 403
+        assert await team.anna.transfer(method, "papers/what", "papers/what?;#", Overwrite="F") == 412
+    assert await team.describe_volume() == before
+    assert await team.ben.read("papers/what?;#") == b"text"
+
+
+async def test_a_replaced_folder_goes_to_the_trash_or_stays(team: Team) -> None:
+    for folder, size_bytes in (("small", 10), ("large", 3 * MIB), ("new", 10)):
+        await team.anna.send("MKCOL", folder)
+        await team.anna.save(f"{folder}/{folder}.txt", make_version(folder, size_bytes))
+    assert await team.ben.transfer("MOVE", "new", "large") == 409
+    assert await team.ben.transfer("MOVE", "new", "small") == 204
+    (row,) = await team.ben.list_trash()
+    await team.ben.send("POST", "", query=f"trash={row['id']}")
+    files = [path for path in await team.anna.list_paths() if not path.endswith("/")]
+    assert files == ["large/large.txt", "small (restored)/small.txt", "small/new.txt"]
+
+
+async def test_preconditions_tell_saves_within_one_second_apart(team: Team) -> None:
+    await team.anna.save("count", b"0", If_None_Match="*")
+    assert (await team.ben.send("PUT", "count", b"x", If_None_Match="*")).status == 412
+    assert (await team.ben.send("PUT", "missing", b"x", If_Match='"1"')).status == 412
+    for number in range(1, 6):
+        read = await team.ben.send("GET", "count")
+        etag = read.headers["ETag"]
+        date = read.headers["Last-Modified"]
+        assert (await team.ben.send("GET", "count", If_None_Match=etag)).status == 304
+        await team.anna.save("count", str(number).encode(), If_Match=etag)
+        for stale in (
+            {"If_Match": etag},
+            {"If_Unmodified_Since": date},
+            {"If": f"<{team.ben.url}count> ([{etag}])"},
+        ):
+            assert (await team.ben.send("PUT", "count", b"x", **stale)).status == 412
+            assert (await team.ben.send("DELETE", "count", **stale)).status == 412
+            assert await team.ben.transfer("MOVE", "count", "moved", **stale) == 412
+        assert (await team.ben.send("GET", "count", If_Modified_Since=date)).body == str(number).encode()
+
+
+async def test_one_of_many_simultaneous_saves_meets_its_precondition(team: Team) -> None:
+    etag = (await team.anna.save("count", b"0", X_OC_Mtime="1000")).headers["ETag"]
+    drives = [team.anna, team.ben] * 4
+    saves = (drive.send("PUT", "count", b"1", If_Match=etag, X_OC_Mtime="1000") for drive in drives)
+    assert sorted(response.status for response in await asyncio.gather(*saves)) == [204] + [412] * 7
+    assert await team.run("stat -c %Y count") == "1000\n"
+
+
+async def test_a_lock_is_granted_once_and_holds_against_the_page(team: Team) -> None:
+    await team.anna.send("MKCOL", "shared")
+    await team.anna.save("shared/report", b"first")
+    await team.anna.save("other", b"other")
+    lock = await team.anna.lock("shared/report", Timeout="Infinite")
+    holds = f"({lock.headers['Lock-Token']})"
+    renewal = await team.anna.send("LOCK", "shared/report", If=holds, Timeout="Second-100000")
+    for response in (lock, renewal):
+        (timeout_s,) = re.findall(rb"Second-([0-9]+)", response.body)
+        assert 3000 < int(timeout_s) <= 3600
+    assert (await team.ben.lock("shared/report")).status == 423
+    for refusal in (
+        await team.ben.send("PUT", "shared/report", b"x"),
+        await team.ben.send("PUT", "shared/report", b"x", If=holds),
+        await team.ben.send("DELETE", "shared", query="permanent"),
+        await team.ben.send("MOVE", "other", Destination="/shared/report"),
+        await team.ben.send("POST", "", '["/shared"]', query="delete"),
+        await team.ben.send("POST", "shared/report", query="move=/taken"),
+        await team.ben.send("POST", "shared/report", make_form(act="tput", lastmod="-1", body="x")),
+    ):
+        assert refusal.status == 423
+        assert refusal.body.decode().startswith("anna has locked “report”")
+    assert json.loads(await team.ben.read("shared/report", "versions"))["locked_by"] == ["anna"]
+    await team.anna.save("shared/report", b"second", If=holds)
+    await team.anna.send("UNLOCK", "shared/report", Lock_Token=lock.headers["Lock-Token"])
+    await team.ben.save("shared/report", b"third")
+
+
+async def test_a_lock_that_is_not_renewed_ends(team: Team) -> None:
+    await team.anna.send("MKCOL", "brief")
+    assert (await team.anna.lock("brief/report", Timeout="Second-1")).status == 201
+    statuses = set()
+
+    async def is_deleted() -> bool:
+        statuses.add((await team.ben.send("DELETE", "brief")).status)
+        return 200 in statuses
+
+    await eventually(is_deleted, "the lock ends")
+    assert statuses <= {200, 423}
+
+
+def require_program(name: str) -> str:
+    return shutil.which(name) or pytest.skip(f"{name} is not installed")
+
+
+async def run_rclone(drive: NetworkDrive, *words: object) -> int:
+    """Run rclone, in which `:webdav:` is the drive, and return its exit code."""
+    command = [require_program("rclone"), "--config", "", "--webdav-url", drive.url, *map(str, words)]
+    return (await asyncio.to_thread(subprocess.run, command, stdin=subprocess.DEVNULL)).returncode
+
+
+async def test_hidden_files_are_listed_and_move_with_their_folder(team: Team, tmp_path: Path) -> None:
+    (tmp_path / "vault/.obsidian").mkdir(parents=True)
+    (tmp_path / "vault/.obsidian/app.json").write_text("{}")
+    (tmp_path / "vault/note.md").write_text("note")
+    assert await run_rclone(team.anna, "move", tmp_path, ":webdav:") == 0
+    assert b".obsidian" in await team.ben.read("vault/", "ls")
+    assert await run_rclone(team.ben, "move", ":webdav:", tmp_path / "back") == 0
+    assert (tmp_path / "back/vault/.obsidian/app.json").read_text() == "{}"
+    assert await team.run("find vault -type f") == ""
+
+
+async def test_no_link_or_reserved_name_leads_out_of_the_folder(team: Team) -> None:
+    await team.anna.save("shown", b"shown")
+    await team.run("echo secret > /tmp/secret && ln -s /tmp outside && ln -s /tmp/secret link")
+    before = await team.describe_volume()
+    assert await team.ben.list_paths() == ["shown"]
+    for query in ("ls", "zip", "tar", "tree", "search=secret", "doc=link"):
+        assert not re.search(rb"secret|outside", await team.ben.read("", query)), query
+    for path in ("link", "outside/secret", "outside/new", ".deleted-files/new", ".page/new", ".new.PARTIAL"):
+        assert (await team.ben.send("GET", path)).status in (403, 404), path
+        for method in ("PUT", "MKCOL", "PROPFIND", "POST"):
+            assert (await team.ben.send(method, path)).status == 403, (method, path)
+        assert (await team.ben.lock(path)).status == 403, path
+        for method in ("MOVE", "COPY"):
+            assert await team.ben.transfer(method, "shown", path) == 403, (method, path)
+            assert await team.ben.transfer(method, path, "taken") == 403, (method, path)
+    assert await team.describe_volume() == before
+
+
+async def test_an_uploaded_page_runs_no_script_from_its_folder_or_the_trash(team: Team) -> None:
+    for name in ("page.html", "image.svg"):
+        await team.anna.save(name, b"<script>alert(1)</script>")
+        await team.anna.save(name, b"<script>alert(2)</script>")
+        item = (await team.anna.list_trash())[-1]["id"]
+        for path, query in ((name, ""), (name, "mime=text/html"), ("", f"trash={item}&mime=text/html")):
+            response = await team.ben.send("GET", path, query=query)
+            assert b"alert" in response.body
+            assert "script-src 'none'" in response.headers["Content-Security-Policy"]
+            assert "html" not in response.headers["Content-Type"]
+
+
+async def test_no_get_changes_anything(team: Team) -> None:
+    await team.anna.send("MKCOL", "folder")
+    for text in (b"first", b"second"):
+        await team.anna.save("folder/notes.md", text)
+    (row,) = await team.anna.list_trash()
+    listed = await team.node.run_colla("exec", "files", "--", "python3", "-c", LIST_PARAMETERS)
+    parameters = set(listed.stdout.split())
+    assert {"delete", "move", "copy", "trash", "reload", "permanent"} <= parameters
+    before = await team.describe_volume()
+    for parameter in sorted(parameters - {"tail"}):  # That one follows a file without end.
+        for path, value in itertools.product(("", "folder/", "folder/notes.md"), ("", "/new", row["id"])):
+            for method in ("GET", "HEAD"):
+                with suppress(aiohttp.ClientError):  # copyparty hangs up on some values.
+                    await team.ben.send(method, path, query=f"{parameter}={value}")
+    assert await team.describe_volume() == before
+
+
+async def test_search_finds_names_in_all_folders(team: Team) -> None:
+    await team.anna.send("MKCOL", "Lab")
+    for path in ("Lab/Extracció del sòl.odt", "Lab/.sol", "deleted sol"):
+        await team.anna.save(path, b"text")
+    await team.anna.send("DELETE", "deleted sol")
+
+    async def search(words: str) -> list[str]:
+        return sorted(
+            row["path"] for row in json.loads(await team.ben.read("", f"search={words}"))["matches"]
+        )
+
+    assert await search("SOL+extraccio") == ["Lab/Extracció del sòl.odt"]
+    assert await search("sol") == ["Lab/.sol", "Lab/Extracció del sòl.odt"]
+    assert await search("content") == await search("") == []
+    await team.anna.transfer("MOVE", "Lab", "Old")
+    assert await search(".sol") == ["Old/.sol"]
+
+
+@pytest.mark.parametrize("suite", ["basic", "copymove", "http", "locks"])
+async def test_litmus_passes(team: Team, tmp_path: Path, suite: str) -> None:
+    done = await asyncio.to_thread(
+        subprocess.run,
+        [require_program("litmus"), team.ben.url],
+        cwd=tmp_path,
+        env=os.environ | {"TESTS": suite},
+        capture_output=True,
+        text=True,
+        errors="replace",
+    )
+    print(done.stdout)
+    assert done.returncode == 0
+    assert "0 failed. 100.0%" in done.stdout
+    assert "skipped" not in done.stdout.lower()
+
+
+@pytest.fixture
+async def three_nodes(tmp_path: Path) -> AsyncIterator[list[RealNode]]:
+    started = await make_group(tmp_path, "hashing", 3, ("process",))
+    try:
+        await install(started, "400M")
+        yield started
+    finally:
+        for node in started:
+            node.cut_power()
+
+
+async def find_safe_primary(nodes: list[RealNode]) -> RealNode:
+    """Wait until the app would survive the loss of any node, and return the node that runs it."""
+
+    async def find() -> RealNode | None:
+        for node in nodes:
+            reports = await node.ask(lambda client: client.get_fault_tolerance())
+            if [report.outcome for report in reports] != ["survives"]:
+                return None
+        hosts = await get_replica_locations(nodes[0], "files")
+        return next((node for node in nodes if node.name in hosts), None)
+
+    return await eventually(find, "the app would survive the loss of any node")
+
+
+async def test_a_primary_that_dies_during_a_save_leaves_the_old_version(three_nodes: list[RealNode]) -> None:
+    primary = await find_safe_primary(three_nodes)
+    survivor = next(node for node in three_nodes if node is not primary)
+    drive = await connect_drive(survivor)
+    old = os.urandom(150 * MIB)
+    etag = (await drive.send("PUT", "film", io.BytesIO(old))).headers["ETag"]
+    async with begin_save(drive, "film", os.urandom(20 * MIB)):
+        await three_nodes[0].run_colla("exec", "files", "--", "sh", "-c", WAIT_FOR_STUMP)
+        await drive.save("other", b"This replicates all earlier writes.")
+        primary.cut_power()
+    await wait_until_served(drive)
+    assert await drive.read("film") == old
+    await primary.up()
+    await wait_for_large_files(three_nodes[0], 1)
+    await drive.save("film", b"new", If_Match=etag)
+
+
+@asynccontextmanager
+async def mount_davfs(drive: NetworkDrive, directory: Path) -> AsyncIterator[Path]:
+    """Mount the drive with davfs2, which uploads and retries sooner than by default."""
+    mount = directory / "mount"
+    mount.mkdir()
+    settings = directory / "davfs2.conf"
+    settings.write_text(DAVFS_SETTINGS + f"cache_dir {directory}\n")
+    # Only the system's settings can name the user, and the port admits none but the node's.
+    script = (
+        f"mount --bind {settings} /etc/davfs2/davfs2.conf && {require_program('mount.davfs')} {drive.url} {mount}"
+        f" && echo mounted && read -r end; umount --lazy {mount}"
+    )
+    shell = await asyncio.create_subprocess_exec(
+        "unshare", "--mount", "sh", "-c", script, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    )
+    try:
+        assert await shell.stdout.readline() == b"mounted\n"
+        yield Path(f"/proc/{shell.pid}/root{mount}")
+    finally:
+        shell.stdin.close()
+        await shell.wait()
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="davfs2 needs root")
+async def test_rclone_and_davfs2_lose_no_version_while_primaries_are_killed(
+    three_nodes: list[RealNode], tmp_path: Path
+) -> None:
+    rclone_drive = await connect_drive(three_nodes[1])
+    davfs_drive = await connect_drive(three_nodes[2])
+    written: list[bytes] = []
+    acknowledged: dict[str, list[bytes]] = {"rclone": [], "davfs2": []}
+
+    def make_content() -> bytes:
+        written.append(os.urandom(100_000 + len(written)))
+        return written[-1]
+
+    async def save_with_rclone(name: str) -> None:
+        content = make_content()
+        await asyncio.to_thread((tmp_path / name).write_bytes, content)
+        if await run_rclone(rclone_drive, "copyto", tmp_path / name, f":webdav:{name}") == 0:
+            acknowledged["rclone"].append(content)
+
+    async def save_with_davfs(mount: Path, name: str) -> None:
+        content = make_content()
+        try:
+            await asyncio.to_thread((mount / name).write_bytes, content)
+        except OSError as error:
+            print(f"davfs2 has refused a save: {error}")
+            return
+
+        async def is_settled() -> bool:
+            """davfs2 uploads after the file is closed, and sets aside what the server refuses."""
+            with suppress(aiohttp.ClientError):
+                if (await davfs_drive.send("GET", name)).body == content:
+                    acknowledged["davfs2"].append(content)
+                    return True
+            return any(path.read_bytes() == content for path in (mount / "lost+found").iterdir())
+
+        await eventually(is_settled, "davfs2 has uploaded the file or set it aside")
+
+    async def save_in_turn(mount: Path, is_over: asyncio.Event) -> None:
+        for name in itertools.cycle(("table", "report")):
+            await save_with_rclone(name)
+            await save_with_davfs(mount, name)
+            if is_over.is_set():
+                return
+            await asyncio.sleep(0.5)  # All versions must fit into the trash.
+
+    async def wait_for_saves() -> None:
+        counts = {client: len(versions) + 2 for client, versions in acknowledged.items()}
+        await eventually(
+            lambda: all(len(acknowledged[client]) >= count for client, count in counts.items()), "both save"
+        )
+
+    is_over = asyncio.Event()
+    async with mount_davfs(davfs_drive, tmp_path) as mount, asyncio.TaskGroup() as tasks:
+        tasks.create_task(save_in_turn(mount, is_over))
+        for _ in range(KILLS):
+            primary = await find_safe_primary(three_nodes)
+            await wait_for_saves()
+            count = len(written)
+            await eventually(lambda count=count: len(written) > count, "a save begins")
+            await asyncio.sleep(random.uniform(0, 0.1))  # The kill comes at any step of it.
+            await asyncio.to_thread(primary.cut_power)
+            await wait_until_served(await connect_drive(next(n for n in three_nodes if n is not primary)))
+            await primary.up()
+        await wait_for_saves()
+        is_over.set()
+
+    kept = [await rclone_drive.read(path) for path in await rclone_drive.list_paths()]
+    kept += await rclone_drive.read_trash()
+    print(len(written), "written,", {client: len(versions) for client, versions in acknowledged.items()})
+    assert {*acknowledged["rclone"], *acknowledged["davfs2"]} <= set(kept), "no acknowledged version is lost"
+    assert set(kept) <= set(written), "no file is a stump"
