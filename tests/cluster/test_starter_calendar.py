@@ -1,19 +1,26 @@
-"""The starter calendar's page edits repeating events, and no recurrence rule can hang it or the server."""
+"""The starter calendar's page edits events, also by keyboard, and no recurrence rule can hang it."""
 
 from __future__ import annotations
 
+import ast
 import asyncio
+import itertools
+import json
 import re
 import subprocess
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Any
 
 import aiohttp
 import pytest
 from dashboard_browser import DashboardBrowser, needs_browser, open_browser
+from playwright.async_api import Locator, Route
 from recipe_process import RecipeProcess, run_recipe
+
+from colla.project.starter_apps import get_recipe_directory
 
 pytestmark = pytest.mark.nightly
 
@@ -35,6 +42,7 @@ QUERY = """<calendar-query xmlns="urn:ietf:params:xml:ns:caldav"><prop xmlns="DA
 <filter><comp-filter name="VCALENDAR"><comp-filter name="VEVENT">
 <time-range start="20300301T000000Z" end="20300430T000000Z"/>
 </comp-filter></comp-filter></filter></calendar-query>"""
+TAB_STOPS_MAX = 60
 LIST_PACKAGES = """
 import importlib.metadata
 for module, packages in importlib.metadata.packages_distributions().items():
@@ -357,6 +365,239 @@ async def test_the_page_offers_to_delete_an_event_that_it_cannot_show(
     await phone.button("Delete tick").click()
     await phone.tab.get_by_text("is not shown").wait_for(state="detached")
     assert (await calendar.send("GET", "/group/calendar/tick.ics"))[0] == 404
+
+
+async def wait_for_focus(target: Locator) -> None:
+    await target.and_(target.page.locator(":focus-visible")).wait_for()
+
+
+async def tab_to(target: Locator) -> None:
+    """Press Tab until `target` has the focus, and check that the focus can be seen."""
+    await target.wait_for()
+    for _ in range(TAB_STOPS_MAX):
+        if await target.evaluate("element => element === document.activeElement"):
+            assert await target.evaluate("element => getComputedStyle(element).outlineStyle") != "none"
+            return
+        await target.page.keyboard.press("Tab")
+    pytest.fail(f"Tab does not reach {target}.")
+
+
+async def press(target: Locator, key: str = "Enter") -> None:
+    await tab_to(target)
+    await target.page.keyboard.press(key)
+
+
+def find_event(phone: DashboardBrowser, title: str) -> Locator:
+    return phone.tab.locator("[data-event-id]", has_text=title)
+
+
+async def wait_for_redraw(event: Locator) -> None:
+    """Have the page load its events again, as it does every minute, and wait until it has replaced one."""
+    element = await event.element_handle()
+    await event.page.evaluate("dispatchEvent(new Event('focus'))")
+    await element.wait_for_element_state("hidden")
+
+
+@needs_browser
+@pytest.mark.parametrize("view", ["Month", "Week", "List"])
+async def test_the_keyboard_opens_changes_and_deletes_events(
+    calendar: CalendarClient, phone: DashboardBrowser, view: str
+) -> None:
+    keyboard = phone.tab.keyboard
+    await calendar.put("fair", "DTSTART;VALUE=DATE:20300321")
+    await calendar.put("night", "DTSTART:20300322T210000Z\nDURATION:PT5H")
+    await phone.tab.reload()
+    await tab_to(find_event(phone, "fair"))
+    await press(phone.button(view))
+    await tab_to(find_event(phone, "night").last)
+    await press(find_event(phone, "fair"), "Space")
+    await wait_for_focus(phone.button("Cancel"))
+    await wait_for_redraw(find_event(phone, "fair"))
+    await keyboard.press("Escape")
+    await wait_for_focus(find_event(phone, "fair"))
+    await wait_for_redraw(find_event(phone, "fair"))
+    await wait_for_focus(find_event(phone, "fair"))
+
+    await press(phone.button("New event"))
+    await keyboard.type("Lunch\n")
+    await wait_for_focus(phone.button("New event"))
+    await press(
+        phone.tab.get_by_title("Lunch, Tuesday, 19 March 2030 at " + ("11:00" if view == "Week" else "12:00"))
+    )
+    await tab_to(phone.tab.get_by_label("Title"))
+    await keyboard.type("Picnic\n")
+    await wait_for_focus(find_event(phone, "Picnic"))
+    await keyboard.press("Enter")
+    await press(phone.button("Delete"))
+    await wait_for_focus(phone.tab.get_by_role("group", name="2030"))
+    assert await calendar.list_dates() == ["03-21 fair", "03-22 21:00Z night"]
+
+
+@needs_browser
+async def test_the_keyboard_reaches_other_months_and_dates_of_a_series(
+    calendar: CalendarClient, phone: DashboardBrowser
+) -> None:
+    await calendar.put("choir", CHOIR)
+    await press(phone.button("Next"))
+    await phone.wait_for_text("April 2030")
+    await wait_for_focus(phone.button("Next"))
+    await press(phone.tab.get_by_title("choir, Tuesday, 9 April 2030 at 19:00"))
+    await press(phone.button("Change only this date"))
+    await press(phone.tab.get_by_label("Place"), "H")
+    await phone.tab.keyboard.press("Enter")
+    await wait_for_focus(phone.tab.get_by_title("choir, Tuesday, 9 April 2030 at 19:00"))
+    await press(phone.button("Today"))
+    await phone.wait_for_text("March 2030")
+    await press(phone.button("Previous"))
+    await phone.wait_for_text("February 2030")
+
+
+@needs_browser
+async def test_an_event_from_another_zone_is_shown_and_edited_in_that_of_the_reader(
+    calendar: CalendarClient, phone: DashboardBrowser
+) -> None:
+    await calendar.put("call", "DTSTART;TZID=America/New_York:20300319T200000\nDURATION:PT1H")
+    await phone.tab.reload()
+    await find_event(phone, "call").click()
+    assert await phone.tab.get_by_label("Start date").input_value() == "2030-03-20"
+    assert await phone.tab.get_by_label("Start time").input_value() == "01:00"
+    await phone.fill({"Start time": "15:00"})
+    await finish(phone)
+    await phone.tab.get_by_title("call, Wednesday, 20 March 2030 at 15:00").wait_for()
+    lines = await calendar.read_lines("call.ics")
+    assert "DTSTART;TZID=America/New_York:20300320T100000" in lines
+    assert "DTEND;TZID=America/New_York:20300320T110000" in lines
+
+
+@needs_browser
+async def test_importing_a_calendar_asks_for_no_user_name(
+    app: RecipeProcess, calendar: CalendarClient, tmp_path: Path
+) -> None:
+    await calendar.put("choir", CHOIR)
+    exported = tmp_path / "club.ics"
+    exported.write_text((await calendar.send("GET", "/group/calendar/"))[1].replace("choir", "club"))
+
+    async def identify_by_cookie(route: Route) -> None:
+        """Do what the gateway does for a phone."""
+        headers = await route.request.all_headers()
+        if "cookie" in headers:
+            await route.continue_(headers=headers | {"X-Remote-User": "anna"})
+        else:
+            await route.fulfill(status=403)
+
+    async with open_browser() as browser:
+        tab = browser.tab
+        await tab.context.add_cookies([{"name": "token", "value": "anna", "url": app.url}])
+        await tab.route("**/*", identify_by_cookie)
+        async with tab.expect_response(lambda response: response.request.method == "PROPFIND") as probe:
+            await tab.goto(f"{app.url}/.web/index.html")
+        assert (await probe.value).ok, "the page would ask for a name"
+        await press(tab.get_by_title("Upload an addressbook or calendar"))
+        await tab.get_by_label("File:").set_input_files(exported)
+        await press(browser.button("Upload"))
+        await browser.wait_for_text("Uploaded Successfully")
+    assert "03-19 18:00Z club" in await calendar.list_dates()
+    assert (await calendar.send("DELETE", "/group/club/"))[0] == 200
+
+
+async def test_of_simultaneous_saves_only_the_stored_one_succeeds(calendar: CalendarClient) -> None:
+    await calendar.put("choir", CHOIR)
+    (event,) = await calendar.list_events()
+    titles = [f"Title {number}" for number in range(8)]
+    changes = [event["address"] | {"zone": "UTC", "fields": {"title": title}} for title in titles]
+    answers = await asyncio.gather(*(calendar.send("POST", "/.web/events", json=body) for body in changes))
+    statuses = [status for status, _ in answers]
+    assert sorted(statuses) == [204] + [409] * 7
+    assert f"SUMMARY:{titles[statuses.index(204)]}" in await calendar.read_lines("choir.ics")
+
+
+async def test_a_repeated_creation_does_not_undo_a_later_save(calendar: CalendarClient) -> None:
+    fields = {"title": "Lunch", **build_times("03-19T12:00", "03-19T13:00")}
+    creation = {"uid": "lunch", "zone": SPRING["zone"], "fields": fields}
+    for _ in range(2):
+        assert (await calendar.send("POST", "/.web/events", json=creation))[0] == 204
+    await calendar.change(fields={"title": "Picnic"})
+    assert (await calendar.send("POST", "/.web/events", json=creation))[0] == 409
+    assert await calendar.list_dates() == ["03-19 11:00Z Picnic"]
+
+
+def list_routes(app: RecipeProcess) -> set[str]:
+    """Return every path that the recipe or Radicale's dispatch names, and the files of Radicale's page.
+
+    Neither has a table of routes. They compare the path with constants, so this collects those.
+    """
+    (radicale,) = app.python.parent.parent.glob("lib/*/site-packages/radicale")
+    sources = [*get_recipe_directory("calendar").glob("*.py"), *radicale.glob("app/*.py")]
+    nodes = (node for path in [*sources, *radicale.glob("web/*.py")] for node in ast.walk(parse_source(path)))
+    texts = {node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)}
+    page = radicale / "web" / "internal_data"
+    files = {f"/.web/{path.relative_to(page)}" for path in page.rglob("*.*")}
+    return files | {text for text in texts if re.fullmatch(r"/(?!/)[\w./-]*", text)}
+
+
+def parse_source(path: Path) -> ast.Module:
+    return ast.parse(path.read_text("utf-8"))
+
+
+def read_stored_files(app: RecipeProcess) -> dict[Path, bytes]:
+    """Return the events, contacts and settings in the volume, without Radicale's caches and lock."""
+    paths = (path for path in (app.log.parent / "data").rglob("*") if path.is_file())
+    caches = {".Radicale.cache", ".Radicale.lock"}
+    return {path: path.read_bytes() for path in paths if caches.isdisjoint(path.parts)}
+
+
+async def test_no_get_changes_an_event_or_a_setting(app: RecipeProcess, calendar: CalendarClient) -> None:
+    # Any first request makes Radicale create the empty calendar and address book, which this one has done.
+    await calendar.put("choir", CHOIR)
+    (event,) = await calendar.list_events()
+    deletion = event["address"] | {"zone": "UTC", "deleted": "true"}
+    routes = list_routes(app)
+    assert {"/.web/events", "/.web/page.js", "/.web/index.html", "/.mobileconfig"} <= routes
+    routes |= {"/group/", "/group/calendar/", "/group/calendar/choir.ics", "/group/new/", "/ben/"}
+    before = read_stored_files(app)
+    assert {"choir.ics", ".Radicale.props"} <= {path.name for path in before}
+    for method, path in itertools.product(("GET", "HEAD"), sorted(routes)):
+        request = calendar.session.request(method, path, params=SPRING | deletion, data=json.dumps(deletion))
+        async with request as response:
+            assert response.status < 500, (method, path)
+        assert read_stored_files(app) == before, (method, path)
+    assert (await calendar.send("POST", "/.web/events", json=deletion))[0] == 204
+    assert read_stored_files(app) != before
+
+
+@needs_browser
+async def test_axe_finds_nothing_serious(calendar: CalendarClient, phone: DashboardBrowser) -> None:
+    tab = phone.tab
+    await calendar.put("choir", CHOIR)
+    await calendar.put("Spring fair", "DTSTART;VALUE=DATE:20300321\nDTEND;VALUE=DATE:20300324")
+    await calendar.put("Lunch with the neighbors", "DTSTART:20300320T110000Z\nDURATION:PT1H")
+    await calendar.put("tick", "DTSTART:20200305T120000Z\nRRULE:FREQ=SECONDLY")
+    await tab.reload()
+    for view in ("Month", "Week", "List"):
+        await tab.get_by_role("button", name=view, exact=True).click()
+        await wait_for_redraw(find_event(phone, "Lunch"))
+        await phone.check_accessibility(f"calendar-{view}")
+    await find_event(phone, "choir").first.click()
+    await phone.check_accessibility("calendar-scope")
+    await phone.button("Change the whole series").click()
+    await phone.check_accessibility("calendar-editor")
+    await phone.button("Cancel").click()
+    await phone.button("Connect a phone").click()
+    await phone.check_accessibility("calendar-connect")
+
+
+@needs_browser
+async def test_axe_finds_nothing_serious_where_calendars_are_managed(phone: DashboardBrowser) -> None:
+    tab = phone.tab
+    await tab.get_by_role("link", name="Manage").click()
+    await phone.wait_for_text("Group calendar")
+    await phone.check_accessibility("calendar-manage")
+    for task in ("Upload", "Create", "Edit", "Delete"):
+        await press(tab.get_by_title(task).locator("visible=true").first)
+        await phone.check_accessibility(f"calendar-manage-{task}")
+        await press(tab.get_by_role("button", name=re.compile("Cancel|Close")))
+    await press(tab.get_by_role("link", name="Calendar", exact=True))
+    await phone.wait_for_text("March 2030")
 
 
 async def test_every_installed_package_is_imported(app: RecipeProcess, calendar: CalendarClient) -> None:

@@ -1,6 +1,7 @@
 """A Radicale plug-in that serves the calendar's page, and reads and changes events for it.
 
-Radicale's own page, which creates and imports calendars, stays at `/.web/index.html`.
+Radicale's own page, which creates and imports calendars, stays at `/.web/index.html`, with
+corrections for the keyboard and for screen readers.
 
 Invariants: a change is refused if someone else has changed the event since the page loaded it. An event that
 cannot be shown hides no other event, and deleting it does not evaluate it.
@@ -29,9 +30,13 @@ FILES = {
     "/.web/icon.svg": (PAGE.parent / "icon.svg", "image/svg+xml"),
     "/.web/page.js": (PAGE / "page.js", "text/javascript"),
     "/.web/editor.js": (PAGE / "editor.js", "text/javascript"),
+    "/.web/manage.css": (PAGE / "manage.css", "text/css"),
+    "/.web/manage.js": (PAGE / "manage.js", "text/javascript"),
     "/.web/scheduler.js": (SCHEDULER / "js/dhtmlx/dhtmlxscheduler.js", "text/javascript"),
     "/.web/scheduler.css": (SCHEDULER / "css/dhtmlx/dhtmlxscheduler.css", "text/css"),
 }
+MANAGER = Path(internal.__file__).parent / "internal_data" / "index.html"
+MANAGER_ADDITIONS = '<link rel="stylesheet" href="manage.css"><script type="module" src="manage.js"></script>'
 POLICY = "default-src 'self' data:; script-src 'self'; style-src 'self' 'unsafe-inline'"
 OCCURRENCES_PER_DAY_MAX = 6
 """How many occurrences of one event the page shows, on average over the days that it has requested."""
@@ -47,12 +52,10 @@ class Web(internal.Web):
     def get(self, environ, base_prefix, path, user, *more):
         if path in FILES:
             file, kind = FILES[path]
-            return (
-                200,
-                {"Content-Type": kind, "Content-Security-Policy": POLICY},
-                file.read_text("utf-8"),
-                None,
-            )
+            return build_response(file.read_text("utf-8"), kind)
+        if path == "/.web/index.html":
+            page = MANAGER.read_text("utf-8").replace("<script", f"{MANAGER_ADDITIONS}<script", 1)
+            return build_response(page, "text/html")
         if path != "/.web/events":
             return super().get(environ, base_prefix, path, user, *more)
         if not user:
@@ -103,19 +106,16 @@ class Web(internal.Web):
             raise ChangeRefusedError("There is no calendar for it. Create one under Manage calendars.")
         zone = ZoneInfo(change["zone"])
         if "uid" in change:
-            href = f"{change['uid']}.ics"
-            series = EventSeries.create(change["uid"], zone)
-        else:
-            href = change["href"]
-            stored = dict(calendar.get_multi([href])).get(href)
-            if stored is None or stored.etag != change["etag"]:
-                raise ChangeRefusedError(
-                    "Someone else has just changed this event. Open it again to see how."
-                )
-            if change.get("deleted") and "recurrence_id" not in change:
-                calendar.delete(href)
-                return
-            series = parse_series(stored, zone)
+            self._create_event(calendar, change["uid"], change["fields"], zone)
+            return
+        href = change["href"]
+        stored = find_item(calendar, href)
+        if stored is None or stored.etag != change["etag"]:
+            raise ChangeRefusedError("Someone else has just changed this event. Open it again to see how.")
+        if change.get("deleted") and "recurrence_id" not in change:
+            calendar.delete(href)
+            return
+        series = parse_series(stored, zone)
         if "recurrence_id" not in change:
             series.change_series(change["fields"])
         elif change.get("deleted"):
@@ -123,6 +123,18 @@ class Web(internal.Web):
         else:
             series.change_occurrence(parse_time(change["recurrence_id"]), change["fields"])
         calendar.upload(href, self._build_item(calendar, series))
+
+    def _create_event(self, calendar, uid, fields, zone):
+        """Store a new event. A repeated request must not undo what someone has changed since the first."""
+        href = f"{uid}.ics"
+        series = EventSeries.create(uid, zone)
+        series.change_series(fields)
+        new = self._build_item(calendar, series)
+        stored = find_item(calendar, href)
+        if stored is None:
+            calendar.upload(href, new)
+        elif parse_series(stored, zone).describe_series() != parse_series(new, zone).describe_series():
+            raise ChangeRefusedError("This event is already in the calendar. Open it there to change it.")
 
     def _build_item(self, calendar, series):
         """Check an event as Radicale checks an upload, because it later skips a file that fails the check."""
@@ -144,6 +156,14 @@ class Web(internal.Web):
             if collection.tag == "VCALENDAR"
             and "VEVENT" in (collection.get_meta("C:supported-calendar-component-set") or "VEVENT")
         }
+
+
+def build_response(text, kind):
+    return 200, {"Content-Type": kind, "Content-Security-Policy": POLICY}, text, None
+
+
+def find_item(calendar, href):
+    return dict(calendar.get_multi([href])).get(href)
 
 
 def overlaps(stored, start, end):

@@ -1,8 +1,9 @@
 """Translates between iCalendar (RFC 5545) and the form in which the page edits an event.
 
-A form has the fields `title`, `location`, `notes`, `start`, `end` and `repeat`. A time is a wall-clock time
-in the event's own zone, or a date for an all-day event, whose `end` is the day after it. `repeat` is None, or
-has a `rule` (the RRULE without its end), `until` (the last date) and `count`.
+A form has the fields `title`, `location`, `notes`, `start`, `end` and `repeat`. A time is a wall-clock time,
+or a date for an all-day event, whose `end` is the day after it. It is in the reader's zone, except that a
+series uses its own zone, on which the days of its rule depend. `repeat` is None, or has a `rule` (the RRULE
+without its end), `until` (the last date) and `count`.
 
 Invariants: a change names only the fields that someone has edited, and all other properties stay as they are.
 A repeating event keeps its wall-clock time when daylight saving time begins or ends.
@@ -122,7 +123,7 @@ class EventSeries:
         old = deepcopy(main)
         repeat = fields.get("repeat", self._describe_repeat())
         if fields.get("repeat") and not self.repeats:
-            # A time in UTC would move by an hour in summer, so a new series gets the zone of its form.
+            # In another zone, the rule could mean other days, so a new series gets the zone of its form.
             form = self.describe_occurrence(main)
             fields = {"start": form["start"], "end": form["end"]} | fields
         self._apply(main, fields)
@@ -173,7 +174,7 @@ class EventSeries:
         """Return the zone of an event's form, or None for a floating time, which is local everywhere."""
         if not isinstance(event.start, datetime):
             return self._viewer_zone
-        if not self.repeats and tzid_from_dt(event.start) == "UTC":
+        if not self.repeats and event.start.tzinfo:
             return self._viewer_zone
         return event.start.tzinfo
 
@@ -208,6 +209,9 @@ class EventSeries:
                 zone = self._choose_zone(event)
                 start = start.replace(tzinfo=zone)
                 end = end.replace(tzinfo=zone)
+                if get_zone(event.start) and not fields.get("repeat"):
+                    start = start.astimezone(event.start.tzinfo)
+                    end = end.astimezone(event.start.tzinfo)
                 if zone and get_zone(event.end) not in (None, get_zone(event.start)):
                     end = end.astimezone(event.end.tzinfo)  # A flight ends in another zone.
             set_times(event, start, end)

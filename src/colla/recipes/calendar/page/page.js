@@ -13,6 +13,9 @@ const formatDay = scheduler.date.date_to_str('%Y-%m-%d')
 const formatTime = scheduler.date.date_to_str('%Y-%m-%dT%H:%i')
 const parseTime = text => new Date(text.includes('T') ? text : `${text}T00:00`)
 const isAllDay = event => !event.occurrence.start.includes('T')
+const formatStart = event => event.start_date.toLocaleString([], { dateStyle: 'full', timeStyle: isAllDay(event) ? undefined : 'short' })
+const listEventButtons = () => [...document.querySelectorAll('#calendar [data-event-id]')]
+const viewButtons = document.querySelectorAll('nav [value]')
 
 async function request(query, options) {
   const response = await fetch(`events${query}`, options).catch(() => null)
@@ -70,13 +73,13 @@ function addEvent(day) {
   openEditor({ heading: 'New event', form, isNew: true, save: change => save({ uid }, change) })
 }
 
-function editEvent({ stored, occurrence, start_date }) {
+function editEvent(shown) {
+  const { stored, occurrence } = shown
   const edit = (heading, deleteQuestion, form, address) => openEditor({ heading, deleteQuestion, form, save: change => save(address, change) })
   if (!stored.form.repeat) return edit('Edit event', 'Delete this event?', stored.form, stored.address)
   const { form, recurrence_id } = occurrence
-  const when = start_date.toLocaleString([], { dateStyle: 'full', timeStyle: isAllDay({ occurrence }) ? undefined : 'short' })
   select('#scope h2').textContent = form.title
-  select('#scope p').textContent = [when, form.location, form.notes].filter(Boolean).join('\n')
+  select('#scope p').textContent = [formatStart(shown), form.location, form.notes].filter(Boolean).join('\n')
   select('#scope form').onsubmit = event => {
     event.preventDefault()
     select('#scope').close()
@@ -87,9 +90,47 @@ function editEvent({ stored, occurrence, start_date }) {
   select('#scope').showModal()
 }
 
+// The scheduler draws events as plain elements, which the keyboard cannot reach.
+function turnEventsIntoButtons() {
+  for (const element of listEventButtons()) {
+    const shown = scheduler.getEvent(element.dataset.eventId)
+    const { calendar, href } = shown.stored.address
+    Object.assign(element, { role: 'button', tabIndex: 0, title: `${shown.text}, ${formatStart(shown)}` })
+    Object.assign(element.dataset, { path: `${calendar}/${href}`, recurrenceId: shown.occurrence.recurrence_id })
+  }
+}
+
+// The element outside the dialogs that had the focus last.
+let focused
+
+// Every load replaces the events' elements. The focus then goes to the same date of the same event, to
+// another date of it, or else to the whole period.
+function restoreFocus() {
+  if (!focused || focused.isConnected || select('dialog[open]')) return
+  const dates = listEventButtons().filter(element => element.dataset.path === focused.dataset.path)
+  const same = dates.find(element => element.dataset.recurrenceId === focused.dataset.recurrenceId)
+  const target = same ?? dates[0] ?? select('.dhx_cal_data')
+  target.focus({ preventScroll: true })
+}
+
+function showPeriod() {
+  select('#period').textContent = select('.dhx_cal_date').textContent
+  for (const button of viewButtons) button.ariaPressed = button.value === scheduler.getState().mode
+  load()
+}
+
+function movePeriod(steps) {
+  const { date, mode } = scheduler.getState()
+  const start = scheduler.date[`${mode}_start`](new Date(date))
+  scheduler.setCurrentView(scheduler.date.add(start, steps, mode))
+}
+
 scheduler.plugins({ agenda_view: true, all_timed: true })
 Object.assign(config, {
-  header: ['month', 'week', 'agenda', 'date', 'prev', 'today', 'next'],
+  // The page hides this header, whose controls take no focus, and copies its date.
+  header: ['month', 'date'],
+  // These attributes are invalid on elements without a role.
+  wai_aria_attributes: false,
   hour_date: new Intl.DateTimeFormat([], { hour: 'numeric' }).resolvedOptions().hour12 ? '%g:%i %a' : '%H:%i',
   scroll_hour: 7,
   week_date: '%D',
@@ -99,14 +140,14 @@ Object.assign(config, {
   drag_move: false,
   drag_resize: false,
 })
-if (IS_NARROW) config.header = { rows: [{ cols: ['prev', 'date', 'next'] }, { cols: ['month', 'week', 'agenda', 'spacer', 'today'] }] }
-Object.assign(locale.labels, { agenda_tab: 'List', full_day: 'All day' })
+// An empty list shows the label of its tab.
+Object.assign(locale.labels, { agenda_tab: 'No events', full_day: 'All day' })
 // The scheduler inserts the result of each template as HTML.
 for (const name of ['event_text', 'event_bar_text', 'agenda_text']) templates[name] = (start, end, event) => escapeHtml(event.text)
 templates.month_date_class = day => (formatDay(day) === formatDay(new Date()) ? 'today' : '')
 templates.event_bar_date = (start, end, event) => (isAllDay(event) || IS_NARROW ? '' : `${templates.event_date(start)} `)
 
-scheduler.attachEvent('onViewChange', load)
+scheduler.attachEvent('onViewChange', showPeriod)
 scheduler.attachEvent('onEmptyClick', (day, click) => day && click.target.closest('.dhx_cal_data') && addEvent(day))
 scheduler.attachEvent('onClick', id => {
   editEvent(scheduler.getEvent(id))
@@ -115,11 +156,34 @@ scheduler.attachEvent('onClick', id => {
 scheduler.attachEvent('onDblClick', () => false)
 scheduler.attachEvent('onBeforeLightbox', () => false)
 
-if (matchMedia('(prefers-color-scheme: dark)').matches) scheduler.setSkin('dark')
+// A phone turns dark in the evening while the page is open.
+const darkScheme = matchMedia('(prefers-color-scheme: dark)')
+darkScheme.onchange = () => scheduler.setSkin(darkScheme.matches ? 'dark' : 'terrace')
+darkScheme.onchange()
 scheduler.init('calendar', new Date(), 'month')
+Object.assign(select('.dhx_cal_data'), { role: 'group', tabIndex: 0 }).setAttribute('aria-labelledby', 'period')
+new MutationObserver(() => {
+  turnEventsIntoButtons()
+  restoreFocus()
+}).observe(select('#calendar'), { childList: true, subtree: true })
+addEventListener('focusin', ({ target }) => {
+  if (!target.closest('dialog')) focused = target
+})
+for (const dialog of document.querySelectorAll('dialog')) dialog.onclose = restoreFocus
+select('#calendar').onkeydown = press => {
+  const { eventId } = press.target.dataset
+  if (!eventId || !['Enter', ' '].includes(press.key)) return
+  // The key would otherwise also press the button that gets the focus in the dialog.
+  press.preventDefault()
+  editEvent(scheduler.getEvent(eventId))
+}
+for (const button of viewButtons) button.onclick = () => scheduler.setCurrentView(scheduler.getState().date, button.value)
+select('#previous').onclick = () => movePeriod(-1)
+select('#next').onclick = () => movePeriod(1)
+select('#today').onclick = () => scheduler.setCurrentView(new Date())
 select('#add').onclick = () => addEvent(scheduler.getState().date)
 select('#help').onclick = () => select('#connect').showModal()
 // On a slow connection, the buttons appear long before this script has loaded.
-select('#add').disabled = select('#help').disabled = false
+for (const button of document.querySelectorAll(':is(header, nav) button')) button.disabled = false
 setInterval(() => document.hidden || load(), REFRESH_MS)
 addEventListener('focus', load)
