@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from dashboard_browser import ACTION_TIMEOUT_MS, DashboardBrowser
 from PIL import ExifTags, Image
@@ -83,6 +84,10 @@ class FileSharePage:
         """Tap the button whose label is exactly `name`."""
         await self.tab.get_by_role("button", name=name, exact=True).tap()
 
+    async def answer(self, name: str) -> None:
+        """Tap the button of the foremost dialog whose label is exactly `name`."""
+        await self.tab.get_by_role("dialog").last.get_by_role("button", name=name, exact=True).tap()
+
     async def choose(self, paths: list[Path]) -> None:
         """Start to upload files into the open folder."""
         async with self.tab.expect_file_chooser() as chooser:
@@ -127,7 +132,7 @@ class FileSharePage:
         await self.tap("Create")
         await self.tab.locator("#path a", has_text=folder).wait_for()
         await self.tap("Move here")
-        await self.tab.locator("#modal-ok").tap()
+        await self.answer("Move")
         await self.tile(name).wait_for()
 
     async def ask_to_delete(self, name: str) -> str:
@@ -191,8 +196,11 @@ class FileSharePage:
 
 
 @asynccontextmanager
-async def open_phone(browser: DashboardBrowser) -> AsyncIterator[FileSharePage]:
-    """Show the app that `browser` shows on a phone, and assert afterward that no script failed."""
+async def open_phone(browser: DashboardBrowser, **options: Any) -> AsyncIterator[FileSharePage]:
+    """Show the app that `browser` shows on a phone, and assert afterward that no script failed.
+
+    `options` are those of Playwright's `new_context`.
+    """
     await browser.tab.locator("#ops").wait_for()
     context = await browser.tab.context.browser.new_context(
         viewport={"width": WIDTH, "height": 740},
@@ -200,6 +208,7 @@ async def open_phone(browser: DashboardBrowser) -> AsyncIterator[FileSharePage]:
         has_touch=True,
         user_agent=ANDROID,
         storage_state={"cookies": await browser.tab.context.cookies()},
+        **options,
     )
     context.set_default_timeout(ACTION_TIMEOUT_MS)
     errors: list[str] = []
