@@ -1,21 +1,30 @@
-"""The starter wiki fits a phone, shows text as typed, and keeps every edit when two people save at once."""
+"""The starter wiki fits a phone, shows text as typed, keeps every edit, and changes nothing on `GET`."""
 
 from __future__ import annotations
 
 import asyncio
 import base64
 import html
+import itertools
+import json
 import os
 import re
+import sqlite3
+import subprocess
 import uuid
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
+from datetime import datetime
+from pathlib import Path
+from zoneinfo import ZoneInfo
 
 import aiohttp
 import pytest
-from dashboard_browser import needs_browser, open_browser
-from playwright.async_api import Locator
-from recipe_process import run_recipe
+from dashboard_browser import DashboardBrowser, needs_browser, open_browser
+from playwright.async_api import Locator, Page
+from recipe_process import RecipeProcess, run_recipe
+
+from colla.project.starter_apps import get_recipe_directory
 
 pytestmark = pytest.mark.nightly
 
@@ -24,9 +33,14 @@ PIXEL = base64.b64decode("R0lGODlhAQABAIAAAAAAAP///yH5BAEAAAAALAAAAAABAAEAAAIBRA
 
 
 @pytest.fixture(scope="module")
-def wiki(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    with run_recipe("wiki", tmp_path_factory.mktemp("wiki")) as app:
-        yield app.url
+def app(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RecipeProcess]:
+    with run_recipe("wiki", tmp_path_factory.mktemp("wiki")) as process:
+        yield process
+
+
+@pytest.fixture
+def wiki(app: RecipeProcess) -> str:
+    return app.url
 
 
 @pytest.fixture
@@ -56,10 +70,51 @@ async def open_form(person: aiohttp.ClientSession, path: str) -> dict[str, str]:
     return read_form(await read_page(person, path))
 
 
-async def submit(person: aiohttp.ClientSession, path: str, form: dict[str, str]) -> dict[str, str] | None:
-    """Return None if the wiki acknowledges the form, or else the form that it asks to review."""
+async def submit(person: aiohttp.ClientSession, path: str, form: dict[str, str]) -> str | None:
+    """Return None if the wiki acknowledges the form, or else the page with its question."""
     async with person.post(path, data=form, allow_redirects=False, raise_for_status=True) as response:
-        return None if response.status == 302 else read_form(await response.text())
+        return None if response.status == 302 else await response.text()
+
+
+def read_hidden_fields(page: str) -> dict[str, str]:
+    fields = re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', page)
+    return {name: html.unescape(value) for name, value in fields}
+
+
+def answer_conflicts(page: str | None, *answers: str) -> dict[str, str]:
+    """Return the form of a page with conflicts, given the first word of the answer to each."""
+    assert page is not None, "the wiki asks about a conflict"
+    form = read_hidden_fields(page)
+    for question, answer in zip(page.split("<fieldset")[1:], answers, strict=True):
+        ((name, text),) = re.findall(rf'type="radio" name="(\w+)" value="([^"]*)"[^>]*> {answer}', question)
+        form[name] = html.unescape(text)
+    return form | {"save": "1"}
+
+
+async def create_page(person: aiohttp.ClientSession, content: str, title: str = "Notes") -> str:
+    """Create a page, and return its path."""
+    slug = f"page-{uuid.uuid4().hex[:12]}"
+    form = await open_form(person, "/_create/") | {"title": title, "slug": slug, "content": content}
+    assert await submit(person, "/_create/", form) is None
+    return f"/{slug}/"
+
+
+async def edit_page(person: aiohttp.ClientSession, page: str, **changes: str) -> None:
+    assert await submit(person, f"{page}_edit/", await open_form(person, f"{page}_edit/") | changes) is None
+
+
+async def read_text(person: aiohttp.ClientSession, page: str) -> str:
+    return (await open_form(person, f"{page}_edit/"))["content"].replace("\r", "")
+
+
+async def upload(
+    person: aiohttp.ClientSession, path: str, fields: dict[str, str], name: str, content: bytes
+) -> str:
+    """Submit a form with an image or another file, and return the page that follows."""
+    form = aiohttp.FormData(fields)
+    form.add_field("image" if name.endswith(".gif") else "file", content, filename=name)
+    async with person.post(path, data=form, raise_for_status=True) as response:
+        return await response.text()
 
 
 @pytest.mark.parametrize("pages", [("minutes", "minutes"), ("cakes", "games")])
@@ -79,40 +134,453 @@ async def test_two_people_who_save_at_once_both_keep_their_edits(
         reviews = await asyncio.gather(*(submit(people[name], paths[name], forms[name]) for name in people))
         assert reviews.count(None) == len(set(pages)), "only one of two saves of a page is acknowledged"
         for name, review in zip(people, reviews, strict=True):
-            assert review is None or await submit(people[name], paths[name], review) is None
+            if review is not None:
+                assert await submit(people[name], paths[name], answer_conflicts(review, "Both")) is None
 
     for name, path in paths.items():
         lines = (await open_form(anna, path))["content"].splitlines()
         assert [line for line in lines if name in line] == [f"{name} {number}" for number in range(ROUNDS)]
 
 
-async def test_an_image_that_is_uploaded_during_an_edit_does_not_hide_a_conflict(
+MERGES = {
+    "top and bottom": (
+        "Add 5 mL.\n\nShake.",
+        "Add 7 mL.\n\nShake.",
+        "Add 5 mL.\n\nShake.\n\nKeep it cold.",
+        "Add 7 mL.\n\nShake.\n\nKeep it cold.",
+    ),
+    "one line": ("Add 5 mL.", "Add 7 mL.", "Add 5 mL.\nKeep it cold.", "Add 7 mL.\nKeep it cold."),
+    "neighbors": ("[ ] tent\n[ ] map", "[x] tent\n[ ] map", "[ ] tent\n[x] map", "[x] tent\n[x] map"),
+    "removal": ("a\nb\nc", "b\nc", "a\nb\nc\nd", "b\nc\nd"),
+    "same change": ("a\n\nb", "A\n\nb", "A\n\nB", "A\n\nB"),
+}
+"""The base, two edits and their merge."""
+
+
+@pytest.mark.parametrize("case", MERGES)
+@pytest.mark.parametrize("order", [1, -1])
+async def test_changes_to_different_parts_combine(
+    people: dict[str, aiohttp.ClientSession], case: str, order: int
+) -> None:
+    anna = people["anna"]
+    base, *edits, merged = MERGES[case]
+    first, second = edits[::order]
+    page = await create_page(anna, base)
+    draft = await open_form(anna, f"{page}_edit/")
+    await edit_page(people["ben"], page, content=first)
+    assert await submit(anna, f"{page}_edit/", draft | {"content": second}) is None
+    assert await read_text(anna, page) == merged
+
+    # After a lost response, the wiki may ask about the repeated save, but must not apply it twice.
+    await submit(anna, f"{page}_edit/", draft | {"content": second})
+    assert await read_text(anna, page) == merged
+
+
+@pytest.mark.parametrize(("theirs", "mine"), [("Soil", "Notes"), ("Notes", "Soil"), ("Soil", "Soil")])
+async def test_a_new_title_combines_with_another_edit(
+    people: dict[str, aiohttp.ClientSession], theirs: str, mine: str
+) -> None:
+    anna = people["anna"]
+    page = await create_page(anna, "a\nb")
+    draft = await open_form(anna, f"{page}_edit/")
+    await edit_page(people["ben"], page, title=theirs, content="A\nb")
+    assert await submit(anna, f"{page}_edit/", draft | {"title": mine, "content": "a\nB"}) is None
+    assert (await open_form(anna, f"{page}_edit/"))["title"] == "Soil"
+
+
+async def test_each_conflict_is_a_choice_even_if_the_page_changes_again(
     people: dict[str, aiohttp.ClientSession],
 ) -> None:
     anna = people["anna"]
     ben = people["ben"]
-    path = "/trip/_edit/"
-    form = await open_form(anna, "/_create/") | {"title": "trip", "slug": "trip", "content": "Notes"}
-    assert await submit(anna, "/_create/", form) is None
-    draft = await open_form(anna, path)
-    assert await submit(ben, path, await open_form(ben, path) | {"content": "Notes\r\nben"}) is None
+    page = await create_page(anna, "5 mL\n\n1 hour\n\n20 C\n\nEnd")
+    path = f"{page}_edit/"
+    draft = await open_form(anna, path) | {"title": "Clay", "summary": "Measured"}
+    await edit_page(ben, page, title="Soil", content="6 mL\n\n2 hours\n\n20 C\n\nEnd")
+    question = await submit(anna, path, draft | {"content": '7 mL <"&>\n\n3 hours\n\n25 C\n\nEnd'})
+    answers = answer_conflicts(question, "Mine", "Mine", "Theirs")
+    async with anna.post(
+        path, data={name: answers[name] for name in answers if name != "part_1"}
+    ) as response:
+        assert response.status == 400, "a conflict without an answer would drop both texts"
+    assert await read_text(anna, page) == "6 mL\n\n2 hours\n\n20 C\n\nEnd"
 
-    upload = aiohttp.FormData()
-    upload.add_field("csrfmiddlewaretoken", draft["csrfmiddlewaretoken"])
-    upload.add_field("unsaved_article_title", "trip")
-    upload.add_field("unsaved_article_content", "Notes\r\nanna")
-    upload.add_field("image", PIXEL, filename="pixel.gif")
-    async with anna.post(f"{path}?f=form0", data=upload, raise_for_status=True) as response:
-        assert response.history, "the wiki has accepted the image"
-        draft = read_form(await response.text())
+    await edit_page(ben, page, content="6 mL\n\n2 hours\n\n30 C\n\nThe end")
+    assert await submit(anna, path, answer_conflicts(await submit(anna, path, answers), "Both")) is None
+    assert await read_text(anna, page) == '7 mL <"&>\n\n2 hours\n\n30 C\n25 C\n\nThe end'
+    assert (await open_form(anna, path))["title"] == "Clay"
+    assert "Measured" in await read_page(anna, f"{page}_history/")
 
-    review = await submit(anna, path, draft)
-    assert review is not None
-    assert set(review["content"].split()) == {"Notes", "anna", "ben"}
 
-    # A new size of the image makes the formatting write to the database.
-    async with anna.post("/trip/_preview/", data=review | {"content": "[image:1 size:large]"}) as preview:
-        assert 'src="/.media/cache/' in await preview.text()
+async def test_empty_lines_do_not_cost_a_line_that_both_people_kept(
+    people: dict[str, aiohttp.ClientSession],
+) -> None:
+    anna = people["anna"]
+    page = await create_page(anna, "a\nb\n\nkept")
+    draft = await open_form(anna, f"{page}_edit/")
+    await edit_page(people["ben"], page, content="b\n\nkept")
+    question = await submit(anna, f"{page}_edit/", draft | {"content": "kept\n\n\nnew"})
+    assert await submit(anna, f"{page}_edit/", answer_conflicts(question, "Theirs")) is None
+    assert (await read_text(anna, page)).split() == ["b", "kept", "new"]
+
+
+async def test_more_conflicts_than_a_form_can_hold_are_one_choice(
+    people: dict[str, aiohttp.ClientSession],
+) -> None:
+    anna = people["anna"]
+    base, theirs, mine = ("\n".join(f"Row {row}\n{word} {row}" for row in range(600)) for word in "abc")
+    page = await create_page(anna, base)
+    draft = await open_form(anna, f"{page}_edit/")
+    await edit_page(people["ben"], page, content=theirs)
+    question = await submit(anna, f"{page}_edit/", draft | {"content": mine})
+    assert await submit(anna, f"{page}_edit/", answer_conflicts(question, "Mine")) is None
+    assert await read_text(anna, page) == mine
+
+
+async def test_a_save_restores_a_page_that_was_deleted_during_the_edit(
+    people: dict[str, aiohttp.ClientSession],
+) -> None:
+    anna = people["anna"]
+    page = await create_page(anna, "Notes")
+    draft = await open_form(anna, f"{page}_edit/")
+    await delete_page(people["ben"], page)
+    assert await submit(anna, f"{page}_edit/", draft | {"content": "An hour of work"}) is None
+    assert "An hour of work" in await read_page(anna, page)
+
+
+async def delete_page(person: aiohttp.ClientSession, page: str) -> None:
+    form = read_hidden_fields(await read_page(person, f"{page}_delete/")) | {"confirm": "on"}
+    assert await submit(person, f"{page}_delete/", form) is None
+
+
+@asynccontextmanager
+async def open_wiki(address: str) -> AsyncIterator[DashboardBrowser]:
+    async with open_browser() as browser:
+        await browser.tab.context.set_extra_http_headers({"X-Remote-User": "anna"})
+        await browser.tab.goto(address)
+        yield browser
+
+
+async def press(tab: Page, button: str) -> None:
+    """Press a button, and wait for the page that follows."""
+    async with tab.expect_navigation():
+        await tab.get_by_role("button", name=button).first.click()
+
+
+@needs_browser
+@pytest.mark.parametrize("image", [PIXEL, b"not an image"], ids=["accepted", "refused"])
+async def test_an_image_that_is_uploaded_during_an_edit_loses_neither_text(
+    wiki: str, people: dict[str, aiohttp.ClientSession], image: bytes
+) -> None:
+    page = await create_page(people["anna"], "a\nb")
+    async with open_wiki(f"{wiki}{page}_edit/") as browser:
+        tab = browser.tab
+        tab.on("dialog", lambda dialog: dialog.accept())  # The editor warns about unsaved changes.
+        await tab.locator(".markItUpContainer textarea").fill("a\nanna")
+        await edit_page(people["ben"], page, content="ben\nb")
+        await tab.request.get(tab.url)  # The editor is opened in a second tab.
+        await tab.get_by_role("link", name="Images").click()
+        await tab.set_input_files("[name=image]", {"name": "a.gif", "mimeType": "image/gif", "buffer": image})
+        await press(tab, "Add image")
+        await press(tab, "Save changes")
+    assert await read_text(people["anna"], page) == "ben\nanna"
+
+
+@needs_browser
+async def test_a_person_chooses_and_edits_on_although_the_page_has_moved(
+    wiki: str, people: dict[str, aiohttp.ClientSession]
+) -> None:
+    ben = people["ben"]
+    steps = "## Steps\n\nWeigh 2 g of dry soil.\n\nAdd {} mL of buffer, and shake the tube.\n\nFilter it."
+    page = await create_page(ben, steps.format(5), "Extraction")
+    async with open_wiki(f"{wiki}{page}_edit/") as browser:
+        tab = browser.tab
+        await tab.locator(".markItUpContainer textarea").fill(steps.format(7))
+        await tab.get_by_label("Title").fill("Extraction from clay")
+        await edit_page(ben, page, content=steps.format(6), title="Extraction from soil")
+        move = read_hidden_fields(await read_page(ben, f"{page}_move/")) | {
+            "destination": "1",
+            "slug": "moved",
+        }
+        assert await submit(ben, f"{page}_move/", move) is None
+        await press(tab, "Save changes")
+        assert await tab.locator("mark").all_inner_texts() == ["6", "7"]
+        await tab.get_by_label("Theirs Extraction").check()
+        await tab.get_by_label("Mine Add 7 mL").check()
+        await browser.check_accessibility("wiki-conflict")
+        await press(tab, "Continue editing")
+        await edit_page(ben, "/moved/", content=steps.format(6) + " Twice.")
+        await press(tab, "Save changes")
+        await tab.get_by_role("heading", name="Extraction from soil").wait_for()
+        await browser.wait_for_text("ben changed this page while you were editing")
+        await browser.check_accessibility("wiki-merged")
+    assert await read_text(ben, "/moved/") == steps.format(7) + " Twice."
+
+
+async def test_a_preview_shows_only_the_draft(people: dict[str, aiohttp.ClientSession]) -> None:
+    anna = people["anna"]
+    page = await create_page(anna, "5 mL")
+    draft = await open_form(anna, f"{page}_edit/")
+    await edit_page(people["ben"], page, content="6 mL")
+    preview = await submit(anna, f"{page}_preview/", draft | {"content": "7 mL"})
+    assert re.findall(r"\d mL", preview or "") == ["7 mL"]
+
+
+async def test_an_attachment_is_not_replaced_by_someone_who_has_not_seen_it(
+    people: dict[str, aiohttp.ClientSession],
+) -> None:
+    anna = people["anna"]
+    ben = people["ben"]
+    path = f"{await create_page(anna, 'Notes')}_plugin/attachments/"
+    listing = await upload(anna, path, read_hidden_fields(await read_page(anna, path)), "a.txt", b"first")
+    (replace,) = re.findall(r'href="([^"]*/replace/\d+/)"', listing)
+    stale = read_hidden_fields(await read_page(anna, replace))
+    await upload(ben, replace, read_hidden_fields(await read_page(ben, replace)), "a.txt", b"from ben")
+
+    refusal = await upload(anna, replace, stale | {"replace": "on"}, "a.txt", b"from anna")
+    assert "ben has changed this attachment" in refusal
+    await upload(anna, replace, read_hidden_fields(refusal), "a.txt", b"from anna")
+    history = await read_page(anna, replace.replace("replace", "history"))
+    downloads = re.findall(r'href="([^"]*/download/[^"]*)"', history)
+    assert [await read_page(anna, link) for link in downloads] == ["from anna", "from ben", "first"]
+    assert re.findall(r"\(#\d\) by\s+(anna|ben)", history) == ["anna", "ben", "anna"]
+
+
+async def test_a_new_size_of_an_image_can_be_previewed(people: dict[str, aiohttp.ClientSession]) -> None:
+    """The thumbnail makes the formatting write to the database, which the request must not have locked."""
+    anna = people["anna"]
+    page = await create_full_page(anna)
+    (image,) = re.findall(r"\[image:(\d+)\]", await read_page(anna, f"{page}_plugin/images/"))
+    form = await open_form(anna, f"{page}_edit/") | {"content": f"[image:{image} size:large]"}
+    assert 'src="/.media/cache/' in (await submit(anna, f"{page}_preview/", form) or "")
+
+
+async def create_full_page(person: aiohttp.ClientSession) -> str:
+    """Create a page with two revisions each of its text, an attachment and an image, and return its path."""
+    page = await create_page(person, "Add 5 mL of buffer.\n\nShake it.", "Buffers")
+    await edit_page(
+        person, page, content="Add 7 mL of buffer.\n\nShake it. See [[Home]].\n\n- [x] Order tubes"
+    )
+    token = {"csrfmiddlewaretoken": (await open_form(person, f"{page}_edit/"))["csrfmiddlewaretoken"]}
+    listing = await upload(person, f"{page}_plugin/attachments/", token, "costs.txt", b"1")
+    (replace,) = re.findall(r'href="([^"]*/replace/\d+/)"', listing)
+    await upload(person, replace, read_hidden_fields(await read_page(person, replace)), "costs.txt", b"2")
+    draft = {"unsaved_article_title": "Buffers", "unsaved_article_content": "Draft"}
+    editor = await upload(person, f"{page}_edit/?f=form0", token | draft, "pixel.gif", PIXEL)
+    (replace,) = re.findall(r'href="([^"]*/revision/add/[^"]*)"', editor)
+    await upload(person, replace, token, "pixel.gif", PIXEL)
+    return page
+
+
+LIST_ROUTES = """
+import json, os, runpy, waitress
+from django.urls import get_resolver
+from django.utils.regex_helper import normalize
+
+def walk(resolver, prefix):
+    for route in resolver.url_patterns:
+        # `normalize` gives a pattern's first form, and does not know alternatives.
+        pattern = prefix + route.pattern.regex.pattern.removeprefix("^").replace(".+/|", ".*")
+        if hasattr(route, "url_patterns"):
+            yield from walk(route, pattern)
+        else:
+            yield from normalize(pattern)
+
+waitress.serve = lambda *_, **__: print(json.dumps(list(walk(get_resolver(), "/"))))
+runpy.run_module("wiki_site", run_name="__main__", alter_sys=True)
+"""
+
+
+def list_routes(app: RecipeProcess, directory: Path) -> list[tuple[str, list[str]]]:
+    """Return a format string and its parameters for each route that Django's resolver has for the wiki."""
+    variables = {"COLLA_DATA": str(directory), "SECRET_KEY": "secret", "PORT": "0"}
+    variables["PYTHONPYCACHEPREFIX"] = str(app.log.parent / "bytecode")
+    command = [str(app.python), "-c", LIST_ROUTES]
+    return list(json.loads(subprocess.check_output(command, cwd=get_recipe_directory("wiki"), env=variables)))
+
+
+def list_query_parameters(app: RecipeProcess) -> set[str]:
+    (package,) = app.python.parents[1].glob("lib/*/site-packages/wiki")
+    sources = [*package.rglob("*.py"), *get_recipe_directory("wiki").glob("*.py")]
+    return {name for path in sources for name in re.findall(r'GET(?:\.get\(|\[)"(\w+)"', path.read_text())}
+
+
+def query_database(app: RecipeProcess, query: str, *values: object) -> list[tuple[object, ...]]:
+    with closing(sqlite3.connect(app.log.parent / "data" / "wiki.sqlite3")) as database:
+        return database.execute(query, values).fetchall()
+
+
+def read_state(app: RecipeProcess) -> dict[object, object]:
+    """Return all rows and uploads, except for sessions and thumbnails."""
+    tables = {name for (name,) in query_database(app, "SELECT name FROM sqlite_master WHERE type = 'table'")}
+    tables -= {"django_session", "thumbnail_kvstore", "sqlite_sequence"}
+    state: dict[object, object] = {table: query_database(app, f"SELECT * FROM {table}") for table in tables}
+    media = app.log.parent / "data" / "media"
+    uploads = (path for path in media.rglob("*") if path.is_file() and media / "cache" not in path.parents)
+    return state | {path: path.read_bytes() for path in uploads}
+
+
+async def test_no_route_changes_anything_without_the_token_of_a_form(
+    app: RecipeProcess, people: dict[str, aiohttp.ClientSession], tmp_path: Path
+) -> None:
+    anna = people["anna"]
+    deleted = await create_page(anna, "Old")
+    await delete_page(anna, deleted)
+    page = await create_full_page(anna)
+
+    def list_newest(table: str, count: int) -> list[object]:
+        return [
+            row[0] for row in query_database(app, f"SELECT rowid FROM {table} ORDER BY 1 DESC LIMIT {count}")
+        ]
+
+    values: dict[str, list[object]] = {
+        "path": [page[1:], deleted[1:]],
+        "article_id": list_newest("wiki_article", 2),
+        "revision_id": list_newest("wiki_articlerevision", 2)
+        + list_newest("wiki_attachments_attachmentrevision", 2),
+        "attachment_id": list_newest("wiki_attachments_attachment", 1),
+        "image_id": list_newest("wiki_images_image", 1),
+        "rev_id": list_newest("wiki_images_imagerevision", 2),
+        "slug": ["attachments", "images"],
+        "only_last": [1],
+        "name": ["missing.gif"],
+    }
+    paths = {
+        route % dict(zip(names, choice, strict=True))
+        for route, names in await asyncio.to_thread(list_routes, app, tmp_path)
+        for choice in itertools.product(*(values[name] for name in names))
+    }
+    parameters = list_query_parameters(app)
+    assert f"/{values['article_id'][0]}/revision/change/{values['revision_id'][1]}/" in paths
+    assert "restore" in parameters
+    queries = [{}, dict.fromkeys([*parameters, "save", "confirm", "purge"], "1")]
+
+    changes = []
+    state = read_state(app)
+    for path, query, method in itertools.product(sorted(paths), queries, ("GET", "HEAD", "OPTIONS", "POST")):
+        async with anna.request(method, path, params=query, allow_redirects=False) as response:
+            await response.read()
+        previous = state
+        state = read_state(app)
+        if state != previous:
+            changes.append(f"{method} {response.url.path_qs}")
+    assert changes == []
+
+
+async def test_the_history_offers_no_merge_without_a_base(people: dict[str, aiohttp.ClientSession]) -> None:
+    anna = people["anna"]
+    page = await create_page(anna, "5 mL")
+    form = await open_form(anna, f"{page}_edit/")
+    await edit_page(anna, page, content="7 mL")
+    for method in ("GET", "POST"):
+        async with anna.request(
+            method, f"{page}_revision/merge/{form['current_revision']}/", data=form
+        ) as response:
+            assert response.status == 404
+
+
+@needs_browser
+async def test_buttons_restore_a_revision_a_page_and_an_image(
+    wiki: str, people: dict[str, aiohttp.ClientSession]
+) -> None:
+    ben = people["ben"]
+    page = await create_full_page(ben)
+    await edit_page(ben, page, title="<img src=x onerror=attack()>")
+    await delete_page(ben, page)
+    async with open_wiki(f"{wiki}{page}") as browser:
+        tab = browser.tab
+        await press(tab, "Restore")
+        await tab.goto(f"{wiki}{page}_history/")
+        await tab.get_by_role("link", name="(#3) by ben").click()
+        await browser.wait_for_text("The title became “<img src=x")
+        await tab.go_back()
+        await tab.get_by_role("link", name="(#1) by ben").click()
+        await press(tab, "Restore this revision")
+        await browser.wait_for_text("(#6) by anna")
+        assert await read_text(ben, page) == "Add 5 mL of buffer.\n\nShake it."
+
+        await tab.goto(f"{wiki}{page}_plugin/images/")
+        for button, message in (
+            ("Remove image", "marked as deleted"),
+            ("Restore image", "has been restored"),
+            ("Use this version", "has been changed to revision"),
+        ):
+            await press(tab, button)
+            await browser.wait_for_text(message)
+
+
+async def test_a_search_finds_words_in_any_order_case_and_accent(
+    people: dict[str, aiohttp.ClientSession],
+) -> None:
+    anna = people["anna"]
+    page = await create_page(anna, "Straße " * 100 + "Add the Buffer to the SÒIL. 買い物", "Extracció")
+    mention = await create_page(anna, "See the extracció of peat.")
+
+    async def search(query: str) -> tuple[list[str], list[str]]:
+        async with anna.get("/_search/", params={"q": query}, raise_for_status=True) as response:
+            text = await response.text()
+        found = [link for link in re.findall(r'<a href="(/page-\w+/)"', text) if link in (page, mention)]
+        return found, re.findall("<strong>(.*?)</strong>", text)
+
+    assert await search("soil buffer 買い") == ([page], ["Buffer", "SÒIL", "買い"])
+    assert await search("extraccio") == ([page, mention], ["extracció"])
+    assert await search("STRASSE EXTRACCIÓ") == ([page], ["Straße"])
+    assert await search("soil peat") == ([], [])
+
+
+@needs_browser
+async def test_times_are_in_the_zone_of_the_reader(
+    app: RecipeProcess, people: dict[str, aiohttp.ClientSession]
+) -> None:
+    page = await create_page(people["anna"], "Notes")
+    ((stored,),) = query_database(app, "SELECT max(modified) FROM wiki_articlerevision")
+    async with open_browser() as browser:
+        assert browser.tab.context.browser
+        for zone in ("Asia/Kathmandu", "America/Lima"):
+            tab = await browser.tab.context.browser.new_page(
+                timezone_id=zone, locale="en-GB", extra_http_headers={"X-Remote-User": "anna"}
+            )
+            local = datetime.fromisoformat(f"{stored}Z").astimezone(ZoneInfo(zone))
+            for path in (page, "/_plugin/globalhistory/"):
+                await tab.goto(f"{app.url}{path}")
+                assert f"{local:%Y, %H:%M}" in await tab.inner_text("body"), path
+
+
+@needs_browser
+async def test_every_page_is_accessible_and_fits_a_phone(
+    wiki: str, people: dict[str, aiohttp.ClientSession]
+) -> None:
+    anna = people["anna"]
+    deleted = await create_page(anna, "Old")
+    await delete_page(anna, deleted)
+    page = await create_full_page(anna)
+    for number in range(10):  # The history gets a second page.
+        await edit_page(anna, page, title=f"Buffers {number}", summary="A better title")
+    revision = (await open_form(anna, f"{page}_edit/"))["current_revision"]
+    links = await read_page(anna, f"{page}_plugin/attachments/") + await read_page(
+        anna, f"{page}_plugin/images/"
+    )
+    paths = [
+        *(
+            "/",
+            "/_create/",
+            "/_dir/",
+            "/_search/?q=buffer+shake",
+            "/_plugin/globalhistory/",
+            "/no/such/page/",
+        ),
+        *(page, deleted, f"/_revision/diff/{revision}/", f"{page}_preview/?r={revision}"),
+        *(f"{page}_{name}/" for name in ("edit", "history", "move", "delete")),
+        *(f"{page}_plugin/{name}" for name in ("images/", "attachments/", "attachments/search/?query=costs")),
+        *re.findall(r'href="([^"]*/(?:replace|history|delete|purge|add)/[\d/]+)"', links),
+    ]
+    async with open_wiki(wiki) as browser:
+        tab = browser.tab
+        for path in paths:
+            await tab.goto(f"{wiki}{path}")
+            await tab.evaluate("new Promise(resolve => jQuery(() => jQuery(resolve)))")
+            await tab.evaluate("jQuery('.card-collapse').addClass('show')")
+            await browser.check_accessibility("wiki" + re.sub(r"(?:/page-\w+|[\W\d_])+", "-", path))
 
 
 COSTLY_PAGES = {
@@ -144,26 +612,30 @@ async def test_a_page_that_cannot_be_formatted_is_shown_as_text_and_can_be_repai
 
 
 async def test_edits_that_are_too_costly_to_compare_are_both_kept(
-    people: dict[str, aiohttp.ClientSession],
+    app: RecipeProcess, people: dict[str, aiohttp.ClientSession]
 ) -> None:
     anna = people["anna"]
     path = "/lists/_edit/"
-    texts = ["\r\n".join(f"{'0' * 150}{end}" for _ in range(5000)) for end in "xy"]
-    form = await open_form(anna, "/_create/") | {"title": "lists", "slug": "lists", "content": "Notes"}
+    # Comparing takes cubic time for lines that repeat, but too rarely for difflib to ignore them.
+    base, *texts = ("\r\n".join(f"{row % 150}\r\n0{end}" for row in range(30_000)) for end in "wxy")
+    form = await open_form(anna, "/_create/") | {"title": "lists", "slug": "lists", "content": base}
     assert await submit(anna, "/_create/", form) is None
     form = await open_form(anna, path)
     assert await submit(anna, path, form | {"content": texts[0]}) is None
 
-    review = await submit(anna, path, form | {"content": texts[1]})
-    assert review is not None
-    assert review["content"].count("0x") == review["content"].count("0y") == 5000
-    assert await submit(anna, path, review | {"content": texts[1]}) is None
+    question = await submit(anna, path, form | {"content": texts[1]})
+    assert answer_conflicts(question, "Theirs")["part_1"].split() == texts[0].split()
+    assert await submit(anna, path, answer_conflicts(question, "Mine")) is None
     revision = (await open_form(anna, path))["current_revision"]
-    assert (await read_page(anna, f"/_revision/diff/{revision}/")).count("0y") == 5000
+    changes = (await read_page(anna, f"/_revision/diff/{revision}/")).partition("The page in this revision")[
+        0
+    ]
+    assert changes.count("0x") == changes.count("0y") == 30_000
+    assert "merge_lines failed or exceeded its limits" in app.log.read_text()
 
 
 @needs_browser
-async def test_the_text_begins_at_the_top_of_a_phone_and_no_page_is_wider(wiki: str) -> None:
+async def test_the_text_begins_at_the_top_of_a_phone(wiki: str) -> None:
     async with open_browser() as browser:
         tab = browser.tab
         await tab.context.set_extra_http_headers({"X-Remote-User": "anna"})
@@ -171,10 +643,6 @@ async def test_the_text_begins_at_the_top_of_a_phone_and_no_page_is_wider(wiki: 
         await tab.goto(wiki)
         box = await tab.get_by_text("Welcome to").bounding_box()
         assert box and box["y"] < 700 / 5
-        for path in ("", "_edit/", "_history/", "_dir/", "_search/?q=Welcome", "_plugin/globalhistory/"):
-            response = await tab.goto(f"{wiki}/{path}")
-            assert response and response.ok, path
-            assert await tab.evaluate("document.documentElement.scrollWidth") <= 375, path
 
 
 @asynccontextmanager
@@ -182,9 +650,7 @@ async def show_text(
     wiki: str, anna: aiohttp.ClientSession, text: str, button: str = "Save changes"
 ) -> AsyncIterator[Locator]:
     """Type `text` into a new page on a phone, press `button`, and yield the formatted text."""
-    slug = f"page-{uuid.uuid4().hex}"
-    form = await open_form(anna, "/_create/") | {"title": "Notes", "slug": slug}
-    assert await submit(anna, "/_create/", form) is None
+    slug = (await create_page(anna, "")).strip("/")
     async with open_browser() as browser:
         await browser.tab.context.set_extra_http_headers({"X-Remote-User": "anna"})
         # In a tab of its own, because Chromium logs an error for a pattern in django-wiki's form.
@@ -265,7 +731,7 @@ async def test_links_and_checklists_carry_no_script(
     )
     async with show_text(wiki, people["anna"], text) as page:
         names = await page.locator("*").evaluate_all("all => all.flatMap(one => one.getAttributeNames())")
-        assert set(names) <= {"class", "href", "type", "checked", "disabled"}
+        assert set(names) <= {"class", "href", "type", "checked", "disabled", "aria-label"}
         assert await page.locator("input:not([type=checkbox]):visible").count() == 0
         assert set(await page.locator("[href]").evaluate_all("links => links.map(a => a.origin)")) == {wiki}
         await page.get_by_role("link", name=attack).first.click()

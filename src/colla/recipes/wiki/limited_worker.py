@@ -29,9 +29,10 @@ FORK = multiprocessing.get_context("fork")
 
 
 class LimitedWorker:
-    """Makes one call at a time. Create it after the functions that it calls, and before any thread."""
+    """Makes one call at a time."""
 
-    def __init__(self):
+    def start(self):
+        """Fork the supervisor, after the functions that it calls are defined and before any thread starts."""
         connections.close_all()  # An SQLite connection must not cross a fork.
         self._turn = threading.Lock()
         self._calls, incoming = socket.socketpair()
@@ -75,12 +76,15 @@ class LimitedWorker:
             self._turn.release()
 
 
+worker = LimitedWorker()
+
+
 def supervise(incoming):
     """Start a worker whenever a call arrives and there is none, until the server ends."""
     while incoming.recv(1, socket.MSG_PEEK):
-        worker = FORK.Process(target=answer_calls, args=[incoming])
-        worker.start()
-        worker.join()
+        process = FORK.Process(target=answer_calls, args=[incoming])
+        process.start()
+        process.join()
 
 
 def answer_calls(incoming):

@@ -24,10 +24,14 @@ LIST_START = re.compile(r"\n(?= {0,3}(?:[-*+]|1\.) )")
 SLUG_CHARACTERS_MAX = 40
 
 
+def fold_letters(text):
+    """Return a text without its case and its accents."""
+    return re.sub("[\u0300-\u036f]", "", unicodedata.normalize("NFKD", text).casefold())
+
+
 def fold_name(name):
     """Return a title or an address without its case, its accents and its choice of word separators."""
-    letters = re.sub("[\u0300-\u036f]", "", unicodedata.normalize("NFKD", name.casefold()))
-    return " ".join(re.sub("[-_]", " ", letters).split())
+    return " ".join(re.sub("[-_]", " ", fold_letters(name)).split())
 
 
 def suggest_slug(title):

@@ -1,7 +1,7 @@
 """A Django site with django-wiki, in which everyone whom colla has identified is an editor."""
 
-import difflib
 import os
+from datetime import datetime
 from pathlib import Path
 
 import django
@@ -11,11 +11,13 @@ from django.core.management import call_command
 from django.core.wsgi import get_wsgi_application
 from django.db import transaction
 from django.http import HttpResponse, HttpResponseForbidden
-from django.urls import include, path
+from django.template import base as template_module
+from django.urls import path
 from django.utils import translation
+from django.utils.formats import localize
 from django.utils.html import format_html
 from django.views.static import serve
-from limited_worker import LimitedWorker
+from limited_worker import worker
 
 DATA = Path(os.environ["COLLA_DATA"])
 DJANGO_APPS = ("auth", "contenttypes", "sessions", "messages", "staticfiles", "sites", "humanize")
@@ -37,7 +39,6 @@ CONTEXT_PROCESSORS = [
     "django.template.context_processors.request",
     "sekizai.context_processors.sekizai",
 ]
-EXCERPT_MARGIN_CHARACTERS = 100
 UNFORMATTED_PAGE = (
     '<p class="alert alert-warning">The wiki could not format this page within its limits, so it is shown as '
     'plain text. If this persists, edit the page to simplify it.</p><pre class="unformatted">{}</pre>'
@@ -55,7 +56,7 @@ settings.configure(
     SECURE_CROSS_ORIGIN_OPENER_POLICY=None,  # `require_user` sends it where browsers accept it.
     ROOT_URLCONF=__name__,
     SITE_ID=1,
-    TIME_ZONE=os.environ.get("TZ", "UTC"),
+    TIME_ZONE="UTC",
     DEFAULT_AUTO_FIELD="django.db.models.AutoField",
     DATABASES={
         "default": {
@@ -76,6 +77,7 @@ settings.configure(
     MIDDLEWARE=[
         "django.middleware.security.SecurityMiddleware",
         "whitenoise.middleware.WhiteNoiseMiddleware",
+        f"{__name__}.omit_body_for_head",
         f"{__name__}.require_user",
         "django.contrib.sessions.middleware.SessionMiddleware",
         "django.middleware.locale.LocaleMiddleware",
@@ -83,6 +85,7 @@ settings.configure(
         "django.middleware.csrf.CsrfViewMiddleware",
         "django.contrib.auth.middleware.AuthenticationMiddleware",
         "django.contrib.auth.middleware.RemoteUserMiddleware",
+        "page_views.RequirePostMiddleware",
         f"{__name__}.serialize_writes",
         "django.contrib.messages.middleware.MessageMiddleware",
     ],
@@ -123,42 +126,20 @@ settings.configure(
     WIKI_CAN_CHANGE_PERMISSIONS=lambda article, user: False,
     WIKI_CAN_DELETE=lambda article, user: user.is_authenticated,
     WIKI_CAN_MODERATE=lambda article, user: user.is_authenticated,
-    WIKI_REVISIONS_PER_HOUR=3600,
-    WIKI_REVISIONS_PER_MINUTES=120,
+    WIKI_LOG_IPS_ANONYMOUS=False,  # This also turns off the spam protection, which refuses quick saves.
 )
 django.setup()
 
-from wiki import forms  # noqa: E402 - models need the settings
-from wiki.core.diff import simple_merge  # noqa: E402
+from page_views import GroupWikiSite  # noqa: E402 - models need the settings
+from wiki import forms  # noqa: E402
 from wiki.core.markdown import article_markdown  # noqa: E402
 from wiki.models import URLPath  # noqa: E402
 from wiki.models import article as article_module  # noqa: E402
-from wiki.templatetags import wiki_tags  # noqa: E402
-from wiki.views.article import Create, Edit  # noqa: E402
+from wiki.views.article import Create  # noqa: E402
 
-# Without the line breaks, the merge of two edits would join their last lines.
-forms.simple_merge = lambda *texts: simple_merge(*(text.rstrip() + "\r\n" for text in texts))
 forms.CreateForm.base_fields["slug"].label = "Address"
 forms.CreateForm.base_fields["slug"].help_text = "The end of the page's link: letters, digits and hyphens."
 Create.get_initial = lambda view: {"title": view.request.GET.get("title", "")}
-
-
-def load_draft(view, load_text=Edit.get_initial):
-    """Return the editor's initial values. A draft keeps the revision on which it is based.
-
-    The upload of an image reloads the editor with the draft. django-wiki would give that the newest revision,
-    and then save it over what someone else has written meanwhile.
-    """
-    initial = load_text(view)
-    key = f"draft_revision_{view.article.id}"
-    if "content" in initial:
-        initial["current_revision"] = view.request.session.get(key)
-    else:
-        view.request.session[key] = view.article.current_revision.id
-    return initial
-
-
-Edit.get_initial = load_draft
 
 
 def format_page(text, article, language, options):
@@ -172,30 +153,32 @@ def format_page_with_limits(text, article, **options):
     return format_html(UNFORMATTED_PAGE, text) if page is None else page
 
 
-def compare_lines(differ, old, new, compare=difflib.Differ.compare):
-    return list(compare(differ, old, new))
-
-
-def compare_lines_with_limits(differ, old, new):
-    """Return the changes for the history or a merge. If they cannot be found, all lines count as replaced."""
-    changes = worker.call("".join(old + new), compare_lines, differ, old, new)
-    return changes or [*(f"- {line}" for line in old), *(f"+ {line}" for line in new)]
+def format_value(value, use_l10n=None):
+    """Format a value in any template. `static/page.js` converts each time to the reader's zone."""
+    if not isinstance(value, datetime):
+        return localize(value, use_l10n)
+    return format_html(
+        '<time datetime="{}">{} UTC</time>', value.isoformat(timespec="seconds"), localize(value)
+    )
 
 
 article_module.article_markdown = format_page_with_limits
-difflib.Differ.compare = compare_lines_with_limits
+template_module.localize = format_value
 
 
-@wiki_tags.register.filter
-def quote_match(text, query):
-    """Return the text around a search's first match. django-wiki would format each page that it has found."""
-    start = text.lower().find(query.lower())
-    if start < 0:
-        return text[: 2 * EXCERPT_MARGIN_CHARACTERS]
-    end = start + len(query)
-    before = text[:start][-EXCERPT_MARGIN_CHARACTERS:]
-    after = text[end:][:EXCERPT_MARGIN_CHARACTERS]
-    return format_html("{}<strong>{}</strong>{}", before, text[start:end], after)
+def omit_body_for_head(get_response):
+    """Django and Waitress each leave this to the other, and a client takes the body for its next response."""
+
+    def middleware(request):
+        response = get_response(request)
+        if request.method == "HEAD":
+            if response.streaming:
+                response.streaming_content = []
+            else:
+                response.content = b""
+        return response
+
+    return middleware
 
 
 def require_user(get_response):
@@ -240,7 +223,7 @@ def serve_upload(request, name):
     return response
 
 
-urlpatterns = [path(".media/<path:name>", serve_upload), path("", include("wiki.urls"))]
+urlpatterns = [path(".media/<path:name>", serve_upload), path("", GroupWikiSite().urls)]
 
 call_command("migrate", verbosity=0)
 URLPath.create_root(
@@ -248,7 +231,7 @@ URLPath.create_root(
     content="Welcome to your group's wiki. Choose **Edit** to change this page, or **New page** to add one."
     "\n\n[article_list depth:2]",
 )
-worker = LimitedWorker()
+worker.start()
 waitress.serve(
     get_wsgi_application(),
     listen=f"127.0.0.1:{os.environ['PORT']}",
