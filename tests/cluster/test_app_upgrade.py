@@ -6,12 +6,14 @@ import asyncio
 import base64
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import aiohttp
 import oci
 import pytest
 import registry
@@ -19,6 +21,7 @@ import yaml
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from dashboard_browser import DashboardBrowser, needs_browser, open_dashboard
+from network_drive import connect_drive
 from real_nodes import RealNode, everything, fetch_front_page
 from sandboxes import needs_bubblewrap
 from waiting import eventually
@@ -42,6 +45,12 @@ services:
 SERVE = """trap 'exit 0' TERM; echo "%s $SAYS" >> /www/index.html; httpd -f -p 80 -h /www & wait"""
 """Each start of the image adds one line to the page in its volume."""
 BROKEN = "echo destroyed > /www/index.html; sleep 2; exit 7"
+EARLIER_COMMIT = "21a650bc"
+"""Its file share has no versions and no WsgiDAV, and its wiki merges two ways."""
+EVENT = (
+    b"BEGIN:VCALENDAR\r\nVERSION:2.0\r\nPRODID:-//test//EN\r\nBEGIN:VEVENT\r\nUID:picnic\r\n"
+    b"DTSTAMP:20300101T000000Z\r\nDTSTART:20300115T120000Z\r\nSUMMARY:Picnic\r\nEND:VEVENT\r\nEND:VCALENDAR\r\n"
+)
 WITH_RECIPES = (
     "import pathlib, sys; from colla.cli import main; from colla.project import starter_apps; "
     "starter_apps.RECIPES_DIRECTORY = pathlib.Path(sys.argv.pop(1)); main()"
@@ -51,7 +60,11 @@ WITH_RECIPES = (
 
 async def upgrade_with_recipes(node: RealNode, recipes: Path, *options: str, code: int = 0) -> str:
     """Run `colla app upgrade` with the recipes of another catalog, and return its output."""
-    command = [sys.executable, "-c", WITH_RECIPES, recipes, "app", "upgrade", *options, "--home", node.home]
+    return await run_with_recipes(node, recipes, "app", "upgrade", *options, code=code)
+
+
+async def run_with_recipes(node: RealNode, recipes: Path, *words: str, code: int = 0) -> str:
+    command = [sys.executable, "-c", WITH_RECIPES, recipes, *words, "--home", node.home]
     done = await asyncio.to_thread(
         subprocess.run, command, capture_output=True, text=True, stdin=subprocess.DEVNULL
     )
@@ -387,3 +400,48 @@ async def test_a_starter_app_follows_its_recipe_and_survives_a_broken_one(
     assert (
         "newer recipe than this version" in (await attic.run_colla("app", "upgrade", "--yes", code=1)).output
     )
+
+
+def extract_earlier_recipes(directory: Path) -> None:
+    checkout = Path(__file__).parents[2]
+    archive = subprocess.check_output(["git", "archive", f"{EARLIER_COMMIT}:src/colla/recipes"], cwd=checkout)
+    directory.mkdir()
+    subprocess.run(["tar", "--extract"], input=archive, cwd=directory, check=True)
+
+
+async def add_wiki_page(url: str, title: str, text: str) -> None:
+    async with aiohttp.ClientSession(cookie_jar=aiohttp.CookieJar(unsafe=True)) as session:
+        async with session.get(f"{url}_create/") as form:
+            token = re.findall(r'name="csrfmiddlewaretoken" value="(\w+)"', await form.text())[0]
+        fields = {"csrfmiddlewaretoken": token, "title": title, "slug": title.lower(), "content": text}
+        async with session.post(f"{url}_create/", data=fields) as page:
+            assert page.url.path == f"/{title.lower()}/", await page.text()
+
+
+@needs_bubblewrap
+async def test_the_starter_apps_keep_their_data_from_earlier_recipes(attic: RealNode, tmp_path: Path) -> None:
+    await asyncio.to_thread(extract_earlier_recipes, tmp_path / "recipes")
+    for app in ("calendar", "files", "wiki"):
+        await run_with_recipes(attic, tmp_path / "recipes", "app", "install", app)
+    calendar = await connect_drive(attic, "calendar")
+    files = await connect_drive(attic, "files")
+    wiki = await connect_drive(attic, "wiki")
+    await calendar.save("group/calendar/picnic.ics", EVENT)
+    await add_wiki_page(wiki.url, "Buffers", "Add 7 mL for the extracció.")
+    for path in ("Lab/notes.txt", "Lab/.hidden", "Old/plan.txt", "list.txt"):
+        await files.save(path, path.encode())
+    for path in ("Old", "list.txt"):
+        assert (await files.send("DELETE", path)).status == 200
+    trash = await files.list_trash()
+
+    output = (await attic.run_colla("app", "upgrade", "--yes")).output
+    assert all(f"Upgraded {app}." in output for app in ("calendar", "files", "wiki"))
+    assert b"SUMMARY:Picnic" in await calendar.read("group/calendar/picnic.ics")
+    assert b"Add 7 mL" in await wiki.read("buffers/")
+    assert b"Buffers" in await wiki.read("_search/", "q=extraccio")
+    for before, after in zip(trash, await files.list_trash(), strict=True):
+        assert before.items() <= after.items()
+        assert (await files.send("POST", "", query=f"trash={after['id']}")).status == 200
+    paths = [path for path in await files.list_paths() if not path.endswith("/")]
+    assert paths == ["Lab/.hidden", "Lab/notes.txt", "Old/plan.txt", "list.txt"]
+    assert [(await files.read(path)).decode() for path in paths] == paths

@@ -29,7 +29,8 @@ pytestmark = [pytest.mark.cluster, pytest.mark.nightly, pytest.mark.timeout(900)
 
 MIB = 1 << 20
 KILLS = 6
-DAVFS_SETTINGS = "dav_user root\nask_auth 0\ndelay_upload 0\nretry 1\nmax_retry 2\ndir_refresh 1\n"
+DAVFS_SETTINGS = "dav_user root\nask_auth 0\ndelay_upload 0\nretry 1\nmax_retry 2\ndir_refresh 1\nbuf_size 64\n"
+"""With its default buffer, davfs2 1.6 cannot list a folder on a recent kernel."""
 WAIT_FOR_STUMP = "until find /data -size +10M -size -30M | grep .; do sleep 0.1; done"
 BEN = "member-of-home2"
 LIST_PARAMETERS = """
@@ -585,6 +586,13 @@ async def test_rclone_and_davfs2_lose_no_version_while_primaries_are_killed(
             acknowledged["rclone"].append(content)
 
     async def save_with_davfs(mount: Path, name: str) -> None:
+        async def has_latest() -> bool:
+            with suppress(OSError, aiohttp.ClientError):
+                opened = await asyncio.to_thread((mount / name).read_bytes)
+                return opened == (await davfs_drive.send("GET", name)).body
+            return False
+
+        await eventually(has_latest, "davfs2 shows what rclone has saved")
         content = make_content()
         try:
             await asyncio.to_thread((mount / name).write_bytes, content)

@@ -40,10 +40,12 @@ def run_recipe(name: str, directory: Path) -> Iterator[RecipeProcess]:
     subprocess.run([*uv, "pip", "sync", "--python", python, recipe / "requirements.lock"], check=True)
     port = pick_port()
     (directory / "data").mkdir()
+    (directory / "tmp").mkdir()
     variables = {
         "PATH": f"{python.parent}{os.pathsep}{os.defpath}",
         "PORT": str(port),
         "COLLA_DATA": str(directory / "data"),
+        "TMPDIR": str(directory / "tmp"),
         "PYTHONPYCACHEPREFIX": str(directory / "bytecode"),
         "PYTHONVERBOSE": "1",
         "PYTHONTZPATH": "",  # A node need not have a time zone database.

@@ -125,6 +125,7 @@ def require_item(client):
 
 
 def download_item(client):
+    """Send a file from the trash. Raises `DAVError` if it is gone (404) or a folder (403)."""
     item = require_item(client)
     content = TRASH.get_content(item)
     if not stat.S_ISREG(content.lstat().st_mode):
@@ -148,6 +149,7 @@ def restore_item(client):
 
 
 def remove_items(client):
+    """Delete items for good. Raises `DAVError` (404) if the request names none."""
     client.keepalive = False  # Nobody reads the request's body.
     named = parse_item(client.uparam["trash"])
     if named is None:
@@ -160,7 +162,11 @@ def remove_items(client):
 
 
 def delete(client, addresses):
-    """Delete `addresses`, or else the request's own. Every deletion by `POST` leads here."""
+    """Delete `addresses`, or else the request's own. Every deletion by `POST` leads here.
+
+    Raises:
+        DAVError: As `shared_folder.delete`.
+    """
     paths = [locate(address) for address in addresses or [client.vpath]]
     requester = Requester(client.uname)
     if "dry" in client.uparam:
@@ -215,6 +221,7 @@ def save_text(client):
 
 
 def refuse_other_write(*_):
+    """Raise `DAVError` (405)."""
     raise DAVError(HTTPStatus.METHOD_NOT_ALLOWED, "The app does not write this way. Use PUT or COPY.")
 
 

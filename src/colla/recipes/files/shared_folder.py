@@ -100,6 +100,7 @@ def locate(address):
 
 
 def require_existing(path):
+    """Raise `DAVError` (404) unless `path` exists."""
     if not path.exists():
         raise DAVError(HTTPStatus.NOT_FOUND, "This has already been moved or deleted.")
 
@@ -328,7 +329,11 @@ def copy_tree(source, target, *, with_children):
 
 
 def copy(source, target, requester, check, *, may_overwrite, with_children):
-    """Copy a file or folder, and return whether `target` is new. `check` is as for `save`."""
+    """Copy a file or folder, and return whether `target` is new. `check` is as for `save`.
+
+    Raises:
+        DAVError: As `require_transferable`, or 507 if the copy does not fit.
+    """
     check()
     require_transferable(source, target, requester, may_overwrite)
     if with_children and measure_bytes(source) > count_available_bytes():

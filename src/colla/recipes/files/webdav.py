@@ -51,7 +51,11 @@ class SharedResource:
         return self.status.st_mtime_ns // shared_folder.SECOND_NS
 
     def set_property_value(self, name, value, *, dry_run=False):
-        """Accept a client's own property without storing it. Windows gives up a save otherwise."""
+        """Accept a client's own property without storing it. Windows gives up a save otherwise.
+
+        Raises:
+            DAVError: 403 for the properties that WebDAV defines.
+        """
         if name.startswith("{DAV:}"):
             raise DAVError(HTTPStatus.FORBIDDEN)
 
@@ -182,7 +186,11 @@ def check_preconditions(resource, environ):
 
 
 def read_time_s(environ):
-    """Return the time that rclone and other clients of Nextcloud state for a file, or None."""
+    """Return the time that rclone and other clients of Nextcloud state for a file, or None.
+
+    Raises:
+        DAVError: 400 if the header is not a time.
+    """
     if "HTTP_X_OC_MTIME" not in environ:
         return None
     with suppress(ValueError):
@@ -319,6 +327,7 @@ def skip_body(chunks):
 
 
 def read_xml(chunks):
+    """Return a whole body. Raises `DAVError` (413) if it is too long."""
     body = b""
     for chunk in chunks:
         body += chunk
@@ -351,7 +360,11 @@ def build_environ(client, chunks):
 
 @contextmanager
 def translate_errors():
-    """Turn the failures of the volume that a person can understand into `DAVError`s."""
+    """Explain the failures of the volume that a person can do something about.
+
+    Raises:
+        DAVError: 404, 507 or 400, in place of an `OSError`.
+    """
     try:
         yield
     except (FileNotFoundError, NotADirectoryError):
@@ -369,7 +382,8 @@ def reply_with_error(client, error):
     if error.err_condition is not None:
         mime, body = error.get_response_page()
     elif error.value == HTTPStatus.NOT_MODIFIED:
-        mime, body = None, b""
+        mime = None
+        body = b""
     else:
         mime = "text/plain; charset=utf-8"
         body = (error.context_info or HTTPStatus(error.value).phrase).encode(errors="replace")
