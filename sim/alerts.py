@@ -20,6 +20,7 @@ from colla.core.services.fault_tolerance import (
     list_missed_nodes,
 )
 from colla.core.volumes.requests import DescribeVolume
+from colla.model import finding_kinds as kinds
 from colla.model.ids import NodeId
 from colla.model.volume import VolumeStatus
 from sim.node_process import SimProcess
@@ -121,9 +122,11 @@ class SimAlertService:
                 spare = replace(spare, offline_nodes=list_missed_nodes(core.context, observed, known, ""))
             elif state.is_serving and blockers and not is_asleep:
                 missed = list_missed_nodes(core.context, observed, known, blockers[0])
-                spare = replace(spare, offline_nodes=missed, dismissal="" if missed else "no-spare")
+                spare = replace(
+                    spare, offline_nodes=missed, dismissal="" if missed else kinds.NO_SPARE_DISMISSAL.name
+                )
             if not state.is_serving:
-                findings.append(replace(spare, status="problem", code="service_down"))
+                findings.append(replace(spare, status="problem", code=kinds.SERVICE_DOWN.code))
             if own:
                 findings.append(spare)
         process.post(ServicesSurveyed(effect.id, tuple(findings), tuple(observed.volumes.values())))

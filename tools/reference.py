@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+import dashboard_kinds
 import environment_openapi
 import msgspec
 import reference_words as words
@@ -289,13 +290,13 @@ def main() -> int:
             problems.append(f"{page.relative_to(ROOT)} is out of date: run `make docs`")
         elif new != text:
             page.write_text(new, "utf-8")
-    if environment_openapi.OUTPUT_PATH.read_text("utf-8") != (document := environment_openapi.text()):
+    for generator in (environment_openapi, dashboard_kinds):
+        if generator.OUTPUT_PATH.read_text("utf-8") == (document := generator.text()):
+            continue
         if options.check:
-            problems.append(
-                f"{environment_openapi.OUTPUT_PATH.relative_to(ROOT)} is out of date: run `make docs`"
-            )
+            problems.append(f"{generator.OUTPUT_PATH.relative_to(ROOT)} is out of date: run `make docs`")
         else:
-            environment_openapi.OUTPUT_PATH.write_text(document, "utf-8")
+            generator.OUTPUT_PATH.write_text(document, "utf-8")
     for problem in problems:
         print(problem, file=sys.stderr)
     return 1 if problems else 0

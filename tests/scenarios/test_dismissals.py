@@ -19,6 +19,7 @@ from colla.core.alerts.dismissals import (
 from colla.core.alerts.problems import make_alert_key
 from colla.core.members.access_tokens import CreateAccessToken, RenewAccessToken, derive_token_key
 from colla.core.members.requests import RemoveNode
+from colla.model import finding_kinds as kinds
 from colla.model.findings import Finding, Fix, Subject, warn_about_service
 from colla.model.ids import NodeId, ServiceId
 from colla.model.record import TOPIC_ALERTS, RecordKey, encode_body
@@ -32,7 +33,7 @@ from colla.node.monitoring.dismissible import (
 from sim.group import SimGroup
 from sim.host import SimHost
 
-NEARBY = warn_about_service("web", "backup_at_same_site", "A fire could take both.")
+NEARBY = warn_about_service("web", kinds.BACKUP_AT_SAME_SITE, "A fire could take both.")
 NEW_NODE = Finding("warning", "own_node_added", "A node was added.", node="den", at_s=1.0)
 
 
@@ -115,11 +116,11 @@ def test_an_accepted_lack_of_a_spare_hides_no_failure(group: SimGroup) -> None:
     assert warns("nodes_offline")
     assert warns("service_down")
     assert warns("node_setting", fixes=(Fix("resume_node"),))
-    assert warns(accepted.code, warn_about_service("web", "single_disk", ""))
+    assert warns(accepted.code, warn_about_service("web", kinds.SINGLE_DISK, ""))
     assert not warns(accepted.code, Finding("ok", "single_disk", "The laptops are asleep."))
     group.call(group[0], UndoDismissals("no-spare"))
     alone = replace(accepted, code="single_node")
-    one_disk = warn_about_service("web", "single_disk", "")
+    one_disk = warn_about_service("web", kinds.SINGLE_DISK, "")
     group.call(
         group[0], DismissFindings((identify_missing_spare(alone, replace(report, findings=(one_disk,))),))
     )

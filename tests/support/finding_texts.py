@@ -6,7 +6,9 @@ import re
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from colla.core.alerts.notification_log import NOTICE_CODES, TITLES, NotificationEntry
+from colla.core.alerts.notification_log import NotificationEntry
+from colla.model import finding_kinds as kinds
+from colla.model.finding_kinds import AlertKind
 from colla.model.findings import Finding
 
 
@@ -38,10 +40,12 @@ def read_alerts(message: str) -> list[Alert]:
 
 
 def _read_alert(paragraph: str) -> Alert:
-    for code in TITLES:
-        for state in ("exempt" if code in NOTICE_CODES else "firing", "ok", "ended"):
-            entry = NotificationEntry(b"", code, b"", "SUBJECT", state, 0, b"")
+    for kind in kinds.list_kinds():
+        if not isinstance(kind, AlertKind):
+            continue
+        for state in ("exempt" if kind.trigger == "notice" else "firing", "ok", "ended"):
+            entry = NotificationEntry(b"", kind.code, b"", "SUBJECT", state, 0, b"")
             pattern = re.escape(f"{entry.heading}: {entry.title}").replace("SUBJECT", r"((?:(?![.,] ).)+?)")
             if match := re.match(rf"{pattern}[.,]", paragraph):
-                return Alert(code, match[1], state)
+                return Alert(kind.code, match[1], state)
     raise AssertionError(f"This is no alert: {paragraph}")

@@ -13,8 +13,6 @@ from colla.model.service_state import ServiceState
 SafetyLevel = Literal[
     "safe", "basic", "partly_safe", "unconfirmed", "no_spare", "changing", "down", "inactive"
 ]
-UNSPECIFIC_CODES = ("no_spare", "spare_unconfirmed")
-"""The codes of causes that say no more than the summary of a service's fault tolerance."""
 
 
 class ServiceSafety(msgspec.Struct, frozen=True):

@@ -14,6 +14,7 @@ import typer
 
 from colla.cli.output import CommandOutput
 from colla.host import service_units
+from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.findings import Finding
 from colla.platforms import IS_LINUX, IS_MACOS
@@ -104,7 +105,7 @@ def check_autostart(directory: Path, pid: int | None) -> Finding:
     """
 
     def warn(text: str, hint: str = "Run `colla node autostart`.") -> Finding:
-        return Finding("warning", "autostart", text, hint)
+        return Finding("warning", kinds.AUTOSTART.code, text, hint)
 
     off = "The node does not start at boot."
     if not _is_supported():
@@ -114,7 +115,7 @@ def check_autostart(directory: Path, pid: int | None) -> Finding:
             service_units.find_login_command(directory)
             or service_units.find_launchd_agent(directory).exists()
         )
-        return Finding("ok", "autostart", "The node starts when you log in.") if is_on else warn(off)
+        return Finding("ok", kinds.AUTOSTART.code, "The node starts when you log in.") if is_on else warn(off)
     unit = service_units.find_unit(directory)
     if unit is None or not unit.link.exists():
         return warn(off)
@@ -128,4 +129,4 @@ def check_autostart(directory: Path, pid: int | None) -> Finding:
             return warn(f"The node was started by hand, so {unit.path.name} would not restart it.")
     except CollaError as error:
         return warn(error.message)
-    return Finding("ok", "autostart", f"The node starts at boot ({unit.path.name}).")
+    return Finding("ok", kinds.AUTOSTART.code, f"The node starts at boot ({unit.path.name}).")

@@ -14,6 +14,7 @@ from colla.api.paths import DISK_SIZE_NAME, record_disk_size
 from colla.cli.context import CommandContext
 from colla.cli.output import format_size
 from colla.client.client import Client
+from colla.model import finding_kinds as kinds
 from colla.model.findings import Finding
 
 GROWTH_MIN = 1.2
@@ -42,7 +43,7 @@ def check_disk_contribution(directory: Path, contributed_bytes: int) -> list[Fin
     if suggested_bytes is None:
         return []
     hint = f"To use more of it, run `colla node contribute --disk {suggested_bytes // GB}GB`."
-    return [Finding("warning", "bigger_disk", _describe_growth(directory, contributed_bytes), hint)]
+    return [Finding("warning", kinds.BIGGER_DISK.code, _describe_growth(directory, contributed_bytes), hint)]
 
 
 def _describe_growth(directory: Path, contributed_bytes: int) -> str:

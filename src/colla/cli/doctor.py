@@ -31,6 +31,7 @@ from colla.cli.host_setup import (
 from colla.cli.output import MIB, format_count, format_size, format_time
 from colla.client.client import Client
 from colla.host.data_directory import MISSING_CODE
+from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.findings import Finding
 from colla.version import build_version
@@ -95,12 +96,12 @@ async def doctor(context: CommandContext, verbose: VerboseOption = False) -> Non
             node = await client.get_node()
             pid = node.pid
             is_removed = node.is_removed
-            lines.append(Finding("ok", "node", f"The node is running (process {pid})."))
+            lines.append(Finding("ok", kinds.NODE.code, f"The node is running (process {pid})."))
             lines += check_disk_contribution(directory, node.contribution.disk_bytes)
             lines += await client.run_diagnostics()
             plans.append(await plan_containers(context.out, client, accepts_docker=False))
     except CollaError as error:
-        lines.append(Finding("problem", "node", error.message, error.hint))
+        lines.append(Finding("problem", kinds.NODE.code, error.message, error.hint))
     if is_removed:
         plans = []  # The node will run nothing again.
     else:
@@ -141,7 +142,7 @@ def run_local_checks(directory: Path) -> list[Finding]:
     lines = [_check_disk(directory), _check_memory(), *_check_crashes(directory)]
     if not os.access(directory, os.W_OK):
         hint = "Give your user write permission for it."
-        lines.append(Finding("problem", "directory", f"{directory} is not writable.", hint))
+        lines.append(Finding("problem", kinds.DIRECTORY.code, f"{directory} is not writable.", hint))
     return lines
 
 
@@ -158,17 +159,17 @@ def _check_crashes(directory: Path) -> list[Finding]:
         )
         next_time = LOG_TIME.search(log, crashes[-1].end())
         if next_time is None:
-            return [Finding("problem", "crash", f"The node has crashed ({reason}).", hint)]
+            return [Finding("problem", kinds.CRASH.code, f"The node has crashed ({reason}).", hint)]
         restarted_s = time.mktime(time.strptime(next_time[0], LOG_TIME_FORMAT))
         if abs(time.time() - restarted_s) < CRASH_REPORTED_S:
             text = f"The node crashed ({reason}), and was started again at {format_time(restarted_s)}."
-            findings.append(Finding("warning", "crash", text, hint))
+            findings.append(Finding("warning", kinds.CRASH.code, text, hint))
     # No process can log a SIGKILL, but only an orderly shutdown removes the PID file.
     process = read_node_identity(directory)
     if (directory / PID_NAME).exists() and process is not None and not process.is_alive():
         text = "The node ended without shutting down. It was killed, or the computer lost power."
         hint = "If you know of no cause, look in the system's log for a lack of memory."
-        findings.append(Finding("warning", "killed", text, hint))
+        findings.append(Finding("warning", kinds.KILLED.code, text, hint))
     return findings
 
 
@@ -188,11 +189,11 @@ def _check_disk(directory: Path) -> Finding:
     if free < DISK_FREE_BYTES_MIN:
         return Finding(
             "problem",
-            "disk",
+            kinds.DISK.code,
             text,
             f"Free up at least {format_size(DISK_FREE_BYTES_MIN)}, or writes will soon fail.",
         )
-    return Finding("ok", "disk", text)
+    return Finding("ok", kinds.DISK.code, text)
 
 
 def _check_memory() -> Finding:
@@ -203,8 +204,8 @@ def _check_memory() -> Finding:
     if free < MEMORY_FREE_BYTES_MIN:
         return Finding(
             "warning",
-            "memory",
+            kinds.MEMORY.code,
             text,
             "Close some programs, or contribute less with `colla node contribute --memory SIZE`.",
         )
-    return Finding("ok", "memory", text)
+    return Finding("ok", kinds.MEMORY.code, text)

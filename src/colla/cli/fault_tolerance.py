@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from colla.api.health import UNSPECIFIC_CODES, NodeDependency
+from colla.api.health import NodeDependency
 from colla.api.services import FaultToleranceInfo
 from colla.cli.context import CommandContext, poll_until
 from colla.client.client import Client
+from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.findings import Finding
 
@@ -37,7 +38,7 @@ async def note_fault_tolerance(context: CommandContext, client: Client, service:
     report, may_improve = await poll_until(assess, lambda found: not found[1], SETTLE_S * wait, SETTLE_POLL_S)
     if report is None:
         return
-    if report.cause is not None and report.cause.code == "single_node":
+    if report.cause is not None and report.cause.kind is kinds.SINGLE_NODE:
         context.out.note(f"{service} has no spare until you add a node with `colla invite`.")
         return
     later = ""
@@ -48,7 +49,7 @@ async def note_fault_tolerance(context: CommandContext, client: Client, service:
     findings = [
         finding
         for finding in report.findings
-        if report.outcome != "stops" or finding.code != "guarantee_pending"
+        if report.outcome != "stops" or finding.kind is not kinds.GUARANTEE_PENDING
     ]
     if report.guarantee is not None and report.outcome == "survives":
         findings.append(report.guarantee)
@@ -57,11 +58,11 @@ async def note_fault_tolerance(context: CommandContext, client: Client, service:
 
 def describe_tolerance(summary: str, cause: Finding | None, findings: Iterable[Finding]) -> str:
     """Return a service's fault tolerance as a paragraph that gives each piece of advice once."""
-    shown = [cause] if cause and cause.code not in UNSPECIFIC_CODES else []
+    shown = [cause] if cause and not (cause.kind.cause and cause.kind.cause.is_vague) else []
     shown += [finding for finding in findings if cause is None or finding.code != cause.code]
-    if cause and cause.code in ("nodes_offline", "addresses_invalid"):
+    if cause and cause.kind in (kinds.NODES_OFFLINE, kinds.ADDRESSES_INVALID):
         # That finding counts only online nodes, and its advice to add a node would compete with the cause's.
-        shown = [finding for finding in shown if finding.code != "nodes_often_offline"]
+        shown = [finding for finding in shown if finding.kind is not kinds.NODES_OFTEN_OFFLINE]
     sentences = (
         text
         for finding in shown

@@ -16,6 +16,7 @@ from colla.cli.fault_tolerance import describe_dependencies
 from colla.cli.host_setup import show_setup_command
 from colla.cli.output import format_count, format_duration, format_list, format_size
 from colla.client.client import Client
+from colla.model import finding_kinds as kinds
 from colla.model.contribution import AgentKind
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, warn_about_service
@@ -106,7 +107,7 @@ async def _find_recent_failures(client: Client, report: GroupStatusResponse) -> 
             if item.version == service.version and item.age_s < RECENT_FAILURE_S and not item.node_specific:
                 failure = f"failed on {item.node} {format_duration(item.age_s)} ago"
                 text = f"{service.name} is running, but {failure}. {item.cause}"
-                return warn_about_service(service.name, "recent_crash", text, hint=item.hint)
+                return warn_about_service(service.name, kinds.RECENT_CRASH, text, hint=item.hint)
         return None
 
     own = [
@@ -148,16 +149,16 @@ def _show_status(context: CommandContext, report: GroupStatusResponse, health: H
         if safety.state.message and safety.state.phase != "down":
             out.note(safety.state.describe(safety.service))
     for guarantee in health.guarantees:
-        if guarantee.code == "basic_guarantee":
+        if guarantee.kind is kinds.BASIC_GUARANTEE:
             details = f"Run `colla why {guarantee.services[0]}` to see what a failure could lose."
             out.note(f"{guarantee.text} {details}")
         else:
             out.note(str(guarantee))
     for cause in health.causes:
         # Every group starts with one node, so that is nothing to warn about.
-        is_expected = cause.status == "waiting" or cause.code == "single_node"
+        is_expected = cause.status == "waiting" or cause.kind is kinds.SINGLE_NODE
         # `colla doctor` lists the other ways to replace an administrator.
-        omitted = ["add_administrator", "invite_own_node"] if cause.code == "administrator" else []
+        omitted = ["add_administrator", "invite_own_node"] if cause.kind is kinds.ADMINISTRATOR else []
         if is_expected:
             omitted.append("dismiss")
         fixes = tuple(fix for fix in cause.fixes if fix.action not in omitted)

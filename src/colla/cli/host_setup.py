@@ -22,6 +22,7 @@ from colla.cli.output import CommandOutput
 from colla.client.client import Client
 from colla.host.installation import build_colla_command
 from colla.host.prerequisites import MissingPrerequisite, build_setup_command, find_missing_prerequisites
+from colla.model import finding_kinds as kinds
 from colla.model.contribution import HOST_ROOT_ISOLATION, Contribution
 from colla.model.findings import Finding
 from colla.platforms import IS_LINUX, LINUX_HINT
@@ -51,14 +52,16 @@ def list_setup_checks(out: CommandOutput, plans: Sequence[SetupPlan]) -> list[Fi
     """Return the results for `colla doctor`."""
     if not IS_LINUX:
         return [
-            Finding("ok", "sandbox", "This node serves websites. Programs run only on Linux.", LINUX_HINT)
+            Finding(
+                "ok", kinds.SANDBOX.code, "This node serves websites. Programs run only on Linux.", LINUX_HINT
+            )
         ]
     warnings = []
     for plan in plans:
         # A table would wrap the command, which could then not be pasted.
         action = plan.command if out.json else "Run the command below."
         warnings += [Finding("warning", item.code, item.text, item.hint or action) for item in plan.missing]
-    return warnings or [Finding("ok", "tools", "The tools that this node uses are installed.")]
+    return warnings or [Finding("ok", kinds.TOOLS.code, "The tools that this node uses are installed.")]
 
 
 def plan_tools(*codes: str) -> SetupPlan:
@@ -80,7 +83,7 @@ async def plan_containers(out: CommandOutput, client: Client, *, accepts_docker:
     contribution = (await client.get_node()).contribution
     if not plan.missing or not contribution.offers_programs:
         return SetupPlan()
-    if not any(cause.code == "podman_missing" for cause in (await client.get_health()).causes):
+    if not any(cause.kind is kinds.PODMAN_MISSING for cause in (await client.get_health()).causes):
         if "container" not in contribution.environments:
             return SetupPlan()
         if await _has_sufficient_engine(client, contribution, accepts_docker=accepts_docker):
@@ -156,9 +159,9 @@ async def _wait_for_sandbox(out: CommandOutput, client: Client) -> None:
 
 def show_setup_command(out: CommandOutput, cause: Finding, contribution: Contribution) -> None:
     """Show the command that ends a warning of `colla status`, if that is about a missing tool."""
-    if cause.code == "sandbox_missing":
+    if cause.kind is kinds.SANDBOX_MISSING:
         _show_command(out, plan_tools(*PROGRAM_TOOLS))
-    elif cause.code == "podman_missing":
+    elif cause.kind is kinds.PODMAN_MISSING:
         _show_command(out, _add_contribution(out, plan_tools(*CONTAINER_TOOLS), contribution))
 
 

@@ -15,6 +15,7 @@ from colla.cli.context import CommandContext
 from colla.cli.output import format_count, format_list, format_qr_code, format_time, parse_duration
 from colla.host.bundle import MAKE_HINT, format_requirements, is_shell_script, write_invite_file
 from colla.host.distribution import DOWNLOAD_URL
+from colla.model import finding_kinds as kinds
 from colla.model.bundle_header import BUNDLE_PLATFORMS, WINDOWS_X86_64
 
 INSTALL_LINE = (
@@ -154,7 +155,7 @@ def _print_join_command(context: CommandContext, response: InviteResponse) -> No
         return
     text = "No source of the installer is known to be reachable from outside your network."
     # If the group cannot be reached either, a file would not help, and that warning follows.
-    if not any(finding.code == "unreachable" for finding in response.findings):
+    if not any(finding.kind is kinds.UNREACHABLE for finding in response.findings):
         text += (
             " For someone elsewhere, run `colla invite --file` and send that file. A friend who has already "
             "installed colla runs `colla join` and pastes this line there."

@@ -27,6 +27,7 @@ from colla.cli.snapshot_selection import (
     resolve_snapshot,
 )
 from colla.client.client import Client
+from colla.model import finding_kinds as kinds
 
 LARGER_FACTOR = 2
 """An earlier volume is mentioned if it is over this many times as large. Logs and journals cause less."""
@@ -156,7 +157,7 @@ def describe_outcome(snapshot: SnapshotInfo, plan: RestorePlan, outcome: VolumeR
     """Return sentences that say what the restore of `snapshot` has brought back, and from when."""
     parts = []
     is_more_than_data = plan.action == "recreate" or bool(plan.changes) or not snapshot.has_volume
-    if is_more_than_data and all(finding.code != "program_kept" for finding in outcome.findings):
+    if is_more_than_data and all(finding.kind is not kinds.PROGRAM_KEPT for finding in outcome.findings):
         parts.append("the program")
     if outcome.secrets:
         parts.append(format_count(len(outcome.secrets), "secret"))

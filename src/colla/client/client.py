@@ -194,9 +194,10 @@ from colla.api.volumes import (
 )
 from colla.files.bad_sectors import ignore_bad_sectors
 from colla.http.head import HEAD_END, HttpResponseHead, encode_head, parse_response_head
+from colla.model import finding_kinds as kinds
 from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
-from colla.model.findings import EVENT_DISMISSALS, Finding
+from colla.model.findings import Finding
 from colla.model.service import OwnLogin
 from colla.model.volume import Consistency
 from colla.platforms.local_sockets import open_local_connection
@@ -694,7 +695,7 @@ class Client:
         Raises:
             CollaError: `not_found` if there is no such warning.
         """
-        if name not in EVENT_DISMISSALS:
+        if not kinds.is_event_dismissal(name):
             return await self._call("POST", f"dismissals/{_quote_segment(name)}", tuple[Finding, ...])
         return await self._call("POST", f"node/dismissals/{_quote_segment(name)}", tuple[Finding, ...])
 

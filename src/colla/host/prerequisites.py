@@ -21,6 +21,8 @@ from typing import Final
 import msgspec
 
 from colla.host import bubblewrap, service_units
+from colla.model import finding_kinds as kinds
+from colla.model.finding_kinds import FindingCode, FindingKind
 from colla.platforms import get_user_id
 
 SYSTEM_ROOT = Path("/")
@@ -92,7 +94,7 @@ class MissingPrerequisite(msgspec.Struct, frozen=True):
         hint: What the owner must do by hand, or "" if the setup command does everything.
     """
 
-    code: str
+    code: FindingCode
     text: str
     packages: tuple[str, ...] = ()
     root_steps: tuple[str, ...] = ()
@@ -113,8 +115,8 @@ def find_missing_prerequisites() -> list[MissingPrerequisite]:
     others = (
         _check_podman(),
         _check_memory_cgroup(),
-        _check_program("git", "deploy from Git URLs"),
-        _check_program("restic", "make or restore backups"),
+        _check_program(kinds.GIT, "deploy from Git URLs"),
+        _check_program(kinds.RESTIC, "make or restore backups"),
     )
     missing = [*for_programs, *filter(None, others)]
     return missing if _find_package_manager() else list(map(_leave_packages_to_owner, missing))
@@ -179,7 +181,8 @@ def _leave_packages_to_owner(item: MissingPrerequisite) -> MissingPrerequisite:
     return MissingPrerequisite(item.code, item.text, hint=hint)
 
 
-def _check_program(name: str, purpose: str) -> MissingPrerequisite | None:
+def _check_program(check: FindingKind, purpose: str) -> MissingPrerequisite | None:
+    name = check.code
     if shutil.which(name):
         return None
     return MissingPrerequisite(
@@ -194,18 +197,20 @@ def _check_sandbox() -> MissingPrerequisite | None:
     packages = () if problem.is_installed else ("bubblewrap",)
     is_restricted = _read_system_file(APPARMOR_RESTRICTION).strip() == "1"
     if is_restricted or any(words in problem.output for words in APPARMOR_DENIALS):
-        return MissingPrerequisite("sandbox", text, packages, APPARMOR_STEPS)
+        return MissingPrerequisite(kinds.SANDBOX.code, text, packages, APPARMOR_STEPS)
     hint = "" if packages else "Allow user namespaces on this computer."
-    return MissingPrerequisite("sandbox", text, packages, hint=hint)
+    return MissingPrerequisite(kinds.SANDBOX.code, text, packages, hint=hint)
 
 
 def _check_fuse() -> MissingPrerequisite | None:
     effect = "Writes to large files in volumes can be slow"
     if not shutil.which("fusermount3"):
-        return MissingPrerequisite("fuse", f"{effect}, because FUSE is not installed.", ("fuse3",))
+        return MissingPrerequisite(kinds.FUSE.code, f"{effect}, because FUSE is not installed.", ("fuse3",))
     if not os.access(SYSTEM_ROOT / "dev/fuse", os.R_OK | os.W_OK):
         hint = "Load the kernel module fuse, and give /dev/fuse the mode 666."
-        return MissingPrerequisite("fuse", f"{effect}, because you cannot open /dev/fuse.", hint=hint)
+        return MissingPrerequisite(
+            kinds.FUSE.code, f"{effect}, because you cannot open /dev/fuse.", hint=hint
+        )
     return None
 
 
@@ -229,13 +234,15 @@ def _check_podman() -> MissingPrerequisite | None:
     if not is_installed and any(name in RELEASES_WITHOUT_PODMAN_4 for name in codenames):
         # A node prefers any Podman to Docker, so an old one would break what works.
         hint = "This system's Podman is older than version 4. Upgrade the system, or set up rootless Docker."
-        return MissingPrerequisite("podman", text, hint=hint)
+        return MissingPrerequisite(kinds.PODMAN.code, text, hint=hint)
     manager = _find_package_manager()
     packages = manager.podman_packages if manager else ("rootless Podman",)
     user_steps: tuple[str, ...] = USER_BUS_STEPS if lacks_bus else ()
     if is_installed and id_steps:  # Podman keeps the user namespace of its first run.
         user_steps += ("podman system migrate",)
-    return MissingPrerequisite("podman", text, packages if lacks_packages else (), id_steps, user_steps)
+    return MissingPrerequisite(
+        kinds.PODMAN.code, text, packages if lacks_packages else (), id_steps, user_steps
+    )
 
 
 def _list_subordinate_id_steps() -> tuple[str, ...]:
@@ -266,4 +273,4 @@ def _check_memory_cgroup() -> MissingPrerequisite | None:
         if os.access(SYSTEM_ROOT / name, os.F_OK):
             hint = f"Add `cgroup_enable=memory` to the end of the line in /{name}, and restart the computer."
             break
-    return MissingPrerequisite("memory_cgroup", text, hint=hint)
+    return MissingPrerequisite(kinds.MEMORY_CGROUP.code, text, hint=hint)

@@ -1,6 +1,7 @@
 """Findings: the one type for a problem, and the fixes that colla offers for it.
 
 `status` and the dashboard list findings, an alert is a finding that has lasted, and a dismissal hides one.
+`finding_kinds` says what each code means.
 
 Invariant: a program decides only from a finding's `status`, `code`, subject and `fixes`. Its `text` and
 `hint` are for people, and may be reworded at any time (decision 0112).
@@ -12,6 +13,8 @@ from typing import Final, Literal
 
 import msgspec
 
+from colla.model import finding_kinds as kinds
+from colla.model.finding_kinds import AlertCode, AlertKind, FindingCode, FindingKind
 from colla.model.ids import MemberId, NodeId, ServiceId
 from colla.model.text import ELSEWHERE
 
@@ -182,8 +185,6 @@ FIX_SENTENCES: Final[dict[FixAction, str]] = {
     "undo_dismissal": "To be warned again, run `colla dismiss {value} --undo`.",
 }
 """How the CLI and alerts word a fix. The other actions have no command, so the finding's hint covers them."""
-EVENT_DISMISSALS: Final = ("new-node", "lost-service", "repaired-files", "new-port")
-"""The dismissals of past events. Each node has its own, so that an intruder cannot hide an event."""
 
 
 class Fix(msgspec.Struct, frozen=True):
@@ -249,7 +250,7 @@ class Finding(msgspec.Struct, frozen=True):
     """
 
     status: FindingStatus
-    code: str
+    code: FindingCode
     text: str
     hint: str = ""
     fixes: tuple[Fix, ...] = ()
@@ -262,6 +263,10 @@ class Finding(msgspec.Struct, frozen=True):
     hold_s: float = 0.0
     dismissal: str = ""
     level: int = 0
+
+    @property
+    def kind(self) -> FindingKind:
+        return kinds.get_kind(self.code)
 
     @property
     def is_failing(self) -> bool | None:
@@ -278,6 +283,17 @@ class Finding(msgspec.Struct, frozen=True):
         return f"{self.text} {self.advice}".strip()
 
 
+class AlertFinding(Finding, frozen=True):
+    """A finding of an `AlertKind`. Alerts take no other, so one without a title is a type error."""
+
+    code: AlertCode
+
+
+def file_under(kind: AlertKind, finding: Finding) -> AlertFinding:
+    """Return any finding as one that can become an alert of this kind."""
+    return AlertFinding(**msgspec.structs.asdict(finding) | {"code": kind.code})
+
+
 def choose_status(is_failing: bool | None) -> FindingStatus:
     """Return the status of a check that has failed, has passed, or has no result (None)."""
     if is_failing is None:
@@ -286,8 +302,8 @@ def choose_status(is_failing: bool | None) -> FindingStatus:
 
 
 def warn_about_service(
-    service: str, code: str, text: str, *fixes: Fix, hint: str = "", at_s: float = 0.0
+    service: str, kind: FindingKind, text: str, *fixes: Fix, hint: str = "", at_s: float = 0.0
 ) -> Finding:
     """Return a warning about the service with this name. Each of the `fixes` applies to that service."""
     bound = tuple(msgspec.structs.replace(fix, service=service) for fix in fixes)
-    return Finding("warning", code, text, hint, bound, service, at_s=at_s)
+    return Finding("warning", kind.code, text, hint, bound, service, at_s=at_s)

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, warn_about_service
 from colla.model.ids import MemberId
@@ -94,4 +95,4 @@ def warn_about_setup(name: str) -> Finding:
         "this data, and its first visitor could then become its administrator."
     )
     hint = f"Check that it asks for your password, then run `colla service set {name} --own-login ready`."
-    return warn_about_service(name, "setup_unconfirmed", text, hint=hint)
+    return warn_about_service(name, kinds.SETUP_UNCONFIRMED, text, hint=hint)

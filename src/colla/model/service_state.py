@@ -12,6 +12,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 from msgspec import Meta
 
+from colla.model import finding_kinds as kinds
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.pod_health import ContainerWarnings
 
@@ -61,6 +62,6 @@ class ServiceState(msgspec.Struct, frozen=True):
 def list_container_warnings(name: str, state: ServiceState) -> list[Finding]:
     """Return a warning for each container of the service `name` that is in trouble."""
     return [
-        warn_about_service(name, "container_failing", f"{name}: {text}", Fix("show_logs"))
+        warn_about_service(name, kinds.CONTAINER_FAILING, f"{name}: {text}", Fix("show_logs"))
         for text in state.container_warnings
     ]

@@ -11,6 +11,7 @@ from typing import Annotated, Literal, NamedTuple
 import msgspec
 from msgspec import Meta
 
+from colla.model import finding_kinds as kinds
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import NodeId, ServiceId
 
@@ -49,7 +50,7 @@ def nearly_full_warning(service_name: str, share: float) -> Finding:
     """Return the warning for a volume that uses the fraction `share` of its size limit."""
     text = f"{service_name}: {describe_fullness(share)}."
     hint = "Delete some data."
-    return warn_about_service(service_name, "volume_nearly_full", text, Fix("resize_volume"), hint=hint)
+    return warn_about_service(service_name, kinds.VOLUME_NEARLY_FULL, text, Fix("resize_volume"), hint=hint)
 
 
 def unsent_writes_warning(service_name: str, node_name: str) -> Finding:
@@ -59,21 +60,21 @@ def unsent_writes_warning(service_name: str, node_name: str) -> Finding:
         "continues without them, they are kept there as a snapshot that does not expire."
     )
     fix = Fix("show_diverged", service_name)
-    return Finding("warning", "unsent_writes", text, "", (fix,), service_name, node_name)
+    return Finding("warning", kinds.UNSENT_WRITES.code, text, "", (fix,), service_name, node_name)
 
 
 def damaged_files_warning(service_name: str, node_name: str) -> Finding:
     """Return the warning for files that no node could repair. It names none, so any member may read it."""
     text = f"{node_name} cannot read some files of {service_name}, and no intact copy is online."
     hint = "The app's owner can see their names, and what to do, with `colla status`."
-    return Finding("warning", "files_damaged", text, hint, (), service_name, node_name)
+    return Finding("warning", kinds.FILES_DAMAGED.code, text, hint, (), service_name, node_name)
 
 
 def halted_warning(service_name: str, node_name: str, blocker: VolumeBlocker) -> Finding:
     """Return the warning for a volume replica that has violated an invariant."""
     text = f"{service_name} on {node_name}: {blocker.describe()}."
     hint = f"This is a bug in colla. Report it with the log of {node_name}, and then restart that node."
-    return Finding("warning", "volume_halted", text, hint, (), service_name, node_name)
+    return Finding("warning", kinds.VOLUME_HALTED.code, text, hint, (), service_name, node_name)
 
 
 def add_reserve(size_bytes: int) -> int:

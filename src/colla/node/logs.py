@@ -22,6 +22,8 @@ from typing import Any
 from colla.api.local_node import NodeEventInfo
 from colla.api.paths import CRASH_LOG_PREFIXES, LOG_BACKUP_COUNT, LOG_NAME, LOG_TIME_FORMAT
 from colla.core.contract.effects import LocalEvent
+from colla.model import finding_kinds as kinds
+from colla.model.finding_kinds import FindingCode
 from colla.model.findings import Finding, Fix, FixAction
 from colla.model.text import escape_controls
 from colla.tasks import format_traceback, start_thread
@@ -37,11 +39,11 @@ ACCEPT_ERROR_INTERVAL_S = 1.0
 RECENT_EVENTS_MAX = 512
 """How many events are kept for subscribers that connect later."""
 WARNING_FIXES: dict[str, FixAction] = {
-    "database_corrupt": "run_doctor",
-    "forward_not_reopened": "restart_node",
-    "founding_file_repaired": "run_doctor",
-    "gateway_moved": "restart_node",
-    "port_moved": "run_doctor",
+    kinds.DATABASE_CORRUPT.code: "run_doctor",
+    kinds.FORWARD_NOT_REOPENED.code: "restart_node",
+    kinds.FOUNDING_FILE_REPAIRED.code: "run_doctor",
+    kinds.GATEWAY_MOVED.code: "restart_node",
+    kinds.PORT_MOVED.code: "run_doctor",
 }
 """The kinds of events that `colla status` shows as warnings, each with its fix."""
 SUBSCRIBER_QUEUE_MAX = 256
@@ -207,7 +209,11 @@ class NodeEventLog:
         """Return a finding for each retained event of a kind in `WARNING_FIXES`. That kind is its code."""
         return [
             Finding(
-                "warning", event.kind, event.text, fixes=(Fix(WARNING_FIXES[event.kind]),), at_s=event.at_s
+                "warning",
+                FindingCode(event.kind),
+                event.text,
+                fixes=(Fix(WARNING_FIXES[event.kind]),),
+                at_s=event.at_s,
             )
             for event in self._warnings
         ]

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from colla.api.volumes import DirectoryImportProgress, InitialImportSource
 from colla.files.source_files import walk
+from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, warn_about_service
 from colla.model.service import (
@@ -468,4 +469,4 @@ def warn_about_omissions(
         what = VolumeLayout(specification).rewrite_message(f"/{omission.example}")
         if omission.count > 1:
             what += f" (and {omission.count - 1} more)"
-        yield warn_about_service(name, "not_imported", OMISSIONS[omission.reason].format(what))
+        yield warn_about_service(name, kinds.NOT_IMPORTED, OMISSIONS[omission.reason].format(what))

@@ -21,6 +21,7 @@ from colla.api.local_node import NodeEventInfo
 from colla.api.members import GroupStatusResponse, MemberSummary
 from colla.api.protocol import ApiError
 from colla.api.services import NodePlacementInfo, PortForwardResponse, WhyResponse
+from colla.model import finding_kinds as kinds
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.service import EGRESS_USE, Specification, VolumeSpec
 from colla.model.service_state import ServiceState
@@ -67,7 +68,7 @@ def test_status_shows_the_safety_of_each_service_and_each_cause(
         "GET status", GroupStatusResponse(samples.node, (*samples.nodes, gone), services, (symptom,))
     )
     health = HealthResponse(
-        (warn_about_service("blog", "no_spare", "A cause.", Fix("explain_service")),),
+        (warn_about_service("blog", kinds.NO_SPARE, "A cause.", Fix("explain_service")),),
         (
             ServiceSafety("blog", "no_spare", "No spare"),
             ServiceSafety("shop", "inactive", "Stopped", ServiceState("stopped", is_serving=False)),

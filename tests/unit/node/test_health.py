@@ -8,6 +8,7 @@ from typing import Any
 from colla.api.backups import BackupScheduleInfo
 from colla.api.health import HealthResponse, NodeDependency
 from colla.core.alerts.notification_log import AlertChange, NotificationEntry, format_message
+from colla.model import finding_kinds as kinds
 from colla.model.contribution import Contribution
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import NodeId, ServiceId
@@ -18,7 +19,7 @@ from colla.node.dashboard.read_only import _redact
 
 def test_only_findings_with_the_same_code_and_fix_are_merged() -> None:
     def warn(name: str, code: str, action: Any) -> Finding:
-        return warn_about_service(name, code, f"About {name}.", Fix(action))
+        return warn_about_service(name, kinds.get_kind(code), f"About {name}.", Fix(action))
 
     merged = merge_findings(
         [
@@ -36,7 +37,7 @@ def test_only_findings_with_the_same_code_and_fix_are_merged() -> None:
 
 
 def test_unconfirmed_spare_does_not_hide_that_writes_are_on_one_disk() -> None:
-    finding = warn_about_service("a", "single_disk", "")
+    finding = warn_about_service("a", kinds.SINGLE_DISK, "")
     assert not is_redundant(finding, Finding("waiting", "spare_unconfirmed", ""))
     assert is_redundant(finding, Finding("warning", "spare_unconfirmed", ""))
 

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from colla.core.alerts.problems import NODE_CODES, ProblemBody, ProblemRegistry
+from colla.core.alerts.problems import ProblemBody, ProblemRegistry
 from colla.core.contract.context import Context
 from colla.core.contract.dispatch import handles
 from colla.core.contract.effects import SurveyServices
@@ -26,9 +26,18 @@ from colla.core.services.discovery import UserAgent
 from colla.core.services.outages import has_majority
 from colla.core.services.ownership_watch import OwnershipWatch
 from colla.core.volumes.mode_switch import describe_full_guarantee, is_automatic
+from colla.model import finding_kinds as kinds
 from colla.model.availability import CLOCK_SKEW_MS
 from colla.model.domains import GroupDomain
-from colla.model.findings import Finding, Fix, Subject, choose_status
+from colla.model.finding_kinds import AlertKind, FindingCode
+from colla.model.findings import (
+    AlertFinding,
+    Finding,
+    Fix,
+    Subject,
+    choose_status,
+    file_under,
+)
 from colla.model.ids import NodeId, ServiceId
 from colla.model.service import Service
 from colla.model.volume import VolumeStatus, damaged_files_warning, unsent_writes_warning
@@ -43,13 +52,8 @@ OVERDUE_SHARE = 0.92
 """The share from which it is a cause in any case. The authority can put a renewal off until nine tenths."""
 HOUR_S = 3600
 DAY_S = 86400
-INFERRED_CODES = (
-    "service_down", "no_spare", "volume_nearly_full", "full_guarantee", "single_disk", "nodes_offline",
-    "backups_missed", "renewal_overdue",
-)  # fmt: skip
-"""The findings that a node may infer from the silence of others."""
-VOLUME_WARNINGS = {"unsent_writes": unsent_writes_warning, "files_damaged": damaged_files_warning}
-"""The wording of the problems that a node reports about its copy of a volume, by code."""
+VOLUME_WARNINGS = {kinds.UNSENT_WRITES: unsent_writes_warning, kinds.FILES_DAMAGED: damaged_files_warning}
+"""The wording of the problems that a node reports about its copy of a volume."""
 
 
 def _measure_age(certificate: IssuedCertificate, now_s: float) -> float:
@@ -87,7 +91,7 @@ def check_spare(subject: Subject, forecasts: Iterable[tuple[str, str]], is_aslee
         for outcome, blocker in doubts
     )
     status = choose_status(bool(doubts) if is_certain or is_asleep else None)
-    return Finding(status, "spare_asleep" if is_asleep else "no_spare", "", subject=subject)
+    return Finding(status, kinds.SPARE_ASLEEP.code if is_asleep else kinds.NO_SPARE.code, "", subject=subject)
 
 
 class ConditionEvaluator:
@@ -109,7 +113,7 @@ class ConditionEvaluator:
         self._config = context.config.alerts
         self._user = user
         self._problems = problems
-        self._surveyed: dict[tuple[ServiceId, str], Finding] = {}
+        self._surveyed: dict[tuple[ServiceId, FindingCode], Finding] = {}
         """The findings of the latest survey, by service and code."""
         self._volumes: dict[ServiceId, VolumeStatus] = {}
         self._surveyed_s = self._departed_s = self._reconnected_s = NEVER
@@ -132,7 +136,7 @@ class ConditionEvaluator:
         """Return whether a service was first seen just now, and should be assessed before any node fails."""
         return any(now.boot_s - at_s < self._config.check_interval_s for at_s in self._first_seen_s.values())
 
-    def evaluate(self, now: Instant) -> list[Finding]:
+    def evaluate(self, now: Instant) -> list[AlertFinding]:
         """Return the findings about all active services and all nodes, and the open problems."""
         context = self._context
         config = self._config
@@ -169,7 +173,8 @@ class ConditionEvaluator:
 
     def is_doubtful(self, finding: Finding) -> bool:
         """Return whether a finding may only seem to fail, because this node is cut off from the others."""
-        return self._is_cut_off and finding.code in INFERRED_CODES
+        kind = kinds.find_alert_kind(finding.code)
+        return self._is_cut_off and kind is not None and kind.source == "inferred"
 
     def _may_be_cut_off(self) -> bool:
         """Return whether so many nodes are missing that this node has probably lost its own network."""
@@ -192,11 +197,13 @@ class ConditionEvaluator:
         self._volumes = {volume.service: volume for volume in outcome.volumes}
         self._tolerant_s = {service: self._tolerant_s.get(service, NEVER) for service, _ in self._surveyed}
         for finding in outcome.findings:
-            if (finding.code, finding.status) == ("no_spare", "ok"):
+            if finding.kind is kinds.NO_SPARE and finding.status == "ok":
                 self._tolerant_s[finding.subject.service] = now.boot_s
 
     def _get_spare(self, service: ServiceId) -> Finding | None:
-        return self._surveyed.get((service, "no_spare")) or self._surveyed.get((service, "spare_asleep"))
+        return self._surveyed.get((service, kinds.NO_SPARE.code)) or self._surveyed.get(
+            (service, kinds.SPARE_ASLEEP.code)
+        )
 
     def _is_due_to_departure(self, spare: Finding) -> bool:
         """Return whether the departure of a node took the service's spare, so that its alert says it all.
@@ -212,15 +219,16 @@ class ConditionEvaluator:
         name = service.name if service.has_short_name or owner is None else f"{service.name}--{owner.name}"
         return make_service_subject(service, name)
 
-    def _evaluate_service(self, service: Service, now: Instant) -> Iterator[Finding]:
+    def _evaluate_service(self, service: Service, now: Instant) -> Iterator[AlertFinding]:
         config = self._config
         subject = self._make_subject(service)
         volume = self._volumes.get(service.id)
 
         def conclude(
-            cause: Finding, code: str, is_failing: bool | None, hold_s: float = config.hold_s
-        ) -> Finding:
-            return replace(cause, status=choose_status(is_failing), code=code, subject=subject, hold_s=hold_s)
+            cause: Finding, kind: AlertKind, is_failing: bool | None, hold_s: float = config.hold_s
+        ) -> AlertFinding:
+            status = choose_status(is_failing)
+            return file_under(kind, replace(cause, status=status, subject=subject, hold_s=hold_s))
 
         def explain(cause: Finding, text: str) -> Finding:
             fixes = (Fix("explain_service", subject.name),)
@@ -228,8 +236,8 @@ class ConditionEvaluator:
 
         self._user.watch(service.id, now)
         state = self._user.get_state(service, now, volume)
-        blank = Finding("waiting", "", "")
-        down = self._surveyed.get((service.id, "service_down"), blank)
+        blank = Finding("waiting", kinds.UNKNOWN.code, "")
+        down = self._surveyed.get((service.id, kinds.SERVICE_DOWN.code), blank)
         # Whoever has just started a service sees that it fails, and gets time to correct that.
         is_new = abs(state.since_ms - service.activated_ms) < CLOCK_SKEW_MS
         hold_s = config.slow_hold_s if is_new else config.hold_s
@@ -239,44 +247,51 @@ class ConditionEvaluator:
             down = explain(down, f"It cannot serve: {state.message}. {state.advice}".strip())
         # A planned change is no failure, but it is no recovery either until a replica serves.
         is_decided = state.is_serving or state.phase == "down"
-        yield conclude(down, "service_down", not state.is_serving if is_decided else None, hold_s)
+        yield conclude(down, kinds.SERVICE_DOWN, not state.is_serving if is_decided else None, hold_s)
         spare = self._get_spare(service.id) or blank
         is_assessed = spare is not blank and state.is_serving
-        is_covered = spare.code == "spare_asleep" or (spare.is_failing and self._is_due_to_departure(spare))
+        is_covered = spare.kind is kinds.SPARE_ASLEEP or (
+            spare.is_failing and self._is_due_to_departure(spare)
+        )
         is_missing = spare.status != "ok" if is_assessed and not is_covered else None
         hold_s = config.slow_hold_s if spare.status == "waiting" else config.hold_s
-        yield conclude(spare if spare.advice else explain(spare, spare.text), "no_spare", is_missing, hold_s)
+        yield conclude(
+            spare if spare.advice else explain(spare, spare.text), kinds.NO_SPARE, is_missing, hold_s
+        )
         if service.volume_replicas:
-            full = self._surveyed.get((service.id, "volume_nearly_full"))
-            yield conclude(full or blank, "volume_nearly_full", full is not None if is_assessed else None)
+            full = self._surveyed.get((service.id, kinds.VOLUME_NEARLY_FULL.code))
+            yield conclude(full or blank, kinds.VOLUME_NEARLY_FULL, full is not None if is_assessed else None)
         if service.volume_replicas and is_automatic(service):
             has_begun = volume.has_full_guarantee if volume and volume.primary else None
             terms = describe_full_guarantee(self._context, volume.voters if volume else ())
-            yield conclude(replace(blank, text=f"{terms}."), "full_guarantee", has_begun)
+            yield conclude(replace(blank, text=f"{terms}."), kinds.FULL_GUARANTEE, has_begun)
         warning = volume.single_disk_warning if volume and volume.consistency == "consistent" else None
         if service.volume_replicas > 1 and not (is_assessed and warning is None):
             cause = spare if spare.offline_nodes else explain(spare, f"No standby is current, so {warning}.")
             hold_s = self._find_hold_s(spare.offline_nodes, now)
-            yield conclude(cause, "single_disk", bool(warning) if is_assessed else None, hold_s)
+            yield conclude(cause, kinds.SINGLE_DISK, bool(warning) if is_assessed else None, hold_s)
 
-    def _evaluate_offline_nodes(self, active: Sequence[Service], now: Instant) -> Iterator[Finding]:
+    def _evaluate_offline_nodes(self, active: Sequence[Service], now: Instant) -> Iterator[AlertFinding]:
         """Yield for each node whether it is offline while a running service has no spare without it."""
         context = self._context
-        serving = (service.id for service in active if (service.id, "service_down") not in self._surveyed)
+        serving = (
+            service.id for service in active if (service.id, kinds.SERVICE_DOWN.code) not in self._surveyed
+        )
         assessed = [spare for spare in map(self._get_spare, serving) if spare and spare.status != "waiting"]
         # Whoever was told of the failure must be told of its end.
         everyone = tuple(member.id for member in context.membership.members())
         for node in context.membership.nodes():
             subject = Subject(node.id, node.name, everyone)
-            finding = Finding("ok", "nodes_offline", "", subject=subject, hold_s=self._config.hold_s)
+            finding = AlertFinding(
+                "ok", kinds.NODES_OFFLINE.code, "", subject=subject, hold_s=self._config.hold_s
+            )
             if context.presence.is_present(node.id):
                 yield finding
             elif affected := [spare for spare in assessed if node.id in spare.offline_nodes]:
                 owners = (member for spare in affected for member in spare.subject.members)
                 yield replace(
-                    affected[0],
+                    file_under(kinds.NODES_OFFLINE, affected[0]),
                     status="warning",
-                    code="nodes_offline",
                     subject=replace(subject, members=(node.member, *owners)),
                     hold_s=self._find_hold_s((node.id,), now),
                 )
@@ -314,9 +329,9 @@ class ConditionEvaluator:
         """Return whether a transfer has ended the service's backups, and its new owner has not reacted."""
         return self._problems.find_stopped_backups(service, now) is not None
 
-    def _evaluate_backups(self, problems: Sequence[ProblemBody], now: Instant) -> Iterator[Finding]:
+    def _evaluate_backups(self, problems: Sequence[ProblemBody], now: Instant) -> Iterator[AlertFinding]:
         """Yield whether each enabled backup is overdue. A deactivated service is backed up too."""
-        failed = {problem.subject for problem in problems if problem.code == "backup_problem"}
+        failed = {problem.subject for problem in problems if problem.kind is kinds.BACKUP_PROBLEM}
         for service in self._context.catalog.services():
             stopped = self._problems.find_stopped_backups(service, now)
             deadline = stopped or self._problems.find_backup_deadline(service, now)
@@ -342,9 +357,11 @@ class ConditionEvaluator:
                 )
                 is_overdue = None if service.id in failed else True  # The failure has an alert of its own.
             status = choose_status(is_overdue)
-            yield Finding(status, "backups_missed", text, subject=subject, hold_s=self._config.hold_s)
+            yield AlertFinding(
+                status, kinds.BACKUPS_MISSED.code, text, subject=subject, hold_s=self._config.hold_s
+            )
 
-    def _evaluate_renewal(self, domain: GroupDomain, now: Instant) -> Finding:
+    def _evaluate_renewal(self, domain: GroupDomain, now: Instant) -> AlertFinding:
         """Return whether a host name's newest certificate on any gateway has expired or is about to."""
         registry = self._domains
         gateways = () if domain.is_tunneled else domain.settings.gateways
@@ -383,30 +400,34 @@ class ConditionEvaluator:
         members = (domain.owner, *filter(None, map(self._context.membership.owner_of, gateways)))
         subject = Subject(domain.name.encode(), domain.name, members)
         status = choose_status(is_failing)
-        return Finding(status, "renewal_overdue", text, subject=subject, hold_s=self._config.hold_s)
+        return AlertFinding(
+            status, kinds.RENEWAL_OVERDUE.code, text, subject=subject, hold_s=self._config.hold_s
+        )
 
-    def _evaluate_purges(self, now: Instant) -> Iterator[Finding]:
+    def _evaluate_purges(self, now: Instant) -> Iterator[AlertFinding]:
         for service, loss in self._ownership.list_purges(now):
             text = (
                 f"{loss.purged_by} purged it. To get it back, run `colla restore {loss.name}` within seven "
                 f"days, or `colla backup restore {loss.name}`. The dashboard lists its snapshots too."
             )
             subject = Subject(service, loss.name, loss.owners, service)
-            yield Finding("warning", "service_purged", text, subject=subject)
+            yield AlertFinding("warning", kinds.SERVICE_PURGED.code, text, subject=subject)
 
-    def _evaluate_disks(self) -> Iterator[Finding]:
+    def _evaluate_disks(self) -> Iterator[AlertFinding]:
         """Yield a finding for each node's disk. A full disk cannot hold the record that would report it."""
         text = "It is full, so the node starts no replicas. Free some disk space there."
         for node in self._context.membership.nodes():
             is_full = self._context.disk_full(node.id) if self._context.presence.is_present(node.id) else None
             subject = Subject(node.id, node.name, (node.member,))
-            yield Finding(choose_status(is_full), "node_nearly_full", text, subject=subject)
+            yield AlertFinding(choose_status(is_full), kinds.NODE_NEARLY_FULL.code, text, subject=subject)
 
-    def _evaluate_problem(self, problem: ProblemBody) -> Finding | None:
-        node = self._context.membership.node(NodeId(problem.subject)) if problem.code in NODE_CODES else None
+    def _evaluate_problem(self, problem: ProblemBody) -> AlertFinding | None:
+        kind = problem.kind
+        assert kind is not None, "a problem of an unknown kind is never authorized"
+        node = self._context.membership.node(NodeId(problem.subject)) if kind.source == "node" else None
         service = self._context.catalog.service(ServiceId(problem.subject))
         text = problem.text
-        if node and problem.code in VOLUME_WARNINGS:
+        if node and kind in VOLUME_WARNINGS:
             services = self._context.catalog.services()
             if (
                 service := next((known for known in services if known.id.hex() == problem.name), None)
@@ -414,7 +435,7 @@ class ConditionEvaluator:
                 return None
             subject = self._make_subject(service)
             # Any node can report this problem, so its own text is not passed on to the service's owner.
-            text = str(VOLUME_WARNINGS[problem.code](subject.name, node.name))
+            text = str(VOLUME_WARNINGS[kind](subject.name, node.name))
             subject = replace(
                 subject, name=f"{subject.name} on {node.name}", members=(*subject.members, node.member)
             )
@@ -423,7 +444,7 @@ class ConditionEvaluator:
             subject = Subject(name=name, members=(node.member,))
         elif service and not service.trashed_ms:
             subject = self._make_subject(service)
-            if problem.code == "job_failed":
+            if kind is kinds.JOB_FAILED:
                 if not (service.active and problem.name in service.specification.jobs):
                     return None
                 if problem.is_missed:
@@ -433,4 +454,4 @@ class ConditionEvaluator:
                 subject = replace(subject, name=f"{problem.name} of {subject.name}")
         else:
             return None
-        return Finding("warning", problem.code, text, subject=replace(subject, id=problem.subject_id))
+        return AlertFinding("warning", kind.code, text, subject=replace(subject, id=problem.subject_id))

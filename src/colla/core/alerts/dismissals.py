@@ -23,16 +23,15 @@ from colla.core.contract.time import Instant
 from colla.core.members.membership import Membership
 from colla.core.records.gossip import RecordWriter
 from colla.core.records.topic import undominated
+from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
-from colla.model.findings import EVENT_DISMISSALS, Finding
+from colla.model.findings import Finding
 from colla.model.ids import MemberId
 from colla.model.record import TOPIC_ALERTS, Record, RecordKey, encode_body
 
 KIND_DISMISSAL = "dismissal"
 ACCEPTED_MAX = 256
 """The most subjects of one name and member. The earliest dismissals end first."""
-SETTLED_DISMISSALS = (*EVENT_DISMISSALS, "token-expiry", "offered-service")
-"""The dismissals of risks that do not get worse when a node leaves the group."""
 
 
 class Extent(NamedTuple):
@@ -81,7 +80,8 @@ class DismissalRegistry:
         )
 
     def _measure(self, finding: Finding) -> Extent:
-        is_settled = finding.dismissal in SETTLED_DISMISSALS
+        dismissal = kinds.find_dismissal(finding.dismissal)
+        is_settled = dismissal is not None and dismissal.is_settled
         return Extent(finding.level, 0 if is_settled else len(self._membership.roster.former_nodes))
 
     @handles(DismissFindings)
@@ -103,11 +103,11 @@ class DismissalRegistry:
         self._write(request_id, request.name, DismissalBody(()), now)
 
     def _make_key(self, name: str, member: MemberId) -> RecordKey:
-        holder = self._context.me if name in EVENT_DISMISSALS else member
+        holder = self._context.me if kinds.is_event_dismissal(name) else member
         return RecordKey(KIND_DISMISSAL, make_alert_key(KIND_DISMISSAL, holder, name))
 
     def _is_authorized(self, record: Record, name: str, member: MemberId) -> bool:
-        if name in EVENT_DISMISSALS:
+        if kinds.is_event_dismissal(name):
             return record.log.node == self._context.me
         # What a stolen node has dismissed must come back when that node is removed.
         node = self._context.membership.node(record.log.node)

@@ -1,4 +1,4 @@
-"""The notification log, which records what a subscriber was last told about each alert, and the wording.
+"""The notification log, which records what a subscriber was last told about each alert.
 
 The log is a last-writer-wins map, as in Prometheus Alertmanager. Each sender writes the whole map in one
 record, and concurrent records are merged entry by entry. After a partition, the log therefore holds the
@@ -16,6 +16,8 @@ from msgspec import Meta
 
 from colla.core.alerts.problems import ALERT_KEY_BYTES
 from colla.core.records.topic import WALL_MS_MAX
+from colla.model import finding_kinds as kinds
+from colla.model.finding_kinds import AlertKind
 from colla.model.ids import KEY_BYTES, RANDOM_ID_BYTES, NodeId, ServiceId
 from colla.model.text import escape_controls
 
@@ -30,49 +32,6 @@ LABEL_CHARS_MAX = 80
 # The times of entries for which no message was sent. They lose against the entry of any message.
 EXEMPT_MS = 1
 TOLERANT_MS = 2
-
-TOKEN_TITLES = (
-    "The access token for {} needs attention",
-    "The access token for {} was extended or has ended",
-)
-TITLES = {
-    "service_down": ("{} is down", "{} is up again"),
-    "nodes_offline": ("{} is offline", "{} is back or no longer needed"),
-    "no_spare": ("{} no longer tolerates a node failure", "{} tolerates a node failure again"),
-    "full_guarantee": ("{} now has the full guarantee", "{} does not have the full guarantee"),
-    "volume_nearly_full": ("The volume of {} is filling up", "The volume of {} has enough space again"),
-    "single_disk": ("The writes of {} are on only one disk", "The writes of {} are on two disks again"),
-    "node_nearly_full": ("The disk of {} is filling up", "The disk of {} has enough space again"),
-    "unsent_writes": (
-        "The last writes of {} were not sent",
-        "The unsent writes of {} need no more attention",
-    ),
-    "files_damaged": ("Files of {} are damaged", "Files of {} are no longer reported as damaged"),
-    "disk_failing": ("The disk of {} is probably failing", "The disk of {} is no longer reported as failing"),
-    "snapshot_lost": ("A snapshot of {} was lost", "The lost snapshot of {} needs no more attention"),
-    "service_purged": ("{} was purged by someone else", "The purge of {} needs no more attention"),
-    "backup_problem": ("The backup of {} failed", "The backup of {} no longer fails"),
-    "backups_missed": ("The backup of {} is overdue", "The backup of {} is no longer overdue"),
-    "job_failed": ("The job {} failed", "The job {} no longer fails"),
-    "certificate_failed": (
-        "The certificate for {} was not renewed",
-        "The certificate for {} no longer fails",
-    ),
-    "renewal_overdue": (
-        "The certificates of {} are not being renewed",
-        "The certificates of {} are renewed again",
-    ),
-    "token_expiring": TOKEN_TITLES,
-    "token_suspended": TOKEN_TITLES,
-    "upgrade_offered": ("An upgrade to {} is available", "The upgrade to {} is no longer pending"),
-}
-"""The titles of the firing and the resolved alert, by its finding's code. Other entries are left alone."""
-CHANGE_CODES = ("no_spare", "full_guarantee")
-"""The alerts that are sent only if the subscription has seen the opposite state before."""
-NOTICE_CODES = ("full_guarantee",)
-"""The alerts that are sent once and never resolved."""
-SHARED_CODES = ("full_guarantee", "service_down", "nodes_offline", "no_spare", "single_disk")
-"""The alerts whose text can be about several services."""
 
 AlertKey = Annotated[bytes, Meta(min_length=ALERT_KEY_BYTES, max_length=ALERT_KEY_BYTES)]
 
@@ -101,12 +60,17 @@ class NotificationEntry(msgspec.Struct, frozen=True, array_like=True):
     queued_ms: Annotated[int, Meta(ge=0, le=WALL_MS_MAX)] = 0
 
     @property
+    def kind(self) -> AlertKind | None:
+        """The kind of the alert, or None if this version does not know it. Such an entry is left alone."""
+        return kinds.find_alert_kind(self.code)
+
+    @property
     def is_firing(self) -> bool:
         return self.state == "firing"
 
     @property
     def is_notice(self) -> bool:
-        return self.code in NOTICE_CODES and self.state == "exempt"
+        return self.kind is not None and self.kind.trigger == "notice" and self.state == "exempt"
 
     @property
     def heading(self) -> str:
@@ -117,12 +81,13 @@ class NotificationEntry(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def is_queued(self) -> bool:
-        return bool(self.queued_ms) and self.code in TITLES
+        return bool(self.queued_ms) and self.kind is not None
 
     @property
     def title(self) -> str:
         """The state as a sentence without a period."""
-        firing, resolved = TITLES.get(self.code, ("{} has a problem", "{} no longer has a problem"))
+        firing = self.kind.title if self.kind else "{} has a problem"
+        resolved = self.kind.resolved_title if self.kind else "{} no longer has a problem"
         if self.state == "ended":
             return f'"{firing.format(self.label)}" no longer applies'
         return (firing if self.is_firing or self.is_notice else resolved).format(self.label)
@@ -144,6 +109,12 @@ class AlertChange(NamedTuple):
     text: str
 
 
+def is_about_change(code: str) -> bool:
+    """Return whether the alert with this code is sent only after the opposite state has been seen."""
+    kind = kinds.find_alert_kind(code)
+    return kind is not None and kind.trigger != "failure"
+
+
 def clip_label(label: str) -> str:
     """Return `label` in the printable ASCII and the length that an entry allows."""
     return "".join(character if " " <= character <= "~" else "?" for character in label[:LABEL_CHARS_MAX])
@@ -162,7 +133,7 @@ def trim_entries(
 
     def rank(entry: NotificationEntry) -> tuple[bool, bool, int, bytes]:
         is_open = entry.is_firing or entry.is_queued
-        return is_open, entry.code in CHANGE_CODES and not is_removed(entry.service), entry.at_ms, entry.key
+        return is_open, is_about_change(entry.code) and not is_removed(entry.service), entry.at_ms, entry.key
 
     return tuple(sorted(entries, key=rank, reverse=True)[:ENTRIES_MAX])
 
@@ -179,7 +150,7 @@ def format_message(group: str, sender: str, changes: Sequence[AlertChange]) -> t
     lines = []
     said = list[str]()
     for entry, text in changes:
-        is_repeated = entry.code in SHARED_CODES and text in said
+        is_repeated = entry.kind is not None and entry.kind.shares_text and text in said
         said.append(text)
         body = text if text.startswith(entry.title) else f"{entry.title}. {text}"
         body = f"{entry.title}." if is_repeated else body.rstrip()

@@ -25,7 +25,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Annotated, NamedTuple
+from typing import Annotated, NamedTuple, assert_never
 
 import msgspec
 from msgspec import Meta
@@ -64,9 +64,10 @@ from colla.core.contract.time import NEVER, Instant
 from colla.core.contract.views import RecordChange
 from colla.core.records.gossip import RecordWriter
 from colla.core.records.topic import WALL_MS_MAX, undominated
+from colla.model import finding_kinds as kinds
 from colla.model.contribution import PolicyRefusal
 from colla.model.errors import CollaError
-from colla.model.findings import Finding
+from colla.model.findings import AlertFinding, Finding
 from colla.model.ids import NodeId
 from colla.model.record import TOPIC_ALERTS, RecordKey, encode_body
 
@@ -74,8 +75,6 @@ CHANGES_PER_MESSAGE_MAX = 20
 CHECK_PAUSE_S_MIN = 1.0
 RETRY_DELAYS_S = (15, 15, 30, 30, 60)
 """The pauses after consecutive failed deliveries. The last one leaves time to report a new cause."""
-PRIVATE_CODES = ("upgrade_offered", "token_expiring", "token_suspended")
-"""The alerts that only their own members get, because nobody else can act on them."""
 ENDED_TEXT = "It was stopped or removed, or this subscription no longer covers it."
 
 
@@ -191,10 +190,12 @@ def _mark_queued(entry: NotificationEntry, now: Instant) -> NotificationEntry:
 
 def _suggest_details(entry: NotificationEntry) -> str:
     """Return where to find the cause of an alert that is sent without its explanation."""
-    return {
-        "service_down": f"Run `colla stats {entry.label} --incidents` to see the cause.",
-        "no_spare": f"Run `colla why {entry.label}` to see its current state.",
-    }.get(entry.code, "")
+    return entry.kind.details_hint.format(entry.label) if entry.kind else ""
+
+
+def _is_private(finding: Finding) -> bool:
+    kind = kinds.find_alert_kind(finding.code)
+    return kind is not None and kind.scope == "subject"
 
 
 class AlertNotifier:
@@ -291,8 +292,8 @@ class AlertNotifier:
 
     @handles(RecordsChanged)
     def on_records_changed(self, changes: Sequence[RecordChange], now: Instant) -> None:
-        kinds = (KIND_SUBSCRIPTION, KIND_KEYS, KIND_PROBLEM)
-        if any(change.topic == TOPIC_ALERTS and change.key.kind in kinds for change in changes):
+        record_kinds = (KIND_SUBSCRIPTION, KIND_KEYS, KIND_PROBLEM)
+        if any(change.topic == TOPIC_ALERTS and change.key.kind in record_kinds for change in changes):
             self._check_soon(now)
 
     @handles(MembershipChanged)
@@ -317,7 +318,7 @@ class AlertNotifier:
             or _SenderState(subscription.statuses.get(me, SenderStatusBody()))
             for subscription in allowing
         }
-        findings: list[Finding] | None = None
+        findings: list[AlertFinding] | None = None
         for subscription in allowing:
             state = self._states[subscription.id]
             watchers = self.rank_senders(subscription)
@@ -343,7 +344,7 @@ class AlertNotifier:
     def _watch(
         self,
         subscription: AlertSubscription,
-        findings: Sequence[Finding],
+        findings: Sequence[AlertFinding],
         watchers: Sequence[NodeId],
         passed_s: float,
         now: Instant,
@@ -358,7 +359,7 @@ class AlertNotifier:
             for key, finding in existing.items()
             if subscription.member in finding.subject.members
         }
-        shared = {key: finding for key, finding in existing.items() if finding.code not in PRIVATE_CODES}
+        shared = {key: finding for key, finding in existing.items() if not _is_private(finding)}
         covered = own if subscription.options.is_own_only else own | shared
         relevant = {key: self._silence(subscription, finding) for key, finding in covered.items()}
         self._note_initial_states(subscription, relevant, now)
@@ -449,29 +450,29 @@ class AlertNotifier:
         """Return whether the subscriber's knowledge of one alert is outdated, or None if that is unknown."""
         is_firing = entry is not None and entry.is_firing
         if finding is None:
-            if entry is None or entry.code not in logs.TITLES:
+            if entry is None or entry.kind is None:
                 return False
             catalog = self._context.catalog
             is_known = (
                 not entry.service or catalog.service(entry.service) or catalog.is_removed(entry.service)
             )
             return is_firing if is_known else None
-        if finding.code in logs.CHANGE_CODES and (entry is None or entry.state == "exempt"):
+        if logs.is_about_change(finding.code) and (entry is None or entry.state == "exempt"):
             return False
         return None if finding.is_failing is None else finding.is_failing != is_firing
 
     def _note_initial_states(
         self, subscription: AlertSubscription, findings: dict[bytes, Finding], now: Instant
     ) -> None:
-        """Log which of the `CHANGE_CODES` have been absent, because only those can cause an alert."""
+        """Log which alerts about a change have been absent, because only those can cause an alert."""
         log = self.read_log(subscription)
         for key, finding in findings.items():
-            if finding.code not in logs.CHANGE_CODES or finding.is_failing is None:
+            if not logs.is_about_change(finding.code) or finding.is_failing is None:
                 continue
             entry = log.get(key)
             was_absent = not finding.is_failing or (
                 entry is None
-                and finding.code == "no_spare"
+                and finding.kind is kinds.NO_SPARE
                 and self._evaluator.may_have_been_tolerant(finding.subject.service, now)
             )
             at_ms = logs.TOLERANT_MS if was_absent else logs.EXEMPT_MS
@@ -495,28 +496,34 @@ class AlertNotifier:
         sentences = [str(finding) if finding and finding.is_failing else _suggest_details(entry)]
         if (minutes := (now.wall_ms - entry.queued_ms) // 60_000) > 1:
             sentences.append(f"This message was due {minutes} minutes ago, but could not be delivered.")
-        state = "exempt" if entry.code in logs.NOTICE_CODES else "firing"
+        state = "exempt" if entry.kind and entry.kind.trigger == "notice" else "firing"
         return AlertChange(replace(self._follow(entry, now), state=state), " ".join(sentences).strip())
+
+    def _is_repaired(self, entry: NotificationEntry, now: Instant) -> bool:
+        """Return whether the disappearance of an alert's finding means that its cause is gone."""
+        if entry.kind is None:
+            return False
+        service = self._context.catalog.service(entry.service)
+        match entry.kind.repaired_if:
+            case "never":
+                return False
+            case "always":
+                return True
+            case "service_exists":
+                return service is not None
+            case "service_active":
+                return service is not None and service.active
+            case "backups_enabled":
+                if service is None or service.trashed_ms:
+                    return False
+                return not self._evaluator.has_stopped_backups(service, now)
+            case unreachable:
+                assert_never(unreachable)
 
     def _make_resolution(
         self, entry: NotificationEntry, finding: Finding | None, exists: bool, now: Instant
     ) -> AlertChange:
         """Return the end of an alert. `exists` says whether it has a finding for any subscriber."""
-        # Only a problem disappears when it is repaired. Any other finding stays, and ceases to fail.
-        service = self._context.catalog.service(entry.service)
-        is_repaired = {
-            "job_failed": service is not None and service.active,
-            "backup_problem": service is not None
-            and not (service.trashed_ms or self._evaluator.has_stopped_backups(service, now)),
-            "certificate_failed": True,
-            "upgrade_offered": True,
-            "token_expiring": True,
-            "token_suspended": True,
-            "snapshot_lost": service is not None,
-            "unsent_writes": service is not None,
-            "files_damaged": service is not None,
-            "disk_failing": True,
-        }.get(entry.code, False)
         text = ""
         if not entry.is_firing:
             title = replace(entry, state="firing").title
@@ -525,7 +532,7 @@ class AlertNotifier:
             text = (
                 f'The alert "{title}" was due {when}, and may not have reached you. {_suggest_details(entry)}'
             )
-        if finding is not None or (is_repaired and not exists):
+        if finding is not None or (not exists and self._is_repaired(entry, now)):
             return AlertChange(replace(self._follow(entry, now), state="ok"), text)
         return AlertChange(replace(self._follow(entry, now), state="ended"), f"{ENDED_TEXT} {text}")
 
@@ -683,9 +690,9 @@ class AlertNotifier:
         group = context.membership.group_name
         name = context.node_name(context.me)
         title, text = logs.format_message(group, name, changes) if changes else ("", "")
-        firing = [change.entry.code for change in changes if change.entry.is_firing]
+        firing = [change.entry.kind for change in changes if change.entry.is_firing]
         kind: AlertSeverity
-        if "service_down" in firing:
+        if kinds.SERVICE_DOWN in firing:
             kind = "failure"
         elif firing:
             kind = "warning"

@@ -39,8 +39,10 @@ from colla.core.contract.time import Instant
 from colla.core.contract.views import RecordChange
 from colla.core.records.gossip import RecordWriter
 from colla.core.records.topic import undominated
+from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
-from colla.model.findings import Finding
+from colla.model.finding_kinds import AlertCode, AlertKind
+from colla.model.findings import AlertFinding
 from colla.model.ids import KEY_BYTES, NodeId, ServiceId, digest
 from colla.model.record import TOPIC_ALERTS, Record, RecordKey, encode_body
 from colla.model.service import Service
@@ -48,11 +50,6 @@ from colla.model.volume import Count
 
 KIND_PROBLEM = "problem"
 KIND_BACKUP_DEADLINE = "deadline"
-NODE_CODES = (
-    "node_nearly_full", "certificate_failed", "upgrade_offered", "unsent_writes", "files_damaged",
-    "disk_failing",
-)  # fmt: skip
-SERVICE_CODES = ("job_failed", "backup_problem", "snapshot_lost")
 ALERT_KEY_BYTES = 16
 NAME_CHARS_MAX = 253
 DISK_TEXT_CHARS_MAX = 1600
@@ -76,11 +73,15 @@ class ProblemBody(msgspec.Struct, frozen=True):
     `is_missed` is as in `JobOutcomeReported`.
     """
 
-    code: Annotated[str, Meta(max_length=20)]
+    code: Annotated[AlertCode, Meta(max_length=kinds.ALERT_CODE_CHARS_MAX)]
     subject: Annotated[bytes, Meta(max_length=KEY_BYTES)]
     name: Annotated[str, Meta(max_length=NAME_CHARS_MAX)] = ""
     text: Annotated[str, Meta(max_length=DISK_TEXT_CHARS_MAX)] = ""
     is_missed: bool = False
+
+    @property
+    def kind(self) -> AlertKind | None:
+        return kinds.find_alert_kind(self.code)
 
     @property
     def subject_id(self) -> bytes:
@@ -186,14 +187,15 @@ class ProblemRegistry:
     def _is_authorized(self, record: Record, body: ProblemBody) -> bool:
         author = self._context.membership.author_of(record)
         node = record.log.node
-        if author is None:
+        kind = body.kind
+        if author is None or kind is None:
             return False
-        if body.code in NODE_CODES:
+        if kind.source == "node":
             return body.subject == node and self._context.membership.node(node) is not None
         service = self._context.catalog.service(ServiceId(body.subject))
-        if service is None or body.code not in SERVICE_CODES:
+        if service is None or kind.source not in ("owner", "runner"):
             return False
-        if body.code in ("backup_problem", "snapshot_lost"):
+        if kind.source == "owner":
             return author.member == service.owner
         return author.role.has_permission(Permission.OFFER) and service.allows_node(node, author.member)
 
@@ -206,15 +208,15 @@ class ProblemRegistry:
     def on_job_outcome(
         self, service: ServiceId, job: str, failure: str, is_missed: bool, now: Instant
     ) -> None:
-        self._publish([ProblemBody("job_failed", service, job, failure, is_missed)], now)
+        self._publish([ProblemBody(kinds.JOB_FAILED.code, service, job, failure, is_missed)], now)
 
     @handles(BackupOutcomeReported)
     def on_backup_outcome(self, service: ServiceId, failure: str, now: Instant) -> None:
-        self._publish([ProblemBody("backup_problem", service, "", failure)], now)
+        self._publish([ProblemBody(kinds.BACKUP_PROBLEM.code, service, "", failure)], now)
 
     @handles(SnapshotLossReported)
     def on_snapshot_loss(self, service: ServiceId, snapshot: str, text: str, now: Instant) -> None:
-        self._publish([ProblemBody("snapshot_lost", service, snapshot, text)], now)
+        self._publish([ProblemBody(kinds.SNAPSHOT_LOST.code, service, snapshot, text)], now)
 
     @handles(BackupScheduled)
     def on_backup_scheduled(
@@ -238,7 +240,7 @@ class ProblemRegistry:
                     context.outbox.notify("alert_failed", text, service=service)
 
     @handles(NodeInspected)
-    def on_node_inspected(self, findings: Sequence[Finding], now: Instant) -> None:
+    def on_node_inspected(self, findings: Sequence[AlertFinding], now: Instant) -> None:
         """Publish the problems of this node, and resolve its earlier ones that are not among them."""
         me = self._context.me
         earlier = [
@@ -255,7 +257,7 @@ class ProblemRegistry:
 
     def _publish(self, problems: Sequence[ProblemBody], now: Instant) -> None:
         for problem in problems:
-            chars_max = DISK_TEXT_CHARS_MAX if problem.code == "node_nearly_full" else REASON_CHARS_MAX
+            chars_max = DISK_TEXT_CHARS_MAX if problem.kind is kinds.NODE_NEARLY_FULL else REASON_CHARS_MAX
             body = msgspec.structs.replace(
                 problem, name=problem.name[:NAME_CHARS_MAX], text=problem.text[:chars_max]
             )

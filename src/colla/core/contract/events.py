@@ -12,7 +12,7 @@ import msgspec
 from colla.core.contract.codec import NO_PROOF, LivenessProof, PeerMessage, Timer
 from colla.core.contract.views import PresenceChange, RecordChange
 from colla.model.failures import FailureCode
-from colla.model.findings import Finding
+from colla.model.findings import AlertFinding, Finding
 from colla.model.ids import MemberId, NodeId, ObjectId, ReplicaId, ServiceId
 from colla.model.pod_health import PodHealth
 from colla.model.record import TOPIC_CATALOG
@@ -157,11 +157,11 @@ class BackupScheduled(CoreEvent, frozen=True):
 class NodeInspected(CoreEvent, frozen=True):
     """The runtime has looked for problems of this node itself. Earlier ones that it omits are resolved.
 
-    Each finding has one of the `NODE_CODES`, and all members may read it. The name of its subject is the host
-    name, version or service id that it concerns, if any.
+    Each finding is of a kind whose `source` is `node`, and all members may read it. The name of its subject
+    is the host name, version or service id that it concerns, if any.
     """
 
-    findings: tuple[Finding, ...]
+    findings: tuple[AlertFinding, ...]
 
 
 class LinkOpened(CoreEvent, frozen=True):

@@ -41,8 +41,9 @@ from colla.core.records.gossip import RecordWriter
 from colla.core.records.record_set import RecordSet
 from colla.core.records.topic import RecordQuota, undominated
 from colla.core.services.state_causes import format_period
+from colla.model import finding_kinds as kinds
 from colla.model.errors import DECODE_ERRORS, CollaError
-from colla.model.findings import Finding, Fix, Subject
+from colla.model.findings import AlertFinding, Fix, Subject
 from colla.model.ids import KEY_BYTES, GroupId, MemberId, NodeId, ServiceId, digest
 from colla.model.keys import SecretKey, verify
 from colla.model.record import TOPIC_ACCESS_TOKENS, Record, RecordKey, encode_body
@@ -338,7 +339,7 @@ class AccessTokens:
         """Return the access token whose public key is `token_id`, or None if there is no valid one."""
         return next((token for token in self._find_by_id(token_id, now) if token.state == "valid"), None)
 
-    def list_warnings(self, now: Instant) -> list[tuple[AccessToken, Finding]]:
+    def list_warnings(self, now: Instant) -> list[tuple[AccessToken, AlertFinding]]:
         """Return the tokens that expire soon or are suspended, each with the warning for its issuer."""
         found = []
         counts = Counter[MemberId]()
@@ -348,7 +349,7 @@ class AccessTokens:
                 found.append((token, warning))
         return found
 
-    def _warn_about(self, token: AccessToken, now: Instant) -> Finding | None:
+    def _warn_about(self, token: AccessToken, now: Instant) -> AlertFinding | None:
         name = token.grant.name
         # Another member could create a token that shares a shorter prefix.
         prefix = token.id.hex()[:16]
@@ -362,15 +363,16 @@ class AccessTokens:
             hint = (
                 f"If {node} may have been stolen, a thief may have this token: revoke it and make a new one."
             )
-            return Finding("warning", "token_suspended", text, hint, fixes, subject=subject)
+            return AlertFinding("warning", kinds.TOKEN_SUSPENDED.code, text, hint, fixes, subject=subject)
         left_s = token.expires_s - now.wall_s
         if token.state != "valid" or left_s > min(token.lifetime_s * NOTICE_SHARE, NOTICE_S_MAX):
             return None
         condition = " unless it is used" if token.grant.sliding else ""
         text = f"The access token for {name} expires in {format_period(left_s)}{condition}."
-        warning = Finding("warning", "token_expiring", text, fixes=fixes, subject=subject)
+        warning = AlertFinding("warning", kinds.TOKEN_EXPIRING.code, text, fixes=fixes, subject=subject)
         # Its issuer may let it end as planned. The end of a later lifetime is a new risk.
-        return msgspec.structs.replace(warning, dismissal="token-expiry", level=token.expires_s)
+        dismissal = kinds.TOKEN_EXPIRY_DISMISSAL.name
+        return msgspec.structs.replace(warning, dismissal=dismissal, level=token.expires_s)
 
     def verify_gateway_proof(
         self, proof: bytes, gateway: NodeId, service: ServiceId, now: Instant, *, by_https_key: bool = False

@@ -13,6 +13,7 @@ from colla.core.contract.events import MembershipChanged, SessionEnded
 from colla.core.contract.time import Instant
 from colla.core.members.membership import Membership
 from colla.core.members.recovery_uses import list_recovery_uses
+from colla.model import finding_kinds as kinds
 from colla.model.findings import Finding, Fix
 from colla.model.ids import NodeId
 from colla.model.record import TOPIC_MEMBERSHIP
@@ -93,7 +94,7 @@ class NewNodeTracker:
         added_by = roster.roles.evidence_by_ownership[ownership].added_by
         uses = list_recovery_uses(self._membership, now.wall_s)
         if administrator := roster.recovered_by(node):
-            code = "node_recovered"
+            code = kinds.NODE_RECOVERED.code
             text = (
                 f"{names[administrator]} added the node {names[node]} for {names[member]}, who had no "
                 f"node left to confirm it. It {'now acts' if node in roster.nodes else 'has acted'} as "
@@ -103,7 +104,7 @@ class NewNodeTracker:
             return None  # `RecoveryUseTracker` reports it.
         elif added_by and node != me and member == self._membership.owner_of(me):
             origin = " and ".join(names[sponsor] for sponsor in added_by)
-            code = "own_node_added"
+            code = kinds.OWN_NODE_ADDED.code
             text = f"The node {names[node]} was added to your nodes by {origin}."
         else:
             return None

@@ -19,6 +19,7 @@ from colla.core.members.administrators import RecoveryToken, format_file_id, lis
 from colla.core.members.facts import AdmissionBody
 from colla.core.members.membership import Membership
 from colla.core.members.resolution import CONFIRMATION_ID_HEX, Roster
+from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix
 from colla.model.ids import NodeId
@@ -165,4 +166,4 @@ class RecoveryUseTracker:
             fixes.append(Fix("revoke_recovery_file", value=file))
         fixes.append(Fix("dismiss_recovery_use", value=use.id))
         hint = "If that was not you, somebody else can read your secrets and backups."
-        return Finding("warning", "recovery_file_used", text, hint, tuple(fixes), node=use.name)
+        return Finding("warning", kinds.RECOVERY_FILE_USED.code, text, hint, tuple(fixes), node=use.name)

@@ -19,6 +19,7 @@ from colla.core.contract.events import NodeResumed, RoundBegan
 from colla.core.contract.outbox import Outbox
 from colla.core.contract.time import NEVER, Instant
 from colla.core.contract.views import MembershipView
+from colla.model import finding_kinds as kinds
 from colla.model.findings import Finding, Fix
 from colla.model.ids import NodeId, short_id
 
@@ -203,7 +204,7 @@ class DuplicateKeyDetector:
 
     def _describe(self, node: NodeId) -> Finding:
         fixes = (Fix("invite_own_node"), Fix("remove_node"))
-        return Finding("problem", "key", self._text(node), DUPLICATE_KEY_HINT, fixes)
+        return Finding("problem", kinds.KEY.code, self._text(node), DUPLICATE_KEY_HINT, fixes)
 
     def _text(self, node: NodeId) -> str:
         info = self._membership.node(node)

@@ -30,7 +30,9 @@ from colla.core.volumes.messages import (
 from colla.core.volumes.mode_switch import format_node_names
 from colla.core.volumes.remedies import find_remedy
 from colla.core.volumes.requests import DescribeVolume
+from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
+from colla.model.finding_kinds import FindingKind
 from colla.model.findings import Finding, Fix, FixAction, warn_about_service
 from colla.model.ids import NodeId, ServiceId
 from colla.model.service import VOLUME_REPLICAS_MAX, Service
@@ -650,19 +652,19 @@ class VolumeWarnings:
         self._service = service
         self._name = _format_service_name(context, service)
 
-    def _warn(self, code: str, clause: str, *fixes: Fix, hint: str = "") -> list[Finding]:
-        return [warn_about_service(self._name, code, f"{self._name}: {clause}.", *fixes, hint=hint)]
+    def _warn(self, kind: FindingKind, clause: str, *fixes: Fix, hint: str = "") -> list[Finding]:
+        return [warn_about_service(self._name, kind, f"{self._name}: {clause}.", *fixes, hint=hint)]
 
-    def _note(self, code: str, clause: str) -> list[Finding]:
-        return [Finding("ok", code, f"{self._name}: {clause}.", service=self._name)]
+    def _note(self, kind: FindingKind, clause: str) -> list[Finding]:
+        return [Finding("ok", kind.code, f"{self._name}: {clause}.", service=self._name)]
 
     def about_single_disk(self, clause: str, status: VolumeStatus) -> list[Finding]:
         """Warn that new writes are on one disk. Another node helps only if a second replica is wanted."""
         has_stable_standby = any(node != status.primary for node in status.stable_nodes)
         if status.consistency == "available" and status.laptop_copies and not has_stable_standby:
-            return self._note("single_disk", f"{clause}, until a laptop has caught up")
+            return self._note(kinds.SINGLE_DISK, f"{clause}, until a laptop has caught up")
         fix = Fix("scale_volume", value="2") if self._service.volume_replicas < 2 else Fix("invite")
-        return self._warn("single_disk", clause, fix)
+        return self._warn(kinds.SINGLE_DISK, clause, fix)
 
     def about_halt(self, node_name: str, blocker: VolumeBlocker | None) -> list[Finding]:
         """Warn if a node reports that its volume replica has violated an invariant."""
@@ -684,14 +686,14 @@ class VolumeWarnings:
         wanted = mode_switch.wanted_mode(self._service, configuration)
         if configuration.voter_set.consistency == "consistent" and wanted == "available":
             text = "the consistency mode changes to available once a quorum of its volume replicas is online"
-            found += self._warn("mode_change_pending", text, Fix("show_nodes"))
+            found += self._warn(kinds.MODE_CHANGE_PENDING, text, Fix("show_nodes"))
         if configuration.required_disks > 1 and len(configuration.voter_set.voters) == 2:
             text = "it has two voters and needs both for each write, so it stops if either fails"
             hint = "Add a volume replica, or set min_replicas = 1 under [volume]."
-            found += self._warn("two_voters", text, Fix("invite"), hint=hint)
+            found += self._warn(kinds.TWO_VOTERS, text, Fix("invite"), hint=hint)
         elif configuration.consistent and len(voting) < placement.CONSISTENT_VOTERS_MIN and len(disks) > 1:
             text = "automatic failover needs three nodes that accept the service and are usually online"
-            found += self._warn("no_automatic_failover", text, Fix("invite"), Fix("make_available"))
+            found += self._warn(kinds.NO_AUTOMATIC_FAILOVER, text, Fix("invite"), Fix("make_available"))
         return found
 
     def about_min_replicas(self, configuration: VolumeConfiguration) -> list[Finding]:
@@ -703,7 +705,7 @@ class VolumeWarnings:
         else:
             when = "a second node has caught up"
             fix = Fix("show_nodes")
-        return self._warn("guarantee_pending", f"{GUARANTEE_NOT_IN_FORCE} It rises to 2 once {when}", fix)
+        return self._warn(kinds.GUARANTEE_PENDING, f"{GUARANTEE_NOT_IN_FORCE} It rises to 2 once {when}", fix)
 
     def about_mode(
         self, configuration: VolumeConfiguration, primary: VolumeStatusReply, stable_count: int
@@ -728,8 +730,8 @@ class VolumeWarnings:
         text = f"{GUARANTEE_NOT_IN_FORCE} Its volume becomes consistent automatically, but {why}"
         is_small = stable_count < placement.CONSISTENT_VOTERS_MIN and not configuration.consistent
         if is_small and mode_switch.is_automatic(self._service):
-            return self._note("guarantee_pending", text)
-        return self._warn("guarantee_pending", text, *([Fix(action, value=count)] if action else []))
+            return self._note(kinds.GUARANTEE_PENDING, text)
+        return self._warn(kinds.GUARANTEE_PENDING, text, *([Fix(action, value=count)] if action else []))
 
 
 def _describe_replicas(

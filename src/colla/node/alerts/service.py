@@ -17,15 +17,16 @@ from typing import Final, Protocol
 
 from msgspec.structs import replace
 
-from colla.api.health import UNSPECIFIC_CODES
 from colla.core.alerts.conditions import check_spare, make_service_subject
 from colla.core.contract.context import Context
 from colla.core.contract.effects import DeliverAlert, SurveyServices
 from colla.core.contract.events import AlertDeliveryEnded, NodeInspected, ServicesSurveyed
 from colla.core.services.fault_tolerance import GroupObservation
 from colla.http.destinations import PORTS_REFUSED
+from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
-from colla.model.findings import Finding, Fix, Subject
+from colla.model.finding_kinds import AlertKind
+from colla.model.findings import AlertFinding, Finding, Fix, Subject, file_under
 from colla.model.ids import MemberId
 from colla.model.volume import damaged_files_warning, unsent_writes_warning
 from colla.node.domains.service import HttpsService
@@ -45,8 +46,6 @@ log = logging.getLogger(__name__)
 INSPECTION_INTERVAL_S: Final = 15.0
 DELIVERIES_MAX: Final = 2
 """The most child processes for the owner's URLs, and again for those of all other members."""
-FULLNESS_CODES: Final = ("volume_nearly_full", "over_limit", "unsaved_writes")
-"""The findings that cause an alert about a volume."""
 
 
 def _word_causes(context: Context, observed: GroupObservation, causes: list[Finding]) -> dict[str, Finding]:
@@ -63,14 +62,19 @@ def _word_causes(context: Context, observed: GroupObservation, causes: list[Find
         # The state may say how to continue if the nodes are lost for good.
         if first in states and states[first].phase == "down":
             details.append(states[first].describe(first))
-        if cause.code not in UNSPECIFIC_CODES:
+        if not (cause.kind.cause and cause.kind.cause.is_vague):
             worded |= dict.fromkeys(cause.services, replace(cause, hint=" ".join(details).strip()))
     return worded
 
 
-def _file_under(finding: Finding, code: str, name: str = "") -> Finding:
+def _is_about_fullness(finding: Finding) -> bool:
+    return finding.kind is kinds.VOLUME_NEARLY_FULL or finding.kind.means_unsaved_writes
+
+
+def _make_problem(finding: Finding, kind: AlertKind, name: str = "") -> AlertFinding:
     """Return a problem of this node as `NodeInspected` has it."""
-    return replace(finding, code=code, subject=Subject(name=name))
+    assert kind.source == "node", f"other nodes would ignore a report of {kind.code} from this node"
+    return replace(file_under(kind, finding), subject=Subject(name=name))
 
 
 class InspectedNode(ObservingNode, UpgradingNode, Protocol):
@@ -120,7 +124,7 @@ class AlertService:
         worded = _word_causes(core.context, observed, list(causes.values()))
         # A full laptop threatens only the spare, which has its own alert.
         shortages = classify_shortages(core, observed.volumes.values(), shortages)
-        shortages = [shortage for shortage in shortages if shortage.code != "laptop_full"]
+        shortages = [shortage for shortage in shortages if shortage.kind is not kinds.LAPTOP_FULL]
         findings = []
         for service in (listed for listed in core.catalog.services() if listed.active):
             name = core.display_name(service)
@@ -128,23 +132,23 @@ class AlertService:
             report = reports.get(name)
             cause = causes.get(service.id)
             finding = replace(
-                worded.get(name) or Finding("problem", "", report.summary if report else ""),
+                worded.get(name) or Finding("problem", kinds.UNKNOWN.code, report.summary if report else ""),
                 subject=subject,
                 offline_nodes=cause.offline_nodes if cause else (),
             )
             if service.id not in observed.states or not observed.states[service.id].is_serving:
-                findings.append(replace(finding, code="service_down"))
+                findings.append(replace(finding, code=kinds.SERVICE_DOWN.code))
             if report is None or (service.volume_replicas and service.id not in observed.volumes):
                 continue
             forecasts = ((forecast.outcome, forecast.blocked_by) for forecast in report.forecasts.values())
-            spare = check_spare(subject, forecasts, cause is not None and cause.code == "spare_asleep")
+            spare = check_spare(subject, forecasts, cause is not None and cause.kind is kinds.SPARE_ASLEEP)
             if cause and (risk := identify_missing_spare(cause, report)):
                 finding = replace(finding, dismissal=risk.dismissal, level=risk.level)
             findings.append(replace(finding, status=spare.status, code=spare.code))
-            fullness = [warning for warning in report.findings if warning.code in FULLNESS_CODES]
+            fullness = [warning for warning in report.findings if _is_about_fullness(warning)]
             fullness += [warning for warning in shortages if name in warning.services]
             if text := " ".join(map(str, fullness)):
-                findings.append(Finding("warning", "volume_nearly_full", text, subject=subject))
+                findings.append(Finding("warning", kinds.VOLUME_NEARLY_FULL.code, text, subject=subject))
         return ServicesSurveyed(effect_id, tuple(findings), tuple(observed.volumes.values()))
 
     async def inspect_periodically(self) -> None:
@@ -163,28 +167,30 @@ class AlertService:
                 except (OSError, CollaError) as error:
                     log.warning("inspecting this node for alerts failed: %s", error)
 
-    async def inspect(self) -> tuple[Finding, ...]:
+    async def inspect(self) -> tuple[AlertFinding, ...]:
         """Return this node's problems as in `NodeInspected`."""
         disk = []
         if shortage := await self._node.space.find_own_shortage():
             core = self._node.core
             disk = [
-                _file_under(describe_shortage(core.node_name(core.context.me), shortage), "node_nearly_full")
+                _make_problem(
+                    describe_shortage(core.node_name(core.context.me), shortage), kinds.NODE_NEARLY_FULL
+                )
             ]
         volumes = (*self.inspect_volumes(), *self._inspect_disk_faults())
         return (*disk, *volumes, *self._inspect_upgrade(), *self._inspect_certificates())
 
-    def inspect_volumes(self) -> list[Finding]:
+    def inspect_volumes(self) -> list[AlertFinding]:
         """Return a problem for each volume with unsent writes, until they are sent or deleted."""
         core = self._node.core
         found = []
         for service in core.catalog.services():
             if (controller := core.volumes.controllers.get(service.id)) and controller.has_abandoned_writes:
                 warning = unsent_writes_warning(core.display_name(service), core.node_name(core.context.me))
-                found.append(_file_under(warning, warning.code, service.id.hex()))
+                found.append(_make_problem(warning, kinds.UNSENT_WRITES, service.id.hex()))
         return found
 
-    def _inspect_disk_faults(self) -> Iterator[Finding]:
+    def _inspect_disk_faults(self) -> Iterator[AlertFinding]:
         """Yield a problem for each volume with files that are lost, and one if the disk keeps failing."""
         core = self._node.core
         node_name = core.node_name(core.context.me)
@@ -196,22 +202,23 @@ class AlertService:
             is_disk_failing |= faults.is_disk_failing
             if faults.unreadable_files:
                 warning = damaged_files_warning(core.display_name(service), node_name)
-                yield _file_under(warning, warning.code, service.id.hex())
+                yield _make_problem(warning, kinds.FILES_DAMAGED, service.id.hex())
         if is_disk_failing:
             text = "It has recently had several errors, which were repaired."
-            yield Finding("warning", "disk_failing", text, "Replace that disk.")
+            warning = Finding("warning", kinds.DISK_FAILING.code, text, "Replace that disk.")
+            yield _make_problem(warning, kinds.DISK_FAILING)
 
-    def _inspect_upgrade(self) -> Iterator[Finding]:
+    def _inspect_upgrade(self) -> Iterator[AlertFinding]:
         core = self._node.core
         status = describe_upgrade(self._node)
         for finding in check_upgrade(status, core.node_name(core.context.me)):
-            yield _file_under(finding, "upgrade_offered", f"colla {status.offered_version}")
+            yield _make_problem(finding, kinds.UPGRADE_OFFERED, f"colla {status.offered_version}")
         daily_check = self._node.releases.daily_check
         if version := daily_check.find_new_version():
             for finding in daily_check.list_findings(core.node_name(core.context.me)):
-                yield _file_under(finding, "upgrade_offered", f"colla {version}")
+                yield _make_problem(finding, kinds.UPGRADE_OFFERED, f"colla {version}")
 
-    def _inspect_certificates(self) -> Iterator[Finding]:
+    def _inspect_certificates(self) -> Iterator[AlertFinding]:
         manager = self._node.https.certificates
         registry = self._node.core.domains
         for domain in registry.list_served_here():
@@ -220,4 +227,6 @@ class AlertService:
                     # The fix comes first, because a long reason is cut off.
                     fix = Fix("check_domain", domain=domain.name)
                     text = f"{fix} The last attempt failed: {reason}."
-                    yield Finding("warning", "certificate_failed", text, subject=Subject(name=name))
+                    yield AlertFinding(
+                        "warning", kinds.CERTIFICATE_FAILED.code, text, subject=Subject(name=name)
+                    )

@@ -26,6 +26,7 @@ from colla.core.alerts.subscriptions import (
     SubscriptionOptions,
 )
 from colla.core.node import Core
+from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix
 from colla.model.ids import MemberId, NodeId
@@ -208,7 +209,7 @@ def _describe_failure(name: str, senders: list[AlertSenderInfo]) -> tuple[Findin
     if not failing or any(sender.state == "ready" for sender in senders):
         return ()
     text = f"Alerts to {name} do not arrive. On {failing[0].node}, {failing[0].reason}."
-    return (Finding("problem", "alerts_failing", text, fixes=(Fix("test_alert", value=name),)),)
+    return (Finding("problem", kinds.ALERTS_FAILING.code, text, fixes=(Fix("test_alert", value=name),)),)
 
 
 def _describe_single_sender(
@@ -221,7 +222,7 @@ def _describe_single_sender(
         return ()
     if len(core.membership.nodes()) == 1:
         text = "Nobody reports it if this node fails."
-        return (Finding("warning", "single_sender", text, fixes=(Fix("add_heartbeat"),)),)
+        return (Finding("warning", kinds.SINGLE_SENDER.code, text, fixes=(Fix("add_heartbeat"),)),)
     hint = ""
     fixes = []
     if closed := [sender.node for sender in senders if sender.lacks_egress]:
@@ -251,11 +252,17 @@ def _describe_single_sender(
         fixes.append(Fix("add_heartbeat"))
     if not ready:
         return (
-            Finding("problem", "no_sender", f"No node can send to {options.name} now.", hint, tuple(fixes)),
+            Finding(
+                "problem",
+                kinds.NO_SENDER.code,
+                f"No node can send to {options.name} now.",
+                hint,
+                tuple(fixes),
+            ),
         )
     effect = "it looks like the loss of the group" if options.is_heartbeat else "you get no alerts"
     text = f"Only {ready[0]} can send to {options.name} now, so if {ready[0]} fails or sleeps, {effect}."
-    return (Finding("warning", "single_sender", text, hint, tuple(fixes)),)
+    return (Finding("warning", kinds.SINGLE_SENDER.code, text, hint, tuple(fixes)),)
 
 
 def list_alert_warnings(core: Core) -> list[Finding]:

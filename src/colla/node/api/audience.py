@@ -5,6 +5,7 @@ from __future__ import annotations
 from colla.core.contract.roles import Permission
 from colla.core.node import Core
 from colla.core.services.audience import is_in_audience
+from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.service import ALL_MEMBERS, MINE, NAMED_MAX, Service, Specification
@@ -53,14 +54,14 @@ def warn_about_audience(core: Core, service: Service) -> tuple[Finding, ...]:
     if specification.public or specification.public_ports:
         what = name if specification.public else f"Port {specification.public_ports[0]} of {name}"
         text = f"{what} is public, so anyone can use it as an anonymous visitor, whatever its audience."
-        findings.append(warn_about_service(name, "audience_of_public_service", text))
+        findings.append(warn_about_service(name, kinds.AUDIENCE_OF_PUBLIC_SERVICE, text))
     if not site_warnings and _may_run_outside(core, service, service):
         text = (
             f"Members outside the audience may still run or store {name}, and can then read its data, "
             "variables and secrets."
         )
         findings.append(
-            warn_about_service(name, "runs_outside_audience", text, _restrict(core, service, service))
+            warn_about_service(name, kinds.RUNS_OUTSIDE_AUDIENCE, text, _restrict(core, service, service))
         )
     for caller in core.catalog.services():
         used = (core.catalog.by_name(used_name) for used_name in caller.specification.services_used)
@@ -69,7 +70,7 @@ def warn_about_audience(core: Core, service: Service) -> tuple[Finding, ...]:
             caller_name = core.display_name(caller)
             text = f"{caller_name} uses {name}, which refuses calls from nodes outside its audience."
             fix = _restrict(core, caller, service)
-            findings.append(warn_about_service(caller_name, "caller_outside_audience", text, fix))
+            findings.append(warn_about_service(caller_name, kinds.CALLER_OUTSIDE_AUDIENCE, text, fix))
     return tuple(findings)
 
 
@@ -86,7 +87,7 @@ def warn_about_site_files(name: str, specification: Specification) -> tuple[Find
         "deployed files are not encrypted. Its audience only limits who can open its address."
     )
     hint = "Keep private files in an app's volume, such as the file share's."
-    return (warn_about_service(name, "site_files_readable", text, hint=hint),)
+    return (warn_about_service(name, kinds.SITE_FILES_READABLE, text, hint=hint),)
 
 
 def _may_run_outside(core: Core, service: Service, target: Service) -> bool:

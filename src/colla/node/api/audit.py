@@ -6,6 +6,7 @@ from colla.api.members import AuditEntry
 from colla.core.members.audit import audit_entries, removed_nodes_with_secret
 from colla.core.node import Core
 from colla.core.services.catalog import may_change
+from colla.model import finding_kinds as kinds
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import NodeId
 from colla.model.service import Service
@@ -82,7 +83,7 @@ def secret_rotation_warnings(core: Core) -> tuple[Finding, ...]:
             display_name = core.display_name(service)
             text = f"Secrets of {display_name} were readable on nodes that have left the group: {node_names}."
             fixes, hint = _advise_rotation(service, names)
-            warnings.append(warn_about_service(display_name, "secrets_exposed", text, *fixes, hint=hint))
+            warnings.append(warn_about_service(display_name, kinds.SECRETS_EXPOSED, text, *fixes, hint=hint))
     return tuple(warnings)
 
 

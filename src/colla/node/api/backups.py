@@ -38,8 +38,10 @@ from colla.core.services.requests import (
     SetSecrets,
 )
 from colla.core.volumes.requests import DescribeVolume
+from colla.model import finding_kinds as kinds
 from colla.model.contribution import AgentKind
 from colla.model.errors import CollaError
+from colla.model.finding_kinds import FindingCode
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import NodeId, ServiceId, check_name
 from colla.model.own_login import find_own_login_obstacle, warn_about_setup
@@ -149,7 +151,7 @@ async def _check_backup_site(call: ApiContext, service: Service) -> list[Finding
         friend = friends[0] if len(friends) == 1 else "NAME"
         text = f"All copies of the volume of {name} are at one site, and it has no backup."
         fix = Fix("back_up_all", value=f"member:{friend}" if friends else "DIRECTORY")
-        return [warn_about_service(name, "no_backup", text, fix)]
+        return [warn_about_service(name, kinds.NO_BACKUP, text, fix)]
     where = "go to that site too" if site_of(backup_node) else "may go to that site too"
     text = f"All copies of the volume of {name} are at one site, and its backups {where}."
     if len(core.membership.members()) > 1:
@@ -160,7 +162,7 @@ async def _check_backup_site(call: ApiContext, service: Service) -> list[Finding
         place = "sftp:USER@HOST:/PATH"
     hint = f"A fire or a theft could take both. {advice}"
     fix = Fix("back_up_all" if call.node.backups.follows_default(service) else "start_backups", value=place)
-    warning = warn_about_service(name, "backup_at_same_site", text, fix, hint=hint)
+    warning = warn_about_service(name, kinds.BACKUP_AT_SAME_SITE, text, fix, hint=hint)
     if core.membership.owner_of(backup_node) == service.owner:
         return [warning]  # The owner's nodes take turns to write to a disk, so none is the destination.
     return [replace(warning, node=core.node_name(backup_node))]
@@ -197,7 +199,7 @@ async def _enable_backups(call: ApiCall[BackupEnableRequest]) -> BackupEnableRes
                 f"{info.service}, so it may have the volume and the secrets unencrypted."
             )
             hint = f"To keep them on your own nodes, run `colla service runs-on {info.service} mine`."
-            warning = warn_about_service(info.service, "backup_host_allowed", text, hint=hint)
+            warning = warn_about_service(info.service, kinds.BACKUP_HOST_ALLOWED, text, hint=hint)
             info = replace(info, findings=(*info.findings, warning))
     return BackupEnableResponse(info, plan.target.backup_key, has_file)
 
@@ -321,7 +323,7 @@ async def _search_backups(call: ApiCall[BackupSearchRequest]) -> BackupSearchRes
             histories += await _list_histories(call, BackupTarget(address, ""), findings)
         except CollaError as error:
             text = f"The backups in {backups.format_address(address)} cannot be listed. {error.message}"
-            findings.append(Finding("warning", error.code, text, error.hint))
+            findings.append(Finding("warning", FindingCode(error.code), text, error.hint))
     return BackupSearchResponse(_sort_histories(call, histories), tuple(findings))
 
 
@@ -457,20 +459,20 @@ def _select_backup(
     if backup.lost_files:
         if not prefix:
             _refuse_incomplete(backup, _list_complete(found))
-        warnings.append(Finding("warning", "backup_incomplete", _describe_lost_files(backup)))
+        warnings.append(Finding("warning", kinds.BACKUP_INCOMPLETE.code, _describe_lost_files(backup)))
     if backup != found[0] and not found[0].is_damaged:
         text = f"The newest backup, {found[0].id[:8]}, is from after the loss, so an older one was restored."
-        warnings.append(Finding("warning", "backup_after_loss", text))
+        warnings.append(Finding("warning", kinds.BACKUP_AFTER_LOSS.code, text))
     elif backup != found[0]:
         text = f"The newest backup, {found[0].id[:8]}, is damaged, so an older one was restored."
-        warnings.append(Finding("warning", "backup_damaged", text))
+        warnings.append(Finding("warning", kinds.BACKUP_DAMAGED.code, text))
     if later := [
         candidate
         for candidate in found
         if candidate.sequence < backup.sequence and candidate.at_s > backup.at_s
     ]:
         text = f"Backup {later[0].id[:8]} has a later date but is older, so a clock was wrong."
-        warnings.append(Finding("warning", "backup_misdated", text))
+        warnings.append(Finding("warning", kinds.BACKUP_MISDATED.code, text))
     return backup, warnings
 
 
@@ -503,7 +505,7 @@ def _apply_later_restrictions(
         runs_on = AllowedNodes((original.owner.hex(),))
     text = "The nodes that may no longer run the original may not run this copy either."
     hint = f"Allow others with `colla service runs-on {saved.name} MEMBER`."
-    warning = warn_about_service(saved.name, "allowed_nodes_changed", text, hint=hint)
+    warning = warn_about_service(saved.name, kinds.ALLOWED_NODES_CHANGED, text, hint=hint)
     return replace(saved, runs_on=runs_on), [warning]
 
 
@@ -533,49 +535,51 @@ def adapt_specification(
         if (len(members), len(nodes)) != (len(before.members), len(before.nodes)):
             text = "The members and nodes that were allowed to run it are not all in this group."
             hint = f"Your own nodes may run it. Allow others with `colla service runs-on {name} MEMBER`."
-            warnings.append(warn_about_service(name, "allowed_nodes_changed", text, hint=hint))
+            warnings.append(warn_about_service(name, kinds.ALLOWED_NODES_CHANGED, text, hint=hint))
     known = {ALL_MEMBERS, MINE, *(member.id.hex() for member in core.membership.members())}
     if original and is_own and original.specification.audience != manifest.specification.audience:
         # The earlier audience may include someone whom the owner has excluded, and the current one a thief.
         specification = replace(specification, audience=(MINE,))
         text = "The audience of the original has changed since then, so only you may use this copy."
         hint = f"Let others in with `colla service set {name} --audience MEMBER`."
-        warnings.append(warn_about_service(name, "audience_changed", text, hint=hint))
+        warnings.append(warn_about_service(name, kinds.AUDIENCE_CHANGED, text, hint=hint))
     elif not known.issuperset(specification.audience):
         # An empty audience would admit all members.
         audience = tuple(entry for entry in specification.audience if entry in known) or (MINE,)
         specification = replace(specification, audience=audience)
         text = "Not all members of its audience are in this group."
         hint = f"Name them again with `colla service set {name} --audience MEMBER`."
-        warnings.append(warn_about_service(name, "audience_changed", text, hint=hint))
+        warnings.append(warn_about_service(name, kinds.AUDIENCE_CHANGED, text, hint=hint))
     if not services.issuperset(specification.used_by or ()):
         specification = replace(
             specification, used_by=tuple(sorted(services & set(specification.used_by or ())))
         )
         text = "Not all services in its `used_by` are in this group. Deploy it again to name them."
-        warnings.append(warn_about_service(name, "used_by_changed", text))
+        warnings.append(warn_about_service(name, kinds.USED_BY_CHANGED, text))
     is_public = specification.public or specification.public_ports or specification.domains
     if original and not succeeds and (is_public or specification.uses):
         # As with a clone, a copy must not resend old mail or take the original's domain.
         specification = replace(make_ports_private(specification), public=False, domains=(), uses=())
         text = "The original still exists, so this copy is private and has no outbound access."
-        warnings.append(warn_about_service(name, "copy_is_private", text))
+        warnings.append(warn_about_service(name, kinds.COPY_IS_PRIVATE, text))
     if (volume := specification.volume) and volume.consistency_source == "default":
         specification = replace(specification, volume=replace(volume, consistency=None))
     if (volume := specification.volume) and 0 < volume.max_size_bytes < size_bytes:
         specification = replace(specification, volume=replace(volume, max_size_bytes=size_bytes))
         text = "The volume was over its size limit, so the limit is now the size of its data."
-        warnings.append(warn_about_service(name, "size_limit_raised", text))
+        warnings.append(warn_about_service(name, kinds.SIZE_LIMIT_RAISED, text))
     has_login = specification.own_login != "no" or (original and original.specification.own_login != "no")
     if has_login and not find_own_login_obstacle(specification):
         specification = replace(specification, own_login="setup")
         warnings.append(warn_about_setup(name))
         text = f"{name} has a new address in the home network, which you must enter in its clients."
         hint = f"Run `colla inspect {name}` to see it."
-        warnings.append(warn_about_service(name, "lan_url_changed", text, hint=hint))
+        warnings.append(warn_about_service(name, kinds.LAN_URL_CHANGED, text, hint=hint))
     if manifest.secrets_missing:
         fix = Fix("set_secrets", value=" ".join(manifest.secrets_missing))
-        warnings.append(warn_about_service(name, "secrets_missing", "The backup lacks some secrets.", fix))
+        warnings.append(
+            warn_about_service(name, kinds.SECRETS_MISSING, "The backup lacks some secrets.", fix)
+        )
     return specification, warnings
 
 
@@ -653,7 +657,7 @@ def _warn_about_empty_backup(backup: BackupInfo, backups: list[BackupInfo]) -> F
         None,
     )
     hint = f"The backup before it is {earlier.id[:8]}. Restore that under another name." if earlier else ""
-    return Finding("warning", "backup_empty", "The volume in this backup has no data.", hint)
+    return Finding("warning", kinds.BACKUP_EMPTY.code, "The volume in this backup has no data.", hint)
 
 
 @contextlib.asynccontextmanager
@@ -668,7 +672,7 @@ async def _setting_aside(call: ApiContext, service: Service | None) -> AsyncIter
     try:
         await call.submit(SetActive(service.id, False, now().wall_ms))
         text = f"The service that had this name was renamed to {name} and removed."
-        yield [Finding("ok", "service_replaced", text)]
+        yield [Finding("ok", kinds.SERVICE_REPLACED.code, text)]
     except CollaError:
         await call.submit(ModifyService(service.id, service.specification))
         await call.submit(SetActive(service.id, service.active, service.trashed_ms))
@@ -691,7 +695,7 @@ async def _continue_backups(
         await backups.enable(current, replace(target, backup_key=""), interval_s, origin)
     except CollaError as error:
         text = f"Its backups could not be continued. {error}"
-        warning = warn_about_service(restored.service, "backups_stopped", text, Fix("enable_backups"))
+        warning = warn_about_service(restored.service, kinds.BACKUPS_STOPPED, text, Fix("enable_backups"))
         return replace(restored, findings=(*restored.findings, warning))
     await _open_to_recovery_files(call, target.repository)
     return replace(restored, repository=backups.format_address(target.repository))

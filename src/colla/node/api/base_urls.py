@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from colla.core.services.requests import SetAcceptedHosts
+from colla.model import finding_kinds as kinds
 from colla.model.base_url import choose_base_url, uses_base_url
 from colla.model.findings import Finding, warn_about_service
 from colla.model.service import Service, SignedSpecification
@@ -53,10 +54,13 @@ async def follow_hosts(call: ApiContext, service: Service, added: Sequence[str] 
     if url != choose_base_url(service):
         restarts = after.active and after.specification.version != service.specification.version
         text = f"The base URL of {name} is now {url}{', so it restarts' if restarts else ''}."
-        return (Finding("ok", "base_url_changed", text, service=name), *propose_base_url(core, after))
+        return (
+            Finding("ok", kinds.BASE_URL_CHANGED.code, text, service=name),
+            *propose_base_url(core, after),
+        )
     is_configured = after.specification.base_url and after.specification.default_url
     if is_configured and added and url != f"https://{added[0]}":
         text = f"The links of {name} still lead to {url}, because its Compose file or variables set that URL."
         hint = "Change the URL there, and deploy it again."
-        return (warn_about_service(name, "base_url_configured", text, hint=hint),)
+        return (warn_about_service(name, kinds.BASE_URL_CONFIGURED, text, hint=hint),)
     return ()

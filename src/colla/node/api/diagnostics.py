@@ -16,6 +16,7 @@ from colla.core.members.administrators import find_irreplaceable_node
 from colla.core.node import Core
 from colla.core.presence.anomalies import CLOCK_HINT
 from colla.environments.protocol import EnvironmentInfo
+from colla.model import finding_kinds as kinds
 from colla.model.contribution import HOST_ROOT_ISOLATION, Contribution
 from colla.model.domains import list_valid_domains
 from colla.model.errors import disk_full_error
@@ -50,7 +51,7 @@ TRACKING_HINT = "Install the packages bubblewrap and fuse3, and let the node's u
 DISK_HINT = "Replace the disk if this happens again."
 DISK_FULL = Finding(
     "problem",
-    "disk",
+    kinds.DISK.code,
     f"{disk_full_error().message} The node is read-only: it can locate services, but cannot change or "
     "start anything.",
     "Free some disk space. The node then recovers automatically.",
@@ -69,16 +70,20 @@ def diagnose_core(core: Core) -> list[Finding]:
     for name in map(core.node_name, filter(core.context.disk_full, core.context.online_peers())):
         text = f"The disk of {name} is full, so that node starts no replicas."
         fixes = (Fix("show_disk_usage", node=name),)
-        checks.append(Finding("warning", "disk", text, "Its owner must free some space.", fixes, node=name))
+        checks.append(
+            Finding("warning", kinds.DISK.code, text, "Its owner must free some space.", fixes, node=name)
+        )
     checks += core.presence.duplicate_keys.warnings(now())
     for node, text in core.clocks.find_skewed(now()).items():
         name = "" if node == core.identity.node else core.node_name(node)
         fixes = (Fix("correct_clock", node=name),)
-        checks.append(Finding("warning" if name else "problem", "clock", text, CLOCK_HINT, fixes, node=name))
+        checks.append(
+            Finding("warning" if name else "problem", kinds.CLOCK.code, text, CLOCK_HINT, fixes, node=name)
+        )
     for lost in core.repository.lost_objects()[:FINDINGS_MAX]:
         loss = core.repository.loss_error(lost)
         fixes = (Fix("redeploy" if core.repository.is_program(lost) else "upload_object"),)
-        checks.append(Finding("problem", "lost", loss.message, loss.hint, fixes))
+        checks.append(Finding("problem", kinds.LOST.code, loss.message, loss.hint, fixes))
     return checks + check_administrators(core)
 
 
@@ -88,12 +93,12 @@ async def diagnose_tasks(failures: TaskFailureLog, replicas: ReplicaManager) -> 
     A failure of the node's own tasks is a problem for ten minutes, and then a warning.
     """
     checks = [
-        Finding("problem" if failure.is_recent else "warning", "task", failure.describe(), TASK_HINT)
+        Finding("problem" if failure.is_recent else "warning", kinds.TASK.code, failure.describe(), TASK_HINT)
         for failure in failures.list_failures()
     ]
     for kind, text in (await replicas.collect_environment_warnings()).items():
         hint = f"Its log is in {replicas.runtime_directory(kind)}."
-        checks.append(Finding("warning", f"environment_{kind}", escape_controls(text), hint))
+        checks.append(Finding("warning", kinds.make_environment_code(kind), escape_controls(text), hint))
     return checks
 
 
@@ -110,16 +115,17 @@ def check_administrators(core: Core) -> list[Finding]:
     where = "" if node.id == core.identity.node else node.name
     actions: tuple[FixAction, ...] = ("export_recovery", "add_administrator", "invite_own_node")
     fixes = tuple(Fix(action, node=where) for action in actions)
-    return [Finding("warning", "administrator", text, fixes=fixes, node=where)]
+    return [Finding("warning", kinds.ADMINISTRATOR.code, text, fixes=fixes, node=where)]
 
 
 def diagnose_engines(replicas: ReplicaManager) -> list[Finding]:
     """Return what the environments say about the versions of their container engines, for `colla doctor`."""
     checks = []
     for info in filter(None, map(replicas.get_environment_info, replicas.attached_kinds())):
-        checks += [Finding("ok", "engine", escape_controls(info.engine))] if info.engine else []
+        checks += [Finding("ok", kinds.ENGINE.code, escape_controls(info.engine))] if info.engine else []
         checks += [
-            Finding("warning", "engine", escape_controls(text), ENGINE_HINT) for text in info.engine_warnings
+            Finding("warning", kinds.ENGINE.code, escape_controls(text), ENGINE_HINT)
+            for text in info.engine_warnings
         ]
     return checks
 
@@ -133,7 +139,7 @@ def diagnose_tracking(info: EnvironmentInfo) -> list[Finding]:
         f"{escape_controls(info.tracking_problem)} A volume that runs here is therefore stored twice, writes "
         "to large files are slow, and this node is chosen last as its primary."
     )
-    return [Finding("warning", "tracking", text, TRACKING_HINT)]
+    return [Finding("warning", kinds.TRACKING.code, text, TRACKING_HINT)]
 
 
 def diagnose_root_containers(info: EnvironmentInfo, contribution: Contribution) -> list[Finding]:
@@ -144,7 +150,7 @@ def diagnose_root_containers(info: EnvironmentInfo, contribution: Contribution) 
         "other members' containers too" if contribution.root_containers is True else "only your containers"
     )
     text = f"With this Docker, root in a container is root of this computer. The node runs {whose}."
-    return [Finding("warning", "isolation", text, ROOT_CONTAINERS_HINT)]
+    return [Finding("warning", kinds.ISOLATION.code, text, ROOT_CONTAINERS_HINT)]
 
 
 def diagnose_limits(info: EnvironmentInfo, contribution: Contribution) -> list[Finding]:
@@ -155,7 +161,7 @@ def diagnose_limits(info: EnvironmentInfo, contribution: Contribution) -> list[F
         f"The {info.kind} environment cannot limit both memory and processes, so it runs only your services "
         "and those of your allowed members."
     )
-    return [Finding("warning", "limits", text, LIMITS_HINT)]
+    return [Finding("warning", kinds.LIMITS.code, text, LIMITS_HINT)]
 
 
 def diagnose_outdated_environments(replicas: ReplicaManager) -> list[Finding]:
@@ -163,7 +169,7 @@ def diagnose_outdated_environments(replicas: ReplicaManager) -> list[Finding]:
     return [
         Finding(
             "warning",
-            f"environment_{kind}",
+            kinds.make_environment_code(kind),
             "The computer's tools have changed. The environment tries them as soon as it runs no replicas.",
             f"To stop its replicas for that, run `colla node contribute --environments -{kind}`, and then "
             f"`colla node contribute --environments +{kind}`.",
@@ -244,20 +250,20 @@ class CorruptionMonitor:
                 checks.append(
                     Finding(
                         "warning",
-                        "corruption",
+                        kinds.CORRUPTION.code,
                         f"{text}; it has been repaired or is no longer needed.",
                         DISK_HINT,
                     )
                 )
             else:
                 hint = f"If this node needs it, it is fetched from another node. {DISK_HINT}"
-                checks.append(Finding("problem", "corruption", f"{text} and is missing.", hint))
+                checks.append(Finding("problem", kinds.CORRUPTION.code, f"{text} and is missing.", hint))
         for object_id in self._corrupt_artifacts:
             text = (
                 f"The files of {core.repository.describe(object_id)} were modified on disk; its replica on "
                 "this node was replaced."
             )
-            checks.append(Finding("warning", "corruption", text, DISK_HINT))
+            checks.append(Finding("warning", kinds.CORRUPTION.code, text, DISK_HINT))
         return checks
 
 
@@ -309,4 +315,4 @@ def _list_unapproved_hosts(core: Core, service: Service) -> list[Finding]:
 
 def _describe_conflict(service: str, claimed: str, reason: str, fix: Fix) -> Finding:
     text = f"{service} cannot be reached as {claimed}: {reason}."
-    return warn_about_service(service, "name_conflict", text, fix)
+    return warn_about_service(service, kinds.NAME_CONFLICT, text, fix)

@@ -15,6 +15,7 @@ from colla.core.contract.roles import Role
 from colla.core.volumes import quorum
 from colla.core.volumes.requests import DescribeVolume
 from colla.core.volumes.status import find_possible_writers
+from colla.model import finding_kinds as kinds
 from colla.model.contribution import AgentKind
 from colla.model.findings import Finding
 from colla.model.ids import MemberId, NodeId
@@ -77,5 +78,5 @@ async def _warn_about_writers(
                 f"{name} until it learns of this change, even while the volume is reported as consistent. "
                 f"{IF_DISALLOWED}"
             )
-            findings.append(Finding("warning", "excluded_writer", text, service=name, node=node))
+            findings.append(Finding("warning", kinds.EXCLUDED_WRITER.code, text, service=name, node=node))
     return tuple(findings)

@@ -9,6 +9,7 @@ from colla.api.local_node import AbsenceQuery
 from colla.api.services import FailureForecastInfo, FaultToleranceInfo
 from colla.core.node import Core
 from colla.core.services.fault_tolerance import forecast_ignoring_uses
+from colla.model import finding_kinds as kinds
 from colla.model.contribution import LAN_ADDRESS
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.node.api.alerts import describe_subscription
@@ -46,7 +47,9 @@ async def _describe_absence(call: ApiCall[AbsenceQuery]) -> tuple[Finding, ...]:
         )
         if effect and (service := core.catalog.service(forecast.service)):
             name = core.display_name(service)
-            findings.append(warn_about_service(name, "node_needed", f"Without this node, {name} {effect}."))
+            findings.append(
+                warn_about_service(name, kinds.NODE_NEEDED, f"Without this node, {name} {effect}.")
+            )
     return tuple(findings)
 
 

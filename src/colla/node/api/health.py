@@ -17,8 +17,9 @@ from colla.api.protocol import EmptyResponse
 from colla.api.services import FaultToleranceInfo
 from colla.core.alerts.dismissals import DismissFindings, UndoDismissals
 from colla.core.services.fault_tolerance import OFFLINE_CAUSES
+from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
-from colla.model.findings import EVENT_DISMISSALS, Finding, Subject
+from colla.model.findings import Finding, Subject
 from colla.model.service import Service
 from colla.model.service_state import ServicePhase, ServiceState
 from colla.model.volume import VolumeStatus
@@ -29,11 +30,9 @@ from colla.node.api.removal_notice import describe_removal
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
 from colla.node.api.services import list_services
 from colla.node.api.volumes import fetch_volume_status, list_disk_warnings
-from colla.node.monitoring.causes import ONE_DISK_CAUSES, group_by_cause, list_causes
+from colla.node.monitoring.causes import group_by_cause, leaves_one_disk, list_causes
 from colla.node.monitoring.connectivity import describe_relayed_links, format_names
 from colla.node.monitoring.dismissible import (
-    DISMISSALS,
-    NO_SPARE,
     DismissalFilter,
     classify_shortages,
     identify_missing_spare,
@@ -42,38 +41,6 @@ from colla.node.monitoring.fault_tolerance import describe_fault_tolerance, obse
 from colla.tasks import run_all
 
 URGENCY: Final = ("problem", "warning", "waiting", "ok")
-CAUSE_CODES: Final = ("secrets_missing", "owner_left")
-"""The findings that already say why a service is down. They come before the others of their status."""
-SYMPTOM_CODES: Final = (
-    "replicas_missing",
-    "single_disk",
-    "guarantee_pending",
-    "site_needed",
-    "relay_needed",
-    "nodes_often_offline",
-    "jobs_at_risk",
-)
-"""The findings that add nothing while a service is down or has no spare."""
-DETAIL_CODES: Final = ("platform_unsupported", "runtime_missing")
-"""The findings about nodes that cannot run a service. They matter only as the cause of a missing spare."""
-SHARED_TEXTS: Final = {
-    "no_backup": "{} have all their copies at one site, and no backup.",
-    "backup_at_same_site": "{} have all their copies at one site, and no backup at another.",
-    "site_needed": "{} would stop if one whole site failed.",
-    "relay_needed": "{} depend on a public relay, and would be interrupted if the relays failed.",
-    "single_disk": "{} store new writes on only one disk.",
-    "guarantee_pending": "{} may lose the latest writes if a node fails.",
-    "basic_guarantee": "{} have fewer than three computers that are usually on.",
-    "full_guarantee": "{} have the full guarantee.",
-    "nodes_often_offline": "{} depend on nodes that are often offline.",
-    "replicas_missing": "{} have fewer replicas than they should.",
-    "backups_missed": "{} have missed several backups.",
-    "backup_problem": "The backups of {} have a problem.",
-    "backups_stopped": "The backups of {} have stopped.",
-    "owner_left": "{} have stopped, because their owner is no longer a member.",
-    "jobs_at_risk": "The jobs of {} may be skipped.",
-}
-"""How to word the findings with these codes once for several services."""
 SAFETY_TEXTS: Final[dict[str, tuple[SafetyLevel, str]]] = {
     "survives": ("safe", "Safe if a computer fails"),
     "site_needed": ("partly_safe", "Depends on one site"),
@@ -116,8 +83,9 @@ async def _dismiss(call: ApiCall[None]) -> tuple[Finding, ...]:
 @routes.post("dismissals/{name}", "not_found", "not_allowed", *WRITE_ERRORS, dashboard="write")
 async def _dismiss_risks(call: ApiCall[None]) -> tuple[Finding, ...]:
     """Dismiss warnings, except for those about past events. Another device may do this too."""
+    name = _check_name(call.path["name"])
     # An intruder can issue himself an operator token.
-    if (name := _check_name(call.path["name"])) in EVENT_DISMISSALS:
+    if kinds.is_event_dismissal(name):
         text = "This warning can be dismissed only at the computer that shows it."
         raise CollaError("not_allowed", text, f"Run `colla dismiss {name}` there.")
     return await _dismiss(call)
@@ -131,7 +99,7 @@ async def _undo_dismissals(call: ApiCall[None]) -> EmptyResponse:
 
 
 def _check_name(name: str) -> str:
-    if name != NO_SPARE and name not in DISMISSALS.values():
+    if kinds.find_dismissal(name) is None:
         raise CollaError("not_found", f"No warning that can be dismissed is called {name!r}.", NAMES_HINT)
     return name
 
@@ -167,7 +135,7 @@ async def _assess_health(call: ApiCall[None], dismissals: DismissalFilter) -> He
         describe_fault_tolerance(call.node, observed),
     )
     findings = [*own, *disks, *(finding for report in reports for finding in report.findings)]
-    explained = [finding.service for finding in findings if finding.code in CAUSE_CODES]
+    explained = [finding.service for finding in findings if finding.kind.role == "explanation"]
     risks = {risk.service: risk for risk in list_causes(core, observed, reports).values()}
     unexplained = [risk for name, risk in risks.items() if name not in explained]
     states = {service.hex(): state for service, state in observed.states.items()}
@@ -178,7 +146,7 @@ async def _assess_health(call: ApiCall[None], dismissals: DismissalFilter) -> He
     ]
     shown = [finding for finding in findings if not is_redundant(finding, risks.get(finding.service))]
     relayed = describe_relayed_links(core.context, observed)
-    if relayed is not None and not any(finding.code == "relay_needed" for finding in shown):
+    if relayed is not None and not any(finding.kind is kinds.RELAY_NEEDED for finding in shown):
         shown.append(relayed)
     shown, dismissed = dismissals.split_findings(shown)
     unexplained, accepted = dismissals.split_findings(
@@ -194,7 +162,7 @@ async def _assess_health(call: ApiCall[None], dismissals: DismissalFilter) -> He
         classify_shortages(core, observed.volumes.values(), shortages)
     )
     causes += shortages
-    causes.sort(key=lambda cause: (URGENCY.index(cause.status), cause.code not in CAUSE_CODES))
+    causes.sort(key=lambda cause: (URGENCY.index(cause.status), cause.kind.role != "explanation"))
     return HealthResponse(
         tuple(_localize(cause, here) for cause in causes if cause.status != "ok"),
         tuple(safeties),
@@ -214,12 +182,12 @@ def _list_guarantees(reports: Iterable[FaultToleranceInfo]) -> Iterator[Finding]
 
 def is_redundant(finding: Finding, risk: Finding | None) -> bool:
     """Return whether a finding adds nothing to what is shown about the `risk` of its service."""
-    if risk is not None and risk.code == "spare_asleep":
-        return finding.code in DETAIL_CODES  # That cause is not shown.
+    if risk is not None and risk.kind is kinds.SPARE_ASLEEP:
+        return finding.kind.role == "detail"  # That cause is not shown.
     # A mere doubt about the spare is shown calmly, so it must not replace a known danger to the data.
-    if risk is None or (risk.status == "waiting" and finding.code == "single_disk"):
-        return finding.code in DETAIL_CODES
-    return finding.code in (*DETAIL_CODES, *SYMPTOM_CODES)
+    if risk is None or (risk.status == "waiting" and finding.kind is kinds.SINGLE_DISK):
+        return finding.kind.role == "detail"
+    return finding.kind.role in ("detail", "symptom")
 
 
 def _assess_safety(name: str, state: ServiceState, report: FaultToleranceInfo | None) -> ServiceSafety:
@@ -233,23 +201,23 @@ def _assess_safety(name: str, state: ServiceState, report: FaultToleranceInfo | 
 
 def _classify(report: FaultToleranceInfo) -> str:
     """Return the key in `SAFETY_TEXTS` for a running service."""
-    codes = [finding.code for finding in report.findings]
-    if report.cause is not None and report.cause.code == "spare_asleep":
-        return "copy_asleep" if "single_disk" in codes else "spare_asleep"
-    if report.cause is not None and report.cause.code in ONE_DISK_CAUSES:
+    found = [finding.kind for finding in report.findings]
+    if report.cause is not None and report.cause.kind is kinds.SPARE_ASLEEP:
+        return "copy_asleep" if kinds.SINGLE_DISK in found else "spare_asleep"
+    if report.cause is not None and leaves_one_disk(report.cause):
         return "not_copied"
     if report.outcome != "survives":
-        return "single_disk" if report.outcome == "stops" and "single_disk" in codes else report.outcome
+        return "single_disk" if report.outcome == "stops" and kinds.SINGLE_DISK in found else report.outcome
     basic = "basic" if report.current_copies > 1 else "copying"
     if any(forecast.data_loss not in ("", "none") for forecast in report.forecasts.values()):
-        is_basic = report.guarantee is not None and report.guarantee.code == "basic_guarantee"
+        is_basic = report.guarantee is not None and report.guarantee.kind is kinds.BASIC_GUARANTEE
         is_flawed = any(
-            finding.status != "ok" and finding.code in SYMPTOM_CODES for finding in report.findings
+            finding.status != "ok" and finding.kind.role == "symptom" for finding in report.findings
         )
         return basic if is_basic and not is_flawed else "lossy"
-    if "relay_needed" in codes:
+    if kinds.RELAY_NEEDED in found:
         return "relay_needed"
-    if "site_needed" in codes:
+    if kinds.SITE_NEEDED in found:
         return "site_needed"
     return basic if report.volume_nodes and not report.has_full_guarantee else "survives"
 
@@ -264,12 +232,12 @@ def merge_findings(findings: Iterable[Finding]) -> Iterator[Finding]:
             finding.hint,
             tuple(replace(fix, service="") for fix in finding.fixes),
         )
-        groups.setdefault(key if finding.code in SHARED_TEXTS else finding, []).append(finding)
+        groups.setdefault(key if finding.kind.grouping else finding, []).append(finding)
     for group in groups.values():
         first = min(group, key=lambda finding: finding.service)
         names = tuple(sorted({finding.service for finding in group if finding.service}))
-        if len(names) > 1:
-            text = SHARED_TEXTS[first.code].format(format_names(names, "apps"))
+        if first.kind.grouping and len(names) > 1:
+            text = first.kind.grouping.format(format_names(names, "apps"))
             yield replace(first, text=text, service="", services=names, subject=Subject())
         else:
             yield from (replace(finding, services=names) for finding in group)

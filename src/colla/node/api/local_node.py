@@ -29,6 +29,7 @@ from colla.core.node import Core
 from colla.core.presence.messages import Reconnect
 from colla.core.volumes.controller import LAUNCHED
 from colla.environments.protocol import THREATS
+from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix
 from colla.model.record import TOPIC_CATALOG
@@ -223,8 +224,8 @@ async def _shut_down(call: ApiCall[ShutdownRequest]) -> EmptyResponse:
 async def _list_environments(call: ApiCall[None]) -> tuple[EnvironmentSummary, ...]:
     """List the execution environments that this node contributes or has registered."""
     programs = {program.kind: program.command for program in call.node.settings.current.custom_environments}
-    kinds = sorted({*programs, *call.core.contribution.environments})
-    return tuple(_describe_environment(call.node, kind, programs.get(kind, ())) for kind in kinds)
+    environments = sorted({*programs, *call.core.contribution.environments})
+    return tuple(_describe_environment(call.node, kind, programs.get(kind, ())) for kind in environments)
 
 
 @routes.post("environments", "bad_program", "kind_taken", "too_many_environments")
@@ -294,16 +295,18 @@ def _collect_doctor_checks(node: NodeComponents) -> list[Finding]:
     ]
     for kind in core.contribution.environments:
         if (info := node.replicas.get_environment_info(kind)) is not None:
-            checks.append(Finding("ok", f"environment_{kind}", "The environment is running."))
+            checks.append(Finding("ok", kinds.make_environment_code(kind), "The environment is running."))
             checks += diagnose_root_containers(info, core.contribution) + diagnose_tracking(info)
             checks += diagnose_limits(info, core.contribution)
         elif node.replicas.is_starting(kind):
-            checks.append(Finding("waiting", f"environment_{kind}", "The environment is starting."))
+            checks.append(
+                Finding("waiting", kinds.make_environment_code(kind), "The environment is starting.")
+            )
         else:
             checks.append(
                 Finding(
                     "problem",
-                    f"environment_{kind}",
+                    kinds.make_environment_code(kind),
                     escape_controls(node.replicas.get_environment_error(kind)),
                     "Run `colla node logs` for details.",
                 )
@@ -315,7 +318,7 @@ def _collect_doctor_checks(node: NodeComponents) -> list[Finding]:
         checks.append(
             Finding(
                 "ok",
-                "dropped",
+                kinds.DROPPED.code,
                 f"Connections and messages refused or dropped since the node started: {summary}.",
             )
         )
@@ -327,7 +330,7 @@ def check_agents(node: NodeComponents) -> list[Finding]:
     if (error := node.runner.recent_error) is None or node.core.own.disk_full:
         return []
     hint = "" if error.code == "internal" else error.hint  # That hint only repeats the fix.
-    return [Finding("problem", "agents", error.message, hint, (Fix("show_node_logs"),))]
+    return [Finding("problem", kinds.AGENTS.code, error.message, hint, (Fix("show_node_logs"),))]
 
 
 def _check_connections(node: NodeComponents) -> list[Finding]:
@@ -339,27 +342,27 @@ def _check_connections(node: NodeComponents) -> list[Finding]:
     checks = []
     isolation = explain_isolation(core, links)
     text = f"{len(online)} of {len(others)} other nodes are online."
-    checks.append(isolation or Finding("ok", "group", text))
+    checks.append(isolation or Finding("ok", kinds.GROUP.code, text))
     checks += [finding for finding in list_network_warnings(node) if finding != isolation]
-    if isolation is None or isolation.code != "udp_blocked":
+    if isolation is None or isolation.kind is not kinds.UDP_BLOCKED:
         checks += describe_network(links.describe_network())
     paths = {info.name: path for info in online if (path := links.path(info.id)) is not None}
     relayed = [name for name, path in paths.items() if path.public_relay]
     forwarded = sorted(name for name, path in paths.items() if path.forwarded)
     if forwarded:
         text = f"Connected through a forwarding node instead of directly: {', '.join(forwarded)}."
-        checks.append(Finding("ok", "links", text))
+        checks.append(Finding("ok", kinds.LINKS.code, text))
     if relayed:
         text = f"Connected through a relay instead of directly: {', '.join(sorted(relayed))}."
-        checks.append(Finding("ok", "links", text))
+        checks.append(Finding("ok", kinds.LINKS.code, text))
     unreached = dict.fromkeys(links.unreachable_peers())
     unreachable = sorted(info.name for info in online if info.id in unreached)
     if unreachable:
         text = f"These nodes are online, but this node cannot connect to them: {', '.join(unreachable)}."
         hint = f"{FORWARDING_HINT} Run `colla node contribute --forwarding`{ELSEWHERE}on that node."
-        checks.append(Finding("warning", "links", text, hint))
+        checks.append(Finding("warning", kinds.LINKS.code, text, hint))
     if not relayed and not forwarded and not unreachable:
-        checks.append(Finding("ok", "links", "All open connections are direct."))
+        checks.append(Finding("ok", kinds.LINKS.code, "All open connections are direct."))
     return checks
 
 
@@ -380,4 +383,4 @@ def warn_about_missing_links(core: Core) -> list[Finding]:
     forwarders = others[:1] if core.identity.node in links[0] else [""]
     fixes = tuple(Fix("allow_forwarding", node=name) for name in forwarders)
     text = f"There is no link between {', or '.join(pairs)}{more}."
-    return [Finding("warning", "missing_link", text, FORWARDING_HINT, fixes)]
+    return [Finding("warning", kinds.MISSING_LINK.code, text, FORWARDING_HINT, fixes)]

@@ -24,6 +24,7 @@ from colla.core.services.fault_tolerance import forecast_failure, forecast_ignor
 from colla.core.volumes import quorum
 from colla.core.volumes.requests import DescribeVolume
 from colla.core.volumes.status import find_possible_writers, is_draining
+from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId, short_id
 from colla.model.service import Service
@@ -307,7 +308,7 @@ class LossFinder:
         names = {service.id.hex(): core.display_name(service) for service in core.catalog.services()}
         others = [node for node in self._gone if node != core.identity.node]
         for problem in core.problems.list_open():
-            if problem.code == "unsent_writes" and problem.subject in others and problem.name in names:
+            if problem.kind is kinds.UNSENT_WRITES and problem.subject in others and problem.name in names:
                 name = names[problem.name]
                 text = f"Some changes to {name} that only {core.node_name(NodeId(problem.subject))} has."
                 hint = f"Run `colla snapshot ls {name}` while that node is online."

@@ -45,7 +45,7 @@ from colla.core.members.requests import (
     SetMemberRole,
     unknown_confirmation_error,
 )
-from colla.core.members.resolution import CONFIRMATION_ID_HEX, NODE_UNCONFIRMED, JoinTokenStatus
+from colla.core.members.resolution import CONFIRMATION_ID_HEX, JoinTokenStatus
 from colla.core.node import Core
 from colla.core.services.requests import (
     AcceptTransfer,
@@ -54,6 +54,7 @@ from colla.core.services.requests import (
     SetDelegates,
     TransferService,
 )
+from colla.model import finding_kinds as kinds
 from colla.model.contribution import Contribution
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix, warn_about_service
@@ -164,18 +165,18 @@ def _check_membership(node: NodeComponents) -> list[Finding]:
         text = f"This node could not join the group: {node.joiner.error_message}"
         if node.joiner.retrying:
             text += " It keeps retrying."
-        return [Finding("problem", "join_failed", text, fixes=(Fix("archive_node"),))]
+        return [Finding("problem", kinds.JOIN_FAILED.code, text, fixes=(Fix("archive_node"),))]
     if exclusion_reason := core.admission.exclusion_reason():
         text = f"This node no longer belongs to the group. {exclusion_reason}"
         hint = "With a new invite, it can join again as a new node."
-        return [Finding("problem", "node_excluded", text, hint, (Fix("archive_node"),))]
+        return [Finding("problem", kinds.NODE_EXCLUDED.code, text, hint, (Fix("archive_node"),))]
     if not core.joined and not node.settings.current.join_token:
         text = "The group does not know this node: its key has changed or its files are missing."
         hint = (
             "Restore its directory from a backup, or join again with an invite (run `colla invite --my-node`"
             f"{ELSEWHERE}on another node of yours)."
         )
-        return [Finding("problem", "node_unknown", text, hint, (Fix("archive_node"),))]
+        return [Finding("problem", kinds.NODE_UNKNOWN.code, text, hint, (Fix("archive_node"),))]
     return []
 
 
@@ -189,7 +190,9 @@ def _list_confirmation_requests(core: Core) -> list[Finding]:
         hint = (
             f"Check that a computer of yours shows the ID {code}, and otherwise tell another administrator."
         )
-        warnings.append(Finding("warning", NODE_UNCONFIRMED, text, hint, (Fix("confirm_node", value=code),)))
+        warnings.append(
+            Finding("warning", kinds.NODE_UNCONFIRMED.code, text, hint, (Fix("confirm_node", value=code),))
+        )
     return warnings
 
 
@@ -200,14 +203,14 @@ def _check_ownership_and_writes(core: Core) -> list[Finding]:
         name = core.display_name(service)
         if (former_owner := core.membership.former_member(service.owner)) is not None:
             text = f"{name} has stopped: {former_owner.text}"
-            warnings.append(warn_about_service(name, "owner_left", text, Fix("take_ownership")))
+            warnings.append(warn_about_service(name, kinds.OWNER_LEFT, text, Fix("take_ownership")))
         elif service.owner == core.membership.owner_of(core.identity.node):
             if service.active and service.specification.own_login == "setup":
                 warnings.append(warn_about_setup(name))
             # Only the node that runs a replica can detect writes outside its volume.
             texts = core.group_events.unpersisted_write_warnings().get(service.id, {})
             warnings += [
-                warn_about_service(name, "unpersisted_write", texts[at.node], Fix("redeploy"))
+                warn_about_service(name, kinds.UNPERSISTED_WRITE, texts[at.node], Fix("redeploy"))
                 for at in core.user.locations(service.id)
                 if at.node in texts
             ][:1]
@@ -232,16 +235,16 @@ def _list_service_warnings(core: Core, services: tuple[ServiceInfo, ...]) -> lis
         if service.active and service.secrets_missing:
             fix = Fix("set_secrets", value=" ".join(service.secrets_missing))
             warnings.append(
-                warn_about_service(name, "secrets_missing", f"{name} is waiting for secrets.", fix)
+                warn_about_service(name, kinds.SECRETS_MISSING, f"{name} is waiting for secrets.", fix)
             )
         elif service.active and not service.state.is_changing and running < wanted:
             noun = "replica is ready" if service.desired_replicas == 1 else "replicas are ready"
             text = f"{name}: {running} of {service.desired_replicas} {noun}."
-            warnings.append(warn_about_service(name, "replicas_missing", text, Fix("explain_service")))
+            warnings.append(warn_about_service(name, kinds.REPLICAS_MISSING, text, Fix("explain_service")))
         warnings += list_container_warnings(name, service.state)
         if service.conflicts:
             text = f"{name}: concurrent changes to {', '.join(service.conflicts)}; the later change won."
-            warnings.append(warn_about_service(name, "concurrent_changes", text, Fix("show_versions")))
+            warnings.append(warn_about_service(name, kinds.CONCURRENT_CHANGES, text, Fix("show_versions")))
     return warnings
 
 
@@ -520,7 +523,7 @@ async def _transfer_service(call: ApiCall[TransferServiceRequest]) -> TransferSe
     if before and before.interval_s and not (after and after.interval_s):
         name = core.display_name(transferred)
         text = f"The scheduled backups of {name} have stopped, because only its owner's nodes make them."
-        findings += (warn_about_service(name, "backups_stopped", text, Fix("enable_backups")),)
+        findings += (warn_about_service(name, kinds.BACKUPS_STOPPED, text, Fix("enable_backups")),)
     return TransferServiceResponse(changed.copies, findings, is_offered=transferred.owner != owner)
 
 

@@ -11,6 +11,7 @@ from typing import Final
 
 from colla.core.node import Core
 from colla.host.prerequisites import find_missing_prerequisites
+from colla.model import finding_kinds as kinds
 from colla.model.contribution import HOST_ROOT_ISOLATION, check_policy
 from colla.model.findings import Finding, Fix
 from colla.model.kubernetes import choose_environment
@@ -19,8 +20,11 @@ from colla.node.api.routes import NodeComponents
 from colla.node.monitoring.connectivity import format_names
 from colla.platforms import IS_LINUX
 
-TOOL_NAMES: Final = {"sandbox": "the sandbox bubblewrap", "podman": "rootless Podman"}
-"""The tools by their `MissingPrerequisite.code`."""
+TOOLS: Final = {
+    kinds.SANDBOX.code: ("the sandbox bubblewrap", kinds.SANDBOX_MISSING),
+    kinds.PODMAN.code: ("rootless Podman", kinds.PODMAN_MISSING),
+}
+"""The name of each tool and the warning about it, by its `MissingPrerequisite.code`."""
 
 
 async def list_tool_warnings(node: NodeComponents) -> list[Finding]:
@@ -37,19 +41,21 @@ async def list_tool_warnings(node: NodeComponents) -> list[Finding]:
     warnings = []
     for item in await asyncio.to_thread(find_missing_prerequisites):
         if names := tuple(sorted(apps.get(item.code, ()))):
-            tool = TOOL_NAMES[item.code]
+            tool, kind = TOOLS[item.code]
             text = f"This computer cannot run {format_names(names, 'apps')}, because {tool} is not set up."
             fixes = (Fix("run_doctor"),)
-            warnings.append(
-                Finding("warning", f"{item.code}_missing", text, item.hint, fixes, services=names)
-            )
+            warnings.append(Finding("warning", kind.code, text, item.hint, fixes, services=names))
     return warnings
 
 
 def is_explained_by(cause: Finding, warnings: Sequence[Finding], here: str) -> bool:
     """Return whether the cause of a missing spare only repeats the tool `warnings` of the node `here`."""
     explained = {name for warning in warnings for name in warning.services}
-    is_refusal = cause.node == here and cause.code in ("runtime_missing", "node_setting", "node_unfit")
+    is_refusal = cause.node == here and cause.kind in (
+        kinds.RUNTIME_MISSING,
+        kinds.NODE_SETTING,
+        kinds.NODE_UNFIT,
+    )
     return is_refusal and explained.issuperset(cause.services)
 
 

@@ -16,6 +16,7 @@ from colla.core.members.join_tokens import (
     decode_join_token,
     encode_join_token,
 )
+from colla.model import finding_kinds as kinds
 from colla.model.findings import Finding
 from colla.model.relays import RelayProblemKind
 from colla.node.api.routes import NodeComponents
@@ -97,7 +98,7 @@ def check_invite_connectivity(node: NodeComponents) -> tuple[Finding, ...]:
         cause = "The default public relays are turned off on this node."
         hint = f"Invite from another node, or {open_port}."
     text = f"This invite may work only in your own network. {_explain_unreachable(node)} {cause}"
-    return (Finding("warning", "unreachable", text, hint),)
+    return (Finding("warning", kinds.UNREACHABLE.code, text, hint),)
 
 
 # -- joiner --------------------------------------------------------------------------------------------------
@@ -191,19 +192,21 @@ def check_reachability(node: NodeComponents) -> Finding:
                 "This node is reachable "
                 f"{'at ' + ', '.join(public_addresses) if public_addresses else 'from the Internet'}."
             )
-        return Finding("ok", "reachable", text)
+        return Finding("ok", kinds.REACHABLE.code, text)
     if others := _list_reachable_peers(node):
         outside = f" with the public address {', '.join(public_addresses)}" if public_addresses else ""
         text = f"This node is behind a router{outside}. New nodes can join through: {', '.join(others)}."
-        return Finding("ok", "reachable", text)
+        return Finding("ok", kinds.REACHABLE.code, text)
     if _is_registered_at_public_relay(node):
         return Finding(
-            "ok", "reachable", f"{_explain_unreachable(node)} Other nodes find it through a public relay."
+            "ok",
+            kinds.REACHABLE.code,
+            f"{_explain_unreachable(node)} Other nodes find it through a public relay.",
         )
     if find_public_relays(node.core, node.settings.current).urls:
         # That no relay answers is a warning of its own, and an open port is not the first remedy for it.
         text = f"{_explain_unreachable(node)} Other nodes can find it only while a public relay answers."
-        return Finding("ok", "reachable", text)
+        return Finding("ok", kinds.REACHABLE.code, text)
     text = f"{_explain_unreachable(node)} Invitees in other networks cannot connect."
     hint = (
         f"To avoid that, enable UPnP or PCP for this node on your router, or forward UDP port {port} to it "
@@ -212,7 +215,7 @@ def check_reachability(node: NodeComponents) -> Finding:
     )
     if opening.double_nat_ip:
         hint = "The only reliable fixes are a node with a public address, IPv6, or public relays."
-    return Finding("warning", "reachable", text, hint)
+    return Finding("warning", kinds.REACHABLE.code, text, hint)
 
 
 def _explain_unreachable(node: NodeComponents) -> str:

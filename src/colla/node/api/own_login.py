@@ -8,6 +8,7 @@ from typing import Final
 from colla.api.services import OwnLoginInfo, OwnLoginRequest
 from colla.core.node import Core
 from colla.core.services.requests import SetOwnLogin
+from colla.model import finding_kinds as kinds
 from colla.model.contribution import LAN_ADDRESS
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.lan import derive_app_lan_url
@@ -90,7 +91,7 @@ async def _describe_own_login(call: ApiContext, service: Service) -> OwnLoginInf
         f"At its address in the home network, passwords for {name} travel unencrypted. A device on any "
         "Wi-Fi that a client joins can answer for that address, and ask the client for its password."
     )
-    findings = [warn_about_service(name, "password_unencrypted", text)]
+    findings = [warn_about_service(name, kinds.PASSWORD_UNENCRYPTED, text)]
     gateways: tuple[str, ...] = ()
     own_login = specification.own_login
     if closed := await check_served_copy(call, service):
@@ -104,7 +105,7 @@ async def _describe_own_login(call: ApiContext, service: Service) -> OwnLoginInf
             findings.append(_warn_about_gateways(name, states))
     if not (specification.volume or specification.uses):
         text = f"{name} has no volume. If a restart erases its accounts, a stranger can set it up again."
-        findings.append(warn_about_service(name, "accounts_not_stored", text))
+        findings.append(warn_about_service(name, kinds.ACCOUNTS_NOT_STORED, text))
     urls, obstacles = _check_domains(core, service)
     findings += obstacles
     needs = read_known_apps().get(service.origins.app.name) if service.origins.app else None
@@ -112,7 +113,7 @@ async def _describe_own_login(call: ApiContext, service: Service) -> OwnLoginInf
         text = f"The clients of {name} need HTTPS, so they do not work with its address in the home network."
         also = "" if specification.public else ", and install it again with --public"
         hint = "" if urls or obstacles else f"Give it a name in a domain{also}."
-        findings.append(warn_about_service(name, "clients_need_https", text, hint=hint))
+        findings.append(warn_about_service(name, kinds.CLIENTS_NEED_HTTPS, text, hint=hint))
     return OwnLoginInfo(
         name,
         own_login,
@@ -136,13 +137,13 @@ def _check_domains(core: Core, service: Service) -> tuple[list[str], list[Findin
         if not service.specification.public:
             text = f"At {host}, clients still need an access token, because {name} is not public."
             hint = "To let them in from anywhere, install or deploy it again with --public."
-            findings.append(warn_about_service(name, "domain_needs_token", text, hint=hint))
+            findings.append(warn_about_service(name, kinds.DOMAIN_NEEDS_TOKEN, text, hint=hint))
         elif any(domain.is_tunneled or gateway.has_certificate(host, now().wall_s) for gateway in serving):
             urls.append(f"https://{host}")
         else:
             text = f"No gateway has confirmed yet that it serves https://{host}."
             fix = Fix("check_domain", domain=domain.name)
-            findings.append(warn_about_service(name, "domain_not_served", text, fix))
+            findings.append(warn_about_service(name, kinds.DOMAIN_NOT_SERVED, text, fix))
     return urls, findings
 
 
@@ -153,4 +154,4 @@ def _warn_about_gateways(name: str, states: list[tuple[str, LanOfferState]]) -> 
         f"To add a gateway, run `colla node contribute --gateway {LAN_ADDRESS}:8642`{ELSEWHERE}on a computer "
         "that is usually on, and whose owner may use the app."
     )
-    return warn_about_service(name, "no_lan_gateway", text, hint=hint)
+    return warn_about_service(name, kinds.NO_LAN_GATEWAY, text, hint=hint)

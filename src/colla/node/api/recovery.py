@@ -38,6 +38,7 @@ from colla.core.members.join_tokens import (
 from colla.core.members.recovery_uses import DismissRecoveryUse
 from colla.core.members.requests import CreateRecoveryToken, JoinTokenIssued, RevokeJoinToken
 from colla.core.node import Core
+from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix
 from colla.model.ids import NodeId
@@ -103,13 +104,19 @@ async def _activate_recovery_file(call: ApiCall[RecoveryFileText]) -> RecoverySt
     findings = _warn_about_gaps(call.node, repositories)
     if len(core.membership.nodes()) > 1 and await recovery.is_escrow_only_here():
         text = "No other online node stores the keys of your secrets for the file, so only backups have them."
-        findings.append(Finding("warning", "escrow_only_here", text, "Ask a member to contribute storage."))
+        findings.append(
+            Finding("warning", kinds.ESCROW_ONLY_HERE.code, text, "Ask a member to contribute storage.")
+        )
     if recovery.used_file and recovery.used_file not in recovery.list_valid_files():
         if recovery.used_file not in recovery.list_tokens():
             text = "The old file is of a lost group, so it cannot be revoked. It still opens the backups."
-            findings.append(Finding("warning", "recovery_file_ended", text, "Destroy all copies of it."))
+            findings.append(
+                Finding("warning", kinds.RECOVERY_FILE_ENDED.code, text, "Destroy all copies of it.")
+            )
             text = "Any phones of the lost group are signed out."
-            findings.append(Finding("warning", "phones_signed_out", text, "Add each of them to this group."))
+            findings.append(
+                Finding("warning", kinds.PHONES_SIGNED_OUT.code, text, "Add each of them to this group.")
+            )
         await recovery.finish()
     status = _describe_recovery(call.node)
     return RecoveryStatus(status.files, status.progress, tuple(findings))
@@ -233,7 +240,7 @@ def list_recovery_warnings(node: NodeComponents) -> list[Finding]:
         # A file can also add a node while the one that saved it is in good health.
         if token is None or not core.presence.is_present(token.node):
             text = "Your recovery is not finished."
-            return [Finding("warning", "recovery_unfinished", text, fixes=(Fix("finish_recovery"),))]
+            return [Finding("warning", kinds.RECOVERY_UNFINISHED.code, text, fixes=(Fix("finish_recovery"),))]
     if recovery.list_valid_files():
         return _warn_about_own_gaps(node)
     irreplaceable = find_irreplaceable_node(core.membership, time.time())
@@ -241,7 +248,7 @@ def list_recovery_warnings(node: NodeComponents) -> list[Finding]:
     if is_asked_already or not any(schedule.interval_s for schedule in node.backups.list_schedules()):
         return []
     text = "You have no recovery file, which opens your backups after the loss of your nodes."
-    return [Finding("warning", "no_recovery_file", text, fixes=(Fix("export_recovery"),))]
+    return [Finding("warning", kinds.NO_RECOVERY_FILE.code, text, fixes=(Fix("export_recovery"),))]
 
 
 def _warn_about_own_gaps(node: NodeComponents) -> list[Finding]:
@@ -265,7 +272,10 @@ def _warn_about_gaps(node: NodeComponents, repositories: Collection[str]) -> lis
     ]
     if recovery.escrow_error:
         texts.append(f"Your recovery file may not open your newest secrets. {recovery.escrow_error}")
-    return [Finding("warning", "recovery_file_incomplete", text, "This node tries again.") for text in texts]
+    return [
+        Finding("warning", kinds.RECOVERY_FILE_INCOMPLETE.code, text, "This node tries again.")
+        for text in texts
+    ]
 
 
 def warn_about_removed_files(core: Core, nodes: Collection[NodeId], *, is_retired: bool) -> list[Finding]:
@@ -282,10 +292,12 @@ def warn_about_removed_files(core: Core, nodes: Collection[NodeId], *, is_retire
         if all(node.id in nodes for node in core.membership.nodes() if node.member == token.member):
             text = f"{name} has no other node, and cannot join with the recovery file after this removal."
             hint = f"If {name} is to come back, let them use the file first."
-            warnings.append(Finding("warning", "recovery_comes_first", text, hint))
+            warnings.append(Finding("warning", kinds.RECOVERY_COMES_FIRST.code, text, hint))
         if is_retired:
             hint = f"It may still open secrets and backups. Afterward, {name} should save a new file."
-            warnings.append(Finding("warning", "recovery_file_ended", _announce_end(core, token), hint))
+            warnings.append(
+                Finding("warning", kinds.RECOVERY_FILE_ENDED.code, _announce_end(core, token), hint)
+            )
         else:
             warnings.append(describe_ended_file(core, token))
     return warnings
@@ -320,4 +332,6 @@ def describe_ended_file(core: Core, token: RecoveryToken) -> Finding:
     if not (with_secrets or with_backups):
         text += " It may still open the backups of services that no longer exist."
     hint = "If somebody else may have the file, change the secrets, and start a new backup repository."
-    return Finding("warning", "recovery_file_ended", text, hint if with_secrets or with_backups else "")
+    return Finding(
+        "warning", kinds.RECOVERY_FILE_ENDED.code, text, hint if with_secrets or with_backups else ""
+    )

@@ -20,6 +20,7 @@ from colla.core.members.requests import GroupChanged, RemoveMember, RemoveNode
 from colla.core.node import Core
 from colla.core.services import catalog_records
 from colla.core.services.name_claims import hash_name
+from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.findings import Finding
 from colla.model.ids import MemberId, NodeId
@@ -135,7 +136,7 @@ async def _plan(call: ApiCall[Any], request: RemoveMember | RemoveNode) -> Remov
             f"If you trust {' and '.join(online)}, ask for `colla group leave` to be run there instead, "
             "which first moves apps and data to other computers where it can."
         )
-        findings = (*findings, Finding("warning", "removal_without_handover", text, hint))
+        findings = (*findings, Finding("warning", kinds.REMOVAL_WITHOUT_HANDOVER.code, text, hint))
     return RemovalPlan(tuple(removed), to_review, findings, losses)
 
 
@@ -149,7 +150,7 @@ def _warn_about_copies(finder: LossFinder, scope: RemovalScope) -> Iterator[Find
     if names:
         apps = ", ".join(names)
         text = f"A removal erases nothing: whoever has the computer can still read its copy of {apps}."
-        yield Finding("warning", "copies_remain", text)
+        yield Finding("warning", kinds.COPIES_REMAIN.code, text)
 
 
 def _list_members_and_nodes(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:
@@ -204,7 +205,7 @@ def _warn_about_phones(core: Core, scope: RemovalScope) -> Iterator[Finding]:
     if names:
         text = f"The removal signs out these phones and devices: {', '.join(names)}."
         hint = "If nothing was stolen, whoever added them can then renew their tokens, with no new code."
-        yield Finding("warning", "phones_signed_out", text, hint)
+        yield Finding("warning", kinds.PHONES_SIGNED_OUT.code, text, hint)
 
 
 def _list_affected_members(core: Core, scope: RemovalScope) -> list[MemberId]:
@@ -252,13 +253,13 @@ def _list_people(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:
 def _list_settings(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:
     """Yield the services, domains, alert addresses and backup plans that the removed nodes could set."""
 
-    def list_written(topic: str, *kinds: str) -> list[bytes]:
+    def list_written(topic: str, *record_kinds: str) -> list[bytes]:
         # Overwritten records count too, because a later change carries most settings forward.
         records = core.record_set.all_records(topic)
         return [
             record.key.subject
             for record in records
-            if record.key.kind in kinds and record.log.node in scope.nodes
+            if record.key.kind in record_kinds and record.log.node in scope.nodes
         ]
 
     changed = list_written(TOPIC_CATALOG, *SERVICE_CHANGE_KINDS)

@@ -11,6 +11,7 @@ import time
 from typing import Final
 
 from colla.core.node import Core
+from colla.model import finding_kinds as kinds
 from colla.model.findings import Finding
 
 REMOVAL_CODES: Final = ("removed", "retired", "left")
@@ -53,7 +54,9 @@ def describe_removal(core: Core) -> Finding | None:
         "To clear this computer, run `colla group leave` or `colla uninstall`. "
         "After that, it can join again with a new invite."
     )
-    return Finding("problem", "node_excluded", " ".join(sentences), " ".join(advice), services=tuple(stored))
+    return Finding(
+        "problem", kinds.NODE_EXCLUDED.code, " ".join(sentences), " ".join(advice), services=tuple(stored)
+    )
 
 
 def _describe_retention(name: str, deleted_ms: int) -> str:

@@ -21,6 +21,7 @@ from colla.core.objects.requests import NameObject, PlaceObject
 from colla.core.objects.service_objects import open_content_key
 from colla.core.services.catalog import with_program
 from colla.core.services.requests import SetActive, SetSecrets, UpdateService
+from colla.model import finding_kinds as kinds
 from colla.model.encrypted_variables import list_tags
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, warn_about_service
@@ -177,7 +178,7 @@ def _make_plan(call: ApiCall[SnapshotRestoreRequest], prepared: PreparedRestore)
     findings = []
     if prepared.program_problem:
         text = f"{prepared.program_problem} Its data are restored under the current program."
-        findings.append(warn_about_service(name, "program_kept", text))
+        findings.append(warn_about_service(name, kinds.PROGRAM_KEPT, text))
     if service is not None and not (call.body.clone or call.body.name):
         findings += _warn_about_kept_settings(name, service, prepared.definition)
         findings += _warn_about_secrets(name, service, prepared)
@@ -352,7 +353,7 @@ async def _recreate(
         domains = tuple(domain for domain in specification.domains if domain not in taken)
         specification = replace(specification, domains=domains)
         text = f"Other services now hold these domains, so it is restored without them: {', '.join(taken)}."
-        findings.append(warn_about_service(name, "domain_taken", text))
+        findings.append(warn_about_service(name, kinds.DOMAIN_TAKEN, text))
     tree = call.node.snapshots.read(prepared.holder.node, ref)
     service = await create_restored_service(
         call, specification, manifest, tree, prepared.size_bytes, definition.replicas
@@ -388,14 +389,14 @@ async def _restore_key_values(
     if failed := sorted(errors):
         text = f"These keys were not restored: {_format_keys(failed)}. {errors[failed[0]].message}"
         hint = "Try again, or try a protected snapshot or that of another node."
-        findings.append(warn_about_service(name, "keys_missing", text, hint=hint))
+        findings.append(warn_about_service(name, kinds.KEYS_MISSING, text, hint=hint))
     if state.omitted_count:
         text = f"The snapshot had no room for {state.omitted_count} of the keys, which were not restored."
-        findings.append(warn_about_service(name, "keys_omitted", text))
+        findings.append(warn_about_service(name, kinds.KEYS_OMITTED, text))
     current = {binding.path.removeprefix(directory) for binding in call.core.names.list_key_values(service)}
     if added := sorted(current - {entry.path for entry in state.entries}):
         text = f"These keys are not in the snapshot, and are still set: {_format_keys(added)}."
-        findings.append(warn_about_service(name, "keys_added", text))
+        findings.append(warn_about_service(name, kinds.KEYS_ADDED, text))
     return len(state.entries) - len(errors), findings
 
 
@@ -438,10 +439,10 @@ def _warn_about_kept_settings(name: str, service: Service, definition: ServiceDe
     if changed:
         text = f"These settings were changed after the snapshot, and stay so: {', '.join(changed)}."
         hint = f"Check them with `colla inspect {name}`."
-        findings.append(warn_about_service(name, "settings_kept", text, hint=hint))
+        findings.append(warn_about_service(name, kinds.SETTINGS_KEPT, text, hint=hint))
     if not service.active and not service.trashed_ms:
         hint = f"Run `colla start {name}`."
-        findings.append(warn_about_service(name, "still_stopped", f"{name} is still stopped.", hint=hint))
+        findings.append(warn_about_service(name, kinds.STILL_STOPPED, f"{name} is still stopped.", hint=hint))
     return findings
 
 
@@ -452,10 +453,10 @@ def _warn_about_secrets(name: str, service: Service, prepared: PreparedRestore) 
     if missing := [secret for secret in changed if secret not in prepared.secrets]:
         text = f"These secrets cannot be decrypted here, so they are not restored: {', '.join(missing)}."
         hint = "The owner can try another node with --node."
-        findings.append(warn_about_service(name, "secrets_missing", text, hint=hint))
+        findings.append(warn_about_service(name, kinds.SECRETS_MISSING, text, hint=hint))
     names = [secret.name for secret in earlier]
     if added := [secret.name for secret in service.secrets if secret.name not in names]:
         text = f"These secrets were added after the snapshot, and are still set: {', '.join(added)}."
         hint = f"Remove one that you do not know with `colla secret rm {name} NAME`."
-        findings.append(warn_about_service(name, "secrets_added", text, hint=hint))
+        findings.append(warn_about_service(name, kinds.SECRETS_ADDED, text, hint=hint))
     return findings

@@ -61,6 +61,7 @@ from colla.core.services.requests import (
 )
 from colla.core.volumes.requests import DescribeVolume
 from colla.gateway.local_auth import trusts_user_ids
+from colla.model import finding_kinds as kinds
 from colla.model.base_url import choose_base_url
 from colla.model.contribution import PolicyRefusal
 from colla.model.domains import canonicalize_domain, check_domains
@@ -394,13 +395,16 @@ def _warn_about_slow_disks(call: ApiCall[Any], nodes: Sequence[NodeId]) -> tuple
                 "responses and failovers."
             )
             hint = "Check whether that disk is failing, or whether another program keeps it busy."
-            findings.append(Finding("warning", "slow_disk", text, hint, node=name))
+            findings.append(Finding("warning", kinds.SLOW_DISK.code, text, hint, node=name))
     return tuple(findings)
 
 
 def _list_task_failures(call: ApiCall[Any]) -> list[Finding]:
     recent = [failure for failure in call.node.task_failures.list_failures() if failure.is_recent]
-    return [Finding("problem", "task", failure.describe(), fixes=(Fix("run_doctor"),)) for failure in recent]
+    return [
+        Finding("problem", kinds.TASK.code, failure.describe(), fixes=(Fix("run_doctor"),))
+        for failure in recent
+    ]
 
 
 async def _address_advice(call: ApiCall[Any], service: Service) -> tuple[Finding, ...]:
@@ -417,7 +421,7 @@ async def _address_advice(call: ApiCall[Any], service: Service) -> tuple[Finding
     )
     hint = f"To give everyone the same address, deploy it with `--public --domain {spec.name}.example.org`."
     name = call.core.display_name(service)
-    return (warn_about_service(name, "absolute_links", text, Fix("redeploy"), hint=hint),)
+    return (warn_about_service(name, kinds.ABSOLUTE_LINKS, text, Fix("redeploy"), hint=hint),)
 
 
 async def _collect_failures(
@@ -853,7 +857,7 @@ async def _update_service(
         findings += warn_about_site_files(core.display_name(existing), settings.specification)
     if kept and body.origins.source == API:
         text = f"These settings keep their earlier values until you unset them: {', '.join(kept)}."
-        findings.append(warn_about_service(core.display_name(existing), "settings_kept", text))
+        findings.append(warn_about_service(core.display_name(existing), kinds.SETTINGS_KEPT, text))
     return msgspec.structs.replace(
         _build_change_response(call, written),
         findings=tuple(findings),

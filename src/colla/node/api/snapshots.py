@@ -29,6 +29,7 @@ from colla.api.snapshots import (
 from colla.core.contract.time import Instant
 from colla.core.node import Core
 from colla.core.services.manual_snapshots import HOLDERS_MAX, ManualSnapshot, SetManualSnapshot
+from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import MemberId, NodeId, ServiceId, check_name
@@ -296,7 +297,7 @@ async def _create_snapshot(call: ApiCall[SnapshotCreateRequest]) -> SnapshotCrea
         text = (
             f"These nodes have not confirmed the snapshot, and will not get it later: {', '.join(lacking)}."
         )
-        findings.append(warn_about_service(label, "snapshot_incomplete", text, Fix("take_snapshot")))
+        findings.append(warn_about_service(label, kinds.SNAPSHOT_INCOMPLETE, text, Fix("take_snapshot")))
     return SnapshotCreatedResponse(
         label, shorten_id(taken.id), name, tuple(map(core.node_name, nodes)), tuple(findings)
     )
@@ -390,7 +391,7 @@ def list_purge_warnings(core: Core, now: Instant) -> list[Finding]:
     return [
         warn_about_service(
             loss.name,
-            "service_purged",
+            kinds.SERVICE_PURGED,
             f"{loss.purged_by} purged your service {loss.name}.",
             Fix("show_snapshots"),
             hint="The nodes that stored it keep its protected snapshots for seven days.",
@@ -409,7 +410,7 @@ def list_takeover_warnings(core: Core, now: Instant) -> list[Finding]:
     return [
         warn_about_service(
             service.name,
-            "service_taken",
+            kinds.SERVICE_TAKEN,
             f"Someone else transferred your service {service.name}, which now belongs to "
             f"{core.member_name(service.owner)}.",
             Fix("show_snapshots"),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from colla.core.node import Core
+from colla.model import finding_kinds as kinds
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.service import Service
 from colla.model.text import format_size
@@ -25,7 +26,7 @@ def list_transfer_offers(core: Core) -> list[Finding]:
                 f"{core.member_name(service.owner)}. {access}"
             )
             fix = Fix("accept_transfer", value=code)
-            findings.append(warn_about_service(name, "transfer_offered", text, fix))
+            findings.append(warn_about_service(name, kinds.TRANSFER_OFFERED, text, fix))
     return findings
 
 

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from colla.api.services import ServiceChangeResponse
 from colla.api.variables import ChangeVariablesRequest, ServiceVariableInfo
 from colla.core.services.requests import ServiceWritten
+from colla.model import finding_kinds as kinds
 from colla.model.base_url import choose_base_url, substitute_base_url
 from colla.model.findings import Fix, warn_about_service
 from colla.model.service_settings import ServiceSettings, SettingChange
@@ -73,7 +74,7 @@ async def _write_variables(call: ApiCall[ChangeVariablesRequest]) -> ServiceChan
     if exposed and not service.specification.containers:
         text = f"Every member whose nodes may run {name} can read {', '.join(exposed)}."
         fix = Fix("make_secret", value=exposed[0])
-        findings.append(warn_about_service(name, "variable_exposed", text, fix))
+        findings.append(warn_about_service(name, kinds.VARIABLE_EXPOSED, text, fix))
     return ServiceChangeResponse(
         service.id.hex(), name, written.copies, False, tuple(findings), tuple(changes)
     )

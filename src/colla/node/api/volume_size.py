@@ -13,6 +13,7 @@ from colla.core.node import Core
 from colla.core.services.default_size import compute_contribution_needed, compute_default_size
 from colla.core.services.requests import ResizeVolume
 from colla.core.volumes.requests import DescribeVolume
+from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, warn_about_service
 from colla.model.service import BYTES_MAX, Service, VolumeSpec
@@ -41,7 +42,7 @@ def warn_about_size(core: Core, service: Service, volume: VolumeSpec) -> tuple[F
     text += ", so they may be full before its volume is. `colla status` warns before that."
     needed = format_size_argument(compute_contribution_needed(core.context, service, volume))
     hint = f"To be safe, run `colla node contribute --disk {needed}`{ELSEWHERE}on those that contribute less."
-    return (warn_about_service(name, "disk_too_small", text, hint=hint),)
+    return (warn_about_service(name, kinds.DISK_TOO_SMALL, text, hint=hint),)
 
 
 @routes.post(
@@ -71,7 +72,7 @@ async def _resize_volume(call: ApiCall[VolumeResizeRequest]) -> VolumeResizeResp
     if service.active and status.primary and not await _wait_until_enforced(call, service, status):
         text = f"The replica on {core.node_name(status.primary)} has not confirmed the new size."
         hint = f"If that persists, run `colla restart {name}`."
-        findings.append(warn_about_service(name, "size_unconfirmed", text, hint=hint))
+        findings.append(warn_about_service(name, kinds.SIZE_UNCONFIRMED, text, hint=hint))
     return VolumeResizeResponse(name, size_bytes, tuple(findings))
 
 

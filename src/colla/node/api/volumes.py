@@ -41,6 +41,7 @@ from colla.core.services.requests import (
 )
 from colla.core.volumes.remedies import choose_failover_node
 from colla.core.volumes.requests import DescribeVolume, ForceFailover, StartFromLocalCopy
+from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, warn_about_service
 from colla.model.ids import NodeId
@@ -61,7 +62,7 @@ from colla.node.api.deploy_settings import describe_changes, is_update_unstarted
 from colla.node.api.exclusion import warn_about_allowed_nodes
 from colla.node.api.objects import parse_absolute_path
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
-from colla.node.volumes.capture_report import UNSAVED_CODES, check_capture, check_setup, fetch_capture_report
+from colla.node.volumes.capture_report import check_capture, check_setup, fetch_capture_report
 from colla.node.volumes.fault_report import check_disks
 from colla.node.volumes.snapshots.maintenance import purge_at_s
 from colla.node.volumes.snapshots.rpc import (
@@ -208,7 +209,7 @@ async def list_capture_warnings(call: ApiCall[Any]) -> list[Finding]:
         for (service, _), report in zip(running, reports, strict=True)
         for check in (check_capture, check_setup)
         for finding in check(core.display_name(service), service.specification, report)
-        if finding.code not in UNSAVED_CODES  # The assessment of fault tolerance reports that.
+        if not finding.kind.means_unsaved_writes  # The assessment of fault tolerance reports that.
     ]
 
 
@@ -231,7 +232,7 @@ def list_unsent_write_warnings(core: Core) -> list[Finding]:
     return [
         unsent_writes_warning(names[problem.name], core.node_name(NodeId(problem.subject)))
         for problem in core.problems.list_open()
-        if problem.code == "unsent_writes" and problem.name in names
+        if problem.kind is kinds.UNSENT_WRITES and problem.name in names
     ]
 
 
@@ -323,7 +324,7 @@ async def snapshot_before_change(
         return shorten_id(taken.id), ()
     except CollaError as error:
         text = f"Could not take a snapshot of the volume before the change. {error}"
-        return "", (warn_about_service(call.core.display_name(service), "no_undo_snapshot", text),)
+        return "", (warn_about_service(call.core.display_name(service), kinds.NO_UNDO_SNAPSHOT, text),)
 
 
 async def wait_for_primary(call: ApiContext, service: Service) -> NodeId:
@@ -415,7 +416,7 @@ async def _import_archive(call: ApiCall[VolumeImportRequest]) -> VolumeRestoreRe
             "A volume stores no pipes, devices, ACLs or extended attributes outside `user.*`, so those were "
             f"not restored. This affects {archive.first_loss[:200].decode(errors='replace')!r}{more}."
         )
-        warning = warn_about_service(outcome.service, "metadata_not_restored", text)
+        warning = warn_about_service(outcome.service, kinds.METADATA_NOT_RESTORED, text)
         outcome = replace(outcome, findings=(*outcome.findings, warning))
     return replace(outcome, archive_bytes=archive.size_bytes, archive_written_at_s=archive.written_at_s)
 
@@ -568,7 +569,7 @@ def _warn_about_restrictions(
         return ()
     names = ", ".join(map(format_setting, kept))
     text = f"A rollback admits nobody, so these settings are not restored: {names}."
-    return (warn_about_service(name, "restrictions_kept", text, hint="To change them, deploy again."),)
+    return (warn_about_service(name, kinds.RESTRICTIONS_KEPT, text, hint="To change them, deploy again."),)
 
 
 @routes.post(

@@ -28,6 +28,7 @@ from colla.core.contract.events import HostedBackupsMeasured
 from colla.core.contract.roles import Permission
 from colla.core.contract.views import MemberInfo
 from colla.core.node import Core
+from colla.model import finding_kinds as kinds
 from colla.model.contribution import AgentKind, Contribution
 from colla.model.errors import CollaError
 from colla.model.findings import Finding
@@ -197,7 +198,7 @@ class BackupHost:
                     f"{last}. This node destroys them from {expiry} on."
                 )
                 hint = f"Ask {name} why. To undo it, run `colla backup hosted {name} --rollback TIME`."
-                warnings.append(Finding("warning", "hosted_backups_deleted", text, hint))
+                warnings.append(Finding("warning", kinds.HOSTED_BACKUPS_DELETED.code, text, hint))
         return warnings
 
     def _get_owner(self, caller: NodeId) -> MemberId:

@@ -32,6 +32,7 @@ import msgspec
 import psutil
 
 from colla.api.backups import BACKUP_CREDENTIALS, BackupInfo
+from colla.model import finding_kinds as kinds
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.findings import Finding
 from colla.model.ids import ServiceId
@@ -419,7 +420,9 @@ class ResticRepository:
                 f"{len(skipped)} of the backups in {self._address} cannot be read, including "
                 f"{min(skipped)[:8]}. The newest backup of a service may be among them."
             )
-            findings.append(Finding("warning", "backup_damaged", text, f"Check {self.storage_name}."))
+            findings.append(
+                Finding("warning", kinds.BACKUP_DAMAGED.code, text, f"Check {self.storage_name}.")
+            )
         found = [
             snapshot
             for snapshot in snapshots

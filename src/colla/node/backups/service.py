@@ -28,8 +28,10 @@ from colla.api.backups import HOSTED_RETENTION_DAYS, BackupInfo, BackupRunRespon
 from colla.core.contract.effects import LocalEvent
 from colla.core.contract.events import BackupOutcomeReported, BackupScheduled
 from colla.core.node import Core
+from colla.model import finding_kinds as kinds
 from colla.model.encryption import CONTENT_KEY_BYTES
 from colla.model.errors import CollaError
+from colla.model.finding_kinds import FindingKind
 from colla.model.findings import Finding, Fix, FixAction, warn_about_service
 from colla.model.ids import MemberId, NodeId, ServiceId
 from colla.model.service import Service
@@ -676,7 +678,9 @@ class BackupService:
         hint = "The service's owner can see why with `colla backup ls`."
         name = self._core().display_name(service)
         findings = self._list_loss_warnings(name, plan, {me: status})
-        findings += (warn_about_service(name, "backup_problem", status.problem),) if status.problem else ()
+        findings += (
+            (warn_about_service(name, kinds.BACKUP_PROBLEM, status.problem),) if status.problem else ()
+        )
         self._report(BackupOutcomeReported(service.id, hint if findings else ""))
         await self._synchronize(service.id)
         return outcome or BackupRunResponse(
@@ -708,7 +712,7 @@ class BackupService:
                 f"with `colla backup hosted {core.member_name(core.context.require_member())} --rollback "
                 f"TIME`. {hint}"
             )
-        return (warn_about_service(name, "backups_removed", f"{name}: {LOST_BACKUPS}", hint=hint),)
+        return (warn_about_service(name, kinds.BACKUPS_REMOVED, f"{name}: {LOST_BACKUPS}", hint=hint),)
 
     async def _back_up_and_verify(
         self, service: Service, plan: BackupPlan, repository: ResticRepository, status: BackupRunStatus
@@ -831,7 +835,7 @@ class BackupService:
                 name = self._core().display_name(service)
                 text = f"{name}: Its backups have stopped, because it was transferred to you."
                 fixes = (Fix("enable_backups"), Fix("disable_backups"))
-                warning = warn_about_service(name, "backups_stopped", text, *fixes)
+                warning = warn_about_service(name, kinds.BACKUPS_STOPPED, text, *fixes)
                 found.append(BackupScheduleInfo(name, "", findings=(warning,)))
         return sorted(
             (summary for summary in found if summary.interval_s or summary.findings),
@@ -868,10 +872,10 @@ class BackupService:
             )
             fixes = (Fix("use_recovery_file"), Fix("enable_backups"))
             return (
-                warn_about_service(name, "backup_plan_unshared", text, *fixes, hint="Start one of them."),
+                warn_about_service(name, kinds.BACKUP_PLAN_UNSHARED, text, *fixes, hint="Start one of them."),
             )
         text = f"{name}: Your nodes cannot share the backup settings. {error}"
-        return (warn_about_service(name, "backup_plan_unshared", text, Fix("show_backups")),)
+        return (warn_about_service(name, kinds.BACKUP_PLAN_UNSHARED, text, Fix("show_backups")),)
 
     def describe_schedule(self, service: Service) -> BackupScheduleInfo:
         """Describe the backups of a service for which the local member has set a plan."""
@@ -880,8 +884,8 @@ class BackupService:
         plan = self.store.plans.get(service.id)
         name = core.display_name(service)
 
-        def warn(code: str, text: str, action: FixAction = "show_backups") -> tuple[Finding, ...]:
-            return (warn_about_service(name, code, f"{name}: {text}", Fix(action)),)
+        def warn(kind: FindingKind, text: str, action: FixAction = "show_backups") -> tuple[Finding, ...]:
+            return (warn_about_service(name, kind, f"{name}: {text}", Fix(action)),)
 
         findings = self._describe_sharing_error(service)
         if plan is None or not plan.interval_s:
@@ -892,7 +896,9 @@ class BackupService:
             loss = hosted.explain_absence()
             fix = Fix("back_up_all", value="DIRECTORY")
             hint = "Its owner may still have a copy."
-            warning = warn_about_service(name, "backup_problem", f"{name}: {loss.message}", fix, hint=hint)
+            warning = warn_about_service(
+                name, kinds.BACKUP_PROBLEM, f"{name}: {loss.message}", fix, hint=hint
+            )
             return BackupScheduleInfo(
                 name, hosted.address, plan.interval_s, error=loss.message, findings=(warning,), is_lost=True
             )
@@ -906,17 +912,17 @@ class BackupService:
         error = f"On {core.node_name(problem[0])}: {problem[1].problem}" if problem else ""
         if not (is_owned := self._is_owned(service)):
             text = "Its backups have stopped, because you no longer own it."
-            findings = warn("backups_stopped", text, "disable_backups")
+            findings = warn(kinds.BACKUPS_STOPPED, text, "disable_backups")
         elif missed >= schedule.MISSED_RUNS_WARNED:
             cause = f"One is running on {core.node_name(running[0])}." if running else error
             if host := self.find_sleeping_host(plan.target.repository):
                 cause = f"{core.node_name(host)} stores them and is offline. Switch it on."
             text = f"{missed} scheduled backups were missed. {cause}".strip()
-            findings = warn("backups_missed", text, "show_backups" if cause else "run_backup")
+            findings = warn(kinds.BACKUPS_MISSED, text, "show_backups" if cause else "run_backup")
         elif problem and (problem[1].is_lost or not (succeeded_s and problem[1].failed_s)):
             # A single failure can wait for the retry, unless there is no backup at all.
             text = f"Its backup {'failed' if problem[1].failed_s else 'has a problem'}. {error}"
-            findings = warn("backup_problem", text)
+            findings = warn(kinds.BACKUP_PROBLEM, text)
         losses = self._list_loss_warnings(name, plan, runs)
         return BackupScheduleInfo(
             name,

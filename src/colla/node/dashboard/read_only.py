@@ -21,12 +21,12 @@ from colla.api.messaging import EventsQuery
 from colla.api.services import ServiceInfo, WhyQuery, WhyResponse
 from colla.api.volumes import VolumeStatusResponse
 from colla.core.node import Core
+from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
 from colla.model.service import Specification
 from colla.node.api.routes import ApiCall, ApiRoute
 from colla.node.ingress.token_lookup import can_use
-from colla.node.monitoring.causes import RISK_CODES
 
 
 def make_read_only_error() -> CollaError:
@@ -80,7 +80,7 @@ def _redact(response: object) -> object:
         case HealthResponse():
             # The other findings, the alerts and the backups are those of the node's owner.
             public = (
-                *RISK_CODES,
+                *(kind.code for kind in kinds.list_kinds() if kind.cause),
                 *(finding.code for at in response.fault_tolerance for finding in at.findings),
             )
             return replace(

@@ -26,6 +26,7 @@ from colla.api.dashboard import DashboardDeployRequest, DashboardFileRequest
 from colla.api.objects import ObjectPutRequest, ObjectPutResponse
 from colla.api.protocol import EmptyResponse
 from colla.api.services import ServiceChangeResponse, ServiceInfo
+from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.findings import warn_about_service
 from colla.node.api.objects import put_object
@@ -262,7 +263,7 @@ class UploadManager:
             text = f"A service named {plan.specification.name} already exists."
             raise CollaError("name_taken", text, "Choose another name, or replace the existing service.")
         change, remarks = await deploy_from_dashboard(self._node, plan, {})
-        notes = (warn_about_service(change.name, "project", text) for text in remarks)
+        notes = (warn_about_service(change.name, kinds.PROJECT, text) for text in remarks)
         return msgspec.structs.replace(change, findings=(*change.findings, *notes))
 
 

@@ -19,6 +19,7 @@ from colla.core.domains.registry import GatewayState
 from colla.core.domains.renewal import DAY_S
 from colla.core.node import Core
 from colla.http.trusted_roots import load_trusted_roots
+from colla.model import finding_kinds as kinds
 from colla.model.domains import DNS_MANUAL, DNS_PROVIDER, GroupDomain
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, FindingStatus, Fix
@@ -37,15 +38,15 @@ if TYPE_CHECKING:
     import ssl
 
 CHECK_ORDER = (
-    "delegation",
-    "gateways",
-    "records",
-    "ports",
-    "tunnel",
-    "challenges",
-    "certificates",
-    "services",
-    "names",
+    kinds.DELEGATION,
+    kinds.GATEWAYS,
+    kinds.RECORDS,
+    kinds.PORTS,
+    kinds.TUNNEL,
+    kinds.CHALLENGES,
+    kinds.CERTIFICATES,
+    kinds.SERVICES,
+    kinds.NAMES,
 )
 DNS_TIMEOUT_S = 4.0
 GATEWAY_TIMEOUT_S = 15.0
@@ -105,12 +106,14 @@ class DomainChecker:
         found = [delegation, *(check for report in reports for check in report)]
         if not gateways:
             fix = Fix("add_gateway", domain=domain.name)
-            found.append(Finding("problem", "gateways", "The domain has no gateway.", fixes=(fix,)))
+            found.append(Finding("problem", kinds.GATEWAYS.code, "The domain has no gateway.", fixes=(fix,)))
         elif not any(gateway.is_online for gateway in gateways):
-            found.append(Finding("problem", "gateways", "No gateway is online.", "Start one of them."))
+            found.append(
+                Finding("problem", kinds.GATEWAYS.code, "No gateway is online.", "Start one of them.")
+            )
         if domain.is_tunneled:
-            self_tested = [check.node for check in found if check.code == "tunnel"]
-            found = [check for check in found if check.code != "tunnel"]
+            self_tested = [check.node for check in found if check.kind is kinds.TUNNEL]
+            found = [check for check in found if check.kind is not kinds.TUNNEL]
             found += await check_tunnel(self._core(), domain, resolved, self_tested)
         elif domain.settings.dns == DNS_PROVIDER:
             found += await _check_provider_records(self._core(), domain, resolved)
@@ -120,7 +123,7 @@ class DomainChecker:
             found += await self._check_services(domain, resolved)
         found += self._list_unapproved(domain)
         return sorted(
-            found, key=lambda check: CHECK_ORDER.index(check.code) if check.code in CHECK_ORDER else 0
+            found, key=lambda check: CHECK_ORDER.index(check.kind) if check.kind in CHECK_ORDER else 0
         )
 
     def diagnose(self) -> list[Finding]:
@@ -134,18 +137,22 @@ class DomainChecker:
                     if not gateway.is_online and gateway.addresses:
                         text = f"{core.node_name(gateway.node)}, a gateway of {domain.name}, is offline."
                         found.append(
-                            Finding("warning", "domains", f"{text} DNS may still list it.", "", fixes)
+                            Finding(
+                                "warning", kinds.DOMAINS.code, f"{text} DNS may still list it.", "", fixes
+                            )
                         )
             if domain in core.domains.list_tunneled_here() and (error := self._service.tunnel.error):
-                found.append(Finding("problem", "domains", error.message, error.hint))
+                found.append(Finding("problem", kinds.DOMAINS.code, error.message, error.hint))
             if domain not in core.domains.list_served_here():
                 continue
             if (error := self._service.error) is not None:
-                found.append(Finding("problem", "domains", error.message, error.hint))
+                found.append(Finding("problem", kinds.DOMAINS.code, error.message, error.hint))
                 continue
             own = (*self._service.dns.check(domain), *self._check_certificates(domain))
             failed = [check for check in own if check.status in ("warning", "problem")]
-            found += [Finding(check.status, "domains", check.text, "", fixes) for check in failed[:1]]
+            found += [
+                Finding(check.status, kinds.DOMAINS.code, check.text, "", fixes) for check in failed[:1]
+            ]
         return found
 
     # -- gateways -------------------------------------------------------------------------------------------
@@ -154,15 +161,21 @@ class DomainChecker:
         name = self._core().node_name(gateway.node)
         if not gateway.is_online:
             fix = Fix("remove_gateway", domain=domain.name, value=name)
-            return [Finding("warning", "gateways", f"{name} is offline.", "Start it.", (fix,), node=name)]
+            return [
+                Finding("warning", kinds.GATEWAYS.code, f"{name} is offline.", "Start it.", (fix,), node=name)
+            ]
         if not (gateway.consents or domain.is_tunneled):
             text = f"The owner of {name} has not agreed to open ports 80 and 443."
-            return [Finding("problem", "gateways", text, fixes=(Fix("allow_https", node=name),), node=name)]
+            return [
+                Finding(
+                    "problem", kinds.GATEWAYS.code, text, fixes=(Fix("allow_https", node=name),), node=name
+                )
+            ]
         try:
             request = GatewayCheckRequest(domain.name)
             found = await self._service.rpc.call(gateway.node, CHECK_GATEWAY, request, GATEWAY_TIMEOUT_S)
         except CollaError as error:
-            found = [Finding("problem", "gateways", error.message, error.hint)]
+            found = [Finding("problem", kinds.GATEWAYS.code, error.message, error.hint)]
         return [msgspec.structs.replace(check, node=name) for check in found]
 
     async def _authorize(self, caller: NodeId, request: GatewayCheckRequest) -> None:
@@ -180,9 +193,13 @@ class DomainChecker:
         await service.retry_start()
         if service.is_fetching_caddy:
             last = f" The last attempt failed. {service.error}" if service.error else ""
-            return [Finding("waiting", "gateways", f"{name} is downloading Caddy.{last}")]
+            return [Finding("waiting", kinds.GATEWAYS.code, f"{name} is downloading Caddy.{last}")]
         if service.error is not None:
-            return [Finding("problem", "gateways", f"{name}: {service.error.message}", service.error.hint)]
+            return [
+                Finding(
+                    "problem", kinds.GATEWAYS.code, f"{name}: {service.error.message}", service.error.hint
+                )
+            ]
         domain = next(
             (served for served in core.domains.list_served_here() if served.name == request.domain), None
         )
@@ -190,17 +207,17 @@ class DomainChecker:
         ports = service.ports
         addresses = service.addresses
         if domain is None or caddy is None or ports is None or addresses is None:
-            return [Finding("waiting", "gateways", f"{name} is opening its ports.")]
+            return [Finding("waiting", kinds.GATEWAYS.code, f"{name} is opening its ports.")]
         service.certificates.retry_trials()
-        found = [Finding("ok", "gateways", f"{name} terminates TLS at {', '.join(addresses)}.")]
+        found = [Finding("ok", kinds.GATEWAYS.code, f"{name} terminates TLS at {', '.join(addresses)}.")]
         if not addresses:
             is_double_nat = any(mapper.mapping.double_nat_ip for mapper in ports.mappers.values())
             text = f"{name} does not know a public address of its own."
             hint = ports.suggest_fix(HTTPS_PORT) if is_double_nat else ""
-            found = [Finding("problem", "gateways", text, hint, (Fix("set_address", node=name),))]
+            found = [Finding("problem", kinds.GATEWAYS.code, text, hint, (Fix("set_address", node=name),))]
         if not caddy.is_sandboxed:
             text = f"Caddy runs without a sandbox on {name}."
-            found.append(Finding("warning", "gateways", text, fixes=(Fix("run_doctor", node=name),)))
+            found.append(Finding("warning", kinds.GATEWAYS.code, text, fixes=(Fix("run_doctor", node=name),)))
 
         async def check_port(address: str, port: int) -> Finding:
             result = await service.witnesses.probe_from_outside(address, port, caddy.nonce)
@@ -208,12 +225,12 @@ class DomainChecker:
             if result is None:
                 text = f"{what} was not tested, because no node in another network could try it."
                 return Finding(
-                    "warning", "ports", text, f"If visitors get no answer: {ports.suggest_fix(port)}"
+                    "warning", kinds.PORTS.code, text, f"If visitors get no answer: {ports.suggest_fix(port)}"
                 )
             if result.body == caddy.nonce:
-                return Finding("ok", "ports", f"{what} is reachable from another network.")
+                return Finding("ok", kinds.PORTS.code, f"{what} is reachable from another network.")
             text = f"{what} is not reachable from another network: {result.describe_failure()}."
-            return Finding("problem", "ports", text, ports.suggest_fix(port))
+            return Finding("problem", kinds.PORTS.code, text, ports.suggest_fix(port))
 
         found += await run_all(
             *(check_port(address, port) for address in addresses for port in ports.mappers)
@@ -227,14 +244,14 @@ class DomainChecker:
         name = core.node_name(core.identity.node)
         port = self._service.tunnel
         if port.error is not None:
-            return [Finding("problem", "gateways", f"{name}: {port.error.message}", port.error.hint)]
+            return [Finding("problem", kinds.GATEWAYS.code, f"{name}: {port.error.message}", port.error.hint)]
         if not port.is_open:
-            return [Finding("waiting", "gateways", f"{name} is opening the tunnel's port.")]
+            return [Finding("waiting", kinds.GATEWAYS.code, f"{name} is opening the tunnel's port.")]
         url = format_tunnel_url(core.identity.group)
-        found = [Finding("ok", "gateways", f"{name} accepts the tunnel's requests at {url}.")]
+        found = [Finding("ok", kinds.GATEWAYS.code, f"{name} accepts the tunnel's requests at {url}.")]
         probes = await send_probes(core, domain, await _resolve_hosts([domain.login_host]))
         if any(sent.gateway == core.identity.node for sent in probes):
-            found.append(Finding("ok", "tunnel", f"{name} has reached itself through the tunnel."))
+            found.append(Finding("ok", kinds.TUNNEL.code, f"{name} has reached itself through the tunnel."))
         return found
 
     def _check_certificates(self, domain: GroupDomain) -> list[Finding]:
@@ -266,18 +283,26 @@ class DomainChecker:
                         f"{node} cannot renew its certificate for {name}, which expires at {until}: {reason}."
                     )
                     status: FindingStatus = "warning" if expiries[name] > now_s + 2 * DAY_S else "problem"
-                    found.append(Finding(status, "certificates", text, hint))
+                    found.append(Finding(status, kinds.CERTIFICATES.code, text, hint))
             elif reason and not (obstacle is not None and obstacle.is_repeating):
                 text = f"{node} has no certificate for {name}: {reason}."
-                found.append(Finding("problem", "challenges" if obstacle else "certificates", text, hint))
+                found.append(
+                    Finding(
+                        "problem", kinds.CHALLENGES.code if obstacle else kinds.CERTIFICATES.code, text, hint
+                    )
+                )
             else:
                 last = f" At the last attempt, {reason}." if reason else ""
                 found.append(
-                    Finding("waiting", "certificates", f"{node} is ordering a certificate for {name}.{last}")
+                    Finding(
+                        "waiting",
+                        kinds.CERTIFICATES.code,
+                        f"{node} is ordering a certificate for {name}.{last}",
+                    )
                 )
         if valid and not found:
             text = f"{node} has a certificate for each name. The first expires at {_format_time(min(valid))}."
-            found.append(Finding("ok", "certificates", text))
+            found.append(Finding("ok", kinds.CERTIFICATES.code, text))
         return found
 
     def _check_revocations(self, domain: GroupDomain) -> list[Finding]:
@@ -292,7 +317,7 @@ class DomainChecker:
                 reason = f": {stored.error}" if stored and stored.error else ""
                 hint = f"The gateways try every hour. It expires at {_format_time(due.issued.expires_s)}."
                 found[due.node] = Finding(
-                    "warning", "certificates", f"{text} is not revoked yet{reason}.", hint
+                    "warning", kinds.CERTIFICATES.code, f"{text} is not revoked yet{reason}.", hint
                 )
         return list(found.values())
 
@@ -327,7 +352,9 @@ class DomainChecker:
         hosts = core.domains.list_hosts(domain)
         if not hosts:
             fix = Fix("add_host", domain=domain.name)
-            return [Finding("warning", "names", "No service has a name in the domain yet.", fixes=(fix,))]
+            return [
+                Finding("warning", kinds.NAMES.code, "No service has a name in the domain yet.", fixes=(fix,))
+            ]
         roots = await asyncio.to_thread(load_trusted_roots)
         limit = asyncio.Semaphore(CONCURRENT_HOSTS_MAX)
         online = [
@@ -359,7 +386,7 @@ class DomainChecker:
                 name = core.display_name(service)
                 text = f"The service {name} of {core.member_name(service.owner)} asks for {host}."
                 fix = Fix("bind_host", name, member=core.member_name(domain.owner), value=host)
-                found.append(Finding("warning", "names", text, fixes=(fix,), service=name))
+                found.append(Finding("warning", kinds.NAMES.code, text, fixes=(fix,), service=name))
         return found
 
 
@@ -381,7 +408,7 @@ def compare_records(
     found = []
     if listed is None:
         hint = "Check the domain's name servers at its registrar, and this computer's own DNS."
-        return [Finding("problem", "records", f"The DNS lookup of {subject} failed.", hint)]
+        return [Finding("problem", kinds.RECORDS.code, f"The DNS lookup of {subject} failed.", hint)]
     if missing := [address for address in wanted if address not in listed]:
         owners = dict.fromkeys(
             host if listed or host == domain.name else f"*.{domain.name}" for host in hosts
@@ -395,15 +422,17 @@ def compare_records(
         hint += " (or add the address to the wildcard record that these names use)." if listed else ""
         status: FindingStatus = "warning" if any(address in wanted for address in listed) else "problem"
         found.append(
-            Finding(status, "records", f"DNS does not list {', '.join(missing)} for {subject}.", hint)
+            Finding(
+                status, kinds.RECORDS.code, f"DNS does not list {', '.join(missing)} for {subject}.", hint
+            )
         )
     for address in (address for address in listed if address not in wanted):
         name = gateway_names.get(address)
         what = f"the address of {name}, which is not serving" if name else "which is not a gateway's address"
         text = f"DNS lists {address} for {subject}, {what}. Visitors who try it first may wait for minutes."
         hint = f"At your DNS provider, delete the {'AAAA' if ':' in address else 'A'} record with {address}."
-        found.append(Finding("problem", "records", text, hint))
-    return found or [Finding("ok", "records", f"DNS lists {', '.join(listed)} for {subject}.")]
+        found.append(Finding("problem", kinds.RECORDS.code, text, hint))
+    return found or [Finding("ok", kinds.RECORDS.code, f"DNS lists {', '.join(listed)} for {subject}.")]
 
 
 async def _check_provider_records(
@@ -425,7 +454,9 @@ async def _check_provider_records(
     ]
     if not wrong:
         listed = sorted({address for found in resolved.values() for address in found or ()})
-        return [Finding("ok", "records", f"DNS lists {', '.join(listed)} for {', '.join(resolved)}.")]
+        return [
+            Finding("ok", kinds.RECORDS.code, f"DNS lists {', '.join(listed)} for {', '.join(resolved)}.")
+        ]
     text = f"DNS does not list only working gateways for {', '.join(wrong)}."
     if provider is not None:
         own = (await _resolve_hosts([provider.name]))[provider.name] or []
@@ -438,9 +469,11 @@ async def _check_provider_records(
                 for host in wrong
             )
             return [
-                Finding("problem", "records", text, f"At your DNS provider, set: {' and '.join(records)}")
+                Finding(
+                    "problem", kinds.RECORDS.code, text, f"At your DNS provider, set: {' and '.join(records)}"
+                )
             ]
-    return [Finding("waiting", "records", f"{text} Resolvers may still have older records.")]
+    return [Finding("waiting", kinds.RECORDS.code, f"{text} Resolvers may still have older records.")]
 
 
 async def _fetch_first_page(
@@ -452,26 +485,28 @@ async def _fetch_first_page(
     for address, result in zip(addresses, results, strict=True):
         text = f"{url} cannot be opened at {address} from this computer: {result.describe_failure()}."
         if result.outcome == "no_route":
-            found.append(Finding("warning", "services", text))
+            found.append(Finding("warning", kinds.SERVICES.code, text))
         elif result.outcome == "untrusted":
             hint = "Check this computer's clock, and that browsers trust the domain's certificate authority."
-            found.append(Finding("problem", "services", text, hint))
+            found.append(Finding("problem", kinds.SERVICES.code, text, hint))
         elif result.outcome != "answered":
             hint = (
                 "If this computer is behind that gateway's router, the router lacks hairpin NAT, and "
                 "devices in this LAN need another gateway or the LAN gateway. Try it on mobile data."
             )
-            found.append(Finding("warning", "services", text, hint))
+            found.append(Finding("warning", kinds.SERVICES.code, text, hint))
         elif result.status >= 500 or result.error_code == "service_unknown":
             text = f"{url} responds with status {result.status} at {address}."
             fix = Fix("explain_service", service)
-            found.append(Finding("problem", "services", text, fixes=(fix,), service=service))
+            found.append(Finding("problem", kinds.SERVICES.code, text, fixes=(fix,), service=service))
     working = [
         address for address, result in zip(addresses, results, strict=True) if result.outcome == "answered"
     ]
     if working and all(check.status != "problem" for check in found):
         found.append(
-            Finding("ok", "services", f"{url} responds with a valid certificate at {', '.join(working)}.")
+            Finding(
+                "ok", kinds.SERVICES.code, f"{url} responds with a valid certificate at {', '.join(working)}."
+            )
         )
     return found
 
@@ -485,11 +520,11 @@ async def _check_delegation(domain: GroupDomain) -> Finding:
             zone = await dns.asyncresolver.zone_for_name(domain.name, resolver=dns.asyncresolver.Resolver())
     except (dns.exception.DNSException, TimeoutError):
         hint = "Check the domain's name servers at its registrar, and this computer's own DNS."
-        return Finding("problem", "delegation", f"No name server answers for {domain.name}.", hint)
+        return Finding("problem", kinds.DELEGATION.code, f"No name server answers for {domain.name}.", hint)
     if "." not in (name := zone.to_text(omit_final_dot=True).strip(".")):
         hint = "Register the domain, or enter its name servers at the registrar. That may take hours."
-        return Finding("problem", "delegation", f"{domain.name} does not exist in DNS.", hint)
-    return Finding("ok", "delegation", f"The name servers of {name} answer for the domain.")
+        return Finding("problem", kinds.DELEGATION.code, f"{domain.name} does not exist in DNS.", hint)
+    return Finding("ok", kinds.DELEGATION.code, f"The name servers of {name} answer for the domain.")
 
 
 async def _resolve_hosts(hosts: Sequence[str]) -> dict[str, list[str] | None]:

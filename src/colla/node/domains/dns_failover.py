@@ -19,6 +19,7 @@ from colla.core.domains.renewal import DAY_S
 from colla.core.node import Core
 from colla.http.destinations import DestinationGuard
 from colla.http.trusted_roots import load_trusted_roots
+from colla.model import finding_kinds as kinds
 from colla.model.domains import DNS_PROVIDER, DYNDNS2, DnsProvider, GroupDomain
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix
@@ -229,8 +230,8 @@ class DnsFailover:
         change_dns = Fix("change_dns", domain=domain.name, value=writer.provider.kind)
         if core.identity.node not in dict(writer.provider.secrets):
             text = f"{name} lacks the secret of the DNS provider, so it cannot remove a dead gateway."
-            return [Finding("warning", "records", text, fixes=(change_dns,))]
+            return [Finding("warning", kinds.RECORDS.code, text, fixes=(change_dns,))]
         if error := writer.error:
             fixes = (change_dns,) if error.code == "dns_refused" else ()
-            return [Finding("problem", "records", f"{name}: {error.message}", error.hint, fixes)]
+            return [Finding("problem", kinds.RECORDS.code, f"{name}: {error.message}", error.hint, fixes)]
         return []

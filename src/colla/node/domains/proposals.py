@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from colla.core.node import Core
+from colla.model import finding_kinds as kinds
 from colla.model.base_url import choose_base_url
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.service import Service
@@ -36,10 +37,10 @@ def propose_base_url(core: Core, service: Service) -> list[Finding]:
     if not hosts:
         text = f"The links of {name} lead to {url}, which is no longer its name."
         fix = Fix("drop_host", member=owner, value=service.accepted_hosts[0])
-        return [warn_about_service(name, "base_url_unbound", text, fix)]
+        return [warn_about_service(name, kinds.BASE_URL_UNBOUND, text, fix)]
     text = (
         f"{name} has been given the name {hosts[0]}, but its links still lead to {url}. Whoever controls the "
         "new name could read links to it, including those that reset passwords."
     )
     fix = Fix("accept_host", member=owner, value=hosts[0])
-    return [warn_about_service(name, "base_url_proposed", text, fix)]
+    return [warn_about_service(name, kinds.BASE_URL_PROPOSED, text, fix)]

@@ -19,6 +19,7 @@ from colla.core.node import Core
 from colla.gateway.interface import BACKLOG
 from colla.gateway.port_forward import PortForwardManager
 from colla.gateway.public_forward import PublicTcpForward, PublicUdpForward
+from colla.model import finding_kinds as kinds
 from colla.model.contribution import Contribution
 from colla.model.domains import GroupDomain, PublicPort
 from colla.model.errors import CollaError
@@ -160,23 +161,27 @@ class PublishedPortManager:
             find_target(core.catalog.service(port.service), port)
         except CollaError as error:
             fix = Fix("unpublish_port", domain=domain.name, value=port.label)
-            return Finding("problem", "ports", f"{what} is closed. {error.message}", error.hint, (fix,))
+            return Finding(
+                "problem", kinds.PORTS.code, f"{what} is closed. {error.message}", error.hint, (fix,)
+            )
         if core.contribution.public_ports is not True:
             text = f"{what} is closed, because its owner has not agreed."
-            return Finding("problem", "ports", text, fixes=(Fix("allow_public_ports", node=node),))
+            return Finding("problem", kinds.PORTS.code, text, fixes=(Fix("allow_public_ports", node=node),))
         if port.label in self._failed:
             failure = self._failed[port.label][0]
-            return Finding("problem", "ports", f"{node}: {failure.message}", failure.hint)
+            return Finding("problem", kinds.PORTS.code, f"{node}: {failure.message}", failure.hint)
         if opened is None or (opened.mapper.enabled and not opened.mapper.is_settled):
-            return Finding("waiting", "ports", f"{what} is being opened.")
+            return Finding("waiting", kinds.PORTS.code, f"{what} is being opened.")
         if opened.published != port:
             text = f"{what} belongs to another domain."
-            return Finding("problem", "ports", text, "Publish the service on another port.")
+            return Finding("problem", kinds.PORTS.code, text, "Publish the service on another port.")
         if _is_behind_router() and not opened.mapper.mapping.address:
             target = f"port {opened.mapper.port} of {default_routes()[0].local_ip}"
             hint = f"On its router, forward port {port.label} to {target}, unless you already have."
-            return Finding("warning", "ports", f"{what} is open, but its router refused to forward it.", hint)
-        return Finding("ok", "ports", f"{what} is open. It was not tested from another network.")
+            return Finding(
+                "warning", kinds.PORTS.code, f"{what} is open, but its router refused to forward it.", hint
+            )
+        return Finding("ok", kinds.PORTS.code, f"{what} is open. It was not tested from another network.")
 
 
 def _is_behind_router() -> bool:

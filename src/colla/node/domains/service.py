@@ -24,6 +24,7 @@ from colla.core.domains.registry import GatewayBody, PublishGateway
 from colla.core.node import Core
 from colla.gateway.port_forward import PortForwardManager
 from colla.http.destinations import DestinationGuard
+from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix
 from colla.node.domains.acme_jobs import AcmeChallenges, AcmeJob, AcmeResult, run_job
@@ -214,7 +215,10 @@ class HttpsService:
         """Return a warning for each listener that should be open and is not."""
         texts = [f"This node cannot serve HTTPS. {self.error}"] if self.error else []
         texts += [str(error) for error in (self.tunnel.error, *self.published_ports.list_errors()) if error]
-        return [Finding("warning", "listener_failed", text, fixes=(Fix("show_domains"),)) for text in texts]
+        return [
+            Finding("warning", kinds.LISTENER_FAILED.code, text, fixes=(Fix("show_domains"),))
+            for text in texts
+        ]
 
     async def _start_listening(self) -> CaddyProcess | None:
         """Open the ports and start Caddy. Return None if the consent has ended during its download."""

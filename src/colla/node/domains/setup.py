@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from colla.api.domains import DomainSetup, SetupInstruction, SetupStatus, SetupStep
 from colla.core.node import Core
 from colla.core.services.catalog import may_change
+from colla.model import finding_kinds as kinds
 from colla.model.domains import DNS_MANUAL, GroupDomain, canonicalize_domain
 from colla.model.findings import Finding, Fix
 from colla.model.service import Service
@@ -61,22 +62,24 @@ def describe_setup(core: Core, domain: GroupDomain, checks: Sequence[Finding]) -
     codes = TUNNEL_STEPS if domain.is_tunneled else DIRECT_STEPS
     findings: dict[str, list[Finding]] = {code: [] for code in codes}
     is_reachable = not any(
-        check.status == "problem" and check.code in ("records", "ports") for check in checks
+        check.status == "problem" and check.kind in (kinds.RECORDS, kinds.PORTS) for check in checks
     )
     for check in checks:
-        if check.code == "challenges" and "certificates" in findings:
+        if check.kind is kinds.CHALLENGES and "certificates" in findings:
             # The failed trial may be older than the user's fix, and the gateway repeats it by itself.
             findings["certificates"].append(
                 replace(check, status="waiting", hint="") if is_reachable else check
             )
-        elif check.code != "names" or check.service:  # The step has its own words for a domain without names.
+        elif (
+            check.kind is not kinds.NAMES or check.service
+        ):  # The step has its own words for a domain without names.
             findings.get(check.code, findings["gateways"]).append(check)
     findings["names"].insert(0, _describe_names(core, domain))
     gateways = core.domains.list_gateways(domain)
     if len(gateways) == 1:
         text = f"{core.node_name(gateways[0].node)} is the only gateway, so the domain fails when it does."
         fix = Fix("add_gateway", domain=domain.name)
-        findings["gateways"].append(Finding("warning", "gateways", text, fixes=(fix,)))
+        findings["gateways"].append(Finding("warning", kinds.GATEWAYS.code, text, fixes=(fix,)))
     steps = [
         SetupStep(code, STEP_TITLES[code], _judge(found), tuple(found), _instruct(core, domain, code, found))
         for code, found in findings.items()
@@ -102,11 +105,11 @@ def _judge(findings: Sequence[Finding]) -> SetupStatus:
 def _describe_names(core: Core, domain: GroupDomain) -> Finding:
     if hosts := core.domains.list_hosts(domain):
         listed = ", ".join(f"{host} leads to {core.display_name(service)}" for host, service in hosts.items())
-        return Finding("ok", "names", f"{listed}.")
+        return Finding("ok", kinds.NAMES.code, f"{listed}.")
     text = "No app has a name in the domain yet."
     if _list_offered_hosts(core, domain):
-        return Finding("problem", "names", text, "Accept one of the offered names.")
-    return Finding("problem", "names", text, fixes=(Fix("add_host", domain=domain.name),))
+        return Finding("problem", kinds.NAMES.code, text, "Accept one of the offered names.")
+    return Finding("problem", kinds.NAMES.code, text, fixes=(Fix("add_host", domain=domain.name),))
 
 
 def _instruct(

@@ -16,6 +16,7 @@ import msgspec
 from colla.core.node import Core
 from colla.gateway.reverse_tunnel import TUNNEL_PROBE_PATH, TunnelProbeReply
 from colla.http.trusted_roots import load_trusted_roots
+from colla.model import finding_kinds as kinds
 from colla.model.domains import GroupDomain
 from colla.model.errors import DECODE_ERRORS
 from colla.model.findings import Finding
@@ -100,7 +101,7 @@ async def check_tunnel(
     """
     if missing := [host for host, addresses in resolved.items() if not addresses]:
         text = f"DNS has no address for {', '.join(missing)}."
-        return [Finding("problem", "tunnel", text, "Set up the tunnel and its DNS record.")]
+        return [Finding("problem", kinds.TUNNEL.code, text, "Set up the tunnel and its DNS record.")]
     probes = await send_probes(core, domain, resolved)
     if problem := find_tunnel_problem(probes, format_tunnel_url(core.identity.group)):
         return [problem]
@@ -109,15 +110,17 @@ async def check_tunnel(
     upgraded = await _send_probe(core, domain, domain.login_host, address, roots, _WEBSOCKET_HEADERS)
     if upgraded.reply is not None and upgraded.reply.is_websocket:
         text = "The tunnel passes on HTTPS, the visitor's address and requests for WebSockets."
-        found = [Finding("ok", "tunnel", text)]
+        found = [Finding("ok", kinds.TUNNEL.code, text)]
     else:
         text = "A request for a WebSocket did not arrive as one, so apps that need them will not work."
-        found = [Finding("warning", "tunnel", text, "Turn on WebSockets at the tunnel's provider.")]
+        found = [Finding("warning", kinds.TUNNEL.code, text, "Turn on WebSockets at the tunnel's provider.")]
     reached = {sent.gateway for sent in probes}
     for gateway in core.domains.list_gateways(domain):
         name = core.node_name(gateway.node)
         if gateway.node in reached or name in self_tested:
-            found.append(Finding("ok", "tunnel", f"Requests through the tunnel reach {name}.", node=name))
+            found.append(
+                Finding("ok", kinds.TUNNEL.code, f"Requests through the tunnel reach {name}.", node=name)
+            )
         elif gateway.is_online:
             past = ", although an earlier one did" if domain.name in gateway.tunneled_domains else ""
             text = f"No test request reached {name}{past}, so colla cannot tell whether it would take over."
@@ -125,7 +128,7 @@ async def check_tunnel(
                 f"Start the tunnel's connector on {name}. If it runs, the provider prefers another one: stop "
                 "that one for a moment, and check again."
             )
-            found.append(Finding("warning", "tunnel", text, hint, node=name))
+            found.append(Finding("warning", kinds.TUNNEL.code, text, hint, node=name))
     return found
 
 
@@ -137,15 +140,17 @@ def find_tunnel_problem(probes: Sequence[TunnelProbe], url: str) -> Finding | No
     replies = [sent.reply for sent in probes if sent.reply is not None]
     if not all(reply.has_host for reply in replies):
         hint = "Remove the setting of the tunnel's route that replaces it."
-        return Finding("problem", "tunnel", "The tunnel does not pass on the visitor's Host header.", hint)
+        return Finding(
+            "problem", kinds.TUNNEL.code, "The tunnel does not pass on the visitor's Host header.", hint
+        )
     if not all(reply.is_https for reply in replies):
         text = "The tunnel does not report HTTPS, so nobody can sign in."
-        return Finding("problem", "tunnel", text, "Make it send the header X-Forwarded-Proto.")
+        return Finding("problem", kinds.TUNNEL.code, text, "Make it send the header X-Forwarded-Proto.")
     if not all(reply.has_address for reply in replies):
         text = (
             "The tunnel does not report the visitors' addresses, so one visitor can use up the limits of all."
         )
-        return Finding("problem", "tunnel", text, "Make it send the header X-Forwarded-For.")
+        return Finding("problem", kinds.TUNNEL.code, text, "Make it send the header X-Forwarded-For.")
     return None
 
 
@@ -163,4 +168,4 @@ def _explain_failure(failed: TunnelProbe, failed_count: int, sent_count: int, ur
         hint = (
             "Check that this name's DNS record leads to the provider, and that it has a certificate for it."
         )
-    return Finding("problem", "tunnel", text, hint)
+    return Finding("problem", kinds.TUNNEL.code, text, hint)

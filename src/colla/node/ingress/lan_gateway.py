@@ -20,6 +20,7 @@ from colla.core.node import Core
 from colla.gateway.lan import LanGateway
 from colla.gateway.lan_sign_in import format_origin, list_service_urls
 from colla.gateway.sign_in_pages import TOKEN_PATH
+from colla.model import finding_kinds as kinds
 from colla.model.contribution import LAN_ADDRESS
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix
@@ -34,7 +35,7 @@ from colla.tasks import BackgroundTasks
 REFRESH_S = 2.0
 NO_NAME_WARNING = Finding(
     "warning",
-    "no_lan_name",
+    kinds.NO_LAN_NAME.code,
     "No node answers for the group's name on this LAN, because multicast DNS is off or blocked. The link "
     "therefore works only while this node is on and keeps its address.",
 )
@@ -81,10 +82,12 @@ class LanGatewayManager:
     def list_findings(self) -> list[Finding]:
         """Return a warning for each of the group's ports that this gateway lacks now."""
         hint = "Meanwhile, this node serves phones only if no other one on its LAN does."
-        findings = [Finding("warning", "lan_port_taken", problem, hint) for problem in self.gateway.problems]
+        findings = [
+            Finding("warning", kinds.LAN_PORT_TAKEN.code, problem, hint) for problem in self.gateway.problems
+        ]
         if self._last_error:
             fixes = (Fix("change_gateway_port"),)
-            findings.append(Finding("warning", "lan_gateway_failed", self._last_error, fixes=fixes))
+            findings.append(Finding("warning", kinds.LAN_GATEWAY_FAILED.code, self._last_error, fixes=fixes))
         return findings
 
     async def open(self, *, may_open_later: bool = False) -> None:
@@ -224,7 +227,7 @@ async def _find_other_gateways(core: Core, tokens: NodeAccessTokens, own_ip: str
 def _warn_about_single_gateway(node_name: str) -> Finding:
     return Finding(
         "warning",
-        "single_lan_gateway",
+        kinds.SINGLE_LAN_GATEWAY.code,
         f"Only {node_name} answers phones on this LAN, so they lose access here while it is off.",
         f"For failover, run `colla node contribute --gateway {LAN_ADDRESS}:8642`{ELSEWHERE}on a second node "
         "in this home. The link stays the same.",

@@ -33,6 +33,7 @@ from colla.core.services.audience import may_forward_own_clients, may_use
 from colla.gateway.interface import TokenCaller
 from colla.gateway.sign_in_pages import TOKEN_PATH
 from colla.gateway.token_auth import HostedService, TokenHolder
+from colla.model import finding_kinds as kinds
 from colla.model.domains import GroupDomain, list_parent_names
 from colla.model.errors import DECODE_ERRORS
 from colla.model.findings import Finding, Fix
@@ -50,7 +51,7 @@ USE_REPORT_INTERVAL_S = 10.0
 """How often the core hears of a token that is in constant use. It records far fewer of the uses."""
 SHARED_ORIGIN_WARNING = Finding(
     "warning",
-    "shared_origin",
+    kinds.SHARED_ORIGIN.code,
     "A service at an address outside the group's domains can read the password that a browser enters there.",
     "For such a service, create a token that opens nothing else.",
     (Fix("narrow_token"),),
@@ -327,7 +328,7 @@ class NodeAccessTokens:
             )
             text = f"No gateway serves {domain.login_host} yet."
             fix = Fix("check_domain", domain=domain.name)
-            warning = Finding("warning", "domain_not_served", text, fixes=(fix,))
+            warning = Finding("warning", kinds.DOMAIN_NOT_SERVED.code, text, fixes=(fix,))
             if urls or holder.sees_dashboard:
                 link = f"https://{domain.login_host}{TOKEN_PATH}#{password}"
                 is_proxied = has_proxy and not domain.settings.gateways

@@ -37,6 +37,7 @@ from colla.host.bundle import (
     is_shell_script,
 )
 from colla.http.head import HEAD_END, MalformedHeadError, encode_head, parse_request_head
+from colla.model import finding_kinds as kinds
 from colla.model.contribution import AgentKind
 from colla.model.errors import CollaError
 from colla.model.findings import Finding
@@ -249,12 +250,12 @@ class InstallerServer:
             )
             if isinstance(result, CollaError):
                 text = f"The installer for {installer.platform} could not be fetched: {result.message}"
-                warnings.append(Finding("warning", "installer_missing", text))
+                warnings.append(Finding("warning", kinds.INSTALLER_MISSING.code, text))
                 continue
             installers.append(result)
             if not result.file:
                 text = f"The line works on {installer.platform} once this node has fetched that installer."
-                warnings.append(Finding("waiting", "installer_pending", text))
+                warnings.append(Finding("waiting", kinds.INSTALLER_PENDING.code, text))
         return installers, warnings
 
     async def _find_peer_addresses(self, query: InstallerQuery) -> list[str]:

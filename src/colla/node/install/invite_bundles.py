@@ -20,6 +20,7 @@ from colla.core.members.releases import ReleaseBody
 from colla.core.node import Core
 from colla.host.bundle import PublishedInstaller, find_bundles, get_local_platform, read_installer
 from colla.host.release_download import fetch_release, get_own_release_url
+from colla.model import finding_kinds as kinds
 from colla.model.bundle_header import BUNDLE_PLATFORMS
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix
@@ -163,7 +164,7 @@ async def find_published_installer() -> PublishedInstaller | Finding | None:
             return PublishedInstaller(url, release.script_sha256)
         cause = f"This node runs colla {build_version()}, and {url} has {release.version}."
     text = f"The invite cannot install colla from the project's download address. {cause}"
-    return Finding("warning", "installer_unpublished", text)
+    return Finding("warning", kinds.INSTALLER_UNPUBLISHED.code, text)
 
 
 def describe_age(installers: Sequence[InstallerInfo]) -> tuple[Finding, ...]:
@@ -172,4 +173,4 @@ def describe_age(installers: Sequence[InstallerInfo]) -> tuple[Finding, ...]:
     if not version or not is_newer(build_version(), version):
         return ()
     text = f"The invite installs colla {version}, which is older than this node's {build_version()}."
-    return (Finding("warning", "installer_outdated", text, fixes=(Fix("build_bundle"),)),)
+    return (Finding("warning", kinds.INSTALLER_OUTDATED.code, text, fixes=(Fix("build_bundle"),)),)

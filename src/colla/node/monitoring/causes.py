@@ -19,14 +19,15 @@ from colla.core.contract.context import Context
 from colla.core.node import Core
 from colla.core.services.fault_tolerance import (
     NODE_BLOCKERS,
-    OFFLINE_CAUSES,
     GroupObservation,
     find_refusal,
     is_spare_asleep,
     list_missed_nodes,
 )
 from colla.core.volumes.placement import CONSISTENT_VOTERS_MIN, describe_candidate
+from colla.model import finding_kinds as kinds
 from colla.model.contribution import PolicyRefusal
+from colla.model.finding_kinds import FindingCode, FindingKind
 from colla.model.findings import Finding, FindingStatus, Fix, Subject
 from colla.model.ids import NodeId, ServiceId
 from colla.model.runtimes import explain_runtime_search, find_missing_runtimes, format_missing_runtimes
@@ -34,27 +35,6 @@ from colla.model.service import Service
 from colla.model.volume import VolumeStatus
 from colla.node.monitoring.connectivity import NAMED_MAX, choose_cause, describe_silence, format_names
 
-RISK_CODES: Final = (
-    *OFFLINE_CAUSES,
-    "site_offline",
-    "spare_asleep",
-    "copy_outdated",
-    "no_room",
-    "single_node",
-    "few_nodes",
-    "few_volume_replicas",
-    "single_gateway",
-    "node_setting",
-    "runtime_missing",
-    "node_unfit",
-    "spare_unconfirmed",
-    "no_spare",
-    "service_down",
-)
-ONE_DISK_CAUSES: Final = ("copy_outdated", "no_room")
-"""The causes for which no laptop can be expected to copy the newer data when it wakes."""
-REASON_CODES: Final = ("no_spare", "service_down")
-"""The causes whose text is a clause about one service that follows `because`. The others begin a sentence."""
 EFFECTS: Final[dict[FindingStatus, tuple[FindingStatus, str, str]]] = {
     "problem": ("problem", "is down", "are down"),
     "warning": ("warning", "has no spare", "have no spare"),
@@ -63,8 +43,6 @@ EFFECTS: Final[dict[FindingStatus, tuple[FindingStatus, str, str]]] = {
 """By the status of a cause, the status that is shown, and the wording for one and for several services."""
 REMEDIES: Final = ("make_available", "start_from_copy", "accept_damage", "force_failover")
 """The fixes with which one service would do without the offline nodes."""
-CALM_STATUSES: Final[dict[str, FindingStatus]] = {"spare_unconfirmed": "waiting", "spare_asleep": "ok"}
-"""The causes that end by themselves."""
 ASLEEP_CLAUSE: Final = "Laptops are off or asleep"
 REFUSAL_FIXES: Final[dict[str, tuple[str, Fix]]] = {
     "paused": ("is paused", Fix("resume_node")),
@@ -115,9 +93,9 @@ def find_cause(
         is_damaged = bool(volume and volume.blocker and volume.blocker.code == "volume_damaged")
         is_explained = state.is_progressing or is_damaged
         if not is_explained and (offline := list_missed_nodes(context, observed, service, "")):
-            return bind(_blame_offline("nodes_offline", offline, explain), "problem", remedy)
+            return bind(_blame_offline(kinds.NODES_OFFLINE, offline, explain), "problem", remedy)
         hint = "" if state.advice == str(remedy) else state.advice
-        return bind(_blame("service_down", state.message, explain, hint=hint), "problem", remedy)
+        return bind(_blame(kinds.SERVICE_DOWN, state.message, explain, hint=hint), "problem", remedy)
     if state is None or not state.is_serving:
         return None
     failing = [forecast for forecast in forecasts if forecast.outcome != "survives"]
@@ -126,8 +104,8 @@ def find_cause(
     status: FindingStatus = "warning" if worst.outcome == "stops" else "waiting"
     used = context.catalog.by_name(worst.dependency) if worst.dependency else None
     if (cause := _find_obstacle(context, observed, used or service, worst)) is None:
-        return bind(_blame("no_spare", worst.reason, explain), status, None)
-    if cause.code == "no_room":
+        return bind(_blame(kinds.NO_SPARE, worst.reason, explain), status, None)
+    if cause.kind is kinds.NO_ROOM:
         status = "warning"  # The full laptop might take over, but it lacks the newer data.
     target = worst.dependency or name
     if worst.blocked_by in ("quorum", "disks") and any(map(context.is_often_off, cause.offline_nodes)):
@@ -135,12 +113,17 @@ def find_cause(
     return bind(cause, status, None, target)
 
 
-def _blame(code: str, clause: str, *fixes: Fix, hint: str = "", node: str = "") -> Finding:
-    return Finding("warning", code, clause, hint, fixes, node=node)
+def leaves_one_disk(cause: Finding) -> bool:
+    """Return whether a result of `find_cause` means that the newer data stays on one disk."""
+    return cause.kind.cause is not None and cause.kind.cause.leaves_one_disk
 
 
-def _blame_offline(code: str, offline: tuple[NodeId, ...], *fixes: Fix) -> Finding:
-    return Finding("warning", code, "", fixes=fixes, offline_nodes=offline)
+def _blame(kind: FindingKind, clause: str, *fixes: Fix, hint: str = "", node: str = "") -> Finding:
+    return Finding("warning", kind.code, clause, hint, fixes, node=node)
+
+
+def _blame_offline(kind: FindingKind, offline: tuple[NodeId, ...], *fixes: Fix) -> Finding:
+    return Finding("warning", kind.code, "", fixes=fixes, offline_nodes=offline)
 
 
 def _find_obstacle(
@@ -149,12 +132,12 @@ def _find_obstacle(
     blocker = forecast.blocked_by
     nodes = context.membership.nodes()
     if len(nodes) == 1:
-        return _blame("single_node", "This group has only one node", Fix("invite"))
+        return _blame(kinds.SINGLE_NODE, "This group has only one node", Fix("invite"))
     volume = observed.volumes.get(service.id)
     if volume and (cause := _find_full_laptops(context, volume)):
         return cause
     if is_spare_asleep(context, observed, service, blocker):
-        return _blame("spare_asleep", ASLEEP_CLAUSE)
+        return _blame(kinds.SPARE_ASLEEP, ASLEEP_CLAUSE)
     if blocker and (offline := list_missed_nodes(context, observed, service, blocker)):
         if (
             blocker == "data"
@@ -162,14 +145,14 @@ def _find_obstacle(
             and not volume.laptop_copies
             and all(map(context.is_often_off, offline))
         ):
-            return _blame_offline("copy_outdated", offline)
-        return _blame_offline("nodes_offline", offline)
+            return _blame_offline(kinds.COPY_OUTDATED, offline)
+        return _blame_offline(kinds.NODES_OFFLINE, offline)
     if blocker in ("unverified", "unprepared"):
         clause = "No other node has confirmed yet that it could take over"
-        return _blame("spare_unconfirmed", clause, Fix("explain_service"))
+        return _blame(kinds.SPARE_UNCONFIRMED, clause, Fix("explain_service"))
     if blocker == "gateway" and service.id in observed.domains:
         clause = "A domain has only one working gateway"
-        return _blame("single_gateway", clause, Fix("explain_service"), Fix("show_domains"))
+        return _blame(kinds.SINGLE_GATEWAY, clause, Fix("explain_service"), Fix("show_domains"))
     if blocker not in NODE_BLOCKERS or forecast.outcome != "stops":
         return None
     needed = CONSISTENT_VOTERS_MIN if blocker in ("quorum", "disks") else 2
@@ -177,7 +160,7 @@ def _find_obstacle(
     if is_about_volume and service.volume_replicas < (needed if blocker == "disks" else 2):
         fix = Fix("scale_volume", value=str(CONSISTENT_VOTERS_MIN))
         count = "one node is" if service.volume_replicas == 1 else "two nodes are"
-        return _blame("few_volume_replicas", f"Only {count} meant to store the data", fix)
+        return _blame(kinds.FEW_VOLUME_REPLICAS, f"Only {count} meant to store the data", fix)
     if is_about_volume:
         candidates = (describe_candidate(context, service, node) for node in context.presence.present())
         if (
@@ -193,8 +176,8 @@ def _find_obstacle(
     if not service.specification.runs_on.allows_any:
         clause = f"{too_few} of the allowed nodes are available and usually on"
         hint = "`colla service runs-on SERVICE --add MEMBER` allows more."
-        return _blame("few_nodes", clause, Fix("invite_own_node"), hint=hint)
-    return _blame("few_nodes", f"{too_few} nodes are available and usually on", Fix("invite"))
+        return _blame(kinds.FEW_NODES, clause, Fix("invite_own_node"), hint=hint)
+    return _blame(kinds.FEW_NODES, f"{too_few} nodes are available and usually on", Fix("invite"))
 
 
 def _find_full_laptops(context: Context, volume: VolumeStatus) -> Finding | None:
@@ -206,10 +189,10 @@ def _find_full_laptops(context: Context, volume: VolumeStatus) -> Finding | None
     if not names or any(map(context.presence.is_present, volume.laptop_copies)):
         return None
     if volume.laptop_copies:
-        return _blame("spare_asleep", ASLEEP_CLAUSE)
+        return _blame(kinds.SPARE_ASLEEP, ASLEEP_CLAUSE)
     clause = f"There is no more room on {format_names(names, 'laptops')}"
     return _blame(
-        "no_room", clause, Fix("invite"), hint="A second copy needs more space, there or elsewhere."
+        kinds.NO_ROOM, clause, Fix("invite"), hint="A second copy needs more space, there or elsewhere."
     )
 
 
@@ -220,7 +203,7 @@ def _find_refusing_node(context: Context, service: Service) -> Finding | None:
         for node in sorted(context.executors_for(service.id), key=context.node_name)
         if (refusal := find_refusal(context, service, node))
     ]
-    return min(causes, key=lambda cause: cause.code == "node_unfit", default=None)
+    return min(causes, key=lambda cause: cause.kind is kinds.NODE_UNFIT, default=None)
 
 
 def _describe_refusal(context: Context, service: Service, node: NodeId, refusal: PolicyRefusal) -> Finding:
@@ -230,21 +213,21 @@ def _describe_refusal(context: Context, service: Service, node: NodeId, refusal:
     lacks_processes = refusal.code == "environment_not_given" and specification.environment == "process"
     if lacks_processes and entry and entry.announcement.contribution.awaits_sandbox:
         clause = f"{name} lacks the sandbox bubblewrap"
-        return _blame("runtime_missing", clause, Fix("run_doctor", node=name), node=name)
+        return _blame(kinds.RUNTIME_MISSING, clause, Fix("run_doctor", node=name), node=name)
     if refusal.code in REFUSAL_FIXES:
         predicate, fix = REFUSAL_FIXES[refusal.code]
         value = specification.environment if fix.action == "allow_environment" else ""
         clause = f"{name} {predicate.format(environment=value)}"
-        return _blame("node_setting", clause, replace(fix, node=name, value=value), node=name)
+        return _blame(kinds.NODE_SETTING, clause, replace(fix, node=name, value=value), node=name)
     if refusal.code == "runtime" and entry:
         required = specification.runtimes or {}
         missing = format_missing_runtimes(
             find_missing_runtimes(entry.announcement.contribution.runtimes, required)
         )
         hint = f"Install it there. {explain_runtime_search(required)}".strip()
-        return _blame("runtime_missing", f"{name} lacks {missing}", hint=hint, node=name)
+        return _blame(kinds.RUNTIME_MISSING, f"{name} lacks {missing}", hint=hint, node=name)
     clause = f"{name} cannot take over ({refusal.reason})"
-    return _blame("node_unfit", clause, Fix("explain_service"), node=name)
+    return _blame(kinds.NODE_UNFIT, clause, Fix("explain_service"), node=name)
 
 
 def group_by_cause(context: Context, observed: GroupObservation, causes: Iterable[Finding]) -> list[Finding]:
@@ -256,7 +239,7 @@ def group_by_cause(context: Context, observed: GroupObservation, causes: Iterabl
     for affected in groups.values():
         offline = tuple(dict.fromkeys(node for cause in affected for node in cause.offline_nodes))
         cause = replace(affected[0], offline_nodes=offline)
-        if cause.code == "copy_outdated":
+        if cause.kind is kinds.COPY_OUTDATED:
             names = " or ".join(sorted(map(context.node_name, offline))[:NAMED_MAX])
             clause = "No second computer has an up-to-date copy"
             cause = replace(cause, text=clause, hint=f"Switch on {names}, which catches up if it has room.")
@@ -274,9 +257,13 @@ def _describe_offline(context: Context, observed: GroupObservation, cause: Findi
     online_sites = map(context.site_of, context.presence.present())
     if code == "nodes_offline" and len(names) > 1 and len(sites) == 1 and sites[0] not in ("", *online_sites):
         clause = f"The site {sites[0]} ({format_names(names, 'nodes')}) is offline"
-        return replace(cause, code="site_offline", text=clause, hint="Check its power and its network.")
+        return replace(
+            cause, code=kinds.SITE_OFFLINE.code, text=clause, hint="Check its power and its network."
+        )
     clause, hint = describe_silence(code, names, observed.relay_failures)
-    return replace(cause, code=code, text=clause, hint=hint, node=names[0] if len(names) == 1 else "")
+    return replace(
+        cause, code=FindingCode(code), text=clause, hint=hint, node=names[0] if len(names) == 1 else ""
+    )
 
 
 def _describe(cause: Finding, affected: Sequence[Finding]) -> Finding:
@@ -286,7 +273,9 @@ def _describe(cause: Finding, affected: Sequence[Finding]) -> Finding:
         for status, (_, singular, plural) in EFFECTS.items()
         if (names := [other.service for other in affected if other.status == status])
     )
-    if cause.code in ONE_DISK_CAUSES:
+    traits = cause.kind.cause
+    assert traits is not None, f"{cause.code} is not declared as a cause"
+    if traits.leaves_one_disk:
         apps = format_names([other.service for other in affected], "apps")
         effects = f"the newer data of {apps} is on only one disk"
     conjunction = "each because" if len(affected) > 1 else "because"
@@ -294,8 +283,8 @@ def _describe(cause: Finding, affected: Sequence[Finding]) -> Finding:
     remedies = dict.fromkeys(fix for other in affected for fix in other.fixes if fix.action in REMEDIES)
     shared = replace(
         cause,
-        status=CALM_STATUSES.get(cause.code, EFFECTS[cause.status][0]),
-        text=f"{effects}{because}." if cause.code in REASON_CODES else f"{cause.text}, so {effects}.",
+        status=traits.calm_status or EFFECTS[cause.status][0],
+        text=f"{effects}{because}." if traits.is_reason else f"{cause.text}, so {effects}.",
         fixes=(*list(remedies)[:NAMED_MAX], *(fix for fix in cause.fixes if fix not in remedies)),
         services=tuple(other.service for other in affected),
     )

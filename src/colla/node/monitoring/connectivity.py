@@ -22,6 +22,8 @@ from colla.core.services.fault_tolerance import (
     OfflineCause,
     list_relayed_links,
 )
+from colla.model import finding_kinds as kinds
+from colla.model.finding_kinds import FindingCode
 from colla.model.findings import Finding
 from colla.model.ids import NodeId
 from colla.model.relays import RelayProblem, RelayProblemKind
@@ -72,8 +74,8 @@ RETIRED_HINT: Final = (
     "upgrade colla, or have an administrator list others with `colla group relays URL`."
 )
 WARNING_CODES: Final = {
-    RelayProblemKind.DISPLACED: "relay_displaced",
-    RelayProblemKind.RATE_LIMITED: "relay_rate_limited",
+    RelayProblemKind.DISPLACED: kinds.RELAY_DISPLACED.code,
+    RelayProblemKind.RATE_LIMITED: kinds.RELAY_RATE_LIMITED.code,
 }
 
 
@@ -234,15 +236,15 @@ def explain_isolation(core: Core, links: Links) -> Finding | None:
         return None
     names = sorted(map(core.node_name, absent))
     clause, hint = describe_silence(cause, names, links.describe_network().relay_failures)
-    return Finding("warning", cause, f"{clause}.", hint)
+    return Finding("warning", FindingCode(cause), f"{clause}.", hint)
 
 
 def check_network(core: Core, links: Links) -> list[Finding]:
     """Return what is wrong with this node's network, as far as it has observed that."""
     isolation = explain_isolation(core, links)
-    if isolation is not None and isolation.code in ("computer_offline", "no_relay"):
+    if isolation is not None and isolation.kind in (kinds.COMPUTER_OFFLINE, kinds.NO_RELAY):
         return [isolation]
-    findings = [] if isolation is None or isolation.code == "nodes_offline" else [isolation]
+    findings = [] if isolation is None or isolation.kind is kinds.NODES_OFFLINE else [isolation]
     network = links.describe_network()
     if network.relay_state is RelayState.NO_ANSWER:
         outage, hint = describe_relay_outage(network.relay_failures)
@@ -252,7 +254,7 @@ def check_network(core: Core, links: Links) -> list[Finding]:
         )
         if not network.has_route:
             hint = f"{OFFLINE_CLAUSE}. {OFFLINE_HINT}"
-        findings.append(Finding("warning", "relays_down", text, hint))
+        findings.append(Finding("warning", kinds.RELAYS_DOWN.code, text, hint))
     return [*findings, *check_relay_warnings(network)]
 
 
@@ -260,19 +262,21 @@ def describe_network(network: NetworkFacts) -> list[Finding]:
     """Return for `colla doctor` what the public relays have shown about this node's network."""
     checks = []
     if network.has_route and network.relay_state is RelayState.CONNECTED:
-        checks.append(Finding("ok", "public_relay", f"The public relay {network.home_relay} answers."))
+        checks.append(
+            Finding("ok", kinds.PUBLIC_RELAY.code, f"The public relay {network.home_relay} answers.")
+        )
         if failures := [
             problem for problem in network.relay_failures if problem not in network.relay_warnings
         ]:
-            kinds = dict.fromkeys(failure.kind for failure in failures if failure.kind not in SILENT_KINDS)
-            hint = " ".join((*(PROBLEM_HINTS[kind] for kind in kinds), _advise_other_relays(failures)))
-            checks.append(Finding("warning", "relay_failed", _describe_problems(failures), hint))
+            seen = dict.fromkeys(failure.kind for failure in failures if failure.kind not in SILENT_KINDS)
+            hint = " ".join((*(PROBLEM_HINTS[kind] for kind in seen), _advise_other_relays(failures)))
+            checks.append(Finding("warning", kinds.RELAY_FAILED.code, _describe_problems(failures), hint))
     if network.udp is UdpState.BLOCKED:
         text = "This network blocks UDP, so links to other homes need a relay."
-        checks.append(Finding("warning", "udp", text, UDP_HINT))
+        checks.append(Finding("warning", kinds.UDP.code, text, UDP_HINT))
     elif network.nat is NatKind.SYMMETRIC:
         text = "This node is behind a symmetric NAT, so links to homes without an open port are not direct."
-        checks.append(Finding("warning", "nat", text, SYMMETRIC_NAT_HINT))
+        checks.append(Finding("warning", kinds.NAT.code, text, SYMMETRIC_NAT_HINT))
     return checks
 
 
@@ -306,7 +310,7 @@ def describe_relayed_links(context: Context, observed: GroupObservation) -> Find
     if not sentences:
         return None
     hint = " ".join(dict.fromkeys(hints[:NAMED_MAX]))
-    return Finding("warning", "relayed_links", " ".join(sentences[:NAMED_MAX]), hint)
+    return Finding("warning", kinds.RELAYED_LINKS.code, " ".join(sentences[:NAMED_MAX]), hint)
 
 
 def check_single_address(core: Core, links: Links, relay_state: PublicRelayState) -> list[Finding]:
@@ -337,7 +341,7 @@ def check_single_address(core: Core, links: Links, relay_state: PublicRelayState
     else:
         text = "No node has an open port, so a restart or a new address can cut nodes off."
         hint = "Open a port in one home, and get a dynamic DNS name for it."
-    return [Finding("warning", "single_address", text, f"{hint} {RELAY_HINTS[relay_state]}".strip())]
+    return [Finding("warning", kinds.SINGLE_ADDRESS.code, text, f"{hint} {RELAY_HINTS[relay_state]}".strip())]
 
 
 def _spans_networks(core: Core, links: Links) -> bool:

@@ -1,12 +1,12 @@
 """Decides which warnings report a risk that a member may accept, and sets the dismissed ones aside.
 
-Invariant: a failure cannot be dismissed. Only the codes that are listed here can, so a new one cannot.
+Invariant: a failure cannot be dismissed. Only a finding whose kind has a `Dismissal` can.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Final
+from typing import assert_never
 
 import msgspec
 from msgspec.structs import replace
@@ -14,96 +14,58 @@ from msgspec.structs import replace
 from colla.api.services import FaultToleranceInfo
 from colla.core.members.administrators import find_irreplaceable_node
 from colla.core.node import Core
-from colla.model.findings import EVENT_DISMISSALS, Finding, Fix, Subject
+from colla.model import finding_kinds as kinds
+from colla.model.findings import Finding, Fix, Subject
 from colla.model.ids import digest
 from colla.model.volume import VolumeStatus
-from colla.node.monitoring.causes import ONE_DISK_CAUSES
+from colla.node.monitoring.causes import leaves_one_disk
 from colla.node.runner import now
-
-DISMISSALS: Final = {
-    "guarantee_pending": "latest-writes",
-    "nodes_often_offline": "often-offline",
-    "laptop_full": "full-laptop",
-    "site_needed": "one-site",
-    "no_backup": "no-backup",
-    "backup_at_same_site": "nearby-backup",
-    "relayed_links": "relay",
-    "relay_needed": "relay",
-    "sandbox_missing": "no-sandbox",
-    "podman_missing": "no-podman",
-    "single_address": "one-address",
-    "administrator": "one-administrator",
-    "no_recovery_file": "no-recovery-file",
-    "secrets_exposed": "exposed-secrets",
-    "unpersisted_write": "unsaved-files",
-    "concurrent_changes": "concurrent-changes",
-    "token_expiring": "token-expiry",
-    "own_node_added": "new-node",
-    "node_recovered": "new-node",
-    "service_purged": "lost-service",
-    "service_taken": "lost-service",
-    "database_corrupt": "repaired-files",
-    "founding_file_repaired": "repaired-files",
-    "disk_failing": "repaired-files",
-    "forward_not_reopened": "new-port",
-    "gateway_moved": "new-port",
-    "port_moved": "new-port",
-    "base_url_proposed": "unused-name",
-    "transfer_offered": "offered-service",
-}
-"""The name by which users dismiss a warning, by its code."""
-NO_SPARE: Final = "no-spare"
-LASTING_CAUSES: Final = (
-    "single_node",
-    "few_nodes",
-    "few_volume_replicas",
-    "single_gateway",
-    "node_setting",
-    "runtime_missing",
-    "node_unfit",
-    "no_spare",
-    *ONE_DISK_CAUSES,
-)
-"""The causes of a missing spare that are no failure. They are one risk, because the nodes that are awake
-decide which of them is named."""
 
 
 def identify_risk(core: Core, finding: Finding) -> Finding | None:
     """Return a finding about at most one service with what a dismissal needs, or None if it can have none."""
-    name = DISMISSALS.get(finding.code)
-    if name is None or finding.status != "warning":
+    dismissal = finding.kind.dismissal
+    if dismissal is None or finding.status != "warning":
         return None
-    if finding.code == "token_expiring":
-        return finding
-    if finding.code == "laptop_full":
-        return replace(finding, dismissal=name)
 
     def identify(subject: Subject, level: int = 0) -> Finding:
-        return replace(finding, subject=subject, dismissal=name, level=level)
+        return replace(finding, subject=subject, dismissal=dismissal.name, level=level)
 
-    if name in EVENT_DISMISSALS:
-        event = (finding.code, finding.service, finding.node, finding.at_s)
-        return identify(Subject(digest(msgspec.msgpack.encode(event))))
-    if name == "relay":
-        return identify(Subject(), 1 if finding.code == "relay_needed" else 0)
-    if name in ("no-sandbox", "no-podman"):
-        return identify(Subject(core.identity.node), len(finding.services))
-    if name == "one-administrator":
-        node = find_irreplaceable_node(core.membership, now().wall_s)
-        return identify(Subject(node.id, members=(node.member,))) if node else None
+    match dismissal.scope:
+        case "spare":
+            return None  # Only `identify_missing_spare` knows that the finding is a cause.
+        case "subject":
+            return identify(finding.subject, finding.level)
+        case "event":
+            event = (finding.code, finding.service, finding.node, finding.at_s)
+            return identify(Subject(digest(msgspec.msgpack.encode(event))))
+        case "relays":
+            return identify(Subject(), 1 if finding.kind is kinds.RELAY_NEEDED else 0)
+        case "tool":
+            return identify(Subject(core.identity.node), len(finding.services))
+        case "administrator":
+            node = find_irreplaceable_node(core.membership, now().wall_s)
+            return identify(Subject(node.id, members=(node.member,))) if node else None
+        case "offer" | "destination" | "version" | "service":
+            pass  # These need the finding's service.
     if not finding.service:
         return identify(Subject())
     if (service := core.catalog.by_name(finding.service)) is None:
         return None
-    if name == "offered-service":
-        offer = core.catalog.entry(service.id).records.offer
-        return identify(Subject(offer.digest)) if offer else None
-    if name == "nearby-backup":
-        # The subject is the destination: another member's node, or else the owner's own disks and LAN.
-        hosts = (node.id for node in core.membership.nodes() if node.name == finding.node)
-        return identify(Subject(next(hosts, b""), members=(service.owner,)))
-    level = service.specification.version if name in ("unsaved-files", "concurrent-changes") else 0
-    return identify(Subject(service.id, members=(service.owner,)), level)
+    match dismissal.scope:
+        case "offer":
+            offer = core.catalog.entry(service.id).records.offer
+            return identify(Subject(offer.digest)) if offer else None
+        case "destination":
+            # The subject is the destination: another member's node, or else the owner's own disks and LAN.
+            hosts = (node.id for node in core.membership.nodes() if node.name == finding.node)
+            return identify(Subject(next(hosts, b""), members=(service.owner,)))
+        case "version":
+            return identify(Subject(service.id, members=(service.owner,)), service.specification.version)
+        case "service":
+            return identify(Subject(service.id, members=(service.owner,)))
+        case unreachable:
+            assert_never(unreachable)
 
 
 def classify_shortages(
@@ -124,9 +86,9 @@ def classify_shortages(
     classified = []
     for shortage in shortages:
         if subject := laptops.get(shortage.node):
-            level = 1 if shortage.code == "node_full" else 0
+            level = 1 if shortage.kind is kinds.NODE_FULL else 0
             classified.append(
-                replace(shortage, status="warning", code="laptop_full", subject=subject, level=level)
+                replace(shortage, status="warning", code=kinds.LAPTOP_FULL.code, subject=subject, level=level)
             )
         else:
             classified.append(shortage)
@@ -136,16 +98,16 @@ def classify_shortages(
 def identify_missing_spare(cause: Finding, report: FaultToleranceInfo | None) -> Finding | None:
     """Like `identify_risk`, for a result of `find_cause`. A failure or a pause cannot be dismissed."""
     is_paused = any(fix.action == "resume_node" for fix in cause.fixes)
-    if report is None or is_paused or cause.code not in LASTING_CAUSES:
+    if report is None or is_paused or cause.kind.dismissal is not kinds.NO_SPARE_DISMISSAL:
         return None
     # The warning about the spare replaces that about the disk, so it must return in its place. The
     # status is `ok` if the other disks are only asleep.
-    has_one_disk = cause.code in ONE_DISK_CAUSES or any(
-        finding.code == "single_disk" and finding.status != "ok" for finding in report.findings
+    has_one_disk = leaves_one_disk(cause) or any(
+        finding.kind is kinds.SINGLE_DISK and finding.status != "ok" for finding in report.findings
     )
     # Whoever accepts having one node expects a spare as soon as there is a second.
-    level = (0 if cause.code == "single_node" else 2) + has_one_disk
-    return replace(cause, dismissal=NO_SPARE, level=level)
+    level = (0 if cause.kind is kinds.SINGLE_NODE else 2) + has_one_disk
+    return replace(cause, dismissal=kinds.NO_SPARE_DISMISSAL.name, level=level)
 
 
 class DismissalFilter:

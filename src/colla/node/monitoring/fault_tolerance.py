@@ -31,7 +31,9 @@ from colla.core.services.fault_tolerance import (
     list_unsupported_nodes,
 )
 from colla.core.volumes.requests import DescribeVolume
+from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
+from colla.model.finding_kinds import FindingKind
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import NodeId, ServiceId
 from colla.model.node_platform import NodePlatform, format_platforms
@@ -45,7 +47,7 @@ from colla.node.monitoring.guarantees import count_current_copies, describe_guar
 from colla.node.monitoring.standbys import describe_standbys, list_standbys, list_volume_nodes
 from colla.node.replicas.rpc import ReplicaRpc
 from colla.node.runner import CoreClient, now
-from colla.node.volumes.capture_report import UNSAVED_CODES, check_capture, fetch_capture_report
+from colla.node.volumes.capture_report import check_capture, fetch_capture_report
 from colla.node.volumes.snapshots.service import SnapshotService
 from colla.tasks import run_all
 
@@ -166,7 +168,7 @@ def _warn_about_relay_failure(core: Core, observed: GroupObservation) -> dict[st
         else:
             effect = "it would stop"
         text = f"{name} depends on a public relay: if the relays failed, {effect}."
-        warnings[name] = (warn_about_service(name, "relay_needed", text, hint=relayed),)
+        warnings[name] = (warn_about_service(name, kinds.RELAY_NEEDED, text, hint=relayed),)
     return warnings
 
 
@@ -221,7 +223,8 @@ def _add_sites(
         else:
             hint = "Its copies spread by themselves over the sites that stay online and have room."
     return replace(
-        report, findings=(*report.findings, warn_about_service(name, "site_needed", text, *fixes, hint=hint))
+        report,
+        findings=(*report.findings, warn_about_service(name, kinds.SITE_NEEDED, text, *fixes, hint=hint)),
     )
 
 
@@ -419,21 +422,23 @@ async def _describe_tolerance(
 async def _check_volume(local: ObservingNode, service: Service, volume: VolumeStatus) -> list[Finding]:
     """Return why writes are refused soon, or may be on one disk against the owner's settings."""
     name = local.core.display_name(service)
-    by_code = {finding.code: finding for finding in volume.findings}
+    by_kind = {finding.kind: finding for finding in volume.findings}
     capture = await fetch_capture_report(local.snapshot_service, service.id, volume.primary)
     over_limit = [
         finding
         for finding in check_capture(name, service.specification, capture)
-        if finding.code in UNSAVED_CODES
+        if finding.kind.means_unsaved_writes
     ]
     has_standby = sum(volume_replica.role != "former" for volume_replica in volume.replicas) > 1
-    codes = [] if over_limit else ["volume_nearly_full"]
-    if has_standby or "guarantee_pending" in by_code:
-        codes += ["single_disk", "guarantee_pending"]
-    shown = [by_code[code] for code in codes if code in by_code]
+    wanted: list[FindingKind] = [] if over_limit else [kinds.VOLUME_NEARLY_FULL]
+    if has_standby or kinds.GUARANTEE_PENDING in by_kind:
+        wanted += [kinds.SINGLE_DISK, kinds.GUARANTEE_PENDING]
+    shown = [by_kind[kind] for kind in wanted if kind in by_kind]
     # `describe_guarantee` speaks for a small group.
-    shown = [finding for finding in shown if (finding.status, finding.code) != ("ok", "guarantee_pending")]
-    halted = [finding for finding in volume.findings if finding.code == "volume_halted"]
+    shown = [
+        finding for finding in shown if (finding.status, finding.kind) != ("ok", kinds.GUARANTEE_PENDING)
+    ]
+    halted = [finding for finding in volume.findings if finding.kind is kinds.VOLUME_HALTED]
     return [*halted, *over_limit, *shown]
 
 
@@ -444,7 +449,7 @@ def _check_jobs(local: ObservingNode, service: Service) -> list[Finding]:
 
     name = local.core.display_name(service)
     texts = list_job_problems(local.core, service, now().wall_s)
-    return [warn_about_service(name, "jobs_at_risk", text, Fix("explain_service")) for text in texts]
+    return [warn_about_service(name, kinds.JOBS_AT_RISK, text, Fix("explain_service")) for text in texts]
 
 
 def _describe_unprepared(core: Core, observed: GroupObservation, service: Service) -> str:
@@ -473,9 +478,9 @@ def _describe_unstable(
         f"without them, {STOP_REASONS[blocker]}."
     )
     if volume and volume.voter_sets and (blocker in ("quorum", "disks") or not volume.stable_nodes):
-        return warn_about_service(display_name, "nodes_often_offline", text, Fix("make_available"))
+        return warn_about_service(display_name, kinds.NODES_OFTEN_OFFLINE, text, Fix("make_available"))
     hint = "It needs a node that stays on."
-    return warn_about_service(display_name, "nodes_often_offline", text, Fix("invite"), hint=hint)
+    return warn_about_service(display_name, kinds.NODES_OFTEN_OFFLINE, text, Fix("invite"), hint=hint)
 
 
 def _describe_unsupported(display_name: str, service: Service, nodes: dict[str, NodePlatform]) -> Finding:
@@ -491,7 +496,7 @@ def _describe_unsupported(display_name: str, service: Service, nodes: dict[str, 
         "Deploy or install it again. That includes the wheels and images that exist for the nodes that the "
         "group has then."
     )
-    return warn_about_service(display_name, "platform_unsupported", text, Fix("redeploy"), hint=hint)
+    return warn_about_service(display_name, kinds.PLATFORM_UNSUPPORTED, text, Fix("redeploy"), hint=hint)
 
 
 def _check_runtimes(core: Core, service: Service) -> list[Finding]:
@@ -505,7 +510,7 @@ def _check_runtimes(core: Core, service: Service) -> list[Finding]:
     steps = [f"{what} on {node}" for node, what in lacking]
     text = f"To let more nodes run {name}, install {', '.join(steps[:NODES_NAMED_MAX])}."
     hint = explain_runtime_search(service.specification.runtimes or {})
-    return [warn_about_service(name, "runtime_missing", text, hint=hint)]
+    return [warn_about_service(name, kinds.RUNTIME_MISSING, text, hint=hint)]
 
 
 def _explain(forecast: ServiceForecast) -> str:

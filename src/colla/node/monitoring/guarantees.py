@@ -11,6 +11,7 @@ from colla.core.contract.context import Context
 from colla.core.services.fault_tolerance import NEGLIGIBLE_LAG_S
 from colla.core.volumes.mode_switch import describe_full_guarantee, is_automatic
 from colla.core.volumes.placement import CONSISTENT_VOTERS_MIN
+from colla.model import finding_kinds as kinds
 from colla.model.findings import Finding, Fix
 from colla.model.service import Service
 from colla.model.volume import NO_POSITION, VolumeStatus
@@ -33,7 +34,9 @@ def list_overruled_answers(context: Context) -> list[Finding]:
                 "was off there for more than a tenth of the last week."
             )
             fixes = (Fix("confirm_usually_on", node=node.name), Fix("confirm_often_off", node=node.name))
-            warnings.append(Finding("warning", "answer_overruled", text, fixes=fixes, node=node.name))
+            warnings.append(
+                Finding("warning", kinds.ANSWER_OVERRULED.code, text, fixes=fixes, node=node.name)
+            )
     return warnings
 
 
@@ -62,7 +65,7 @@ def describe_guarantee(
     stable = sorted(map(context.node_name, volume.stable_nodes))
     if volume.has_full_guarantee and len(stable) == CONSISTENT_VOTERS_MIN:
         hint = f"{describe_full_guarantee(context, volume.voters)}."
-        return Finding("ok", "full_guarantee", f"{name} has the full guarantee.", hint, service=name)
+        return Finding("ok", kinds.FULL_GUARANTEE.code, f"{name} has the full guarantee.", hint, service=name)
     if volume.voter_sets or service.consistency == "consistent" or len(stable) >= CONSISTENT_VOTERS_MIN:
         return None
     sentences = []
@@ -83,4 +86,4 @@ def describe_guarantee(
     if is_automatic(service):
         sentences.append(OUTLOOK)
     text = f"{name} has fewer than three computers that are usually on."
-    return Finding("ok", "basic_guarantee", text, " ".join(sentences), service=name)
+    return Finding("ok", kinds.BASIC_GUARANTEE.code, text, " ".join(sentences), service=name)

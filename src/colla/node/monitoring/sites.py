@@ -15,6 +15,7 @@ from typing import Final
 
 from colla.core.contract.events import CoreEvent, PeerFound
 from colla.core.node import Core
+from colla.model import finding_kinds as kinds
 from colla.model.findings import Finding
 from colla.model.ids import NodeId, short_id
 from colla.node.links import Links
@@ -73,7 +74,7 @@ def check_site(core: Core, links: Links) -> list[Finding]:
     site_of = core.context.site_of
     other = next((node for node in list_lan_neighbors(core, links) if site_of(node) not in ("", own)), None)
     if other is None or not own:
-        return [Finding("ok", "site", f"This node is at the site {own}.")] if own else []
+        return [Finding("ok", kinds.SITE.code, f"This node is at the site {own}.")] if own else []
     name = core.node_name(other)
     site = site_of(other)
     text = (
@@ -81,4 +82,4 @@ def check_site(core: Core, links: Links) -> list[Finding]:
         "assumes that two sites do not fail together."
     )
     hint = f"If both stay in one place, run `colla node contribute --label site={shlex.quote(site)}`."
-    return [Finding("warning", "site", text, hint, node=name)]
+    return [Finding("warning", kinds.SITE.code, text, hint, node=name)]

@@ -15,6 +15,7 @@ import msgspec
 from msgspec import Meta
 
 from colla.api.snapshots import PROTECTION_DAYS
+from colla.model import finding_kinds as kinds
 from colla.model.findings import Finding, Fix
 from colla.model.ids import RANDOM_ID_BYTES, ServiceId
 from colla.model.text import format_size, format_size_argument
@@ -326,8 +327,8 @@ def describe_shortage(node_name: str, shortage: SpaceShortage) -> Finding:
         text = f"{node_name} {state}: only {format_size(shortage.limit_bytes)} is left for apps and backups."
     hint, fixes = _describe_advice(node_name, shortage.advice)
     if shortage.is_full:
-        return Finding("problem", "node_full", text, hint, tuple(fixes), node=node_name)
-    return Finding("warning", "node_nearly_full", text, hint, tuple(fixes), node=node_name)
+        return Finding("problem", kinds.NODE_FULL.code, text, hint, tuple(fixes), node=node_name)
+    return Finding("warning", kinds.NODE_NEARLY_FULL.code, text, hint, tuple(fixes), node=node_name)
 
 
 def _describe_charge(volume: VolumeCharge) -> str:

@@ -11,6 +11,7 @@ import subprocess
 from typing import Final
 
 from colla.host import bubblewrap
+from colla.model import finding_kinds as kinds
 from colla.model.contribution import Contribution
 from colla.model.findings import Finding
 from colla.model.text import escape_controls
@@ -40,19 +41,19 @@ async def diagnose_egress(contribution: Contribution) -> list[Finding]:
         text = (
             "Services that need the Internet do not run here. `colla node contribute --egress` allows them."
         )
-        return [Finding("ok", "egress", text)]
+        return [Finding("ok", kinds.EGRESS.code, text)]
     if problem := await asyncio.to_thread(bubblewrap.find_problem):
         if "process" in contribution.environments:
             text = f"Programs in a sandbox {ONLY_PROXY}, because {problem}."
         else:
             text = f"Direct connections to the Internet could not be tested, because {problem}."
-        return [Finding("warning", "egress", escape_controls(text), SANDBOX_HINT)]
+        return [Finding("warning", kinds.EGRESS.code, escape_controls(text), SANDBOX_HINT)]
     if output := await asyncio.to_thread(find_interception_problem):
         text = escape_controls(f"Services {ONLY_PROXY}, because {output}.")
-        return [Finding("warning", "egress", text, KERNEL_HINT)]
+        return [Finding("warning", kinds.EGRESS.code, text, KERNEL_HINT)]
     port_25 = "open" if contribution.port_25 is True else "closed"
     text = f"Services that request the Internet get ordinary TCP connections and DNS. Port 25 is {port_25}."
-    return [Finding("ok", "egress", text)]
+    return [Finding("ok", kinds.EGRESS.code, text)]
 
 
 def find_interception_problem() -> str:

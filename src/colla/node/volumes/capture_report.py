@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from typing import Final
 
+from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import NodeId, ServiceId
@@ -16,14 +17,12 @@ from colla.node.volumes.snapshots.rpc import SnapshotRequest, SnapshotResponse
 from colla.node.volumes.snapshots.service import SnapshotService
 
 CAPTURE_WAIT_S: Final = 2.0
-UNSAVED_CODES: Final = ("over_limit", "unsaved_writes")
-"""The findings for writes that exceed the volume's size, or the room on its nodes."""
 CAPTURE_FIXES: Final = {
-    "over_limit": (Fix("resize_volume"), Fix("discard_writes")),
-    "unsaved_writes": (Fix("discard_writes"),),
-    "no_room": (Fix("resize_volume"),),
-    "freeze_failed": (Fix("redeploy"),),
-    "outside_volume": (Fix("redeploy"),),
+    kinds.OVER_LIMIT: (Fix("resize_volume"), Fix("discard_writes")),
+    kinds.UNSAVED_WRITES: (Fix("discard_writes"),),
+    kinds.NO_ROOM: (Fix("resize_volume"),),
+    kinds.FREEZE_FAILED: (Fix("redeploy"),),
+    kinds.OUTSIDE_VOLUME: (Fix("redeploy"),),
 }
 """The fixes for each `SnapshotResponse.problem_code`. A sidecar or a peer may send any other code."""
 
@@ -53,7 +52,8 @@ def check_capture(name: str, specification: Specification, report: SnapshotRespo
     if not (problem := report.problem.strip()):
         return []
     problem = VolumeLayout(specification).rewrite_message(problem)
-    code = report.problem_code if report.problem_code in CAPTURE_FIXES else "capture_incomplete"
-    is_full = code in (*UNSAVED_CODES, "no_room")
+    reported = kinds.get_kind(report.problem_code)
+    kind = reported if reported in CAPTURE_FIXES else kinds.CAPTURE_INCOMPLETE
+    is_full = kind.means_unsaved_writes or kind is kinds.NO_ROOM
     hint = f"Delete files with `colla exec {name} -- rm FILE`." if is_full else ""
-    return [warn_about_service(name, code, f"{name}: {problem}", *CAPTURE_FIXES.get(code, ()), hint=hint)]
+    return [warn_about_service(name, kind, f"{name}: {problem}", *CAPTURE_FIXES.get(kind, ()), hint=hint)]

@@ -14,7 +14,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from colla.core.node import Core
+from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
+from colla.model.finding_kinds import FindingKind
 from colla.model.findings import Finding, Fix
 from colla.model.ids import NodeId
 from colla.model.service import Service
@@ -80,8 +82,8 @@ class DiskWarnings:
             if other.contents is None and other.role != "witness"
         ]
 
-    def _warn(self, code: str, text: str, hint: str, *fixes: Fix, at_s: float = 0.0) -> Finding:
-        return Finding("warning", code, text, hint, fixes, self._name, self._node, at_s=at_s)
+    def _warn(self, kind: FindingKind, text: str, hint: str, *fixes: Fix, at_s: float = 0.0) -> Finding:
+        return Finding("warning", kind.code, text, hint, fixes, self._name, self._node, at_s=at_s)
 
     def about_damaged_copy(self) -> list[Finding]:
         """Warn until a damaged copy has been replaced, unless the volume's blocker already says so."""
@@ -93,9 +95,9 @@ class DiskWarnings:
         )
         if self._lacks_room:
             text += " The damaged copy leaves no room for a new one."
-            return [self._warn("copy_damaged", text, "", Fix("show_disk_usage", node=self._node))]
+            return [self._warn(kinds.COPY_DAMAGED, text, "", Fix("show_disk_usage", node=self._node))]
         hint = "It is copied again from another computer. If this warning stays, replace that disk."
-        return [self._warn("copy_damaged", text, hint)]
+        return [self._warn(kinds.COPY_DAMAGED, text, hint)]
 
     def about_files(self, report: SnapshotResponse) -> Finding:
         """Return the warning for the files that no node could supply, with those that `report` names."""
@@ -120,7 +122,7 @@ class DiskWarnings:
             hint = "The current data is intact. The warning ends when those snapshots expire or are deleted."
         else:
             hint = "The app's owner can see the names with `colla status`."
-        return self._warn("files_damaged", f"{text}.", hint)
+        return self._warn(kinds.FILES_DAMAGED, f"{text}.", hint)
 
     def _format_path(self, path: bytes) -> str:
         if not path:
@@ -141,13 +143,13 @@ class DiskWarnings:
         text += ", which leaves no room for new data." if self._lacks_room else "."
         if not (self._is_local and kept):
             hint = f"On {self._node}, `colla status` shows how to save its files and delete it."
-            return [self._warn("damaged_database_kept", text, hint)]
+            return [self._warn(kinds.DAMAGED_DATABASE_KEPT, text, hint)]
         path = shlex.quote(str(kept[0]))
         hint = (
             f"To save what can be read, run `colla volume export {self._name} --from {path}`. To delete it "
             f"afterward, run `rm {path}`."
         )
-        return [self._warn("damaged_database_kept", text, hint)]
+        return [self._warn(kinds.DAMAGED_DATABASE_KEPT, text, hint)]
 
     def about_repairs(self) -> list[Finding]:
         """Warn if the disk has had faults repeatedly, although each was repaired."""
@@ -158,4 +160,4 @@ class DiskWarnings:
             f"The disk of {self._node} has recently had errors {faults.repairs} times in the data of "
             f"{self._name}. They were repaired, but the disk is probably failing."
         )
-        return [self._warn("disk_failing", text, "Replace that disk.", at_s=faults.repaired_ms / 1000)]
+        return [self._warn(kinds.DISK_FAILING, text, "Replace that disk.", at_s=faults.repaired_ms / 1000)]

@@ -4,6 +4,7 @@ import { encode, request } from './api.js'
 import {
   ActionButton, Card, Field, Form, Item, Loaded, SnapshotsLink, serviceHref, usePoll,
 } from './components.js'
+import { isNotice } from './finding-kinds.js'
 import { formatTime } from './texts.js'
 import { html } from './vendor/preact-htm.js'
 import { FindingNotice } from './warnings.js'
@@ -41,7 +42,7 @@ const labels = {
   alertList: 'Latest alerts',
   noAlerts: 'Nothing has been reported.',
   sent: one =>
-    `${one.is_firing ? 'Firing' : one.code === 'full_guarantee' ? 'Notice' : 'Resolved'}, `
+    `${one.is_firing ? 'Firing' : isNotice(one) ? 'Notice' : 'Resolved'}, `
       + `sent by ${one.sender} ${formatTime(one.sent_s)}`,
   open: name => `Open ${name}`,
   change: 'Add or change a URL',

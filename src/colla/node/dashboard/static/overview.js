@@ -3,6 +3,7 @@
 import { encode, request, serviceUrl, session } from './api.js'
 import { AppIcon, ServiceIcon } from './app-icon.js'
 import { Card, ErrorNotice, isUp, listOrEmpty, serviceHref, usePoll } from './components.js'
+import { findPanel } from './finding-kinds.js'
 import { SiteDiagram } from './site-diagram.js'
 import { capitalize, formatTime, texts, toSentence } from './texts.js'
 import { UpgradeNotice } from './upgrade.js'
@@ -12,9 +13,6 @@ import { DismissedFindings, FindingNotice, Findings } from './warnings.js'
 const labels = texts.overview
 const ACTIVITY_SHOWN = 6
 const ROW_TILES = 6
-const LOSS_CODES = ['recovery_file_used', 'recovery_unfinished', 'service_purged']
-const DAMAGE_CODES = ['files_damaged', 'copy_damaged']
-const UPGRADE_CODES = ['upgrade_offered', 'upgrade_failed', 'upgrade_stalled']
 /** The phases of an app with their CSS classes, in the order in which they claim the headline. */
 const PHASES = {
   down: 'bad', restoring: 'busy', moving: 'busy', updating: 'busy', restarting: 'busy', starting: 'busy',
@@ -89,12 +87,11 @@ export function Overview({ status, activity, refresh }) {
   const causes = error ? status.findings : health?.causes || []
   // No tile could show the loss of an app, a recovery file or an app's files, so these findings come first.
   const losses = [
-    ...status.findings.filter(({ code }) => LOSS_CODES.includes(code)),
-    ...causes.filter(({ code }) => DAMAGE_CODES.includes(code)),
+    ...status.findings.filter(one => findPanel(one) === 'loss'),
+    ...causes.filter(one => findPanel(one) === 'damage'),
   ]
   // The upgrade has a notice of its own.
-  const findings = causes
-    .filter(({ code }) => ![...UPGRADE_CODES, ...LOSS_CODES, ...DAMAGE_CODES].includes(code))
+  const findings = causes.filter(one => !['upgrade', 'loss', 'damage'].includes(findPanel(one)))
   // Only the most urgent finding may push the apps down, and only if an app's tile shows its effect.
   const isUrgent = apps.some(app => !['safe', 'basic'].includes(app.safety)
     && findings[0]?.services.includes(app.service.name))

@@ -2,6 +2,7 @@
 
 import { encode, request, servicePath, serviceUrl, session } from './api.js'
 import { ActionButton, Card, Field, Form, Item, Loaded, usePoll } from './components.js'
+import { findPanel } from './finding-kinds.js'
 import { html } from './vendor/preact-htm.js'
 import { Findings } from './warnings.js'
 
@@ -56,8 +57,7 @@ export default function ServiceDomains({ service, status, refresh: refreshStatus
         question=${labels.confirmRemove(host)} action=${() => remove(host, !!domain)} refresh=${refresh} />`}
     <//>`
   }
-  const codes = ['name_conflict', 'base_url_proposed', 'base_url_unbound']
-  const findings = status.findings.filter(one => codes.includes(one.code) && one.service === service.name)
+  const findings = status.findings.filter(one => findPanel(one) === 'domains' && one.service === service.name)
   return html`<${Findings} ...${{ findings, status, refresh }} />
     <${Loaded} value=${response}>${domains => {
       const led = domains.flatMap(({ hosts }) =>

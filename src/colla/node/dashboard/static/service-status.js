@@ -6,6 +6,7 @@ import {
   ActionButton, Card, ConfirmButton, ErrorNotice, Field, Form, handleSubmit, isUp, listOrEmpty, Properties,
   ReplicaStepper, runningNodes, serviceHref, useAction, usePoll, Warning,
 } from './components.js'
+import { findPanel } from './finding-kinds.js'
 import { EnableOwnLogin, OwnLogin } from './own-login.js'
 import { formatSize, texts } from './texts.js'
 import { html, useState } from './vendor/preact-htm.js'
@@ -24,7 +25,7 @@ export default function ServiceStatus({ service, status, health, refresh }) {
     .includes(health?.services?.find(one => one.service === service.name)?.level)
   const risks = isAtRisk ? health.causes.filter(one => one.services.includes(service.name)) : []
   const notices = status.findings
-    .filter(one => ['container_failing', 'transfer_offered'].includes(one.code))
+    .filter(one => findPanel(one) === 'service')
     .filter(one => one.service === service.name)
   return html`
     <${Problems} ...${{ service, nodes, status, refresh }} />

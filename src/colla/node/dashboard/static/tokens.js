@@ -2,6 +2,7 @@
 
 import { encode, request, updateContribution } from './api.js'
 import { Card, ErrorNotice, handleSubmit, QrCode, useAction } from './components.js'
+import { findPanel } from './finding-kinds.js'
 import { formatTime, texts } from './texts.js'
 import { html } from './vendor/preact-htm.js'
 import { Findings } from './warnings.js'
@@ -12,7 +13,7 @@ const DAY_S = 86_400
 
 /** The warnings about the member's tokens that expire soon or are suspended. */
 export const TokenWarnings = ({ status, refresh }) => html`<${Findings} ...${{ status, refresh }}
-  findings=${status.findings.filter(({ code }) => ['token_expiring', 'token_suspended'].includes(code))} />`
+  findings=${status.findings.filter(one => findPanel(one) === 'tokens')} />`
 
 export function AccessTokens({ status, me, tokens, refresh }) {
   const valid = tokens.filter(token => token.status === 'valid')

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from colla.api.upgrades import DailyCheckResult
 from colla.core.node import Core
 from colla.host.release_download import fetch_latest_release
+from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix
 from colla.model.versions import is_newer
@@ -93,12 +94,16 @@ class DailyReleaseCheck:
         """Return a warning about a new release or a failing check. `node` is for a reader elsewhere."""
         if version := self.find_new_version():
             text = f"The project has released colla {version}."
-            return [Finding("warning", "release_available", text, fixes=(Fix("fetch_release", node=node),))]
+            return [
+                Finding(
+                    "warning", kinds.RELEASE_AVAILABLE.code, text, fixes=(Fix("fetch_release", node=node),)
+                )
+            ]
         last = self.get_result()
         if last and self._error and abs(time.time() - last.checked_at_s) > FAILING_DAYS_MAX * INTERVAL_S:
             text = f"The daily check for a release has not succeeded for over {FAILING_DAYS_MAX} days."
             hint = "To turn it off, run `colla upgrade --no-daily-check`."
-            return [Finding("warning", "release_check_failing", f"{text} {self._error}", hint)]
+            return [Finding("warning", kinds.RELEASE_CHECK_FAILING.code, f"{text} {self._error}", hint)]
         return []
 
 

@@ -8,6 +8,7 @@ from colla.api.upgrades import ReleaseSummary, UpgradeStatus
 from colla.core.members.releases import PublishedRelease, ReleaseBody
 from colla.core.node import Core
 from colla.host.bundle import get_local_platform
+from colla.model import finding_kinds as kinds
 from colla.model.findings import Finding, Fix
 from colla.model.ids import NodeId
 from colla.model.versions import is_newer
@@ -93,7 +94,9 @@ def list_upgrade_warnings(core: Core, status: UpgradeStatus) -> list[Finding]:
         if text := describe_incompatibility(core, node):
             name = core.node_name(node)
             fix = Fix("upgrade_node", node="" if is_newer_node else name)
-            warnings.append(Finding("warning", "incompatible_version", text, fixes=(fix,), node=name))
+            warnings.append(
+                Finding("warning", kinds.INCOMPATIBLE_VERSION.code, text, fixes=(fix,), node=name)
+            )
     return warnings + check_upgrade(status)
 
 
@@ -107,7 +110,7 @@ def check_accepted_releases(node: UpgradingNode) -> list[Finding]:
     return [
         Finding(
             "warning",
-            "release_not_in_force",
+            kinds.RELEASE_NOT_IN_FORCE.code,
             f"This node accepted colla {release.version} from the node "
             f"{describe_publishing_node(core, release)}. "
             "That release was withdrawn, or that node no longer belongs to an administrator.",
@@ -124,10 +127,13 @@ def check_accepted_releases(node: UpgradingNode) -> list[Finding]:
 def check_upgrade(status: UpgradeStatus, node: str = "") -> list[Finding]:
     """Return a warning if the upgrade needs the node's owner. `node` is for a reader elsewhere."""
     if status.is_stalled:
-        return [Finding("warning", "upgrade_stalled", status.text, fixes=(Fix("run_doctor", node=node),))]
+        return [
+            Finding("warning", kinds.UPGRADE_STALLED.code, status.text, fixes=(Fix("run_doctor", node=node),))
+        ]
     if status.phase in ("failed", "offered"):
         fix = Fix("accept_upgrade", node=node)
-        return [Finding("warning", f"upgrade_{status.phase}", status.text, fixes=(fix,))]
+        kind = kinds.UPGRADE_FAILED if status.phase == "failed" else kinds.UPGRADE_OFFERED
+        return [Finding("warning", kind.code, status.text, fixes=(fix,))]
     return []
 
 

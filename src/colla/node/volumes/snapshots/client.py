@@ -13,6 +13,7 @@ from colla.capture.protocol import FileChange
 from colla.core.contract.roles import Permission
 from colla.core.node import Core
 from colla.model import encrypted_variables
+from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, short_id
 from colla.model.secret_encryption import decrypt_value
@@ -63,7 +64,9 @@ class SnapshotClient:
         """
         core = self._core()
         me = core.identity.node
-        unsent = [problem.subject for problem in core.problems.list_open() if problem.code == "unsent_writes"]
+        unsent = [
+            problem.subject for problem in core.problems.list_open() if problem.kind is kinds.UNSENT_WRITES
+        ]
         peers = [peer for peer in core.context.online_peers() if may_keep(core, peer) or peer in unsent]
 
         async def ask(node: NodeId) -> NodeReport | None:

@@ -18,6 +18,7 @@ from colla.core.services.catalog import may_change
 from colla.core.services.manual_snapshots import HOLDERS_MAX, ManualSnapshot, SetManualSnapshot
 from colla.core.services.requests import RemoveService
 from colla.core.volumes.requests import DescribeVolume
+from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import ServiceId
@@ -47,14 +48,16 @@ def warn_about_loss(name: str, snapshot: ManualSnapshot) -> Finding:
     reference = f"{name}@{snapshot.name or shorten_id(snapshot.id)}"
     text = f"No node has the manual snapshot {reference} any more."
     hint = f"To end this warning, run `colla snapshot rm {reference}`."
-    return warn_about_service(name, "snapshot_lost", text, Fix("show_snapshots"), hint=hint)
+    return warn_about_service(name, kinds.SNAPSHOT_LOST, text, Fix("show_snapshots"), hint=hint)
 
 
 def list_reported_losses(core: Core, service: ServiceId) -> list[str]:
     """Return the IDs of the service's manual snapshots that a node of its owner has reported as lost."""
     problems = core.problems.list_open()
     return [
-        problem.name for problem in problems if problem.code == "snapshot_lost" and problem.subject == service
+        problem.name
+        for problem in problems
+        if problem.kind is kinds.SNAPSHOT_LOST and problem.subject == service
     ]
 
 

@@ -1,0 +1,27 @@
+// `make docs` generates this file from `model/finding_kinds.py`.
+
+const PANELS = new Map([
+  ['files_damaged', 'damage'],
+  ['service_purged', 'loss'],
+  ['token_expiring', 'tokens'],
+  ['token_suspended', 'tokens'],
+  ['upgrade_offered', 'upgrade'],
+  ['copy_damaged', 'damage'],
+  ['recovery_file_used', 'loss'],
+  ['recovery_unfinished', 'loss'],
+  ['base_url_proposed', 'domains'],
+  ['base_url_unbound', 'domains'],
+  ['upgrade_failed', 'upgrade'],
+  ['upgrade_stalled', 'upgrade'],
+  ['name_conflict', 'domains'],
+  ['container_failing', 'service'],
+  ['transfer_offered', 'service'],
+])
+const NOTICES = [
+  'full_guarantee',
+]
+
+/** The `panel` of a finding's kind, if it has one. */
+export const findPanel = finding => PANELS.get(finding.code)
+/** Whether an alert is sent once and never resolved. */
+export const isNotice = alert => NOTICES.includes(alert.code)
