@@ -616,7 +616,12 @@ async def test_the_trash_is_reached_only_through_its_own_requests(empty_album: R
         ("DELETE", "/?trash=.."),
     ):
         assert (await send(album, "album", method, address))[0] in (401, 403, 404), (method, address)
-    for method, address in (("GET", "/?trash"), ("POST", f"/?trash={item}"), ("DELETE", f"/?trash={item}")):
+    for method, address in (
+        ("GET", "/?trash"),
+        ("POST", f"/?trash={item}"),
+        ("DELETE", f"/?trash={item}"),
+        ("DELETE", f"/.cpr/w/ui.css?trash={item}"),
+    ):
         script = ANONYMOUS_REQUEST.replace('"GET"', f'"{method}"')
         output = await run_on_terminal(album, "exec", "album", "--", "python3", "-c", script, address)
         assert "403" in output and "200" not in output, method

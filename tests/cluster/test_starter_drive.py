@@ -29,7 +29,9 @@ pytestmark = [pytest.mark.cluster, pytest.mark.nightly, pytest.mark.timeout(900)
 
 MIB = 1 << 20
 KILLS = 6
-DAVFS_SETTINGS = "dav_user root\nask_auth 0\ndelay_upload 0\nretry 1\nmax_retry 2\ndir_refresh 1\nbuf_size 64\n"
+DAVFS_SETTINGS = (
+    "dav_user root\nask_auth 0\ndelay_upload 0\nretry 1\nmax_retry 2\ndir_refresh 1\nbuf_size 64\n"
+)
 """With its default buffer, davfs2 1.6 cannot list a folder on a recent kernel."""
 WAIT_FOR_STUMP = "until find /data -size +10M -size -30M | grep .; do sleep 0.1; done"
 BEN = "member-of-home2"
@@ -174,6 +176,25 @@ async def test_autosaves_spare_deleted_files_and_the_version_of_a_colleague(team
     for number in range(1, 9):
         await save(team.anna, make_version(f"anna {number}", 400_000))
     assert await list_labels(team.anna) == ["photo", "ben", "anna 5", "anna 6", "anna 7"]
+
+
+@pytest.mark.parametrize("save", SAVES)
+async def test_a_version_that_does_not_fit_displaces_no_deleted_file(team: Team, save: Save) -> None:
+    await team.ben.save("photo", make_version("photo", 1_500_000))
+    await team.ben.send("DELETE", "photo")
+    await team.ben.save("table.csv", make_version("ben", 1_200_000))
+    await save(team.anna, b"anna")
+    assert await list_labels(team.anna) == ["photo"]
+
+
+async def test_a_colleagues_version_is_not_taken_for_an_autosave(team: Team) -> None:
+    for drive, label in ((team.anna, "anna 1"), (team.anna, "anna 2"), (team.ben, "ben")):
+        await drive.save("table.csv", make_version(label, 400_000))
+    replaced_by_ben = (await team.anna.list_trash())[-1]
+    await team.anna.send("POST", "", query=f"trash={replaced_by_ben['id']}")
+    for number in range(3, 12):
+        await team.anna.save("table.csv", make_version(f"anna {number}", 400_000))
+    assert "ben" in await list_labels(team.anna)
 
 
 async def test_the_page_cannot_replace_a_file_or_skip_the_trash_in_other_ways(team: Team) -> None:
@@ -419,6 +440,21 @@ async def test_hidden_files_are_listed_and_move_with_their_folder(team: Team, tm
     assert await team.run("find vault -type f") == ""
 
 
+async def test_rclone_does_not_delete_a_file_whose_save_was_refused(team: Team, tmp_path: Path) -> None:
+    await team.anna.save("report", b"anna")
+    (tmp_path / "report").write_text("the text of ben")
+    stale = ("--header-upload", 'If-Match: "stale"')
+    assert await run_rclone(team.ben, "copyto", tmp_path / "report", ":webdav:report", *stale) != 0
+    assert await team.anna.read("report") == b"anna"
+    assert await run_rclone(team.ben, "deletefile", ":webdav:report") == 0
+
+
+async def test_the_first_requests_after_a_start_are_all_admitted(team: Team) -> None:
+    await team.node.run_colla("restart", "files")
+    drives = [team.anna, team.ben] * 6
+    await asyncio.gather(*(drive.save(str(number), b"text") for number, drive in enumerate(drives)))
+
+
 async def test_no_link_or_reserved_name_leads_out_of_the_folder(team: Team) -> None:
     await team.anna.save("shown", b"shown")
     await team.run("echo secret > /tmp/secret && ln -s /tmp outside && ln -s /tmp/secret link")
@@ -552,7 +588,8 @@ async def mount_davfs(drive: NetworkDrive, directory: Path) -> AsyncIterator[Pat
     settings.write_text(DAVFS_SETTINGS + f"cache_dir {directory}\n")
     # Only the system's settings can name the user, and the port admits none but the node's.
     script = (
-        f"mount --bind {settings} /etc/davfs2/davfs2.conf && {require_program('mount.davfs')} {drive.url} {mount}"
+        f"mount --bind {settings} /etc/davfs2/davfs2.conf"
+        f" && {require_program('mount.davfs')} {drive.url} {mount}"
         f" && echo mounted && read -r end; umount --lazy {mount}"
     )
     shell = await asyncio.create_subprocess_exec(
@@ -566,81 +603,104 @@ async def mount_davfs(drive: NetworkDrive, directory: Path) -> AsyncIterator[Pat
         await shell.wait()
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="davfs2 needs root")
-async def test_rclone_and_davfs2_lose_no_version_while_primaries_are_killed(
-    three_nodes: list[RealNode], tmp_path: Path
-) -> None:
-    rclone_drive = await connect_drive(three_nodes[1])
-    davfs_drive = await connect_drive(three_nodes[2])
-    written: list[bytes] = []
-    acknowledged: dict[str, list[bytes]] = {"rclone": [], "davfs2": []}
+class TurnTakers:
+    """rclone and davfs2, which save two files in turn.
 
-    def make_content() -> bytes:
-        written.append(os.urandom(100_000 + len(written)))
-        return written[-1]
+    Attributes:
+        written: Every version that either has tried to save.
+        acknowledged: For each client, the versions that the app has accepted.
+    """
 
-    async def save_with_rclone(name: str) -> None:
-        content = make_content()
-        await asyncio.to_thread((tmp_path / name).write_bytes, content)
-        if await run_rclone(rclone_drive, "copyto", tmp_path / name, f":webdav:{name}") == 0:
-            acknowledged["rclone"].append(content)
+    def __init__(
+        self, rclone_drive: NetworkDrive, davfs_drive: NetworkDrive, mount: Path, local: Path
+    ) -> None:
+        self.written: list[bytes] = []
+        self.acknowledged: dict[str, list[bytes]] = {"rclone": [], "davfs2": []}
+        self.is_over = False
+        self._rclone_drive = rclone_drive
+        self._davfs_drive = davfs_drive
+        self._mount = mount
+        self._local = local
 
-    async def save_with_davfs(mount: Path, name: str) -> None:
+    async def run(self) -> None:
+        names = itertools.cycle(("table", "report"))
+        while not self.is_over:
+            name = next(names)
+            await self._save_with_rclone(name)
+            await self._save_with_davfs(name)
+            await asyncio.sleep(0.5)  # All versions must fit into the trash.
+
+    async def wait_for_saves(self) -> None:
+        """Wait until both have saved twice more, and another save has begun."""
+        for versions in self.acknowledged.values():
+            count = len(versions) + 2
+            await eventually(
+                lambda versions=versions, count=count: len(versions) >= count, "the client saves"
+            )
+        begun = len(self.written)
+        await eventually(lambda: len(self.written) > begun, "a save begins")
+
+    def _make_content(self) -> bytes:
+        self.written.append(os.urandom(100_000 + len(self.written)))
+        return self.written[-1]
+
+    async def _save_with_rclone(self, name: str) -> None:
+        content = self._make_content()
+        await asyncio.to_thread((self._local / name).write_bytes, content)
+        if await run_rclone(self._rclone_drive, "copyto", self._local / name, f":webdav:{name}") == 0:
+            self.acknowledged["rclone"].append(content)
+
+    async def _save_with_davfs(self, name: str) -> None:
         async def has_latest() -> bool:
             with suppress(OSError, aiohttp.ClientError):
-                opened = await asyncio.to_thread((mount / name).read_bytes)
-                return opened == (await davfs_drive.send("GET", name)).body
+                opened = await asyncio.to_thread((self._mount / name).read_bytes)
+                return opened == (await self._davfs_drive.send("GET", name)).body
             return False
 
-        await eventually(has_latest, "davfs2 shows what rclone has saved")
-        content = make_content()
-        try:
-            await asyncio.to_thread((mount / name).write_bytes, content)
-        except OSError as error:
-            print(f"davfs2 has refused a save: {error}")
-            return
+        def is_set_aside() -> bool:
+            return any(path.read_bytes() == content for path in (self._mount / "lost+found").iterdir())
 
         async def is_settled() -> bool:
             """davfs2 uploads after the file is closed, and sets aside what the server refuses."""
             with suppress(aiohttp.ClientError):
-                if (await davfs_drive.send("GET", name)).body == content:
-                    acknowledged["davfs2"].append(content)
+                if (await self._davfs_drive.send("GET", name)).body == content:
+                    self.acknowledged["davfs2"].append(content)
                     return True
-            return any(path.read_bytes() == content for path in (mount / "lost+found").iterdir())
+            return await asyncio.to_thread(is_set_aside)
 
+        await eventually(has_latest, "davfs2 shows what rclone has saved")
+        content = self._make_content()
+        try:
+            await asyncio.to_thread((self._mount / name).write_bytes, content)
+        except OSError as error:
+            print(f"davfs2 has refused a save: {error}")
+            return
         await eventually(is_settled, "davfs2 has uploaded the file or set it aside")
 
-    async def save_in_turn(mount: Path, is_over: asyncio.Event) -> None:
-        for name in itertools.cycle(("table", "report")):
-            await save_with_rclone(name)
-            await save_with_davfs(mount, name)
-            if is_over.is_set():
-                return
-            await asyncio.sleep(0.5)  # All versions must fit into the trash.
 
-    async def wait_for_saves() -> None:
-        counts = {client: len(versions) + 2 for client, versions in acknowledged.items()}
-        await eventually(
-            lambda: all(len(acknowledged[client]) >= count for client, count in counts.items()), "both save"
-        )
-
-    is_over = asyncio.Event()
+@pytest.mark.skipif(os.geteuid() != 0, reason="davfs2 needs root")
+async def test_rclone_and_davfs2_lose_no_version_while_primaries_are_killed(
+    three_nodes: list[RealNode], tmp_path: Path
+) -> None:
+    drive = await connect_drive(three_nodes[1])
+    davfs_drive = await connect_drive(three_nodes[2])
     async with mount_davfs(davfs_drive, tmp_path) as mount, asyncio.TaskGroup() as tasks:
-        tasks.create_task(save_in_turn(mount, is_over))
+        clients = TurnTakers(drive, davfs_drive, mount, tmp_path)
+        tasks.create_task(clients.run())
         for _ in range(KILLS):
             primary = await find_safe_primary(three_nodes)
-            await wait_for_saves()
-            count = len(written)
-            await eventually(lambda count=count: len(written) > count, "a save begins")
-            await asyncio.sleep(random.uniform(0, 0.1))  # The kill comes at any step of it.
+            survivor = next(node for node in three_nodes if node is not primary)
+            await clients.wait_for_saves()
+            await asyncio.sleep(random.uniform(0, 0.1))  # The kill comes at any step of the save.
             await asyncio.to_thread(primary.cut_power)
-            await wait_until_served(await connect_drive(next(n for n in three_nodes if n is not primary)))
+            await wait_until_served(await connect_drive(survivor))
             await primary.up()
-        await wait_for_saves()
-        is_over.set()
+        await clients.wait_for_saves()
+        clients.is_over = True
 
-    kept = [await rclone_drive.read(path) for path in await rclone_drive.list_paths()]
-    kept += await rclone_drive.read_trash()
-    print(len(written), "written,", {client: len(versions) for client, versions in acknowledged.items()})
-    assert {*acknowledged["rclone"], *acknowledged["davfs2"]} <= set(kept), "no acknowledged version is lost"
-    assert set(kept) <= set(written), "no file is a stump"
+    kept = {await drive.read(path) for path in await drive.list_paths()}
+    kept.update(await drive.read_trash())
+    for client, versions in clients.acknowledged.items():
+        print(f"{client}: {len(versions)} of {len(clients.written) // 2} saves were acknowledged")
+        assert kept.issuperset(versions), "no acknowledged version is lost"
+    assert kept.issubset(clients.written), "no file is a stump"

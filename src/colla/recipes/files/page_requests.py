@@ -20,6 +20,7 @@ A refusal has a sentence for the person as its body.
 import itertools
 import json
 import stat
+import threading
 import time
 from contextlib import suppress
 from functools import wraps
@@ -40,6 +41,7 @@ MATCHES_MAX = 200
 ASSET_PREFIXES = (".cpr/", ".page/")
 VIEWER_PARAMETERS = {"th", "edit", "zls", "zget"}
 """These ask copyparty for a thumbnail, its editor or an archive's content, instead of the file itself."""
+REGISTRATION = threading.Lock()
 NOT_IN_TRASH = "This is no longer in the trash."
 
 
@@ -50,7 +52,8 @@ def guard(answer):
     def answer_guarded(client):
         try:
             with translate_errors():
-                if client.uname == "*" and not client.vpath.startswith(".cpr/"):
+                is_public = client.mode in ("GET", "HEAD") and client.vpath.startswith(".cpr/")
+                if client.uname == "*" and not is_public:
                     raise DAVError(HTTPStatus.FORBIDDEN, "You are not signed in, so open the app again.")
                 return answer(client)
         except DAVError as error:
@@ -271,9 +274,16 @@ def answer_delete(client):
     return answer_with_webdav(client)
 
 
+def register_user(*arguments, register=authsrv.AuthSrv.idp_checkin):
+    """Make a person's first requests wait until copyparty knows the name, or it would refuse some."""
+    with REGISTRATION:
+        return register(*arguments)
+
+
 def route_requests():
     """Replace copyparty's handlers before it starts."""
     HTTPCODE.update({status.value: status.phrase for status in HTTPStatus})
+    authsrv.AuthSrv.idp_checkin = register_user
     authsrv.statdir = list_directory
     for method in ("options", "propfind", "proppatch", "put", "mkcol", "cpmv", "lock", "unlock"):
         setattr(HttpCli, f"handle_{method}", guard(answer_with_webdav))

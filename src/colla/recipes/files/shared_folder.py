@@ -39,7 +39,7 @@ CLOCK_LEAD_S_MAX = 60
 """How far quick saves may push a file's time ahead."""
 SAVE_NS_MAX = 600 * SECOND_NS
 """A deletion and a new file of the same name count as one save if a person makes them within this time."""
-RENAMES_MAX = 100
+REMEMBERED_PATHS_MAX = 10_000
 LOCK_S_MAX = 3600
 LOCKS_MAX = 10_000
 NO_SPACE = "There is not enough space, so delete something or ask the app's owner for more."
@@ -71,8 +71,24 @@ class BoundedLockStorage(LockStorageDict):
 
 LockStorageDict.LOCK_TIME_OUT_MAX = LOCK_S_MAX  # Its methods ignore the value of a subclass.
 LOCKS = LockManager(BoundedLockStorage())
-recent_renames = {}
-"""For the new path of each recently renamed file: its old path, the user, and the time in nanoseconds."""
+
+
+class PathMemory(dict):
+    """What has recently happened to some paths. A restart forgets it, which only makes versions go sooner."""
+
+    def remember(self, path, value):
+        self.pop(path, None)
+        self[path] = value
+        if len(self) > REMEMBERED_PATHS_MAX:
+            del self[next(iter(self))]
+
+
+authors = PathMemory()
+"""Who has saved the file that is, or was last, at a path."""
+renames = PathMemory()
+"""For the new path of a renamed file: its old path, the user, and the time in nanoseconds."""
+drive_deletions = PathMemory()
+"""The item in the trash for each file that a network drive has deleted."""
 
 
 @dataclass(frozen=True)
@@ -162,8 +178,12 @@ def list_locks(path, *, with_children=False):
 
 def require_unlocked(path, requester, *, with_children=False):
     """Raise `DAVError` (423), with the name of its holder, if a lock keeps the requester from `path`."""
-    for lock in list_locks(path, with_children=with_children):
-        if lock["principal"] != requester.user or lock["token"] not in requester.lock_tokens:
+    locks = list_locks(path, with_children=with_children)
+    held = [lock for lock in locks if lock["principal"] == requester.user]
+    # One token is enough for all shared locks on a name.
+    opened = {lock["root"] for lock in held if lock["token"] in requester.lock_tokens}
+    for lock in locks:
+        if lock["root"] not in opened:
             raise DAVError(
                 HTTPStatus.LOCKED,
                 f"{lock['principal']} has locked “{name_lock(lock)}” in a network drive. "
@@ -216,39 +236,32 @@ def publish(source, target, user, *, keeps_time=False):
         DAVError: 409 if the trash has no room for a folder that would be replaced.
     """
     now_ns = time.time_ns()
-    if not target.exists():
+    if target.exists():
+        if source.is_file() and not keeps_time:
+            stamp_after(source, target)
+        try:
+            TRASH.replace(source, target, user, now_ns, authors.get(target))
+        except TrashFullError:
+            raise DAVError(HTTPStatus.CONFLICT, TRASH_FULL) from None
+    else:
         source.rename(target)
         recognize_save_after_deletion(target, user, now_ns)
         TRASH.prune(now_ns)
-        return
-    if source.is_file() and not keeps_time:
-        old_s = int(target.stat().st_mtime)
-        if 0 <= old_s - int(source.stat().st_mtime) < CLOCK_LEAD_S_MAX:
-            stamp(source, old_s + 1)
-    try:
-        TRASH.replace(source, target, user, now_ns)
-    except TrashFullError:
-        raise DAVError(HTTPStatus.CONFLICT, TRASH_FULL) from None
+    authors.remember(target, authors.pop(source, user))
+    renames.pop(target, None)
+
+
+def stamp_after(path, predecessor):
+    old_s = int(predecessor.stat().st_mtime)
+    if 0 <= old_s - int(path.stat().st_mtime) < CLOCK_LEAD_S_MAX:
+        stamp(path, old_s + 1)
 
 
 def recognize_save_after_deletion(path, user, now_ns):
     """Count what `user` has just deleted under this name as a version, because some clients save that way."""
-    relative = path.relative_to(DATA).as_posix()
-    for item in TRASH.list_items():
-        is_own_deletion = not item.is_replaced and item.user == user and item.path == relative
-        is_recent = now_ns - item.deleted_ns < SAVE_NS_MAX
-        if is_own_deletion and is_recent and path.is_file() and TRASH.get_content(item).is_file():
-            TRASH.mark_replaced(item, path)
-
-
-def recognize_save_after_rename(item):
-    """Count a deleted file as a version if an editor had only set it aside to save a new one."""
-    rename = recent_renames.pop(DATA / item.path, None)
-    if rename is None:
-        return
-    old_path, user, renamed_ns = rename
-    if user == item.user and item.deleted_ns - renamed_ns < SAVE_NS_MAX and old_path.is_file():
-        TRASH.mark_replaced(item, old_path)
+    item = drive_deletions.pop(path, None)
+    if item is not None and item.user == user and now_ns - item.deleted_ns < SAVE_NS_MAX and path.is_file():
+        TRASH.mark_replaced(item, path, now_ns)
 
 
 def count_available_bytes():
@@ -307,15 +320,8 @@ def move(source, target, requester, *, may_overwrite):
         publish(source, target, requester.user)
         release_locks(source)
         if target.is_file():
-            remember_rename(source, target, requester.user)
+            renames.remember(target, (source, requester.user, time.time_ns()))
     return is_new
-
-
-def remember_rename(source, target, user):
-    recent_renames.pop(target, None)
-    recent_renames[target] = (source, user, time.time_ns())
-    if len(recent_renames) > RENAMES_MAX:
-        del recent_renames[next(iter(recent_renames))]
 
 
 def copy_tree(source, target, *, with_children):
@@ -367,8 +373,8 @@ def select_for_deletion(paths, requester):
     return outermost
 
 
-def delete(paths, requester, *, is_permanent):
-    """Delete files and folders, and return their items in the trash.
+def delete(paths, requester, *, is_permanent, may_be_save=False):
+    """Delete files and folders, and return their items in the trash. `may_be_save` is as for `Trash.add`.
 
     Raises:
         DAVError: As `require_removable`, or 409 if the trash has no room. Nothing is deleted then.
@@ -377,13 +383,32 @@ def delete(paths, requester, *, is_permanent):
         paths = select_for_deletion(paths, requester)
         kept = [] if is_permanent else [path for path in paths if not is_unfinished(path)]
         try:
-            items = TRASH.add(kept, requester.user, time.time_ns())
+            items = TRASH.add(kept, requester.user, time.time_ns(), may_be_save=may_be_save)
         except TrashFullError:
             raise DAVError(HTTPStatus.CONFLICT, TRASH_FULL) from None
         for path in paths:
             discard(path)
             release_locks(path)
     return items
+
+
+def delete_drive_file(path, requester):
+    """Delete a file as `delete` does, for a network drive, whose deletion may be one step of a save.
+
+    Word and Vim rename the old file, write the new one, and delete the old. rclone deletes first.
+    """
+    with CHANGES:
+        require_removable(path, requester)
+        now_ns = time.time_ns()
+        old_path, user, renamed_ns = renames.pop(path, (path, None, 0))
+        if user == requester.user and now_ns - renamed_ns < SAVE_NS_MAX and old_path.is_file():
+            items = [TRASH.add_version(path, old_path, user, now_ns, authors.get(path))]
+            release_locks(path)
+        else:
+            items = delete([path], requester, is_permanent=False, may_be_save=True)
+        for item in items:
+            item.author = authors.get(path)
+            drive_deletions.remember(path, item)
 
 
 def is_unfinished(path):

@@ -52,6 +52,7 @@ class TrashItem:
     Attributes:
         path: Its former path below the root.
         user: Who deleted or replaced it.
+        author: Who had saved it, or None if that is not known.
     """
 
     deleted_ns: int
@@ -59,6 +60,7 @@ class TrashItem:
     path: str = field(default="", compare=False)
     user: str = field(default="", compare=False)
     is_replaced: bool = field(default=False, compare=False)
+    author: str | None = field(default=None, compare=False)
 
     @property
     def name(self):
@@ -99,7 +101,7 @@ def rank_items(items, now_ns):
         elif not item.is_replaced:
             priority = ItemPriority.DELETED
             last_savers.pop(item.path, None)
-        elif last_savers.get(item.path) == item.user:
+        elif last_savers.get(item.path) == item.user and item.author in (item.user, None):
             priority = ItemPriority.INTERMEDIATE_VERSION
         else:
             priority = ItemPriority.VERSION
@@ -246,28 +248,44 @@ class Trash:
         version = self._describe(path, user, now_ns, is_replaced=True)
         return version not in self._find_excess([*self.list_items(), version], now_ns, version.cost_bytes)
 
-    def add(self, paths, user, now_ns):
+    def add(self, paths, user, now_ns, *, may_be_save=False):
         """Move files and folders into the trash, remove other items to make room, and return the new items.
 
+        Args:
+            may_be_save: Whether `mark_replaced` may follow. The next `prune` then makes the room.
         Raises:
             TrashFullError: The trash could not keep them all, so none has moved. If the volume refuses a
                 write instead, the earlier paths have moved.
         """
         with self._lock:
             items = [self._describe(path, user, now_ns + number) for number, path in enumerate(paths)]
+            self.prune(now_ns)
             displaced = self.find_displaced([item.size_bytes for item in items], now_ns)
             try:
                 for item in items:
-                    self._store(item, os.rename)
+                    self._store(item, self.root / item.path, os.rename)
             except OSError as error:
                 if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.ENAMETOOLONG):
                     raise TrashFullError from error
                 raise
-            for item in displaced:
-                self.remove(item)
+            if not may_be_save:
+                for item in displaced:
+                    self.remove(item)
         return items
 
-    def replace(self, source, target, user, now_ns):
+    def add_version(self, path, version_of, user, now_ns, author=None):
+        """Move a file into the trash as an earlier version of another, and return its item.
+
+        Like every version, it stays only if it fits.
+        """
+        with self._lock:
+            version = self._describe(version_of, user, now_ns, is_replaced=True, author=author)
+            version.size_bytes = measure_bytes(path)
+            self._store(version, path, os.rename)
+            self._admit_version(version, now_ns)
+        return version
+
+    def replace(self, source, target, user, now_ns, author=None):
         """Rename `source` to `target`, which exists, and keep what was there.
 
         A file that replaces a file is a save, whose old version is kept only within the trash's limits. If
@@ -283,15 +301,18 @@ class Trash:
             elif target.stat().st_size == 0:  # Many clients create an empty file before they write it.
                 source.replace(target)
             else:
-                self._replace_file(source, target, user, now_ns)
+                self._replace_file(source, target, user, now_ns, author)
 
-    def mark_replaced(self, item, path):
-        """Make a deleted file count as an earlier version of the file at `path`."""
-        relative = path.relative_to(self.root).as_posix()
-        version = TrashItem(item.deleted_ns, item.size_bytes, relative, item.user, is_replaced=True)
+    def mark_replaced(self, item, path, now_ns):
+        """Make a deleted file count as an earlier version of the file at `path`, if it is still there."""
         with self._lock:
-            self._write_origin(version)
-            self._items[item.name] = version
+            if self._load(item.name) is None:
+                return
+            item.path = path.relative_to(self.root).as_posix()
+            item.is_replaced = True
+            self._write_origin(item)
+            self._items[item.name] = item
+            self._admit_version(item, now_ns)
 
     def restore(self, item):
         """Put an item back, under another name if its own is taken, and return its path below the root.
@@ -343,9 +364,9 @@ class Trash:
         except FileNotFoundError:
             return []
 
-    def _describe(self, path, user, now_ns, is_replaced=False):
+    def _describe(self, path, user, now_ns, is_replaced=False, author=None):
         relative = path.relative_to(self.root).as_posix()
-        return TrashItem(now_ns, measure_bytes(path), relative, user, is_replaced)
+        return TrashItem(now_ns, measure_bytes(path), relative, user, is_replaced, author)
 
     def _load(self, name):
         """Return the item with this name, or None. A leftover of that name is removed."""
@@ -363,34 +384,43 @@ class Trash:
         item.path = origin["path"]
         item.user = origin.get("user", "")
         item.is_replaced = origin.get("is_replaced", False)
+        item.author = origin.get("author")
         return item
 
     def _write_origin(self, item):
-        origin = {"path": item.path, "user": item.user, "is_replaced": item.is_replaced}
+        origin = {
+            "path": item.path,
+            "user": item.user,
+            "is_replaced": item.is_replaced,
+            "author": item.author,
+        }
         unfinished = self.get_content(item).with_name("origin.new")
         unfinished.write_text(json.dumps(origin))
         unfinished.replace(unfinished.with_name("origin.json"))
 
-    def _store(self, item, transfer):
-        """Make an item complete, where `transfer` is `os.rename` or `os.link`."""
+    def _store(self, item, path, transfer):
+        """Make `path` the content of a new item, where `transfer` is `os.rename` or `os.link`."""
         content = self.get_content(item)
         try:
             content.parent.mkdir(parents=True)
             self._write_origin(item)
-            transfer(self.root / item.path, content)
+            transfer(path, content)
         except OSError:
             if not os.path.lexists(content):
                 self.remove(item)
             raise
 
-    def _replace_file(self, source, target, user, now_ns):
-        version = self._describe(target, user, now_ns, is_replaced=True)
-        self._store(version, os.link)  # A rename would leave the name empty for a moment.
+    def _replace_file(self, source, target, user, now_ns, author):
+        version = self._describe(target, user, now_ns, is_replaced=True, author=author)
+        self._store(version, target, os.link)  # A rename would leave the name empty for a moment.
         try:
             source.replace(target)
         except OSError:
             self.remove(version)
             raise
+        self._admit_version(version, now_ns)
+
+    def _admit_version(self, version, now_ns):
         # A version that cannot stay must not displace others on its way out.
         if version in self._find_excess(self.list_items(), now_ns):
             self.remove(version)
@@ -401,7 +431,7 @@ class Trash:
         self.find_displaced([item.size_bytes], now_ns)
         (self._directory / f"{item.name}{PENDING_SUFFIX}").touch()
         try:
-            self._store(item, os.rename)
+            self._store(item, target, os.rename)
             source.rename(target)
         finally:
             self._settle(item.name)

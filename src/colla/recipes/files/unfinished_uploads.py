@@ -7,18 +7,22 @@ copyparty writes an upload to `.NAME.PARTIAL`, reserves its name with an empty f
 Invariant: an upload replaces nothing but its own empty file.
 """
 
+import os
 import shutil
 import time
 from contextlib import suppress
 from http import HTTPStatus
+from pathlib import Path
 
 from copyparty.up2k import Up2k
 from copyparty.util import Pebkac
 from shared_folder import (
     CHANGES,
     DATA,
+    PARTIAL_NAME,
     TRASH,
     Requester,
+    authors,
     compute_etag,
     is_reservation,
     list_locks,
@@ -26,11 +30,17 @@ from shared_folder import (
     require_unlocked,
     stamp,
 )
+from trash import TRASH_NAME
 
 IDLE_S_MAX = 3600
 """How long a sleeping phone can resume an upload. After that, it starts the file again."""
 CONTESTED_IDLE_S_MAX = 120
 """The same limit if another upload would be refused."""
+NAME_BYTES_MAX = 255
+"""copyparty shortens a name that has no room for its additions, and its files then look finished."""
+SUFFIX_BYTES_MAX = 32
+"""What copyparty adds to a name that is taken."""
+NAME_TAKEN = "Somebody has taken this name, so upload it again."
 NO_SPACE = HTTPStatus.INSUFFICIENT_STORAGE
 
 
@@ -53,11 +63,16 @@ def remove_files(partial, reservation):
     partial.unlink(missing_ok=True)
 
 
-def remove_orphans(jobs):
+def remove_orphans(jobs, *, with_trash=True):
     """Remove the files of all uploads but `jobs`. A second attempt would otherwise get another name."""
-    for partial in set(DATA.rglob(".?*.PARTIAL")) - {get_partial(job) for job in jobs}:
-        if partial.is_file():
-            remove_files(partial, partial.parent / partial.stem[1:])
+    active = {get_partial(job) for job in jobs}
+    for folder, subfolders, names in os.walk(DATA):
+        if not with_trash and folder == str(DATA):
+            subfolders.remove(TRASH_NAME)
+        for name in filter(PARTIAL_NAME.fullmatch, names):
+            partial = Path(folder, name)
+            if partial not in active:
+                remove_files(partial, partial.with_name(partial.stem[1:]))
 
 
 def remove_abandoned(up2k, idle_s_max=IDLE_S_MAX):
@@ -95,17 +110,25 @@ def reserve_name(up2k, folder, job, now, reserve=Up2k._untaken):
     """Name an upload, after freeing trash to make room.
 
     Raises:
-        Pebkac: It does not fit (507).
+        Pebkac: It does not fit (507), or its name is too long (400).
         DAVError: Its name is not allowed, or its folder is locked.
     """
     target = locate(f"{job['prel']}/{job['name']}")
+    added_bytes = SUFFIX_BYTES_MAX if target.exists() else 0
+    if len(os.fsencode(f".{target.name}.PARTIAL")) + added_bytes > NAME_BYTES_MAX:
+        raise Pebkac(HTTPStatus.BAD_REQUEST.value, "The name is too long, so choose another.")
     require_unlocked(target.parent, Requester(job["user"]))
     if not target.exists():  # It gets another name otherwise.
         require_unlocked(target, Requester(job["user"]))
     TRASH.free(job["size"] - count_free_bytes(up2k), time.time_ns())
     if job["size"] > count_free_bytes(up2k):
         raise Pebkac(NO_SPACE.value, "There is not enough space for this file.")
-    return reserve(up2k, folder, job, now)
+    name = reserve(up2k, folder, job, now)
+    # An upload whose folder has moved during its last part would otherwise publish this one's parts.
+    for other in list_jobs(up2k):
+        if get_target(other) == target.with_name(name):
+            del up2k.registry[other["ptop"]][other["wark"]]
+    return name
 
 
 def forget_finished(up2k, request):
@@ -145,14 +168,17 @@ def finish_upload(up2k, root, identifier, finish=Up2k._finish_upload):
         Pebkac: 400 if a network drive has taken the name meanwhile. The page then starts again under another.
     """
     with CHANGES:
-        job = up2k.registry[root][identifier]
+        job = up2k.registry[root].get(identifier)
+        if job is None:
+            raise Pebkac(HTTPStatus.BAD_REQUEST.value, NAME_TAKEN)
         target = get_target(job)
         if not is_reservation(target) or not get_partial(job).exists() or list_locks(target):
             get_partial(job).unlink(missing_ok=True)
             del up2k.registry[root][identifier]
-            raise Pebkac(HTTPStatus.BAD_REQUEST.value, "Somebody has taken this name, so upload it again.")
+            raise Pebkac(HTTPStatus.BAD_REQUEST.value, NAME_TAKEN)
         finish(up2k, root, identifier)
         stamp(target, target.stat().st_mtime)
+        authors.remember(target, job["user"])
         job["etag"] = compute_etag(target.stat())
 
 
@@ -173,7 +199,7 @@ def clean_up_regularly(up2k):
 
 def manage_uploads():
     """Remove what the previous replica was still receiving, and extend copyparty before it starts."""
-    remove_orphans([])
+    remove_orphans([], with_trash=False)  # Thousands of versions would delay a failover.
     Up2k._untaken = reserve_name
     Up2k._handle_json = answer_handshake
     Up2k._finish_upload = finish_upload

@@ -10,12 +10,13 @@ import io
 import os
 import shutil
 import stat
+import time
 from contextlib import closing, contextmanager, suppress
 from http import HTTPStatus
 from urllib.parse import urlsplit
 
 import shared_folder
-from copyparty.util import SAFE_MIMES, gen_content_disposition, guess_mime, safe_mime, unquotep
+from copyparty.util import SAFE_MIMES, Pebkac, gen_content_disposition, guess_mime, safe_mime, unquotep
 from shared_folder import CHANGES, DATA, LOCKS, Requester, compute_etag, get_address, list_locks, locate
 from unfinished_uploads import cancel_orphaned_uploads
 from wsgidav import util
@@ -27,6 +28,11 @@ XML_BYTES_MAX = 1 << 16
 BLOCK_BYTES = 1 << 18
 TIME_S_MAX = 1 << 33
 """A later time does not fit into 64 bits of nanoseconds."""
+CLEANUP_S_MAX = 15
+"""rclone waits for a second after a failed save, and then deletes the file."""
+
+failed_saves = shared_folder.PathMemory()
+"""The monotonic time in seconds of the last failed save, by path and user."""
 
 
 class SharedResource:
@@ -172,6 +178,9 @@ def check_preconditions(resource, environ):
     """
     util.parse_if_header_dict(environ)
     changed = DAVError(HTTPStatus.PRECONDITION_FAILED, "The file or its lock has changed, so open it again.")
+    has_no_tag = resource is not None and resource.is_collection
+    if has_no_tag and environ.get("HTTP_IF_MATCH", "*") != "*":
+        raise changed
     if resource is not None:
         util.evaluate_http_conditionals(resource, resource.get_last_modified(), resource.get_etag(), environ)
     elif "HTTP_IF_MATCH" in environ:
@@ -209,6 +218,21 @@ def read_complete_body(environ):
     # The Finder sends chunks, and may end them in good order when its copy fails.
     if environ.get("HTTP_X_EXPECTED_ENTITY_LENGTH", str(size_bytes)) != str(size_bytes):
         raise DAVError(HTTPStatus.BAD_REQUEST, "The file did not arrive whole, so save it again.")
+
+
+def refuse_cleanup(path, environ):
+    """Keep rclone from deleting a file because its save has failed. It assumes that a stump is left.
+
+    Raises:
+        DAVError: 409 for that deletion.
+    """
+    if not environ["files.client"].is_rclone:
+        return
+    failed_s = failed_saves.pop((path, environ["wsgidav.user_name"]), None)
+    if failed_s is not None and time.monotonic() - failed_s < CLEANUP_S_MAX:
+        raise DAVError(
+            HTTPStatus.CONFLICT, "The failed save has left this file whole, so it was not deleted."
+        )
 
 
 def respond(start_response, status, headers=()):
@@ -250,9 +274,16 @@ class SharedFolderServer(RequestServer):
             shared_folder.require_writable(target, requester)
 
         modified_s = read_time_s(environ)
-        is_new, status = shared_folder.save(
-            read_complete_body(environ), target, requester.user, check, modified_s
-        )
+        try:
+            is_new, status = shared_folder.save(
+                read_complete_body(environ), target, requester.user, check, modified_s
+            )
+        except Exception:
+            with suppress(Pebkac):  # The client has left.
+                skip_body(environ["files.body"])
+            with CHANGES:
+                failed_saves.remember((target, requester.user), time.monotonic())
+            raise
         headers = [("ETag", f'"{compute_etag(status)}"')]
         if modified_s is not None:
             headers.append(("X-OC-Mtime", "accepted"))
@@ -289,8 +320,11 @@ class SharedFolderServer(RequestServer):
         with CHANGES:
             shared_folder.require_existing(path)
             check_preconditions(find_resource(path, environ), environ)
-            for item in shared_folder.delete([path], identify(environ), is_permanent=is_permanent):
-                shared_folder.recognize_save_after_rename(item)
+            refuse_cleanup(path, environ)
+            if path.is_file() and not is_permanent:
+                shared_folder.delete_drive_file(path, identify(environ))
+            else:
+                shared_folder.delete([path], identify(environ), is_permanent=is_permanent)
         cancel_orphaned_uploads(environ["files.client"])
         return respond(start_response, HTTPStatus.OK)
 
