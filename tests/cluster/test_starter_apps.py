@@ -663,7 +663,8 @@ async def upload_during_failover(browser: DashboardBrowser, host: RealNode, film
         await page.read_text("failover")
         await page.tab.get_by_text("Uploaded 1 file.").wait_for()
         assert await page.download(film.name) == await asyncio.to_thread(film.read_bytes)
-        assert await page.tab.evaluate(f"fetch('.{film.name}.PARTIAL').then(answer => answer.status)") == 404
+        cancel = f"fetch('.{film.name}.PARTIAL', {{method: 'DELETE'}}).then(answer => answer.status)"
+        assert await page.tab.evaluate(cancel) == 404, "no parts are left"
         await page.tab.evaluate(f"fetch('{film.name}?permanent', {{method: 'DELETE'}})")
 
 
