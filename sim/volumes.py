@@ -41,6 +41,7 @@ from colla.core.contract.events import (
     CoreEvent,
     ReplicaExited,
     ReplicaStopped,
+    StoreCheckStarted,
     TransactionStored,
     VolumeContentsChanged,
     VolumeDiskStallChanged,
@@ -254,6 +255,8 @@ class SimVolumeStore:
         self.workload = VolumeWorkload()
         self.freezes_hang = False
         self.fences_fail = False
+        self.check_s = 0.0
+        """For how long each new node process checks a store before it can use it."""
         self.space: SpaceState = "ample"
         self._replicas: dict[ServiceId, SimVolumeReplica] = {}
 
@@ -367,6 +370,7 @@ class SimVolumeReplica:
             tuple[Callable[[SimVolumeState], SimVolumeState], Callable[[bool], None]]
         ] = deque()
         self._syncing: SimVolumeState | None = None
+        self._is_open = False
         self._change_reported_s = float("-inf")
         self._received_bytes = 0
         """How much of an unfinished transfer has arrived on top of the synced state."""
@@ -535,7 +539,12 @@ class SimVolumeReplica:
     def _sync(self) -> None:
         state = self._pending_writes[0][0](self.state)
         disk = self._host.disk
-        if state is self.state:
+        needs_check = not self._is_open and self._volumes.check_s > 0 and self._service in self._volumes.disk
+        self._is_open = True
+        if needs_check:
+            self._post_event(StoreCheckStarted(self._service, self.state.position))
+            self._schedule(self._volumes.check_s, self._sync)
+        elif state is self.state:
             self._schedule(0.0, self._on_synced, True)
         elif disk.free_bytes is not None and state.position != NO_POSITION:
             self._schedule(disk.draw_flush_time_s(), self._on_synced, False)

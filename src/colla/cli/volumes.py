@@ -410,7 +410,7 @@ async def fail_over(
     """
     async with context.open_client() as client:
         report = await client.get_volume(name)
-        if report.error_code in ("just_resumed", "newer_data_offline") and not force:
+        if report.error_code in ("just_resumed", "newer_data_offline", "checking") and not force:
             text = f"Nothing was changed, because {name} may still start by itself: {report.error}."
             raise CollaError("not_ready", text, "Try again in a minute.")
         if report.error_code == "may_have_run_elsewhere":

@@ -265,6 +265,7 @@ BlockerCode = Literal[
     "newer_data_offline",
     "may_have_run_elsewhere",
     "volume_damaged",
+    "checking",
     "fetching",
     "takeover_failed",
     # A node does not store the volume.
@@ -293,6 +294,7 @@ _BLOCKER_TEXTS: dict[BlockerCode, str] = {
     "newer_data_offline": "an offline node may have newer data",
     "may_have_run_elsewhere": "it may have run on a computer that is out of reach",
     "volume_damaged": "a disk has damaged its volume",
+    "checking": "its copy of the data is being checked",
     "fetching": "fetching its volume",
     "takeover_failed": "the volume's voters did not elect this node as primary",
     "leaving": "this node is shutting down",

@@ -504,6 +504,19 @@ class VolumeContentsChanged(CoreEvent, frozen=True):
     contents: VolumeContents
 
 
+class StoreCheckStarted(CoreEvent, frozen=True):
+    """This node checks or rebuilds its copy of a volume, and the pending `VolumeEffect` waits for that.
+
+    That happens if the copy was not closed in order, and can take minutes. The event may be repeated.
+
+    Attributes:
+        claimed: The position that the unverified files claim to have, or `NO_POSITION` if it is unknown.
+    """
+
+    service: ServiceId
+    claimed: VolumePosition
+
+
 StoreAccess = Literal["read", "write"]
 
 

@@ -69,6 +69,8 @@ def _find_volume_cause(context: Context, volume: VolumeStatus | None) -> StateCa
         return None
     if volume.catch_up is not None:
         return causes.CatchingUp(context.node_name(volume.catch_up.node), volume.catch_up)
+    if volume.blocker.code == "checking":
+        return causes.CheckingData(volume.trouble)
     return causes.VolumeUnavailable(volume.trouble, volume.remedy)
 
 

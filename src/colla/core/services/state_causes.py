@@ -323,6 +323,22 @@ class CatchingUp(StateCause, frozen=True):
         return "Wait, and keep its computers on. It continues by itself, with all acknowledged writes."
 
 
+class CheckingData(StateCause, frozen=True):
+    """The volume waits for a node that checks its store. `trouble` is that of `VolumeStatus`."""
+
+    reason = "checking_data"
+    is_progressing = True
+    trouble: str
+
+    @property
+    def message(self) -> str:
+        return self.trouble
+
+    @property
+    def advice(self) -> str:
+        return "Wait, and keep its computers on. It continues by itself. Many files can take minutes."
+
+
 class Recovering(StateCause, frozen=True):
     """What had blocked the service is gone, and a replica is on its way."""
 

@@ -27,7 +27,9 @@ from colla.core.volumes.messages import (
     VolumeStatusReply,
     VoterStatus,
 )
+from colla.model.ids import NodeId
 from colla.model.location import TERM_HONEST_MAX
+from colla.model.service import Service
 from colla.model.volume import VolumeBallot
 
 VolumeProtocolMessage = Prepare | Promise | LeaseRenew | LeaseAck | Nack | StepDown
@@ -74,3 +76,16 @@ def _list_status_ballots(status: VoterStatus) -> list[VolumeBallot]:
     ballots += [branch.position.ballot for branch in status.contents.branches]
     ballots += [position.ballot for mark in status.watermarks for position in (mark.accepted, mark.stored)]
     return ballots
+
+
+def is_authentic_message(peer: NodeId, message: VolumeProtocolMessage, service: Service) -> bool:
+    """Return whether the message's ballot belongs to its sender and to the volume's current epoch."""
+    if isinstance(message, LeaseRenew):
+        ballot = message.ballot_range.ballot
+        if message.configuration is not None and message.configuration.ballot != ballot:
+            return False
+    elif isinstance(message, Prepare | StepDown) and message.ballot is not None:
+        ballot = message.ballot
+    else:
+        return True
+    return ballot.node == peer and ballot.epoch == service.origin.epoch

@@ -51,6 +51,7 @@ from colla.core.contract.events import (
     SnapshotsMeasured,
     SnapshotUsage,
     StoreAccess,
+    StoreCheckStarted,
     TransactionStored,
     VolumeContentsChanged,
     VolumeDiskStallChanged,
@@ -63,7 +64,7 @@ from colla.core.contract.outbox import DeadlineTimer
 from colla.core.contract.time import NEVER, TIMER_SLACK_S, Instant
 from colla.core.contract.views import PresenceChange, ProgramPhase
 from colla.core.volumes import invariants, placement, quorum
-from colla.core.volumes.ballots import VolumeProtocolMessage, has_excessive_ballot
+from colla.core.volumes.ballots import VolumeProtocolMessage, has_excessive_ballot, is_authentic_message
 from colla.core.volumes.election import ELECTING, PrimaryElection
 from colla.core.volumes.messages import (
     LeaseAck,
@@ -117,6 +118,7 @@ from colla.model.volume import (
 
 LEAVING = VolumeBlocker("leaving")
 SUPERSEDED = VolumeBlocker("other_primary", "another node became primary")
+CHECKING = VolumeBlocker("checking")
 JUST_RESUMED = VolumeBlocker("just_resumed")
 SUSPENDED = VolumeBlocker("suspended")
 NOT_PRIMARY = RequestRefusal(
@@ -339,7 +341,11 @@ class VolumeController:
                 state.successor_seen_s = now.boot_s
         elif prepare.ballot is not None and not is_writing(self.role, now):
             self.voter.on_prepare(prepare.ballot, now)
-        if not self.voter.surveyed or (prepare.ballot == self.voter.state.promised and self.voter.busy):
+        is_ready = self.voter.surveyed and not (
+            prepare.ballot == self.voter.state.promised and self.voter.busy
+        )
+        # A check can take minutes, and a candidate would continue without a node that is silent for so long.
+        if not (is_ready or self.voter.is_checking(now)):
             self._pending_prepare = (peer, prepare)
         else:
             self._send_promise(peer, prepare, now)
@@ -795,7 +801,8 @@ class VolumeController:
         self.timer.set(election.next_s, now)
         timeout_s = config.abandon_after_s + 2 * self.voter.round_delay_s
         if election.failures >= FETCHES_MAX or now.boot_s - election.last_blocked_s > timeout_s:
-            why = election.wait_reason if election.failures else VolumeBlocker("takeover_failed")
+            has_reason = election.failures or self.voter.is_checking(now)
+            why = election.wait_reason if has_reason else VolumeBlocker("takeover_failed")
             self._give_up(RoleTrigger.ELECTION_FAILED, why, now)
             self._programs.stop_program(self.service, why.describe(), now)
             self._quiet_since_s = now.boot_s
@@ -1367,7 +1374,7 @@ class VolumeSubsystem:
         if (
             service is None
             or not quorum.is_eligible_voter(self._context, service.id, peer)
-            or not _is_authentic(peer, message, service)
+            or not is_authentic_message(peer, message, service)
             or has_excessive_ballot(message, now)
         ):
             return
@@ -1408,8 +1415,12 @@ class VolumeSubsystem:
         controller = self.controllers.get(query.service)
         answer = VolumeStatusReply(query.service, query.nonce)
         if controller is not None:
-            status = replace(controller.voter_status(now), lineage=())
+            status = controller.voter_status(now)
             trouble = controller.voter.recent_failure(now) or controller.voter.replacement_reason
+            if status.is_checking:
+                trouble = CHECKING
+            else:
+                status = replace(status, lineage=())
             answer = replace(answer, status=status, trouble=trouble, deleted_ms=controller.deleted_ms)
             answer = replace(answer, resumable=self.may_resume(query.service, now))
             is_storing = controller.voter.replicating and not controller.disk_stall
@@ -1458,6 +1469,11 @@ class VolumeSubsystem:
     def on_contents_changed(self, service: ServiceId, contents: VolumeContents, now: Instant) -> None:
         if (controller := self.controllers.get(service)) is not None:
             controller.voter.on_contents_changed(contents)
+
+    @handles(StoreCheckStarted)
+    def on_store_check_started(self, service: ServiceId, claimed: VolumePosition, now: Instant) -> None:
+        if (controller := self.controllers.get(service)) is not None:
+            controller.voter.on_check_started(claimed)
 
     @handles(VolumeReplicaFailed)
     def on_volume_replica_failed(
@@ -1606,16 +1622,3 @@ class VolumeSubsystem:
             controller.on_resumed()
         self.reconcile_all(now)
         return [ContributionChanged()] if left else []
-
-
-def _is_authentic(peer: NodeId, message: VolumeProtocolMessage, service: Service) -> bool:
-    """Return whether the message's ballot belongs to its sender and to the volume's current epoch."""
-    if isinstance(message, LeaseRenew):
-        ballot = message.ballot_range.ballot
-        if message.configuration is not None and message.configuration.ballot != ballot:
-            return False
-    elif isinstance(message, Prepare | StepDown) and message.ballot is not None:
-        ballot = message.ballot
-    else:
-        return True
-    return ballot.node == peer and ballot.epoch == service.origin.epoch

@@ -32,9 +32,11 @@ from colla.core.volumes.messages import (
 )
 from colla.core.volumes.status import (
     eligible_online_nodes,
+    explain_checks,
     find_election_blocker,
     is_draining,
     list_announced_primaries,
+    list_awaited_checks,
 )
 from colla.core.volumes.voter import VolumeVoter
 from colla.model.ids import NodeId
@@ -144,6 +146,15 @@ class PrimaryElection:
         elif now.boot_s >= self._since_s and self._voter.surveyed:
             self._evaluate(service, runs, now)
             self._log_progress(now)
+        elif self._voter.is_checking(now):
+            self._wait_for_own_check(service, now)
+
+    def _wait_for_own_check(self, service: Service, now: Instant) -> None:
+        """Stay a candidate only for as long as the other nodes would have to wait for this one too."""
+        context = self._context
+        self.wait_reason = explain_checks(context, [context.me])
+        if context.me in list_awaited_checks(context, service, self._collect_statuses(now)):
+            self.last_blocked_s = now.boot_s
 
     def _log_progress(self, now: Instant) -> None:
         log = self._voter.log
@@ -204,6 +215,7 @@ class PrimaryElection:
             self._voter.on_prepare(self.ballot, now)
         configuration = quorum.newest_configuration(self._collect_statuses(now).values())
         listed = (*(configuration.all_nodes if configuration else ()), service.origin.bootstrap_node)
+        wants_handover = self._urgent and not self._voter.is_checking(now)
         for node in online:
             answer = self._answers.get(node)
             concerned = (
@@ -212,7 +224,7 @@ class PrimaryElection:
                 or self._last_broadcast_s == now.boot_s
             )
             if node in listed or (node in self._recipients and concerned):
-                prepare = Prepare(service.id, self._attempt, self.ballot, self._urgent)
+                prepare = Prepare(service.id, self._attempt, self.ballot, wants_handover)
                 self._context.outbox.send(node, prepare)
 
     def _collect_statuses(self, now: Instant) -> dict[NodeId, VoterStatus]:
@@ -235,18 +247,22 @@ class PrimaryElection:
             del found[promised.node]
         return found | {self._context.me: self._voter.status(self._awake_s, now)}
 
+    def _select_supporters(self, statuses: dict[NodeId, VoterStatus]) -> dict[NodeId, VoterStatus]:
+        """Return the nodes that have promised this ballot, or that would promise one in a pre-vote."""
+        me = self._context.me
+        if self.ballot is None:
+            ready = {node: status for node, status in statuses.items() if not status.is_checking}
+            return {node: status for node, status in ready.items() if status.bound_to in (None, me)}
+        granted = [node for node, (promise, _) in self._answers.items() if promise.granted]
+        if self._voter.fenced:
+            granted.append(me)
+        return {node: status for node, status in statuses.items() if node in granted}
+
     def _evaluate(self, service: Service, runs: bool, now: Instant) -> None:
         me = self._context.me
-        voter = self._voter
         statuses = self._collect_statuses(now)
         configuration = quorum.newest_configuration(statuses.values(), service.origin.epoch)
-        if self.ballot is None:
-            supporters = {node: status for node, status in statuses.items() if status.bound_to in (None, me)}
-        else:
-            granted = [node for node, (promise, _) in self._answers.items() if promise.granted]
-            if voter.fenced:
-                granted.append(me)
-            supporters = {node: status for node, status in statuses.items() if node in granted}
+        supporters = self._select_supporters(statuses)
         blocker = self._find_blocker(service, configuration, statuses, runs, now)
         self.wait_reason = blocker or ELECTING
         if blocker:
@@ -391,6 +407,10 @@ class PrimaryElection:
         # A volume replica that reaches the last primary would be bound to it if that were still writing.
         vouching = [node for node in configuration.data_nodes if node in supporters]
         for node in needed:
+            if node in statuses and statuses[node].is_checking:
+                if quorum.may_have_newer_data(statuses[node], [statuses[other] for other in supporters]):
+                    return False
+                continue
             excused = not context.can_reach(node) and (
                 node != configuration.ballot.node
                 or any(context.presence.has_link(node, other) for other in vouching)

@@ -190,6 +190,8 @@ class VoterStatus(msgspec.Struct, frozen=True, array_like=True):
         is_current: Whether an `available` volume may continue from its copy without the offline nodes.
         was_excluded: Whether it has had no primary since a time at which it was not allowed to store the
             volume. It may then have missed a switch to `consistent` mode.
+        is_checking: Whether it is checking its store, and cannot vote yet. `contents` is then empty, and
+            `lineage` is what the unverified files claim, or `()` if that is unknown.
     """
 
     promised: VolumeBallot = NO_VOLUME_BALLOT
@@ -200,6 +202,7 @@ class VoterStatus(msgspec.Struct, frozen=True, array_like=True):
     bound_to: _Node | None = None
     is_current: bool = False
     was_excluded: bool = False
+    is_checking: bool = False
 
 
 class Prepare(PeerMessage, frozen=True, tag="vol?"):

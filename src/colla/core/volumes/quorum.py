@@ -15,6 +15,7 @@ from math import inf
 from msgspec.structs import replace
 
 from colla.core.contract.context import Context
+from colla.core.volumes.branches import outweighs
 from colla.core.volumes.messages import VolumeConfiguration, VoterSet, VoterStatus, VoterWatermark
 from colla.model.contribution import AgentKind
 from colla.model.ids import NodeId, ServiceId
@@ -91,6 +92,20 @@ def has_only_damaged_copies(statuses: Collection[VoterStatus]) -> bool:
     """
     is_any_whole = any(status.contents.position != NO_POSITION for status in statuses)
     return not is_any_whole and any(status.contents.is_damaged for status in statuses)
+
+
+def may_have_newer_data(checking: VoterStatus, statuses: Iterable[VoterStatus]) -> bool:
+    """Return whether an election might choose a copy that is being checked over all the usable ones."""
+    if not checking.lineage:
+        return True
+    claimed = VolumePosition(checking.lineage[-1].ballot, checking.lineage[-1].number)
+
+    def would_lose(other: VoterStatus) -> bool:
+        if other.lineage:
+            return outweighs(checking.lineage, other.lineage)
+        return other.contents.position < claimed  # The reply to a status query has no lineage.
+
+    return all(would_lose(other) for other in statuses if not other.is_checking)
 
 
 def includes_tie_breaker(voter_set: VoterSet, acks: Collection[NodeId]) -> bool:
@@ -261,9 +276,9 @@ def has_stale_disk(node: NodeId, status: VoterStatus, watermarks: Iterable[Voter
 
     Such a node may also have forgotten its earlier votes, so its vote does not count. `status` is its report,
     and `watermarks` hold the progress that each voter is known to have reached. A node that has no list of
-    the volume's replicas at all also counts as stale, and so does a damaged one.
+    the volume's replicas at all also counts as stale, and so does one that is damaged or is being checked.
     """
-    if status.configuration is None or status.contents.is_damaged:
+    if status.configuration is None or status.contents.is_damaged or status.is_checking:
         return True
     accepted = status.configuration.version
     stored = status.contents.position

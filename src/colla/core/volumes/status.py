@@ -52,6 +52,7 @@ from colla.model.volume import (
 GUARANTEE_NOT_IN_FORCE = (
     "the guarantee that no acknowledged write is lost is not yet in force: min_replicas is 1."
 )
+STANDBY_BLOCKERS = ("too_few_disks", "standby_behind", "unreplicated")
 
 
 def eligible_online_nodes(context: Context, service: ServiceId) -> list[NodeId]:
@@ -245,6 +246,34 @@ def _wait_for_possible_successors(
     return VolumeBlocker("may_have_run_elsewhere", text[:REASON_CHARS_MAX])
 
 
+def list_awaited_checks(
+    context: Context, service: Service, statuses: Mapping[NodeId, VoterStatus]
+) -> list[NodeId]:
+    """Return the nodes that are checking their stores, and without which no primary may be elected.
+
+    A quorum has every acknowledged write. In `available` mode, such a write may be on one node only.
+    """
+    checking = [node for node, status in statuses.items() if status.is_checking]
+    if not checking:
+        return []
+    configuration = quorum.newest_configuration(statuses.values(), service.origin.epoch)
+    if configuration is None:
+        return [node for node in checking if quorum.may_bootstrap(service.origin, node)]
+    if not configuration.consistent:
+        return [node for node in checking if quorum.may_have_newer_data(statuses[node], statuses.values())]
+    unheard = [node for node in eligible_online_nodes(context, service.id) if node not in statuses]
+    if quorum.has_joint_quorum(configuration, [*quorum.trusted_voters(statuses), *unheard]):
+        return []
+    return [node for node in checking if node in configuration.voting]
+
+
+def explain_checks(context: Context, nodes: Iterable[NodeId]) -> VolumeBlocker:
+    """Return the blocker for a volume that waits until `nodes` have checked their stores."""
+    names = format_node_names(context, nodes)
+    text = f"its data is being checked on {names}, after a crash or a copy of colla's directory"
+    return VolumeBlocker("checking", text[:REASON_CHARS_MAX])
+
+
 def find_election_blocker(
     context: Context, service: Service, statuses: Mapping[NodeId, VoterStatus], *, wait_for_newer: bool = True
 ) -> VolumeBlocker | None:
@@ -257,6 +286,8 @@ def find_election_blocker(
         wait_for_newer: In `available` mode, whether a stable node waits for offline nodes that may have newer
             data. Laptops always do.
     """
+    if awaited := list_awaited_checks(context, service, statuses):
+        return explain_checks(context, awaited)
     online = eligible_online_nodes(context, service.id)
     configuration = quorum.newest_configuration(statuses.values(), service.origin.epoch)
     if configuration is None:
@@ -379,20 +410,20 @@ class VolumeStatusCollector:
     def rank_nodes(self, service: Service, now: Instant) -> list[NodeId] | None:
         """Return the nodes on which the service's program could start without copying its volume, best first.
 
-        Nodes that lack the links to a quorum are left out. Voters come first, and among them those with room
-        to take over, then stable ones, those that can mount volumes, the primary, those with the newest data,
-        and fast disks. For a volume that does not exist yet, the result is the node that was chosen to create
-        it. If no recent status is cached, this starts a query and returns None; `VolumeStatusReceived`
-        follows.
+        Nodes that lack the links to a quorum are left out, and those whose check nobody awaits come last.
+        Voters come first, and among them those with room to take over, then stable ones, those that can mount
+        volumes, the primary, those that may have the newest data, and fast disks. For a volume that does not
+        exist yet, the result is the node that was chosen to create it. If no recent status is cached, this
+        starts a query and returns None; `VolumeStatusReceived` follows.
         """
         answers = self._answers(service.id, now)
         if answers is None:
             return None
-        configuration = quorum.newest_configuration(
-            (answer.status for answer in answers.values()), service.origin.epoch
-        )
+        statuses = {node: answer.status for node, answer in answers.items()}
+        configuration = quorum.newest_configuration(statuses.values(), service.origin.epoch)
         if configuration is None:
             return [service.origin.bootstrap_node]
+        awaited = list_awaited_checks(self._context, service, statuses)
         return sorted(
             (
                 node
@@ -400,11 +431,13 @@ class VolumeStatusCollector:
                 if node in answers and has_links_to_quorum(self._context, configuration, node)
             ),
             key=lambda node: (
+                node in awaited or not statuses[node].is_checking,
                 node in configuration.voter_set.voters,
                 answers[node].confirmed is not None or answers[node].status.contents.space == "ample",
                 self._context.is_stable(node),
                 placement.can_track(self._context, service, node),
                 answers[node].confirmed is not None,
+                node in awaited,
                 answers[node].status.contents.position,
                 -self._context.slow_flush_s(node),
             ),
@@ -433,7 +466,7 @@ class VolumeStatusCollector:
         return self._build_status(service.id, answers)
 
     def is_blocked(self, service: Service, now: Instant) -> bool:
-        """Return whether the volume waits for a missing node or for a person.
+        """Return whether the volume waits for a missing node or for a person. A check ends by itself.
 
         The result is False if no recent status is cached. An old status is refreshed in the background.
         """
@@ -441,8 +474,8 @@ class VolumeStatusCollector:
         if not answers or any(not answers[node].gate_blocker for node in _claimed_primaries(answers)):
             return False
         statuses = {node: answer.status for node, answer in answers.items()}
-        if find_election_blocker(self._context, service, statuses):
-            return True
+        if blocker := find_election_blocker(self._context, service, statuses):
+            return blocker.code != "checking"
         configuration = quorum.newest_configuration(statuses.values(), service.origin.epoch)
         if configuration is None:
             return False
@@ -588,11 +621,7 @@ class VolumeStatusCollector:
         if service is None or service.specification.volume is None:
             deleted_ms = max((answer.deleted_ms for answer in answers.values()), default=0)
             return msgspec.structs.replace(status, deleted_ms=deleted_ms)
-        problem = (
-            primary_response.gate_blocker
-            if primary
-            else find_election_blocker(self._context, service, statuses)
-        )
+        problem = self._find_problem(service, statuses, primary_response if primary else None)
         required = quorum.required_voter_sets(configuration) if configuration else []
         in_force = configuration is not None and mode_switch.is_in_force(service, configuration)
         min_replicas = _find_min_replicas(configuration, statuses) if configuration and in_force else 1
@@ -622,6 +651,18 @@ class VolumeStatusCollector:
         )
         remedy = find_remedy(self._context, _format_service_name(self._context, service), status)
         return msgspec.structs.replace(status, remedy=remedy)
+
+    def _find_problem(
+        self, service: Service, statuses: Mapping[NodeId, VoterStatus], primary: VolumeStatusReply | None
+    ) -> VolumeBlocker | None:
+        if primary is None:
+            return find_election_blocker(self._context, service, statuses)
+        blocker = primary.gate_blocker
+        checking = [node for node, status in statuses.items() if status.is_checking]
+        # The primary knows only that such a standby stores nothing, and would advise a forced failover.
+        if checking and blocker and blocker.code in STANDBY_BLOCKERS and primary.catch_up is None:
+            return explain_checks(self._context, checking)
+        return blocker
 
     def _add_uptime_facts(
         self, service: Service, status: VolumeStatus, answers: Mapping[NodeId, VolumeStatusReply]

@@ -123,6 +123,8 @@ class VolumeVoter:
         self.contents = VolumeContents()
         self.surveyed = False
         """Whether storage has reported the contents since the core started."""
+        self._claimed_position: VolumePosition | None = None
+        """While the first operation waits for a check of the store, what `StoreCheckStarted` has claimed."""
         self.fenced = False
         """Whether the volume replica is fenced, so that `contents` is exact and will not change."""
         self.replicating = False
@@ -175,6 +177,7 @@ class VolumeVoter:
             if outcome.id != self._pending_operation:
                 return
             self._pending_operation = None
+            self._claimed_position = None
             if isinstance(outcome, VolumeOperationSucceeded):
                 self.contents = outcome.contents
                 if not self.surveyed:
@@ -208,6 +211,18 @@ class VolumeVoter:
 
         self.fenced = self.replicating = False
         self.run_operation(partial(FenceVolume, reader=self.state.promised.node), done)
+
+    def on_check_started(self, claimed: VolumePosition) -> None:
+        """Note that the store is being checked, unless its contents are known from before."""
+        if self.surveyed or not self.busy:
+            return
+        if self._claimed_position is None:
+            self.log.write("volume_checking", "checks its copy, which was not closed in order")
+        self._claimed_position = claimed
+
+    def is_checking(self, now: Instant) -> bool:
+        """Return whether the store is being checked. Nobody waits for that if its disk has stalled."""
+        return self._claimed_position is not None and not self.recent_failure(now)
 
     def on_contents_changed(self, contents: VolumeContents) -> None:
         """Note what storage reports between operations. The state of a fenced copy stays as it was fenced."""
@@ -408,15 +423,17 @@ class VolumeVoter:
         grace_s = self._config.candidate_grace_s + self._context.disk_delay_s(self._last_prepared.node)
         if bound_to is None and now.boot_s - self._last_prepared_s < grace_s:
             bound_to = self._last_prepared.node
+        claimed = self._claimed_position if self.is_checking(now) else None
         return VoterStatus(
             state.promised,
             state.configuration,
-            self.contents,
-            self.lineage,
+            self.contents if claimed is None else VolumeContents(),
+            self.lineage if claimed is None else self._lineage_up_to(claimed),
             state.watermarks,
             bound_to,
             self._is_current(awake_s, now),
             bool(state.exclusion),
+            claimed is not None,
         )
 
     def _is_current(self, awake_s: float, now: Instant) -> bool:

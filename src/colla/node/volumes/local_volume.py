@@ -126,6 +126,9 @@ class LocalVolume:
             if isinstance(effect, FenceVolume):
                 self._fence_count += 1
                 volume_replica.fence()
+                if volume_replica.running_check is not None:
+                    # The core may have started, or learned of the volume, after the first report.
+                    self._context.post(volume_replica.running_check)
             self._background.spawn(self._perform_and_report(effect, self._fence_count))
         else:
             raise TypeError(f"unsupported volume effect: {effect!r}")

@@ -46,7 +46,7 @@ from colla.node.volumes.replication.stream_server import VolumeStreamServer
 from colla.node.volumes.snapshots.history import VolumeHistory
 from colla.node.volumes.snapshots.volume_histories import VolumeHistories
 from colla.node.volumes.storage.store import NoRoomError
-from colla.tasks import BackgroundTasks, TaskScope
+from colla.tasks import BackgroundTasks, TaskScope, run_all
 
 log = logging.getLogger(__name__)
 
@@ -157,15 +157,16 @@ class VolumeManager:
         Returns:
             False if one has failed that a later attempt may open.
         """
-        is_complete = True
-        for path in await asyncio.to_thread(list_store_directories, self._directory):
-            try:
-                await self.open_existing(ServiceId(bytes.fromhex(path.name)))
-            except (CollaError, ValueError) as error:
-                log.warning("cannot read the snapshots in %s: %s", path, error)
-                if isinstance(error, CollaError) and error.code != "format_too_old":
-                    is_complete = False
-        return is_complete
+        directories = await asyncio.to_thread(list_store_directories, self._directory)
+        return all(await run_all(*map(self._try_open, directories)))
+
+    async def _try_open(self, directory: Path) -> bool:
+        try:
+            await self.open_existing(ServiceId(bytes.fromhex(directory.name)))
+        except (CollaError, ValueError) as error:
+            log.warning("cannot read the snapshots in %s: %s", directory, error)
+            return isinstance(error, ValueError) or error.code == "format_too_old"
+        return True
 
     # -- the core's effects ---------------------------------------------------------------------------------
 

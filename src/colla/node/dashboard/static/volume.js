@@ -8,7 +8,7 @@ import { Findings, Fixes, InviteButton } from './warnings.js'
 
 const VOLUME_REPLICAS_MAX = 7
 /** With these errors, a forced failover is not needed, and would let an outdated copy win. */
-const OUTDATED_COPY_CODES = ['may_have_run_elsewhere', 'newer_data_offline', 'just_resumed']
+const OUTDATED_COPY_CODES = ['may_have_run_elsewhere', 'newer_data_offline', 'just_resumed', 'checking']
 
 /**
  * Fetch the volume status of each stateful service whenever `status` changes.

@@ -1,10 +1,13 @@
 """Opens a volume replica's store, and brings it back after damage or failed reads.
 
-A store that SQLite finds intact again is simply reopened. Any other is rebuilt (`rebuild.py`).
+A store that was not closed in order may be a copy whose files are from different moments, so its rows are
+checked first, like a file system by fsck. After a failed read, a store that SQLite finds intact again is
+simply reopened. Any other is rebuilt (`rebuild.py`).
 
 Invariants:
 - No error deletes a file. Only a durable rebuild replaces the database.
 - A store in which damage was confirmed is not taken for sound after a restart.
+- A store is in use only after a check or a rebuild, unless its files are those of an orderly close.
 """
 
 from __future__ import annotations
@@ -14,16 +17,22 @@ import enum
 import logging
 import math
 import time
+from collections.abc import Callable
+from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from colla.model.volume import VolumePosition
+from colla.model.volume import NO_POSITION, VolumePosition
 from colla.node.storage.durable_files import path_exists
 from colla.node.volumes.replica.rebuild import LossDecision, RebuildResult, finish_switch, rebuild_store
 from colla.node.volumes.replica.snapshot_entries import HistoryRecord
 from colla.node.volumes.storage.errors import CorruptStoreError, translate_store_errors
+from colla.node.volumes.storage.scrub import verify_version
 from colla.node.volumes.storage.store import VolumeStore
-from colla.node.volumes.storage.sync_mark import read_mark
+from colla.node.volumes.storage.sync_mark import is_closed_in_order, read_mark
+from colla.node.volumes.storage.versions import combine_reached
+from colla.node.volumes.storage.write_log import read_log
 from colla.platforms.files import get_allocated_bytes, sync_directory
 from colla.volume_format.rows import CONTENT_FILE, STORE_FILE
 
@@ -55,6 +64,21 @@ class OpenedStore(NamedTuple):
     history: HistoryRecord
 
 
+class CheckObserver(NamedTuple):
+    """Follows the check or rebuild of a store that is being opened. Both functions run on its thread.
+
+    Attributes:
+        report: Receives the position that the files claim, or `NO_POSITION` while that is unknown.
+        is_canceled: Returns whether nobody waits for the result anymore.
+    """
+
+    report: Callable[[VolumePosition], object] = lambda claimed: None
+    is_canceled: Callable[[], bool] = lambda: False
+
+
+UNOBSERVED: Final = CheckObserver()
+
+
 class StoreRecovery:
     """The health of the store in one directory. Methods that open it block, and raise `CollaError`.
 
@@ -68,6 +92,7 @@ class StoreRecovery:
         self._path = directory / STORE_FILE
         self._flag = directory / DAMAGE_FLAG
         self._failing_since_s = math.inf
+        self._has_been_in_use = False
         self.health = StoreHealth.SOUND
         self.damaged_position: VolumePosition | None = None
         self.unusable_bytes = 0
@@ -100,7 +125,9 @@ class StoreRecovery:
             log.warning("%s is %s: %s", self._path, health.name.lower(), reason)
         self.health = health
 
-    def open(self, decision: LossDecision, *, create: bool) -> OpenedStore | None:
+    def open(
+        self, decision: LossDecision, *, create: bool, observer: CheckObserver = UNOBSERVED
+    ) -> OpenedStore | None:
         """Open the closed store. Return None if there is none, or if its loss awaits a decision."""
         with translate_store_errors(self._path):
             finish_switch(self._path)
@@ -108,14 +135,17 @@ class StoreRecovery:
                 self._end_damage("It has no files.")
                 if not create:
                     return None
+                self._has_been_in_use = True
             if self.health is StoreHealth.SOUND and path_exists(self._flag):
                 self._note_damage_at_rest(CorruptStoreError("that was found before the node started"))
             if self.health is StoreHealth.INCOMPLETE and decision is LossDecision.UNDECIDED:
                 return None
-            opened = None if self.health is StoreHealth.DAMAGED else self._try_open()
+            opened = None if self.health is StoreHealth.DAMAGED else self._try_open(observer)
             if opened is None:
+                observer.report(NO_POSITION)
                 opened = self._rebuild(decision)
             if opened is not None:
+                self._has_been_in_use = True
                 self._end_damage("It is in use again.")
         return opened
 
@@ -130,20 +160,25 @@ class StoreRecovery:
         size_bytes = sum(get_allocated_bytes(path.stat()) for path in self._path.parent.glob(STORE_FILES))
         self.note_damage(error, read_mark(self._path).position, size_bytes)
 
-    def _try_open(self) -> OpenedStore | None:
+    def _try_open(self, observer: CheckObserver) -> OpenedStore | None:
         try:
-            return self._open(verifies=self.health is not StoreHealth.SOUND)
+            if not (self._has_been_in_use or is_closed_in_order(self._path)):
+                observer.report(NO_POSITION)
+                return self._open(partial(_check_rows, observer))
+            if self.health is not StoreHealth.SOUND:
+                return self._open(VolumeStore.verify_structure)
+            return self._open()
         except CorruptStoreError as error:
             if self.health is StoreHealth.SOUND:
                 self._note_damage_at_rest(error)
             return None
 
-    def _open(self, *, verifies: bool, are_errors_lasting: bool = False) -> OpenedStore:
+    def _open(
+        self, check: Callable[[VolumeStore], None] = lambda store: None, *, are_errors_lasting: bool = False
+    ) -> OpenedStore:
         with translate_store_errors(self._path), contextlib.ExitStack() as stack:
-            store = VolumeStore(self._path, are_errors_lasting=are_errors_lasting)
+            store = VolumeStore(self._path, are_errors_lasting=are_errors_lasting, check=check)
             stack.callback(store.abandon)
-            if verifies:
-                store.verify_structure()
             history = store.load_history(HistoryRecord())
             stack.pop_all()
         return OpenedStore(store, history)
@@ -159,7 +194,22 @@ class StoreRecovery:
             return None
         self.rebuilt = result
         self._set_health(StoreHealth.SUSPECT, "Its database has been rebuilt.")
-        return self._open(verifies=False, are_errors_lasting=are_errors_lasting)
+        return self._open(are_errors_lasting=are_errors_lasting)
+
+
+def _check_rows(observer: CheckObserver, store: VolumeStore) -> None:
+    """Raise `CorruptStoreError` unless the database is intact and the head is whole. No content is read."""
+    log.info("%s was not closed in order, or has been copied since, so it is checked", store.path)
+    began_s = time.monotonic()
+    head = store.metadata.head
+    logged = read_log(store.path, store.metadata.revision)
+    if not logged.has_read_errors:
+        observer.report(combine_reached(head.position, logged.reached))
+    with store.cancel_if(observer.is_canceled):
+        store.verify_structure()  # This includes the lookups of `verify_indexes`, and is faster.
+        for _ in chain(store.verify_bookkeeping(), verify_version(store, head)):
+            pass
+    log.info("%s has passed its check in %.1f s", store.path, time.monotonic() - began_s)
 
 
 def list_store_directories(volumes: Path) -> list[Path]:

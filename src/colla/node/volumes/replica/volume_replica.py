@@ -17,6 +17,7 @@ import asyncio
 import contextlib
 import logging
 import math
+import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
@@ -26,6 +27,7 @@ from typing import TypeVar
 from colla.api.paths import LIVE_NAME
 from colla.core.contract.effects import LocalEvent
 from colla.core.contract.events import (
+    StoreCheckStarted,
     TransactionStored,
     VolumeContentsChanged,
     VolumeDiskStallChanged,
@@ -42,6 +44,7 @@ from colla.model.volume import (
     VolumeBlocker,
     VolumeBranch,
     VolumeContents,
+    VolumePosition,
 )
 from colla.node.volumes.replica import invariants
 from colla.node.volumes.replica.budget import NO_SPACE, NodeBudget, NodeSpace
@@ -56,7 +59,7 @@ from colla.node.volumes.replica.room import ReplicaRoom
 from colla.node.volumes.replica.scrubber import StoreScrubber
 from colla.node.volumes.replica.snapshot_entries import HistoryRecord
 from colla.node.volumes.replica.spools import Spool
-from colla.node.volumes.replica.store_recovery import StoreHealth, StoreRecovery
+from colla.node.volumes.replica.store_recovery import CheckObserver, StoreHealth, StoreRecovery
 from colla.node.volumes.storage.store import (
     EMPTY_VERSION,
     CorruptPageError,
@@ -148,6 +151,8 @@ class VolumeReplica(RetainedVersions):
         self._history_lock = asyncio.Lock()
         self._collection_lock = asyncio.Lock()
         self.recovery = StoreRecovery(directory)
+        self.running_check: StoreCheckStarted | None = None
+        """The report of the check or rebuild for which `open` is waiting."""
         self.is_unsound = asyncio.Event()
         """Is set while the store is out of use because of damage or failed reads."""
 
@@ -285,12 +290,22 @@ class VolumeReplica(RetainedVersions):
     async def open(self, *, create: bool, decision: LossDecision = LossDecision.UNDECIDED) -> None:
         """Open the store and start its background syncing, cleanup and verification, unless that is done.
 
-        A damaged database is rebuilt first. `exists` stays False if that loses a part of the newest state
-        and there is no `decision`, or if there is no store and `create` is not set.
+        A store that was not closed in order is checked first, and a damaged database is rebuilt. `exists`
+        stays False if that loses a part of the newest state and there is no `decision`, or if there is no
+        store and `create` is not set.
         """
+        has_ended = threading.Event()
+
+        def report_check(claimed: VolumePosition) -> None:
+            if not has_ended.is_set():
+                self.running_check = StoreCheckStarted(self.service, claimed)
+                self.context.post(self.running_check)
+
+        loop = asyncio.get_running_loop()
+        observer = CheckObserver(lambda at: loop.call_soon_threadsafe(report_check, at), has_ended.is_set)
 
         def open_store() -> None:
-            if opened := self.recovery.open(decision, create=create):
+            if opened := self.recovery.open(decision, create=create, observer=observer):
                 self._store, self.history = opened
                 self.synced_history = self.history
                 self._written_history = self.history
@@ -302,6 +317,8 @@ class VolumeReplica(RetainedVersions):
             try:
                 await self._run_on(self._thread, open_store)
             finally:
+                has_ended.set()
+                self.running_check = None
                 if self.recovery.health is not StoreHealth.SOUND:
                     self.is_unsound.set()
             if self.exists:
@@ -343,7 +360,7 @@ class VolumeReplica(RetainedVersions):
             store = self._store
             self._store = None
             if store is not None and self.recovery.health is StoreHealth.SOUND:
-                store.close()
+                store.close(is_checked=True)
             elif store is not None:
                 store.abandon()
 

@@ -78,6 +78,8 @@ from colla.ticks import sleep_until_tick
 log = logging.getLogger(__name__)
 
 MEASURE_INTERVAL_S: Final = 1.0
+OPEN_WAIT_S: Final = 2.0
+"""How long the snapshots of other services wait for a store that is being checked."""
 OPEN_RETRY_S: Final = 30.0
 FETCH_INTERVAL_S: Final = 5.0
 FETCH_RETRY_S: Final = 300.0
@@ -151,7 +153,7 @@ class HeldSnapshots:
         self._rpc = rpc
         self._post = post
         self._opened = asyncio.Event()
-        """Is set after the first attempt to open each store."""
+        """Is set after the first attempt to open each store, or when that has taken `OPEN_WAIT_S`."""
         self._are_all_open = False
         rpc.register(LIST_SNAPSHOTS, self._list, authorize=rpc.require_member)
         rpc.register(INSPECT_SNAPSHOT, self._inspect, authorize=self.find)
@@ -164,7 +166,7 @@ class HeldSnapshots:
         rpc.register(CONFIRM_SNAPSHOT, self._confirm, authorize=rpc.require_member)
 
     async def list_local(self) -> list[VolumeHistory]:
-        """Return the volume replicas on this node that have snapshots, once all have been opened."""
+        """Return the volume replicas on this node that have snapshots, once the stores have been opened."""
         await self._opened.wait()
         return self._volumes.histories.list_histories()
 
@@ -205,7 +207,12 @@ class HeldSnapshots:
     async def open_stores(self) -> None:
         """Open all stored volumes, and retry those that fail, for example because the disk is full."""
         while not self._are_all_open:
-            self._are_all_open = all([await self._volumes.open_all(), await self.stateless.open_all()])
+            are_stateless_open = await self.stateless.open_all()
+            timer = asyncio.get_running_loop().call_later(OPEN_WAIT_S, self._opened.set)
+            try:
+                self._are_all_open = await self._volumes.open_all() and are_stateless_open
+            finally:
+                timer.cancel()
             self._opened.set()
             if not self._are_all_open:
                 await asyncio.sleep(OPEN_RETRY_S)

@@ -33,7 +33,13 @@ from colla.model.volume import NO_POSITION, VolumePosition
 from colla.node.volumes.storage.content_file import ContentFile, ContentSpace
 from colla.node.volumes.storage.errors import CorruptStoreError, NoRoomError
 from colla.node.volumes.storage.sqlite_file import LogUse, SqliteFile, read_log_salt
-from colla.node.volumes.storage.sync_mark import MARK_SUFFIX, SyncMark, encode_mark, read_mark
+from colla.node.volumes.storage.sync_mark import (
+    MARK_SUFFIX,
+    SyncMark,
+    encode_mark,
+    fingerprint_files,
+    read_mark,
+)
 from colla.node.volumes.storage.versions import StoreMetadata
 from colla.node.volumes.storage.write_log import LogRecord, WriteLog
 from colla.platforms.files import open_descriptor, rewrite_file, sync_directory, sync_file, write_at
@@ -84,6 +90,7 @@ class StoreDatabase:
         used_bytes: The disk space of the rows and their content after the last transaction.
         overhead_bytes: The further space of free pages, of freed content and of SQLite's log.
         unwritten: The records that the next `sync` appends to `write_log`.
+        is_copy: Whether the content file is another one than when the store was last open.
     """
 
     def __init__(self, path: Path) -> None:
@@ -115,9 +122,11 @@ class StoreDatabase:
             transactions, space = decode_space(self.reader.read_record(SPACE_RECORD))
             if transactions < synced.transactions or (has_content and not transactions):
                 raise CorruptStoreError("it lacks transactions that it had synced")
-            self._mark = SyncMark(transactions, self._read_position(), synced.checkpoint_salt)
             self.content = ContentFile(path.with_name(CONTENT_FILE), self.connection, space)
             stack.callback(self.content.close)
+            inode = path.with_name(CONTENT_FILE).stat().st_ino
+            self.is_copy = synced.content_inode not in (0, inode)
+            self._mark = SyncMark(transactions, self._read_position(), synced.checkpoint_salt, inode)
             self._wal_fd = open_descriptor(f"{path}-wal", os.O_RDWR)
             stack.callback(os.close, self._wal_fd)
             self._mark_fd = open_descriptor(f"{path}{MARK_SUFFIX}", os.O_RDWR | os.O_CREAT)
@@ -151,11 +160,19 @@ class StoreDatabase:
         value = self.reader.read_record(HEAD_RECORD)
         return msgspec.msgpack.decode(value, type=StoreMetadata).head.position if value else NO_POSITION
 
-    def close(self) -> None:
-        """Move SQLite's log into the file if that is possible, and close all files."""
+    def close(self, *, is_checked: bool) -> None:
+        """Move SQLite's log into the file if that is possible, and close all files.
+
+        Args:
+            is_checked: Whether the files are known to fit together, so that the mark may vouch for them.
+        """
         # As in SQLite's own close, a failed checkpoint loses nothing, because the log stays.
         with self._closing, contextlib.suppress(sqlite3.Error, OSError):
             self._truncate_log()
+            if is_checked and self._sync_error is None:
+                # This needs no sync, because a lost mark costs only a check.
+                mark = replace(self._mark, closed_files=fingerprint_files(self._path))
+                write_at(self._mark_fd, encode_mark(mark), 0)
 
     def abandon(self) -> None:
         """Close all files without a checkpoint, which could spread the damage of a log."""
@@ -229,7 +246,7 @@ class StoreDatabase:
         sizes = self._measure_pages()
         self.connection.execute("COMMIT")
         self.content.on_commit()
-        self._mark = SyncMark(transactions, position, self._mark.checkpoint_salt)
+        self._mark = replace(self._mark, transactions=transactions, position=position)
         self._set_sizes(*sizes)
 
     def _save_space(self, transactions: int) -> None:

@@ -27,7 +27,7 @@ import logging
 import secrets
 import sys
 import time
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -124,6 +124,8 @@ log = logging.getLogger(__name__)
 LOG_ROOM_BYTES = 13 * LOG_WEIGHT_BYTES_MAX
 """The room for a full log and its checkpoint, in which one page can turn a chunk into twelve more."""
 CORRUPT_PAGES_MAX = 4096
+CANCEL_POLL_STEPS = 100_000
+"""How many instructions SQLite runs between two polls for a cancellation."""
 STAGED_S = 86400
 """How long a staged chunk is kept if no version comes to need it."""
 ANONYMOUS_STAGED_S = 6 * 3600
@@ -148,13 +150,23 @@ class VolumeStore:
     Attributes:
         reader: Reads any version. It raises `CorruptStoreError` and `CorruptPageError`.
         corrupt_pages: The latest pages that have failed a read, and have not been repaired since.
-        has_unlisted_corruption: Whether earlier ones have had to make room, so that a scrub must find them.
+        has_unlisted_corruption: Whether a scrub must find further ones, because they have had to make room or
+            because the store is a copy, whose content may be from another moment than its rows.
         clock_s: The volume's clock when its history was last stored.
         has_damaged_log: Whether the write log could not be read or replayed to its end.
     """
 
-    def __init__(self, path: Path, *, are_errors_lasting: bool = False) -> None:
+    def __init__(
+        self,
+        path: Path,
+        *,
+        are_errors_lasting: bool = False,
+        check: Callable[[VolumeStore], None] = lambda store: None,
+    ) -> None:
         """Open or create the one store of a directory, and sync it to disk. The open version is kept.
+
+        Args:
+            check: Is called before the write log is applied to the rows, and may refuse them by raising.
 
         Raises:
             CorruptStoreError: Also if the disk fails to read the write log, unless `are_errors_lasting`.
@@ -163,10 +175,10 @@ class VolumeStore:
         self._last_record: LogRecord | None = None
         self.path = path
         self.corrupt_pages: dict[PageKey, PageFault] = {}
-        self.has_unlisted_corruption = False
         with contextlib.ExitStack() as stack:
             self._database = StoreDatabase(path)
             stack.callback(self._database.abandon)
+            self.has_unlisted_corruption = self._database.is_copy
             self._db = self._database.connection
             self.reader = StoreReader(self._db, self._report_corruption)
             self._memtable = Memtable(self.reader)
@@ -181,6 +193,7 @@ class VolumeStore:
                     self.metadata = StoreMetadata(mount=MountState(1 + secrets.randbits(62)))
                     self._database.save_record(HISTORY_RECORD, b"")  # Its absence then shows damage.
                 self._database.sync()  # So does content without any transaction.
+            check(self)
             self._replay_log(are_errors_lasting=are_errors_lasting)
             self._damaged_log_bytes = get_file_size(Path(f"{path}{DAMAGED_LOG_SUFFIX}"))
             stack.pop_all()
@@ -194,9 +207,9 @@ class VolumeStore:
         value = self.reader.read_record(record)
         return msgspec.msgpack.decode(value, type=type(default)) if value else default
 
-    def close(self) -> None:
-        """Close the files."""
-        self._database.close()
+    def close(self, *, is_checked: bool = False) -> None:
+        """Close the files. If they are known to fit together (`is_checked`), record an orderly close."""
+        self._database.close(is_checked=is_checked)
 
     def abandon(self) -> None:
         """Close the files without writing to them, because they are damaged."""
@@ -642,6 +655,15 @@ class VolumeStore:
         if not has_more:
             self._database.limit_freed_content()
         return has_more or self._database.vacuum_step()
+
+    @contextlib.contextmanager
+    def cancel_if(self, is_canceled: Callable[[], bool]) -> Iterator[None]:
+        """Let the queries in the context fail with `sqlite3.OperationalError` soon after `is_canceled()`."""
+        self._db.set_progress_handler(is_canceled, CANCEL_POLL_STEPS)
+        try:
+            yield
+        finally:
+            self._db.set_progress_handler(None, 0)
 
     def verify_structure(self) -> None:
         """Read the whole database in one step. Raises `CorruptStoreError` unless SQLite finds it intact."""
