@@ -567,16 +567,17 @@ async def test_a_primary_that_dies_during_a_save_leaves_the_old_version(three_no
     survivor = next(node for node in three_nodes if node is not primary)
     drive = await connect_drive(survivor)
     old = os.urandom(150 * MIB)
-    etag = (await drive.send("PUT", "film", io.BytesIO(old))).headers["ETag"]
+    saved = await drive.send("PUT", "film", io.BytesIO(old))
     async with begin_save(drive, "film", os.urandom(20 * MIB)):
         await three_nodes[0].run_colla("exec", "files", "--", "sh", "-c", WAIT_FOR_STUMP)
         await drive.save("other", b"This replicates all earlier writes.")
         primary.cut_power()
     await wait_until_served(drive)
-    assert await drive.read("film") == old
+    kept = await drive.read("film")
+    assert (len(kept), hash(kept)) == (len(old), hash(old))
     await primary.up()
     await wait_for_large_files(three_nodes[0], 1)
-    await drive.save("film", b"new", If_Match=etag)
+    await drive.save("film", b"new", If_Match=saved.headers["ETag"])
 
 
 @asynccontextmanager
