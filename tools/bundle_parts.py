@@ -46,6 +46,8 @@ EXCLUDED = shutil.ignore_patterns(
 )
 UNUSED_SUFFIXES = (".pyc", ".pyi", ".pyx", ".pxd", ".c", ".h")
 PACKED_AT_S = 1_700_000_000
+ERROR_LINES_MAX = 4
+"""How many of micromamba's last lines an error repeats. The earlier ones are mostly retries."""
 
 
 class BuildUnavailableError(Exception):
@@ -86,12 +88,22 @@ def fetch_conda_packages(packages: list[str], licenses: Path, what: str) -> Iter
         prefix = Path(name, "prefix")
         urls = [f"{server['channel_alias'].rstrip('/')}/conda-forge/{package}" for package in packages]
         listing.write_text("\n".join(["@EXPLICIT", *urls, ""]), "ascii")
-        create = ["micromamba", "create", "--yes", "--quiet", "--always-copy", "--no-pyc"]
+        create = ["micromamba", "create", "--yes", "--always-copy", "--no-pyc"]
         # The prefix is written into binaries. With /etc, OpenSSL finds the system's certificates in /etc/ssl,
         # and nothing is looked up in a directory that another user could create.
         create += ["--relocate-prefix", "/etc", "--platform", packages[0].partition("/")[0]]
-        if subprocess.run([*create, "--prefix", prefix, "--file", listing], stdout=sys.stderr).returncode:
-            raise BuildUnavailableError(f"micromamba could not fetch {what} (see above)")
+        create += ["--prefix", str(prefix), "--file", str(listing)]
+        # With `--quiet`, micromamba would not even print its errors.
+        result = subprocess.run(create, capture_output=True, text=True, errors="replace")
+        if result.returncode:
+            lines = (result.stderr.strip() or result.stdout.strip()).splitlines()
+            reason = "".join(f"  {line}\n" for line in lines[-ERROR_LINES_MAX:])
+            raise BuildUnavailableError(
+                f"micromamba could not fetch {what} from conda-forge, and ended with status "
+                f"{result.returncode}:\n{reason}"
+                "Check that this computer can reach conda-forge. On Linux, `make install` also works "
+                "without micromamba on the PATH, and then packs this computer's own Python."
+            )
         for file in sorted(prefix.glob("conda-meta/*.json")):
             record = json.loads(file.read_text("utf-8"))
             if (texts := Path(record["extracted_package_dir"], "info", "licenses")).is_dir():

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import shutil
+import socket
 import subprocess
 import sys
 import zipfile
@@ -31,6 +33,25 @@ def test_a_binary_for_a_newer_glibc_fails_the_build(tmp_path: Path) -> None:
         (tmp_path / name).write_bytes(f"\x7fELF\0{version and 'GLIBC_2.3.4'}\0{version}\0".encode())
     with pytest.raises(BuildUnavailableError, match=r"newer than 2\.28: new, relr\."):
         check_glibc([tmp_path / name for name in versions])
+
+
+@pytest.mark.skipif(not shutil.which("micromamba"), reason="needs micromamba")
+def test_a_failed_download_from_conda_forge_gives_its_reason(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from bundle_parts import BuildUnavailableError, fetch_conda_python
+
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{closed.getsockname()[1]}"
+        monkeypatch.setenv("MAMBA_CHANNEL_ALIAS", f"http://{address}")
+        monkeypatch.setenv("MAMBA_ROOT_PREFIX", str(tmp_path))
+        monkeypatch.setenv("CONDA_PKGS_DIRS", str(tmp_path / "pkgs"))
+        monkeypatch.setenv("MAMBA_REMOTE_MAX_RETRIES", "0")
+        monkeypatch.setenv("no_proxy", "127.0.0.1")
+        with pytest.raises(BuildUnavailableError) as caught, fetch_conda_python("linux-x86_64", tmp_path):
+            pass
+    assert address in str(caught.value) and "without micromamba" in str(caught.value)
 
 
 def test_nothing_is_published_without_address_key_and_matching_tag(monkeypatch: pytest.MonkeyPatch) -> None:
