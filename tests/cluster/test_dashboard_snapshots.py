@@ -139,7 +139,7 @@ def make_long_history(now_s: float) -> SnapshotsResponse:
     changes_by_age_h = {hours: {} for hours in (*range(1, 25), *range(48, 24 * 18, 24))}
     changes_by_age_h |= {minutes / 60: {"reason": "update", "size_bytes": 4096} for minutes in range(20)}
     changes_by_age_h |= {
-        1: {"reason": "emptied"},
+        1: {"reason": "emptied", "size_bytes": 8 << 30},
         9: protected,
         20: {"reason": "diverged", "acknowledged_writes": 2},
         96: {"reason": "manual", "name": "birthday", "holders": (), "is_lost": True},
@@ -185,9 +185,11 @@ async def test_a_long_timeline_folds_only_routine_snapshots() -> None:
         await tab.clock.set_fixed_time(now)
         await tab.route("**/*", serve)
         await tab.goto("http://localhost/index.html#/snapshots/photos")
-        for text in ("Before it was emptied", "protected", "set aside", "lost", "before-cleanup"):
+        for text in ("During a large deletion", "protected", "set aside", "lost", "before-cleanup"):
             await browser.find_moments(text).wait_for()
         assert await browser.find_moments("").count() <= 15
+        await browser.open_snapshot("During a large deletion", "More")
+        await browser.wait_for_text("13:30:00 has more: 12 GiB of data.")
         await browser.open_snapshot("protected", "More")
         assert await browser.button("Delete").count() == 0
         await browser.check_accessibility("timeline-long")

@@ -127,7 +127,9 @@ async def _restore_snapshot(
     others = await _list_restorable(client, snapshot.service, snapshot.service_id)
     size_bytes = snapshot.size_bytes if snapshot.has_volume else 0
     until_s = math.inf if snapshot.reason == "removal" else snapshot.at_s
-    out.warn(*plan.findings, *suggest_fuller_state(others, size_bytes, snapshot.key_count, until_s))
+    is_partial = snapshot.reason == "emptied"
+    fuller = suggest_fuller_state(others, size_bytes, snapshot.key_count, until_s, is_partial=is_partial)
+    out.warn(*plan.findings, *fuller)
     context.confirm("Restore it?", yes or clone)
     before = await client.get_service(plan.service) if plan.action == "in_place" else None
     with out.show_progress(f"{plan.service}: restoring"):
@@ -252,15 +254,27 @@ async def _compare_with_snapshots(client: Client, service: ServiceInfo, size_byt
 
 
 def suggest_fuller_state(
-    snapshots: Sequence[SnapshotInfo], size_bytes: int, key_count: int, at_s: float = math.inf
+    snapshots: Sequence[SnapshotInfo],
+    size_bytes: int,
+    key_count: int,
+    at_s: float = math.inf,
+    *,
+    is_partial: bool = False,
 ) -> list[str]:
-    """Return warnings about a snapshot up to `at_s` with more keys, and one with a much larger volume."""
+    """Return warnings about a snapshot up to `at_s` with more keys, and one with a much larger volume.
+
+    Args:
+        is_partial: Whether the state is from the middle of a deletion, so that any larger volume counts,
+            except from the same kind of snapshot.
+    """
+    factor = 1 if is_partial else LARGER_FACTOR
     earlier = [item for item in snapshots if item.at_s <= at_s]
     more_keys = {item: item.key_count for item in earlier if item.key_count > key_count}
     larger = {
         item: item.size_bytes
         for item in earlier
-        if item.has_volume and item.size_bytes > LARGER_FACTOR * size_bytes
+        if item.has_volume and item.size_bytes > factor * size_bytes
+        if not (is_partial and item.reason == "emptied")
     }
     differences: dict[SnapshotInfo, list[str]] = {}
     if fullest := _choose_fullest(more_keys):

@@ -19,6 +19,7 @@ from colla.cli.command import YesOption
 from colla.cli.completion import complete_restorable_services, complete_services
 from colla.cli.context import CommandContext
 from colla.cli.output import CommandOutput, format_count, format_list, format_size, format_time
+from colla.cli.restore import suggest_fuller_state
 from colla.cli.snapshot_selection import (
     HolderOption,
     StateArgument,
@@ -39,7 +40,7 @@ REASONS: Final[dict[SnapshotReason, str]] = {
     "update": "before an update",
     "transfer": "before a new owner",
     "restore": "before a restore",
-    "emptied": "before emptying",
+    "emptied": "during a deletion",
     "removal": "before its removal",
     "diverged": "writes set aside",
 }
@@ -188,6 +189,12 @@ def _list_notes(snapshots: Sequence[SnapshotInfo]) -> list[str]:
                 f"{snapshot.id} has {_describe_diverged_writes(snapshot)}. "
                 f"To see them, run `colla restore {reference} --clone`."
             )
+    if partial := next((snapshot for snapshot in snapshots if snapshot.reason == "emptied"), None):
+        restorable = [snapshot for snapshot in snapshots if snapshot.can_restore and snapshot.holders]
+        fuller = suggest_fuller_state(
+            restorable, partial.size_bytes, partial.key_count, partial.at_s, is_partial=True
+        )
+        notes += [f"{partial.id} may lack what had already been deleted. {text}" for text in fuller]
     return notes
 
 

@@ -154,3 +154,20 @@ def test_sixty_snapshots_take_one_line_each_at_80_columns(
     assert [row.split()[0] for row in rows] == [snapshot.id for snapshot in snapshots]
     assert max(map(len, rows)) <= 80
     assert "blog was removed" in printed.err
+
+
+@pytest.mark.parametrize("left_bytes", [1016, 20_000])
+def test_a_snapshot_from_the_middle_of_a_deletion_points_to_the_earlier_one(
+    left_bytes: int, capsys: pytest.CaptureFixture[str]
+) -> None:
+    snapshots = (
+        make_snapshot(4, size_bytes=0),
+        make_snapshot(3, reason="emptied", size_bytes=left_bytes),
+        make_snapshot(2, reason="emptied", size_bytes=25_000),
+        make_snapshot(1, size_bytes=30_000),
+    )
+    print_timeline(CommandOutput(), SnapshotsResponse(snapshots))
+    printed = capsys.readouterr()
+    assert "during a deletion" in printed.out and "before" not in printed.out
+    notes = " ".join(printed.err.split())
+    assert "abcdef0003 may lack" in notes and "`colla restore wiki@abcdef0001`" in notes

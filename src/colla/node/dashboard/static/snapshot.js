@@ -16,7 +16,7 @@ const labels = {
     update: 'Before an update',
     transfer: 'Before a change of owner',
     restore: 'Before a restore',
-    emptied: 'Before it was emptied',
+    emptied: 'During a large deletion',
     removal: 'Before its removal',
     diverged: 'Changes that were set aside',
   },
@@ -30,6 +30,7 @@ const labels = {
   diverged: writes => 'The app moved to another node without these changes.' + (writes
     ? ` It had confirmed ${count(writes, 'change')} to its users, so look at it before you delete it.`
     : ''),
+  partial: 'This snapshot may lack what had already been deleted.',
   browse: 'Browse files',
   remote: node => `To get single files back, open the dashboard on ${node} itself.`,
   restore: 'Restore',
@@ -78,11 +79,17 @@ const joinSentences = (...sentences) => sentences.filter(Boolean).join(' ').repl
 /** Return the Unix time until which some node protects the snapshot, or 0. */
 export const findProtectionEnd = ({ holders }) => Math.max(0, ...holders.map(one => one.protected_until_s))
 
-/** Return the newest of `snapshots` before `snapshot` with more keys, or with over twice the data. */
+/**
+ * Return the newest of `snapshots` before `snapshot` with more keys, or with over twice the data. For a
+ * snapshot from the middle of a deletion, any more data count, but not the other parts of that deletion.
+ */
 export function findFuller(snapshot, snapshots) {
+  const isPartial = one => one.reason === 'emptied'
+  const hasMoreData = other => isPartial(snapshot)
+    ? !isPartial(other) && other.size_bytes > snapshot.size_bytes
+    : other.size_bytes > 2 * snapshot.size_bytes
   const fuller = snapshots.filter(other => other.can_restore && other.at_s <= snapshot.at_s
-    && (other.key_count > snapshot.key_count
-      || other.has_volume && other.size_bytes > 2 * snapshot.size_bytes))
+    && (other.key_count > snapshot.key_count || other.has_volume && hasMoreData(other)))
   return fuller.find(other => other.trust === 'own') || fuller[0]
 }
 
@@ -115,6 +122,7 @@ export const TimelineRow = ({ at_s, title, size, kind, isOpen, toggle, children 
 export function SnapshotRow({ snapshot, isOpen, toggle, ...props }) {
   const { at_s, name, reason, owner, holders } = snapshot
   const problem = findProblem(snapshot)
+  const fuller = reason === 'emptied' && findFuller(snapshot, props.snapshots)
   const tags = [
     labels.tags[problem],
     findProtectionEnd(snapshot) && labels.tags.protected,
@@ -129,6 +137,7 @@ export function SnapshotRow({ snapshot, isOpen, toggle, ...props }) {
     ${problem && html`<p>${labels[problem]}</p>`}
     ${findProtectionEnd(snapshot) > 0 && html`<p>${labels.protected(findProtectionEnd(snapshot))}</p>`}
     ${reason === 'diverged' && html`<p>${labels.diverged(snapshot.acknowledged_writes)}</p>`}
+    ${reason === 'emptied' && html`<p>${joinSentences(labels.partial, fuller && labels.fuller(fuller))}</p>`}
     ${holders.length ? html`<${SnapshotActions} snapshot=${snapshot} ...${props} />`
       : html`<div class="buttons"><${DeleteButtons} snapshot=${snapshot} actions=${props.actions} /></div>`}
   <//>`
