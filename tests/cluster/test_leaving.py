@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from real_nodes import make_group, sees_nodes
+from small_nodes import start_small_group
 from waiting import eventually
 from wiki_cluster import signal_all, wiki_cluster
 
@@ -89,3 +90,19 @@ async def test_leaving_says_when_no_other_node_can_hear_it(tmp_path: Path) -> No
     finally:
         first.cut_power()
         second.cut_power()
+
+
+async def test_a_removal_says_that_apps_lose_their_spare(tmp_path: Path) -> None:
+    async with start_small_group(tmp_path) as group:
+        attic, _, barn = group.nodes
+        await group.deploy("wiki")
+        warning = "The app wiki would have no spare: it would stop if attic or shed failed"
+
+        async def warns(*command: str) -> bool:
+            refused = await attic.run_colla(*command, merge=True, code=None)
+            return warning in " ".join(refused.text.split())
+
+        await eventually(lambda: warns("member", "rm", "owner-of-barn"), "the removal of a member warns")
+        await barn.stop()
+        await eventually(lambda: sees_nodes(attic, 2), "barn is offline")
+        await eventually(lambda: warns("node", "rm", "barn"), "the removal of an offline node warns")

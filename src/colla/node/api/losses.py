@@ -35,7 +35,12 @@ from colla.node.api.routes import ApiCall, NodeComponents, RouteTable
 from colla.node.backups.host_client import ENABLE_ELSEWHERE, make_hosted_address
 from colla.node.backups.plan_store import BACKUP_NAMES
 from colla.node.backups.schedule import ALL_SERVICES, find_last_success, is_repository_lost
-from colla.node.monitoring.fault_tolerance import describe_absence, describe_outage, observe_group
+from colla.node.monitoring.fault_tolerance import (
+    describe_absence,
+    describe_lost_spare,
+    describe_outage,
+    observe_group,
+)
 from colla.node.runner import now
 from colla.node.volumes.replica.store_recovery import list_store_directories
 from colla.node.volumes.snapshots import retention
@@ -545,6 +550,10 @@ class LossFinder:
                 effects[forecast.service] = FAILOVER_EFFECT
             else:
                 effects[forecast.service] = describe_outage(forecast)
+        # This includes the nodes that are offline, which would have been spares again on their return.
+        for service_id, status in observed.volumes.items():
+            if not effects.get(service_id):
+                effects[service_id] = describe_lost_spare(core, status, self._gone)
         for service in core.catalog.services():
             if service.owner in self._members and not service.trashed_ms:
                 effects[service.id] = "would stop until another member takes it over"

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Collection
 from typing import Final, Protocol
 
 from msgspec.structs import replace
@@ -256,22 +257,8 @@ def describe_absence(
 
     `forecast` is for a failure of this node, which hands nothing over.
     """
-    stored = (
-        {
-            volume_replica.node: volume_replica
-            for volume_replica in volume.replicas
-            if volume_replica.role in ("voter", "non_voter")
-        }
-        if volume
-        else {}
-    )
-    needed = volume.min_replicas if volume and stored.pop(core.identity.node, None) else 0
-    online = sorted(
-        core.node_name(node)
-        for node, volume_replica in stored.items()
-        if volume and is_current_replica(volume, volume_replica)
-    )
-    offline = sorted(name for name in map(core.node_name, stored) if name not in online)
+    gone = [core.identity.node]
+    needed, online, offline = _count_disks(core, volume, gone)
     if needed > max(1, len(online)):
         is_one_enough = needed - len(online) == 1
         until = f" until {' or '.join(offline)} is back" if offline and is_one_enough else ""
@@ -280,10 +267,32 @@ def describe_absence(
     is_spared = forecast.blocked_by not in PAUSE_BLOCKERS if stays_online else is_handed_over
     if forecast.outcome != "survives" and not is_spared:
         return describe_outage(forecast)
-    if needed and needed == len(online):
-        holders = " or ".join(online)
-        return f"would have no spare: it would stop if {holders} failed before another node had its volume"
-    return ""
+    return describe_lost_spare(core, volume, gone)
+
+
+def describe_lost_spare(core: Core, volume: VolumeStatus | None, gone: Collection[NodeId]) -> str:
+    """Return a verb phrase if a volume would have no disk to spare without the nodes `gone`, or else ""."""
+    needed, online, _ = _count_disks(core, volume, gone)
+    if not needed or needed != len(online):
+        return ""
+    holders = " or ".join(online)
+    return f"would have no spare: it would stop if {holders} failed before another node had its volume"
+
+
+def _count_disks(
+    core: Core, volume: VolumeStatus | None, gone: Collection[NodeId]
+) -> tuple[int, list[str], list[str]]:
+    """Return how many disks a volume's writes need, and the staying nodes with a current and an older copy.
+
+    The number is 0 if none of the nodes `gone` stores the volume.
+    """
+    if volume is None:
+        return 0, [], []
+    stored = [replica for replica in volume.replicas if replica.role in ("voter", "non_voter")]
+    staying = {core.node_name(replica.node): replica for replica in stored if replica.node not in gone}
+    needed = volume.min_replicas if any(replica.node in gone for replica in stored) else 0
+    current = sorted(name for name, replica in staying.items() if is_current_replica(volume, replica))
+    return needed, current, sorted(name for name in staying if name not in current)
 
 
 async def observe_group(local: ObservingNode) -> GroupObservation:
