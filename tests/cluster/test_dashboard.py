@@ -6,6 +6,7 @@ The last test ends the group.
 from __future__ import annotations
 
 import re
+import shutil
 import sys
 import time
 from collections.abc import AsyncIterator, Callable
@@ -262,6 +263,19 @@ async def test_missing_replicas_and_secrets_can_be_fixed(
     assert not (await attic.ask(lambda client: client.get_service("bot"))).secrets_missing
     await confirm(tab, "Remove")
     await wait_for_text(tab, "There is no service named bot")
+
+
+@pytest.mark.nightly
+async def test_the_disk_slider_offers_no_more_than_the_disk_has(club: DashboardGroup, tab: Page) -> None:
+    attic = club.nodes["attic"]
+    before = (await attic.ask(lambda client: client.get_node())).contribution
+    free_bytes = shutil.disk_usage(attic.directory).free
+    await attic.ask(lambda client: client.contribute(replace(before, disk_bytes=free_bytes // 2)))
+    await club.visit("settings")
+    offered_bytes = int(await tab.get_by_role("slider", name="Disk").get_attribute("max"))
+    await attic.ask(lambda client: client.contribute(before))
+    # The slider has steps of 1 GiB, and other tests write to the same disk.
+    assert 0.9 * free_bytes - 2**30 < offered_bytes < 1.1 * free_bytes
 
 
 @pytest.mark.nightly

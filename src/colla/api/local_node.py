@@ -10,11 +10,16 @@ from colla.model.contribution import Contribution
 
 
 class NodeResources(msgspec.Struct, frozen=True):
-    """The total hardware resources of the local machine. Its owner may contribute a part of them."""
+    """The total hardware resources of the local machine. Its owner may contribute a part of them.
+
+    Attributes:
+        disk_used_bytes: What the group's data already take of the contributed disk space.
+    """
 
     cpus: int = 0
     memory_bytes: int = 0
     disk_free_bytes: int = 0
+    disk_used_bytes: int = 0
 
 
 class LocalVolumeInfo(msgspec.Struct, frozen=True):

@@ -137,6 +137,7 @@ def _measure_resources(node: NodeComponents) -> NodeResources:
         cpus=psutil.cpu_count() or 1,
         memory_bytes=psutil.virtual_memory().total,
         disk_free_bytes=psutil.disk_usage(str(node.directory)).free,
+        disk_used_bytes=node.core.holdings.bytes_given(),
     )
 
 

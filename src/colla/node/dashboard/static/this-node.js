@@ -84,7 +84,7 @@ const Uptime = ({ contribution, summary, update }) => html`<${Card} title=${labe
 <//>`
 
 function ResourceLimits({ contribution, resources, update }) {
-  const diskBytes = resources.disk_free_bytes + contribution.disk_bytes
+  const diskBytes = resources.disk_free_bytes + resources.disk_used_bytes
   return html`<${Card} title=${labels.limits}>
     <${Slider} label=${labels.cpus} value=${contribution.cpus} min="0.5" max=${resources.cpus} step="0.5"
       format=${value => labels.share(value, texts.cores(resources.cpus))} save=${cpus => update({ cpus })} />
