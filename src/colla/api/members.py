@@ -38,7 +38,8 @@ class NodeSummary(msgspec.Struct, frozen=True):
         member: The member who owns the node.
         status: `online`, `suspected` (possibly failed), `offline`, or `left` (shut down cleanly).
         me: Whether this is the local node.
-        since_s: When that status began (Unix time), or 0 if it is unknown.
+        since_s: When that status began (Unix time), or 0 if it is unknown, as for a node that went away
+            before the local node joined, started or woke up.
         agents: The roles that the node performs: any of `user`, `repository` (stores objects), `group`
             (admits members), `dispatcher` (schedules replicas) and `executor` (runs them).
         environments: The kinds of runtime that it offers, such as `container`.

@@ -204,6 +204,8 @@ class PresenceEntry(msgspec.Struct, frozen=True):
             seconds of this node's monotonic clock.
         announcement: The node's latest description of itself.
         absences: The times of its recent outages, on the same clock.
+        may_be_stale: Whether the node may have gone away while this node was off, asleep or cut off. For an
+            offline node, `since_s` is then only when this node learned of it.
     """
 
     node: NodeId
@@ -211,6 +213,7 @@ class PresenceEntry(msgspec.Struct, frozen=True):
     since_s: float
     announcement: NodeAnnouncement
     absences: tuple[float, ...] = ()
+    may_be_stale: bool = False
 
 
 class PresenceChange(msgspec.Struct, frozen=True):

@@ -145,7 +145,9 @@ class GroupAgent:
         if sites != self._context.own.known_sites:
             self._context.own.known_sites = sites
             writes.append(StoreLocalEntry(SITES_ENTRY, msgspec.msgpack.encode(sites)))
-        self.last_seen.record([node for node in nodes if node != me], members, now, *writes)
+        entries = filter(None, map(self._context.presence.entry, nodes))
+        seen = [entry.node for entry in entries if entry.node != me and not entry.may_be_stale]
+        self.last_seen.record(seen, members, now, *writes)
 
     def _schedule(self, now: Instant) -> None:
         self._context.outbox.wake_in(self._context.config.presence.seen_interval_s, LastSeenDue(), now)
@@ -155,7 +157,7 @@ class GroupAgent:
         """Log a notification for each other node that came online, is suspected, went offline or shut down.
 
         For nodes that went offline or shut down, the current time is also persisted as when they were last
-        seen.
+        seen, unless this node has missed their departure.
         """
         gone = (PresencePhase.OFFLINE, PresencePhase.LEFT)
         departed = [change.node for change in changes if change.phase in gone]

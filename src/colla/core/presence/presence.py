@@ -246,6 +246,7 @@ class Presence:
         """
         self._on_local_stall(now)
         if gap_s > self._config.late_after_s:
+            self._table.mark_stale(node for node in self._table.present() if node != self._identity.node)
             self._links.reopen_all()
             self._links.dial_all(self.absent(), now)
         return self._flush_changes(now)
@@ -311,6 +312,7 @@ class Presence:
         """
         self.echo_tracker.on_frame(peer, proof, now)
         self._heartbeats.record_contact(peer, now.boot_s)
+        self._table.mark_fresh(peer)
 
     @handles(*PRESENCE_MESSAGES)
     def on_message(self, peer: NodeId, message: PeerMessage, now: Instant) -> list[PresenceChanged]:
@@ -559,6 +561,8 @@ class Presence:
                 self.rejected += 1
                 return
             row.goodbye = claim.goodbye
+        if not from_gossip and PresencePhase.SUSPECTED not in (claim.phase, row.phase):
+            self._table.mark_stale([claim.node])  # A peer's table does not say how old the absence is.
         match claim.phase:
             case PresencePhase.SUSPECTED:
                 self._suspect(row, now, forward)

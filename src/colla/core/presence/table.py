@@ -154,7 +154,11 @@ class PresenceTable:
             stays = row.is_online and announcement.start == before.start
             since_s = row.entry.since_s if stays else now_s
             row.entry = replace(
-                row.entry, phase=PresencePhase.ONLINE, since_s=since_s, announcement=announcement
+                row.entry,
+                phase=PresencePhase.ONLINE,
+                since_s=since_s,
+                announcement=announcement,
+                may_be_stale=False,
             )
             row.signed = signed
             row.offered = offered
@@ -221,6 +225,18 @@ class PresenceTable:
             row = self._rows[node]
             if row.phase is PresencePhase.SUSPECTED:
                 row.suspected_s = now_s
+
+    def mark_stale(self, nodes: Iterable[NodeId]) -> None:
+        """Note that these known nodes may have gone long ago without this node noticing."""
+        for node in nodes:
+            row = self._rows[node]
+            row.entry = replace(row.entry, may_be_stale=True)
+
+    def mark_fresh(self, node: NodeId) -> None:
+        """Note that a message from `node` has just arrived. An offline node needs an announcement instead."""
+        row = self._rows.get(node)
+        if row is not None and row.entry.may_be_stale and row.is_online:
+            row.entry = replace(row.entry, may_be_stale=False)
 
     def retain(self, members: Iterable[NodeId]) -> list[NodeId]:
         """Delete the rows of all nodes that are not in `members`, the nodes that still belong to the group.

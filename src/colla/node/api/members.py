@@ -292,6 +292,8 @@ def _describe_node(node: NodeComponents, info: NodeInfo) -> NodeSummary:
     phase = entry.phase if entry is not None else PresencePhase.OFFLINE
     recoverer = core.membership.roster.recovered_by(info.id)
     since_s = boot_to_unix_s(entry.since_s) if entry is not None else 0.0
+    if entry is not None and entry.may_be_stale and not core.presence.is_present(info.id):
+        since_s = 0.0
     usually_on = not core.context.is_often_off(info.id)
     return NodeSummary(
         node=info.id.hex(),

@@ -453,3 +453,50 @@ def test_views_converge_after_any_fault_sequence(
     group.run_until(lambda: views_agree(group), 240.0)
     group.run_until(lambda: len({host.core.presence._table.digest() for host in group.hosts}) == 1, 240.0)
     assert views_agree(group)
+
+
+@pytest.mark.parametrize("is_orderly", [False, True], ids=["crash", "shutdown"])
+@pytest.mark.parametrize("absence", ["joins", "restarts", "sleeps", "sleeps alone"])
+def test_a_node_does_not_date_a_departure_that_it_has_missed(absence: str, is_orderly: bool) -> None:
+    group = make_lossy_group(2 if absence == "sleeps alone" else 3)
+    gone = group[1]
+    late = group[0]
+    if absence == "restarts":
+        late.stop()
+    elif absence != "joins":
+        late.suspend()
+    group.run(10.0)
+    if is_orderly:
+        gone.stop()
+    else:
+        gone.kill()
+    group.run(300.0)
+    if absence == "joins":
+        late = group.join()
+    elif absence == "restarts":
+        late.start()
+    else:
+        late.resume()
+    group.run(60.0)
+    assert late.core.group.last_seen.at_s(gone.node) < late.clock.now().wall_s - 300
+    for host in group.get_up_hosts():
+        assert host.core.presence.entry(gone.node).may_be_stale == (host is late)
+
+    gone.start()
+    group.run(60.0)
+    gone.kill()
+    group.run(60.0)
+    entry = late.core.presence.entry(gone.node)
+    assert entry.phase is OFFLINE and not entry.may_be_stale
+
+
+def test_a_departure_after_a_sleep_is_dated() -> None:
+    group = make_lossy_group(2)
+    group[0].suspend()
+    group.run(300.0)
+    group[0].resume()
+    group.run(30.0)
+    group[1].kill()
+    group.run(60.0)
+    entry = group[0].core.presence.entry(group[1].node)
+    assert entry.phase is OFFLINE and not entry.may_be_stale
