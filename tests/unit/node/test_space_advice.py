@@ -150,6 +150,40 @@ def test_the_advised_amounts_end_the_shortage(offer: int, disk: int) -> None:
     assert find_shortage(followed, was_short=True) is None
 
 
+@pytest.mark.parametrize("offer", [20, 128, 35_000])
+@pytest.mark.parametrize("disk", [-512, -32, 0, 3])
+def test_a_disk_that_other_files_have_filled_is_blamed_on_them(offer: int, disk: int) -> None:
+    volumes = (make_volume(1, protected=1, diverged=1), make_volume(1, "old")._replace(can_purge=True))
+    node = make_node(*volumes, offer=offer, disk=disk, foreign=250 - disk)
+    shortage = find_shortage(node)
+    finding = describe_shortage("attic", shortage)
+    assert finding.text.startswith("Files that are not colla's have filled the disk")
+    assert finding.hint.startswith("Free ") and "snapshot" not in str(finding)
+    freed_bytes = shortage.advice.amount_bytes
+    followed = node._replace(
+        disk_limit_bytes=node.disk_limit_bytes + freed_bytes, foreign_bytes=node.foreign_bytes - freed_bytes
+    )
+    assert find_shortage(followed, was_short=True) is None
+
+
+def test_other_files_come_first_even_on_a_node_that_was_short_before() -> None:
+    advice = find_shortage(make_node(CHURNED, disk=850, foreign=100)).advice
+    assert (advice.action, advice.amount_bytes) == ("free_disk", 100 * MIB)
+
+
+@pytest.mark.parametrize(
+    "node",
+    [
+        make_node(make_volume(1, protected=1), disk=0),
+        make_node(make_volume(600, protected=100, diverged=100), REMOVED),
+        make_node(CHURNED._replace(refused_bytes=5000 * MIB)),
+    ],
+    ids=["no room at all", "the current data do not fit", "the upload can never fit"],
+)
+def test_no_deletion_is_advised_that_cannot_make_room(node: NodeFacts) -> None:
+    assert find_shortage(node).advice.action == "add_disk"
+
+
 def test_deleting_the_advised_amount_ends_the_shortage() -> None:
     deleted = find_shortage(make_node(make_volume(400, new=150))).advice.amount_bytes // MIB
     assert deleted < 150

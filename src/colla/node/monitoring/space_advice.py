@@ -103,7 +103,8 @@ class NodeFacts(NamedTuple):
     Attributes:
         contribution_bytes: The owner's setting.
         object_bytes: What objects and hosted backups take of that.
-        disk_limit_bytes: What the disk would let the volumes take.
+        disk_limit_bytes: What the disk would let the volumes take. It is negative by what must be freed
+            before they may take anything.
         foreign_bytes: What other programs' files take on that disk.
     """
 
@@ -121,7 +122,12 @@ class NodeFacts(NamedTuple):
     @property
     def limit_bytes(self) -> int:
         """What the volumes may take."""
-        return min(self.offered_bytes, self.disk_limit_bytes)
+        return max(0, min(self.offered_bytes, self.disk_limit_bytes))
+
+    @property
+    def kept_bytes(self) -> int:
+        """What all volumes take and cannot give up."""
+        return sum(volume.kept_bytes for volume in self.volumes)
 
 
 class VolumeCharge(msgspec.Struct, frozen=True):
@@ -190,7 +196,10 @@ def find_shortage(node: NodeFacts, *, was_short: bool = False) -> SpaceShortage 
     """Return the node's shortage with the least harmful action that helps, or None if it has room."""
     threshold = RECOVERED_SHARE if was_short else WARNING_SHARE
     needed_bytes = sum(map(forecast_bytes, node.volumes))
-    headroom_bytes = min(int(HEADROOM_SHARE * node.contribution_bytes), HEADROOM_BYTES_MAX)
+    # A contribution can exceed the whole disk, and then no advice could provide a share of it.
+    whole_disk_bytes = max(0, node.disk_limit_bytes + node.foreign_bytes) + node.object_bytes
+    possible_bytes = min(node.contribution_bytes, whole_disk_bytes) or node.contribution_bytes
+    headroom_bytes = min(int(HEADROOM_SHARE * possible_bytes), HEADROOM_BYTES_MAX)
     counted_bytes = headroom_bytes * (1 if was_short else HEADROOM_WARNING_SHARE)
     if max(needed_bytes, counted_bytes) > threshold * node.limit_bytes:
         needed_bytes = max(needed_bytes, headroom_bytes)
@@ -246,12 +255,21 @@ def _advise_more_space(node: NodeFacts, needed_bytes: int) -> SpaceAdvice | None
     if node.disk_limit_bytes >= least_bytes:
         return SpaceAdvice("contribute", setting=min(target_bytes, node.disk_limit_bytes) + node.object_bytes)
     # Nobody can delete all other files, but those that have taken contributed space came later.
-    spare_bytes = min(node.foreign_bytes, max(node.foreign_bytes // 2, node.offered_bytes - node.limit_bytes))
-    if node.disk_limit_bytes + spare_bytes < least_bytes:
+    taken_bytes = max(node.offered_bytes, node.kept_bytes) - node.disk_limit_bytes
+    spare_bytes = min(node.foreign_bytes, max(node.foreign_bytes // 2, taken_bytes))
+    if node.disk_limit_bytes + spare_bytes < least_bytes and not _is_filled_by_others(node):
         return None
     target_bytes = min(target_bytes, node.disk_limit_bytes + spare_bytes)
     setting = target_bytes + node.object_bytes if node.offered_bytes < least_bytes else 0
     return SpaceAdvice("free_disk", target_bytes - node.disk_limit_bytes, setting)
+
+
+def _is_filled_by_others(node: NodeFacts) -> bool:
+    """Return whether other files are why writes fail, even if the node would be short without them too."""
+    # Writes stop before the volumes reach the disk's limit, so only other files can push it below them.
+    is_overrun = node.disk_limit_bytes < node.kept_bytes <= node.disk_limit_bytes + node.foreign_bytes
+    is_outgrown = node.disk_limit_bytes < min(node.offered_bytes, node.foreign_bytes)
+    return node.foreign_bytes > 0 and (is_overrun or (is_outgrown and _is_full(node)))
 
 
 def _advise_deletion(node: NodeFacts, needed_bytes: int) -> SpaceAdvice:
@@ -274,9 +292,9 @@ def _advise_deletion(node: NodeFacts, needed_bytes: int) -> SpaceAdvice:
         if volume.space.is_removed
     ]
     # A volume in use gets new protected snapshots, so this only gains time.
-    if _is_full(node) or sum(volume.kept_bytes for volume in volumes) > RECOVERED_SHARE * node.limit_bytes:
+    if _is_full(node) or node.kept_bytes > RECOVERED_SHARE * node.limit_bytes:
         options += [("delete_protected", volume, volume.space.protected_bytes) for volume in volumes]
-    for action, volume, freed_bytes in options:
+    for action, volume, freed_bytes in options if _can_deletions_make_room(node) else ():
         if freed_bytes >= min(excess_bytes, worthwhile_bytes):
             taken_bytes = needed_bytes
             if action == "delete_protected" and volume.is_in_use:
@@ -284,6 +302,16 @@ def _advise_deletion(node: NodeFacts, needed_bytes: int) -> SpaceAdvice:
             wanted_bytes = max(worthwhile_bytes, taken_bytes - RECOVERED_SHARE * node.limit_bytes)
             return SpaceAdvice(action, int(min(freed_bytes, wanted_bytes)), volume=_build_charge(volume))
     return SpaceAdvice("add_disk", math.ceil(needed_bytes / TARGET_SHARE))
+
+
+def _can_deletions_make_room(node: NodeFacts) -> bool:
+    """Return whether the data and the refused writes would fit without any snapshot or removed volume."""
+    remaining_bytes = sum(
+        volume.kept_bytes + volume.refused_bytes - volume.space.protected_bytes - volume.space.diverged_bytes
+        for volume in node.volumes
+        if not volume.can_purge
+    )
+    return remaining_bytes < node.limit_bytes
 
 
 def _find_amount_to_delete(volume: VolumeFacts, lacking_bytes: float) -> int:
@@ -325,6 +353,10 @@ def describe_shortage(node_name: str, shortage: SpaceShortage) -> Finding:
     )
     if not shortage.largest:
         text = f"{node_name} {state}: only {format_size(shortage.limit_bytes)} is left for apps and backups."
+    if shortage.advice.action == "free_disk":
+        # What the volumes take is not the cause, and would suggest deleting some of it.
+        verb = "have filled" if shortage.is_full or not shortage.limit_bytes else "are filling"
+        text = f"Files that are not colla's {verb} the disk, so {node_name} {state}."
     hint, fixes = _describe_advice(node_name, shortage.advice)
     if shortage.is_full:
         return Finding("problem", kinds.NODE_FULL.code, text, hint, tuple(fixes), node=node_name)
@@ -349,7 +381,7 @@ def _describe_advice(node: str, advice: SpaceAdvice) -> tuple[str, Iterable[Fix]
         case "raise_share":
             return "", [Fix("raise_share", node=node, value=str(advice.setting))]
         case "free_disk":
-            hint = f"Free {amount} on the disk of {node}, which other files fill."
+            hint = f"Free {amount} on that disk."
             return hint, [contribute if advice.setting else Fix("show_disk_usage", node=node)]
         case "delete_data":
             hint = f"Its disk has no more room. Delete {amount} of the newest data in {name}."

@@ -295,7 +295,9 @@ class NodeBudget:
         self._get_contributed_bytes = get_contributed_bytes
         self._release_history = release_history
         self.disk_limit_bytes = math.inf
-        """What the disk would let the volumes take, whatever the contribution is."""
+        """What the disk would let the volumes take, whatever the contribution is. It is negative if other
+        files have taken so much of the disk's margin that not even deleting all volumes would restore it.
+        """
         self._disk_free_bytes = math.inf
         self._last_spaces: dict[ServiceId, VolumeSpace] = {}
         """Each measured volume's space when its overdraft was last updated."""
@@ -313,7 +315,7 @@ class NodeBudget:
     def usage(self) -> NodeSpace:
         """The present use of space. What was replaced since the last measurement still counts as current."""
         contributed_bytes = max(0, self._get_contributed_bytes())
-        limit_bytes = int(min(contributed_bytes, self.disk_limit_bytes))
+        limit_bytes = int(max(0, min(contributed_bytes, self.disk_limit_bytes)))
         volumes = {service: self.get_space(service) for service in self.consumers}
         present = {service: volume for service, volume in volumes.items() if volume is not NO_SPACE}
         space = NodeSpace(contributed_bytes, limit_bytes, present, self._disk_free_bytes)
@@ -374,7 +376,7 @@ class NodeBudget:
             if volume.has_plain_files:
                 written_bytes -= self.consumers[service].unwritten_bytes
         margin_bytes = max(RESERVE_BYTES, min(DISK_MARGIN_BYTES_MAX, disk.total // 16))
-        self.disk_limit_bytes = max(0, written_bytes + disk.free - margin_bytes)
+        self.disk_limit_bytes = written_bytes + disk.free - margin_bytes
         self._disk_free_bytes = disk.free - RESERVE_BYTES
 
     def _update_overdraft(self, space: NodeSpace, service: ServiceId) -> bool:
