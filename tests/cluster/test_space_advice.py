@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from alert_servers import serve_alerts
+from hardware_faults import take_free_space
 from real_nodes import RealNode
 from small_nodes import DAY_S, MIB, Answer, SmallGroup, hash_content, start_small_group
 from waiting import eventually
@@ -133,3 +134,50 @@ async def test_on_small_disks_the_advice_is_to_delete(tmp_path: Path) -> None:
         await run_advice(group, await wait_for_status(group.owner, "An attack"), "snapshot rm")
         await group.upload("database", "upload", upload)
         group.check_contributions()
+
+
+@pytest.mark.partition
+@pytest.mark.parametrize("moment", ["with writes in the log", "before a restart"])
+async def test_when_another_program_fills_the_disk_the_advice_is_to_free_it(
+    tmp_path: Path, moment: str
+) -> None:
+    cause = "Files that are not colla's have filled the disk"
+    advice = re.compile(rf"{cause}.*? Free ([\d.]+) MiB on the disk of attic")
+    async with serve_alerts() as servers, start_small_group(tmp_path, 200 * MIB, node_count=1) as group:
+        attic = group.owner
+        await group.deploy("wiki")
+        await attic.run_colla("alert", "add", servers.make_http_url())
+        notes = {f"note{number}": os.urandom(3000) for number in range(5)}
+        for name, note in notes.items():
+            await group.upload("wiki", name, note)
+        if moment == "before a restart":
+            await attic.stop()
+        ballast = take_free_space(attic)
+        if moment == "before a restart":
+            await attic.up()
+
+        async def is_down() -> bool:
+            take_free_space(attic)  # The other program also takes what the node frees.
+            return "wiki is down, because the disk is full on attic" in await read_status(attic)
+
+        await eventually(is_down, "the status says why the app is down")
+        amounts_mib = []
+        for command in ("status", "why wiki", "doctor"):
+            result = await attic.run_colla(*command.split(), merge=True, code=1)
+            text = " ".join(result.text.split())
+            assert re.search(r"(?:warning:|colla:|problem node full) (.*)", text)[1].startswith(cause), text
+            assert not re.search("snapshot rm|Replace it|Free some|Free up", text), text
+            amounts_mib.append(float(advice.search(text)[1]))
+        await eventually(lambda: advice.search(str(servers.hooks)), "an alert has the advice", 120)
+        print(servers.hooks)
+
+        os.truncate(ballast, ballast.stat().st_size - math.ceil(min(amounts_mib) * MIB))
+
+        async def serves() -> bool:
+            return (await group.request("GET", "wiki", "note0")).status == 200
+
+        await eventually(serves, "the app is back", 90)
+        for name, note in notes.items():
+            assert await group.request("GET", "wiki", name) == (200, hash_content(note))
+        await group.upload("wiki", "later", os.urandom(MIB))
+        assert cause not in await read_status(attic)

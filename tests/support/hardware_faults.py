@@ -20,6 +20,7 @@ from colla.core.presence.last_seen import UPTIME_ENTRY
 from colla.node.storage.record_store import RecordStore
 
 MOUNT = 'mount -t tmpfs -o size="$1" none "$0" && cp -a . "$0" && echo mounted && read _'
+SMALL_DISK_MIB_MAX = 256
 SLOW_COMMITS = """
 import functools, os, sqlite3, time
 class Slow(sqlite3.Connection):
@@ -78,9 +79,14 @@ def fill_disk(node: RealNode) -> Path:
     """Shrink the node's `private_disk` to 16 MiB, fill it, and return the file that takes the space."""
     shrink = ["mount", "--options-mode", "ignore", "-o", "remount,size=16m"]
     subprocess.run([*node.prefix, *shrink, node.home / node.directory.name], check=True)
+    return take_free_space(node)
+
+
+def take_free_space(node: RealNode) -> Path:
+    """Take the last byte of the node's `private_disk`, as another program could, and return that file."""
     ballast = node.directory / "ballast"
     with ballast.open("ab", buffering=0) as file:
-        for _ in range(17):
+        for _ in range(SMALL_DISK_MIB_MAX):
             try:
                 file.write(bytes(1 << 20))
             except OSError as error:

@@ -85,10 +85,10 @@ def measure_volume_bytes(node: RealNode) -> int:
 class SmallGroup:
     """The nodes of three members. The first member owns all apps."""
 
-    def __init__(self, base: Path) -> None:
+    def __init__(self, base: Path, node_count: int = 3) -> None:
         self._base = base
         self._clocks = MovableClocks(base / "clocks")
-        self.nodes = [RealNode(base, name) for name in ("attic", "shed", "barn")]
+        self.nodes = [RealNode(base, name) for name in ("attic", "shed", "barn")[:node_count]]
         self.owner = self.nodes[0]
         self.disks = contextlib.ExitStack()
 
@@ -175,9 +175,11 @@ class SmallGroup:
 
 
 @contextlib.asynccontextmanager
-async def start_small_group(base: Path, disk_bytes: int = 0) -> AsyncIterator[SmallGroup]:
+async def start_small_group(
+    base: Path, disk_bytes: int = 0, node_count: int = 3
+) -> AsyncIterator[SmallGroup]:
     """Start the nodes, and cut their power at the end. With `disk_bytes`, each has a disk of that size."""
-    group = SmallGroup(base)
+    group = SmallGroup(base, node_count)
     try:
         await group.start(disk_bytes)
         yield group

@@ -98,7 +98,11 @@ async def doctor(context: CommandContext, verbose: VerboseOption = False) -> Non
             is_removed = node.is_removed
             lines.append(Finding("ok", kinds.NODE.code, f"The node is running (process {pid})."))
             lines += check_disk_contribution(directory, node.contribution.disk_bytes)
-            lines += await client.run_diagnostics()
+            diagnosed = await client.run_diagnostics()
+            if any(line.kind is kinds.NODE_FULL for line in diagnosed):
+                # The node knows how much must be freed, and a second figure would only confuse.
+                lines = [line for line in lines if line.kind is not kinds.DISK]
+            lines += diagnosed
             plans.append(await plan_containers(context.out, client, accepts_docker=False))
     except CollaError as error:
         lines.append(Finding("problem", kinds.NODE.code, error.message, error.hint))

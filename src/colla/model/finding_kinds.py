@@ -502,7 +502,7 @@ METADATA_NOT_RESTORED: Final = FindingKind("metadata_not_restored", dismissal=No
 MODE_CHANGE_PENDING: Final = FindingKind("mode_change_pending", dismissal=None, grouping=None)
 NO_AUTOMATIC_FAILOVER: Final = FindingKind("no_automatic_failover", dismissal=None, grouping=None)
 NO_UNDO_SNAPSHOT: Final = FindingKind("no_undo_snapshot", dismissal=None, grouping=None)
-NODE_FULL: Final = FindingKind("node_full", dismissal=None, grouping=None)
+NODE_FULL: Final = FindingKind("node_full", dismissal=None, grouping=None, role="explanation")
 NOT_IMPORTED: Final = FindingKind("not_imported", dismissal=None, grouping=None)
 OUTSIDE_VOLUME: Final = FindingKind("outside_volume", dismissal=None, grouping=None)
 OVER_LIMIT: Final = FindingKind("over_limit", dismissal=None, grouping=None, means_unsaved_writes=True)

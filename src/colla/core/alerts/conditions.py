@@ -116,6 +116,8 @@ class ConditionEvaluator:
         self._surveyed: dict[tuple[ServiceId, FindingCode], Finding] = {}
         """The findings of the latest survey, by service and code."""
         self._volumes: dict[ServiceId, VolumeStatus] = {}
+        self._shortages: dict[str, Finding] = {}
+        """The advice of the latest survey for the nodes that are short of space, by name."""
         self._surveyed_s = self._departed_s = self._reconnected_s = NEVER
         self._is_surveying = self._is_cut_off = False
         self._first_seen_s: dict[ServiceId, float] = {}
@@ -152,6 +154,7 @@ class ConditionEvaluator:
         if now.boot_s - self._surveyed_s > 3 * config.survey_interval_s:
             self._surveyed = {}
             self._volumes = {}
+            self._shortages = {}
         is_due = now.boot_s - self._surveyed_s >= config.survey_interval_s or self.has_new_services(now)
         if active and is_due and not self._is_surveying:
             self._is_surveying = True
@@ -195,6 +198,7 @@ class ConditionEvaluator:
         self._surveyed_s = now.boot_s
         self._surveyed = {(finding.subject.service, finding.code): finding for finding in outcome.findings}
         self._volumes = {volume.service: volume for volume in outcome.volumes}
+        self._shortages = {shortage.node: shortage for shortage in outcome.shortages}
         self._tolerant_s = {service: self._tolerant_s.get(service, NEVER) for service, _ in self._surveyed}
         for finding in outcome.findings:
             if finding.kind is kinds.NO_SPARE and finding.status == "ok":
@@ -415,11 +419,16 @@ class ConditionEvaluator:
 
     def _evaluate_disks(self) -> Iterator[AlertFinding]:
         """Yield a finding for each node's disk. A full disk cannot hold the record that would report it."""
-        text = "It is full, so the node starts no replicas. Free some disk space there."
+        # The next survey finds out what has filled it, and how much to free.
+        hold_s = self._config.survey_interval_s + self._config.check_interval_s
         for node in self._context.membership.nodes():
             is_full = self._context.disk_full(node.id) if self._context.presence.is_present(node.id) else None
             subject = Subject(node.id, node.name, (node.member,))
-            yield AlertFinding(choose_status(is_full), kinds.NODE_NEARLY_FULL.code, text, subject=subject)
+            text = "It is full, so the node starts no replicas. Free some disk space there."
+            if shortage := self._shortages.get(node.name):
+                text = f"{shortage} The node starts no replicas while its disk is full."
+            status = choose_status(is_full)
+            yield AlertFinding(status, kinds.NODE_NEARLY_FULL.code, text, subject=subject, hold_s=hold_s)
 
     def _evaluate_problem(self, problem: ProblemBody) -> AlertFinding | None:
         kind = problem.kind

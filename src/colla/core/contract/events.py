@@ -573,17 +573,19 @@ class AlertDeliveryEnded(EffectOutcome, frozen=True):
 
 
 class ServicesSurveyed(EffectOutcome, frozen=True):
-    """A survey of the active services has ended. Both fields are empty if it failed.
+    """A survey of the active services has ended. All fields are empty if it failed.
 
     Attributes:
         findings: The subject of each has a service. One that did not serve has `service_down`. One that could
             be assessed has the result of `check_spare`, and `volume_nearly_full` if that is so. Services with
             the same cause have the same sentences.
         volumes: The status of their volumes.
+        shortages: The advice for each online node that is short of space, which `node` names.
     """
 
     findings: tuple[Finding, ...] = ()
     volumes: tuple[VolumeStatus, ...] = ()
+    shortages: tuple[Finding, ...] = ()
 
 
 class Dialed(EffectOutcome, frozen=True):

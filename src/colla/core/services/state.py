@@ -386,7 +386,11 @@ def _explain_absence(
     if cause := find_masterless_cause(context, service):
         return cause
     if not context.dispatchers_for(service.id):
-        return causes.NoReplicaKnown()
+        present = context.presence.present()
+        full = [
+            context.node_name(node) for node in present if context.may_run(node, service.id, stranded=True)
+        ]
+        return causes.DisksFull(tuple(sorted(full))) if full else causes.NoReplicaKnown()
     if reported is None and abs(now.wall_ms - service.activated_ms) < 1000 * MASTER_WAIT_S:
         return causes.Starting()
     events = [_describe_withdrawal(context, node) for node in last_hosts]

@@ -268,6 +268,21 @@ class NoPlacement(StateCause, frozen=True):
         return self.refusals
 
 
+class DisksFull(StateCause, frozen=True):
+    """The only nodes that could start a replica are read-only until their disks have room."""
+
+    reason = "disks_full"
+    nodes: tuple[str, ...]
+
+    @property
+    def message(self) -> str:
+        return f"the disk is full on {', '.join(self.nodes)}"
+
+    @property
+    def advice(self) -> str:
+        return "It starts by itself when there is room."
+
+
 class ReplicaWaiting(StateCause, frozen=True):
     """A node has accepted a replica but cannot launch it yet, for the reason `detail`."""
 

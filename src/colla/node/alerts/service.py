@@ -123,8 +123,8 @@ class AlertService:
         causes = list_causes(core, observed, reports.values())
         worded = _word_causes(core.context, observed, list(causes.values()))
         # A full laptop threatens only the spare, which has its own alert.
-        shortages = classify_shortages(core, observed.volumes.values(), shortages)
-        shortages = [shortage for shortage in shortages if shortage.kind is not kinds.LAPTOP_FULL]
+        classified = classify_shortages(core, observed.volumes.values(), shortages)
+        threats = [shortage for shortage in classified if shortage.kind is not kinds.LAPTOP_FULL]
         findings = []
         for service in (listed for listed in core.catalog.services() if listed.active):
             name = core.display_name(service)
@@ -146,10 +146,12 @@ class AlertService:
                 finding = replace(finding, dismissal=risk.dismissal, level=risk.level)
             findings.append(replace(finding, status=spare.status, code=spare.code))
             fullness = [warning for warning in report.findings if _is_about_fullness(warning)]
-            fullness += [warning for warning in shortages if name in warning.services]
+            fullness += [warning for warning in threats if name in warning.services]
             if text := " ".join(map(str, fullness)):
                 findings.append(Finding("warning", kinds.VOLUME_NEARLY_FULL.code, text, subject=subject))
-        return ServicesSurveyed(effect_id, tuple(findings), tuple(observed.volumes.values()))
+        return ServicesSurveyed(
+            effect_id, tuple(findings), tuple(observed.volumes.values()), tuple(shortages)
+        )
 
     async def inspect_periodically(self) -> None:
         """Tell the core about this node's problems. Runs until canceled."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from colla.core.contract.effects import LocalEvent
 from colla.core.members.administrators import find_irreplaceable_node
@@ -85,6 +85,22 @@ def diagnose_core(core: Core) -> list[Finding]:
         fixes = (Fix("redeploy" if core.repository.is_program(lost) else "upload_object"),)
         checks.append(Finding("problem", kinds.LOST.code, loss.message, loss.hint, fixes))
     return checks + check_administrators(core)
+
+
+def omit_explained_disks(
+    findings: Iterable[Finding], shortages: Iterable[Finding], here: str
+) -> list[Finding]:
+    """Return `findings` without the full disks about which one of `shortages` says more.
+
+    Args:
+        here: The name of this node.
+    """
+    full = [shortage.node for shortage in shortages if shortage.kind is kinds.NODE_FULL]
+    return [
+        finding
+        for finding in findings
+        if finding.kind is not kinds.DISK or (finding.node or here) not in full
+    ]
 
 
 async def diagnose_tasks(failures: TaskFailureLog, replicas: ReplicaManager) -> list[Finding]:

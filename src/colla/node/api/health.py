@@ -23,6 +23,7 @@ from colla.model.findings import Finding, Subject
 from colla.model.service import Service
 from colla.model.service_state import ServicePhase, ServiceState
 from colla.model.volume import VolumeStatus
+from colla.node.api.diagnostics import omit_explained_disks
 from colla.node.api.fault_tolerance import list_dependencies
 from colla.node.api.members import list_findings
 from colla.node.api.missing_tools import is_explained_by, list_tool_warnings
@@ -157,10 +158,11 @@ async def _assess_health(call: ApiCall[None], dismissals: DismissalFilter) -> He
     causes = [*tools, *(cause for cause in causes if not is_explained_by(cause, tools, here))]
     # Why this node is cut off is said once, together with its effect on the services if it has any.
     stated = [cause.code for cause in causes if cause.code in OFFLINE_CAUSES]
-    causes += merge_findings(finding for finding in shown if finding.code not in stated)
     shortages, ignored = dismissals.split_findings(
         classify_shortages(core, observed.volumes.values(), shortages)
     )
+    shown = omit_explained_disks(shown, shortages, here)
+    causes += merge_findings(finding for finding in shown if finding.code not in stated)
     causes += shortages
     causes.sort(key=lambda cause: (URGENCY.index(cause.status), cause.kind.role != "explanation"))
     return HealthResponse(

@@ -42,6 +42,7 @@ from colla.node.api.diagnostics import (
     diagnose_root_containers,
     diagnose_tasks,
     diagnose_tracking,
+    omit_explained_disks,
 )
 from colla.node.api.nat_traversal import (
     advise_joiner,
@@ -57,6 +58,7 @@ from colla.node.monitoring.connectivity import (
     explain_isolation,
 )
 from colla.node.monitoring.sites import check_site
+from colla.node.monitoring.space_advice import describe_shortage
 from colla.node.runner import now
 from colla.version import build_version
 
@@ -149,8 +151,15 @@ async def _run_doctor(call: ApiCall[None]) -> tuple[Finding, ...]:
     if removal := describe_removal(call.core):
         return (removal,)
     await call.node.port_mapper.wait_for_mapping()
+    here = call.core.node_name(call.core.identity.node)
+    shortage = await call.node.space.find_own_shortage()
+    # The other shortages are about the apps' use of the node, which `colla status` reports.
+    shortages = (
+        [describe_shortage(here, shortage)] if shortage and shortage.advice.action == "free_disk" else []
+    )
     return (
-        *_collect_doctor_checks(call.node),
+        *shortages,
+        *omit_explained_disks(_collect_doctor_checks(call.node), shortages, here),
         *call.node.https.checker.diagnose(),
         *await diagnose_egress(call.core.contribution),
         *await diagnose_tasks(call.node.task_failures, call.node.replicas),

@@ -59,6 +59,7 @@ from colla.core.services.requests import (
     SetSecrets,
     UpdateService,
 )
+from colla.core.services.state_causes import DisksFull
 from colla.core.volumes.requests import DescribeVolume
 from colla.gateway.local_auth import trusts_user_ids
 from colla.model import finding_kinds as kinds
@@ -308,7 +309,8 @@ async def _explain_placement(call: ApiCall[WhyQuery]) -> WhyResponse:
     except CollaError as error:
         if error.code != "no_master":
             raise
-        raise _make_no_master_error(call, service, status) from error
+        full = await _list_full_nodes(call, service) if call.body.advice else []
+        raise _make_no_master_error(call, service, status, full) from error
     lines = tuple(
         NodePlacementInfo(
             core.node_name(NodeId(line.node)),
@@ -326,13 +328,13 @@ async def _explain_placement(call: ApiCall[WhyQuery]) -> WhyResponse:
     tolerance = None
     advice: tuple[Finding, ...] = ()
     if call.body.advice:
-        assessed = await assess_fault_tolerance(call.node)
+        assessed, full = await run_all(assess_fault_tolerance(call.node), _list_full_nodes(call, service))
         tolerance = next(
             (report for report in assessed if report.service == core.display_name(service)), None
         )
         stated = tolerance.cause.code if tolerance and tolerance.cause else ""
         network = [finding for finding in check_network(core, call.node.links) if finding.code != stated]
-        advice = (*network, *await _address_advice(call, service), *_list_task_failures(call))
+        advice = (*full, *network, *await _address_advice(call, service), *_list_task_failures(call))
         hosts = [replica.node for replica in found.replicas] or core.context.executors_for(service.id)
         storing = [replica.node for replica in status.replicas] if status else []
         advice += _warn_about_slow_disks(call, [found.master, *hosts, *storing])
@@ -357,13 +359,34 @@ async def _explain_placement(call: ApiCall[WhyQuery]) -> WhyResponse:
     )
 
 
-def _make_no_master_error(call: ApiCall[Any], service: Service, status: VolumeStatus | None) -> CollaError:
+async def _list_full_nodes(call: ApiCall[Any], service: Service) -> list[Finding]:
+    """Return the advice for the nodes that lack the space to take a service's writes or to start it."""
+    context = call.core.context
+    present = context.presence.present()
+    stranded = [
+        context.node_name(node) for node in present if context.may_run(node, service.id, stranded=True)
+    ]
+    name = call.core.display_name(service)
+    return [
+        shortage
+        for shortage in await call.node.space.list_warnings()
+        if shortage.node in stranded or (shortage.kind is kinds.NODE_FULL and name in shortage.services)
+    ]
+
+
+def _make_no_master_error(
+    call: ApiCall[Any], service: Service, status: VolumeStatus | None, full: Sequence[Finding]
+) -> CollaError:
     core = call.core
+    state = core.user.get_state(service, now(), status)
+    if full and state.reason == DisksFull.reason:
+        text = " ".join([*(shortage.text for shortage in full), state.describe(core.display_name(service))])
+        return CollaError("no_master", text, " ".join(shortage.advice for shortage in full))
     text = "The service has no master at the moment."
     if unlinked := core.presence.unlinked_from(core.identity.node):
         names = ", ".join(sorted(map(core.node_name, unlinked)))
         text = f"This node reaches no master of the service, and it has no link to {names}."
-    if (state := core.user.get_state(service, now(), status)).message:
+    if state.message:
         text += f" {state.describe(core.display_name(service))}"
     for finding in _warn_about_slow_disks(call, core.context.dispatchers_for(service.id)):
         text += f" {finding.text}"

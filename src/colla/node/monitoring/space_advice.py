@@ -381,7 +381,7 @@ def _describe_advice(node: str, advice: SpaceAdvice) -> tuple[str, Iterable[Fix]
         case "raise_share":
             return "", [Fix("raise_share", node=node, value=str(advice.setting))]
         case "free_disk":
-            hint = f"Free {amount} on that disk."
+            hint = f"Free {amount} on the disk of {node}."
             return hint, [contribute if advice.setting else Fix("show_disk_usage", node=node)]
         case "delete_data":
             hint = f"Its disk has no more room. Delete {amount} of the newest data in {name}."
