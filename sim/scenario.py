@@ -423,6 +423,8 @@ class ScenarioRun:
                 "(e) all nodes are members and have the same records",
             )
         self.consistent_s = took_s
+        for clients in self.context.clients.values():
+            clients.wait_for_warnings()
 
     def _check_with_missing_links(self) -> None:
         """Require liveness while the missing links last, and then restore them.

@@ -13,9 +13,10 @@ A note is *confirmed* once any response, even to a read, has contained it. The i
 6. No program is frozen for more than ten seconds.
 7. When a response leaves, as many disks hold its notes as were promised; see `sim.disk_count`.
 8. A host continues from a damaged state only after a forced failover.
+9. The owner is warned of acknowledged notes that the primary lacks; see `sim.loss_warnings`.
 
-Clients send requests to every host that runs the program, including a deposed primary. They inspect disks and
-output gates, never a core's state.
+Clients send requests to every host that runs the program, including a deposed primary. They inspect disks,
+output gates and warnings, never the state of a protocol.
 
 Guarantees that no protocol could give are not checked. A note whose last copy was on a lost disk is excused.
 Each epoch started by a forced failover has its own history. For a volume that begins as `available`,
@@ -41,6 +42,7 @@ from sim.consistency import get_live_members, get_willing_hosts
 from sim.disk_count import DiskCountCheck
 from sim.group import SimGroup
 from sim.host import HostObserver, SimHost
+from sim.loss_warnings import WARNING_WITHIN_S, LossWarningCheck
 from sim.volumes import Notes, SimVolumeState, make_note
 
 RECOVERY_TIMEOUT_S = 60.0
@@ -81,6 +83,7 @@ class VolumeClients(HostObserver):
         self.confirmed_notes: dict[int, None] = {}
         self.excused_notes: dict[int, None] = {}
         self.disk_count = DiskCountCheck(group, service)
+        self.losses = LossWarningCheck(group, service)
         self.writes: list[tuple[float, float, SimHost]] = []
         """The request time, response time and host of each acknowledged write."""
         self.primary: SimHost | None = None
@@ -158,6 +161,7 @@ class VolumeClients(HostObserver):
         self.disk_count.observe(
             open_hosts[0] if len(open_hosts) == 1 else None, has_switched=self.switched_s is not None
         )
+        self._check_warnings()
         for host in self.group.hosts:
             program = host.volumes.programs.get(self.service)
             if program is None:
@@ -172,6 +176,17 @@ class VolumeClients(HostObserver):
             )
             self.send_request(host, is_write=is_write)
 
+    def _check_warnings(self) -> None:
+        if problem := self.losses.observe(self.get_open_hosts()):
+            self._raise_violation(f"(9) {problem}")
+
+    def wait_for_warnings(self) -> None:
+        """Run until invariant 9 is decided for the notes that are lost now, so that no run ends too early."""
+        self._check_warnings()
+        self.group.run_until(
+            lambda: not self.losses.unwarned_since_s, 2 * WARNING_WITHIN_S, "(9) the owner is warned"
+        )
+
     def send_request(self, host: SimHost, *, is_write: bool = True, size_bytes: int = 0) -> bool:
         """Send a write, or a read if `is_write` is False, to the host, and return whether a program received
         it. A write stores `size_bytes` besides its note.
@@ -182,7 +197,7 @@ class VolumeClients(HostObserver):
         known = self._get_history(ballot).notes
         check = self.disk_count.on_request(host, is_write=is_write)
         reached = volume_replica.handle_request(
-            note, partial(self._on_response, host, self.group.world.now_s, is_write, known, check)
+            note, partial(self._on_response, host, self.group.world.now_s, note, known, check)
         )
         if reached and is_write:
             self._number += 1
@@ -215,13 +230,14 @@ class VolumeClients(HostObserver):
         self,
         host: SimHost,
         sent_s: float,
-        wrote: bool,
+        written: int | None,
         known: Notes,
         check_disks: Callable[[Notes], str],
         notes: Notes,
     ) -> None:
         history = self._get_history(host.volumes.get_replica(self.service).gate.ballot)
-        if wrote:
+        if written is not None:
+            self.losses.acknowledged_notes[written] = None
             self.writes.append((sent_s, self.group.world.now_s, host))
         is_strict = self._is_strict_for(host)
         if is_strict and sent_s > (self.switched_s or 0.0) and notes[: len(known)] != known:

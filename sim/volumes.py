@@ -51,9 +51,8 @@ from colla.core.contract.events import (
     VolumeTransferProgressed,
     WriteAcknowledged,
 )
-from colla.model.ids import NodeId, ReplicaId, ServiceId
+from colla.model.ids import NodeId, ReplicaId, ServiceId, digest
 from colla.model.volume import (
-    BRANCHES_REPORTED_MAX,
     NO_POSITION,
     GateState,
     SpaceState,
@@ -61,6 +60,7 @@ from colla.model.volume import (
     VolumeBranch,
     VolumeContents,
     VolumePosition,
+    select_reported_branches,
 )
 from sim.disk import SimDisk
 from sim.environment import SimEnvironment
@@ -504,7 +504,8 @@ class SimVolumeReplica:
         notes = state.readable_notes
         if any((branch.position, kept) == (position, notes) for branch, kept in state.branches):
             return state
-        branch = VolumeBranch(position, effect.answers, effect.until_ms)
+        snapshot_id = digest(msgspec.msgpack.encode((position, list(map(int, notes))))).hex()
+        branch = VolumeBranch(position, effect.answers, effect.until_ms, self._now_ms(), snapshot_id)
         return replace(state, branches=(*state.branches, (branch, notes)))
 
     def _become_primary(self, effect: BecomePrimary) -> None:
@@ -582,7 +583,7 @@ class SimVolumeReplica:
             size_bytes,
             disk_bytes,
             state.written_ms,
-            branches[-BRANCHES_REPORTED_MAX:],
+            select_reported_branches(branches),
             space=self._volumes.space,
             damaged_position=state.damage.reported if state.damage else None,
         )

@@ -53,7 +53,7 @@ async def test_owner_gets_the_writes_of_a_disallowed_node_back(tmp_path: Path, c
 
         async def is_reported() -> bool:
             status = await owner.ask(lambda client: client.get_status())
-            return ("unsent_writes", friend.name) in [
+            return ("writes_set_aside", friend.name) in [
                 (finding.code, finding.node) for finding in status.findings
             ]
 

@@ -136,10 +136,20 @@ async def test_unsent_writes_are_reported_and_kept(tmp_path: Path, how: str) -> 
         await first.up()
         (branch,) = await cluster.wait_for_snapshots(other, reason="diverged")
         assert branch.size_bytes >= 1_200_000
-        assert await is_reported()
+
+        async def list_codes() -> list[str]:
+            findings = (await other.ask(lambda client: client.get_status())).findings
+            return [
+                finding.code for finding in findings if finding.code in ("unsent_writes", "writes_set_aside")
+            ]
+
+        async def is_set_aside() -> bool:
+            return await list_codes() == ["writes_set_aside"]
+
+        await eventually(is_set_aside, "the warning about the snapshot takes the place of the report")
         await finish_command(await start_command(other, "snapshot", "rm", f"wiki@{branch.id}", "--yes"))
 
         async def is_resolved() -> bool:
-            return not await is_reported()
+            return not await list_codes()
 
         await eventually(is_resolved, "the report ends with the branch")

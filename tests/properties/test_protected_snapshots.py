@@ -465,6 +465,7 @@ async def snapshots(siege: Siege) -> held.HeldSnapshots:
         membership=SimpleNamespace(owner_of=lambda node: ANNA),
         context=SimpleNamespace(online_peers=list),
         problems=SimpleNamespace(list_open=list),
+        set_aside=SimpleNamespace(list_all=list),
         node_name=bytes.hex,
     )
     made = make_service(siege, core)

@@ -100,7 +100,7 @@ class SharedWiki:
     def await_branch(self, host: SimHost) -> tuple[VolumeBranch, Notes]:
         """Wait until `host` reports a branch, and assert that no acknowledged write is missing."""
         self.clients.settle()
-        self.group.run_until(lambda: self.controller(host).has_abandoned_writes, 10.0, "it reports writes")
+        self.group.run_until(lambda: bool(self.clients.losses.list_warnings(host)), 10.0, "it reports writes")
         ((branch, notes),) = host.volumes.get_state(self.service).branches
         assert branch.answers and not branch.until_ms
         return branch, notes

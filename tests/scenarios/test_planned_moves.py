@@ -77,7 +77,7 @@ class SavingWiki(SimulatedWiki):
         self.group.run(5.0)
         ((branch, notes),) = self.first.volumes.get_state(self.service).branches
         assert saved in notes and saved not in self.primary_notes and not branch.until_ms
-        assert self.first.core.volumes.controllers[self.service].has_abandoned_writes
+        assert self.clients.losses.list_warnings(self.first)
 
 
 @both_modes

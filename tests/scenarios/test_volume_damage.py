@@ -142,7 +142,7 @@ def test_writes_that_a_sleeping_laptop_lacks_are_kept_with_a_warning(
     wiki.recover()
     assert wiki.clients.get_branches() == [left]
     assert len(wiki.permanent_branches()) == count_branch_events(desktop) == 1
-    assert desktop.core.volumes.controllers[wiki.service].has_abandoned_writes
+    wiki.group.run_until(lambda: bool(wiki.clients.losses.list_warnings(desktop)), 10.0, "it is reported")
 
 
 def test_second_loss_of_an_unknown_position_is_kept_too() -> None:

@@ -15,7 +15,7 @@ import msgspec
 
 from colla.api.protocol import ApiError
 from colla.api.recovery import RecoveryFile
-from colla.core.alerts import dismissals, notification_log, problems, subscriptions
+from colla.core.alerts import dismissals, notification_log, problems, set_aside, subscriptions
 from colla.core.contract.config import CoreConfig
 from colla.core.contract.effects import DurableState
 from colla.core.contract.views import NodeAnnouncement, NodeIdentity
@@ -96,6 +96,7 @@ _TYPES: dict[str, Any] = {
     "record/alert-log": notification_log.NotificationLogBody,
     "record/alert-problem": problems.ProblemBody,
     "record/alert-backup-deadline": problems.BackupDeadlineBody,
+    "record/alert-set-aside": set_aside.SetAsideBody,
     "record/alert-dismissal": dismissals.DismissalBody,
     "record/job-history": JobHistory,
     "record/manual-snapshots": ManualSnapshotsBody,

@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 from pytest import MonkeyPatch
 
+from colla.core.alerts.set_aside import SetAsideRegistry
 from colla.core.contract.effects import StoreRecord
 from colla.core.contract.outbox import Outbox
 from colla.core.presence.failure_detector import PeerLinks
@@ -229,3 +230,18 @@ def shrinks_voters_to_one_disk(patch: MonkeyPatch) -> None:
     """Restore the earlier rule: the voters shrink, and a standby that lags is not waited for."""
     patch.setattr(placement, "update_min_replicas", lambda configuration, *_: configuration)
     stops_waiting_for_lagging_standby(patch)
+
+
+def reports_only_the_first_loss(patch: MonkeyPatch) -> None:
+    """Restore the rule of other problems, by which only a change between none and some is published."""
+    publish = SetAsideRegistry.publish
+
+    def once(registry: SetAsideRegistry, service: ServiceId, branches: Any, now: Any) -> None:
+        if not registry.list_all():
+            publish(registry, service, branches, now)
+
+    patch.setattr(SetAsideRegistry, "publish", once)
+
+
+def keeps_losses_to_itself(patch: MonkeyPatch) -> None:
+    patch.setattr(SetAsideRegistry, "publish", lambda *arguments: None)

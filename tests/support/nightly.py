@@ -86,7 +86,11 @@ PARTS: dict[str, tuple[str, ...]] = {
         "tests/cluster/test_dashboard_phone.py",
         "tests/cluster/test_proxies_and_vpns.py",
     ),
-    "laptops": ("tests/cluster/test_laptops.py", "tests/scenarios/test_laptops.py"),
+    "laptops": (
+        "tests/cluster/test_laptops.py",
+        "tests/cluster/test_set_aside_writes.py",
+        "tests/scenarios/test_laptops.py",
+    ),
     "phones": ("tests/cluster/test_phones.py", "tests/cluster/test_own_login_setup.py"),
     "clients": ("tests/cluster/test_real_clients.py", "tests/cluster/test_actual_budget.py"),
     "monitoring": (

@@ -9,7 +9,12 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 
-from mutation_patches import shrinks_voters_to_one_disk, stops_waiting_for_lagging_standby
+from mutation_patches import (
+    keeps_losses_to_itself,
+    reports_only_the_first_loss,
+    shrinks_voters_to_one_disk,
+    stops_waiting_for_lagging_standby,
+)
 from pytest import MonkeyPatch
 from volume_scenarios import SimulatedWiki
 
@@ -73,6 +78,17 @@ def two_nodes_are_partitioned(seed: int) -> None:
     run_faults_then_recover(
         SimulatedWiki("consistent", nodes=2), 8.0, acts.Partition(at_s=0, side=("writer",))
     )
+
+
+def two_nodes_are_used_apart_twice(seed: int) -> None:
+    wiki = SimulatedWiki("available", nodes=2)
+    for _ in range(2):
+        wiki.group.partition([wiki.group[0]], [wiki.group[1]])
+        wiki.group.run(20.0)
+        wiki.group.heal()
+        wiki.clients.settle()
+        wiki.clients.wait_for_warnings()
+    assert len(wiki.permanent_branches()) == 2
 
 
 def primary_is_partitioned_during_reconfiguration(seed: int) -> None:
@@ -261,6 +277,7 @@ GATE_VIOLATION = (
     "volume (4): two output gates are open, or an older one opens after a newer one",
     r"\(4\) the output gate",
 )
+SILENT_LOSS_VIOLATION = ("volume (9): the owner has no warning of a lost note", r"\(9\) .* has no warning")
 DAMAGE_VIOLATION = ("volume (8): a program starts on a damaged state without a forced failover", r"\(8\) ")
 VOLUME_MUTATIONS = (
     (
@@ -410,6 +427,18 @@ VOLUME_MUTATIONS = (
         r"\(7\) .* a standby is online",
         stops_waiting_for_lagging_standby,
         only_standby_is_behind_slow_uplink,
+    ),
+    (
+        "a node does not report the writes that it has set aside",
+        *SILENT_LOSS_VIOLATION,
+        keeps_losses_to_itself,
+        two_nodes_are_used_apart_twice,
+    ),
+    (
+        "only the first loss is reported",
+        *SILENT_LOSS_VIOLATION,
+        reports_only_the_first_loss,
+        two_nodes_are_used_apart_twice,
     ),
 )
 

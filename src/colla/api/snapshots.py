@@ -12,8 +12,6 @@ REMOVED_RETENTION_DAYS = 30
 """The number of days for which a removed service keeps its volume, and can be started again."""
 PROTECTION_DAYS = 7
 """The number of days for which the nodes can undo any change to a service, including a purge."""
-SNAPSHOT_ID_LENGTH = 10
-"""How many hexadecimal digits of a state's hash are shown as its ID, unless two states share them."""
 
 SnapshotReason = Literal[
     "hourly",

@@ -70,7 +70,8 @@ async def dismiss(
     """Accept the risk that a warning reports, or list the dismissed warnings.
 
     The warning and its alerts return when the risk gets worse, for example when it affects another service
-    or a node leaves the group. A failure cannot be dismissed.
+    or a node leaves the group. A failure cannot be dismissed. `set-aside` dismisses all present warnings
+    about writes that were set aside, and no later one.
 
     Examples:
         colla dismiss nearby-backup

@@ -27,6 +27,7 @@ from colla.core.alerts.conditions import ConditionEvaluator
 from colla.core.alerts.dismissals import DismissalRegistry
 from colla.core.alerts.notifier import AlertNotifier
 from colla.core.alerts.problems import ProblemRegistry
+from colla.core.alerts.set_aside import SetAsideRegistry
 from colla.core.alerts.subscriptions import SubscriptionRegistry, register_alerts
 from colla.core.contract.codec import NO_PROOF, LivenessProof, MessageCodec, PeerMessage, Timer
 from colla.core.contract.config import CoreConfig
@@ -376,10 +377,15 @@ class Core:
         """Build the subsystems that send alerts, and return them in dispatch order."""
         self.subscriptions = SubscriptionRegistry(self.context, self.writes)
         self.problems = ProblemRegistry(self.context, self.writes)
-        self.dismissals = DismissalRegistry(self.context, self.membership, self.writes)
         self.ownership = OwnershipWatch(self.context, self.catalog)
         conditions = ConditionEvaluator(
-            self.context, self.user, self.problems, self.domains, self.ownership, self.access_tokens
+            self.context,
+            self.user,
+            self.problems,
+            self.domains,
+            self.ownership,
+            self.access_tokens,
+            self.set_aside,
         )
         self.alerts = AlertNotifier(
             self.context, self.subscriptions, conditions, self.dismissals, self.writes
@@ -396,11 +402,14 @@ class Core:
         self.dispatcher = Dispatcher(context, self.volume_status)
         masters = (self.dispatcher.master_of, self.executor.master_of)
         key_distributor = KeyDistributor(context, self.keyring, masters, self.user.look_for_master)
+        self.dismissals = DismissalRegistry(context, self.membership, self.writes)
+        self.set_aside = SetAsideRegistry(context, self.writes, self.dismissals)
         self.volumes: VolumeSubsystem = VolumeSubsystem(
             context,
             self.executor,
             holdings.count_bytes_besides_volumes,
             key_distributor.send_to_standby,
+            self.set_aside.publish,
         )
         self.moves = MoveRequester(context, self.catalog, self.user, self.executor, self.volumes)
         self.jobs = JobRunRegistry(context, self.catalog, self.writes, self.sessions)

@@ -23,6 +23,7 @@ DismissalScope = Literal[
     "destination",
     "spare",
     "subject",
+    "snapshot",
     "event",
     "relays",
     "tool",
@@ -44,9 +45,10 @@ class Dismissal:
         scope: What one dismissal covers. `service` is the finding's service, or the group if it has none.
             `version`, `offer` and `destination` are that service's version, offer of a transfer, and place
             for backups. `spare` is its missing spare, whichever cause is named. `subject` is the `subject`
-            and `level` that the finding already has. `event` is one past event on one node, so that an
-            intruder cannot hide it. The others are the group's use of `relays`, a `tool` that this node
-            lacks, and the only node of an `administrator`.
+            and `level` that the finding already has. `snapshot` is one snapshot, whose ID follows the name
+            after `@`. `event` is one past event on one node, so that an intruder cannot hide it. The others
+            are the group's use of `relays`, a `tool` that this node lacks, and the only node of an
+            `administrator`.
         is_settled: Whether the risk stays the same when a node leaves the group. Otherwise, that ends the
             dismissal.
     """
@@ -166,7 +168,8 @@ def find_alert_kind(code: str) -> AlertKind | None:
 
 
 def find_dismissal(name: str) -> Dismissal | None:
-    """Return the dismissal with this name, if there is one."""
+    """Return the dismissal with this name, if there is one. The name may end with `@` and a snapshot's ID."""
+    name = name.partition("@")[0]
     dismissals = (kind.dismissal for kind in _KINDS.values() if kind.dismissal)
     return next((dismissal for dismissal in dismissals if dismissal.name == name), None)
 
@@ -192,6 +195,7 @@ NEW_PORT_DISMISSAL: Final = Dismissal("new-port", "event", is_settled=True)
 NO_SPARE_DISMISSAL: Final = Dismissal("no-spare", "spare", is_settled=False)
 RELAY_DISMISSAL: Final = Dismissal("relay", "relays", is_settled=False)
 REPAIRED_FILES_DISMISSAL: Final = Dismissal("repaired-files", "event", is_settled=True)
+SET_ASIDE_DISMISSAL: Final = Dismissal("set-aside", "snapshot", is_settled=True)
 TOKEN_EXPIRY_DISMISSAL: Final = Dismissal("token-expiry", "subject", is_settled=True)
 
 # Alerts.
@@ -386,7 +390,7 @@ TOKEN_SUSPENDED: Final = AlertKind(
 UNSENT_WRITES: Final = AlertKind(
     "unsent_writes",
     title="The last writes of {} were not sent",
-    resolved_title="The unsent writes of {} need no more attention",
+    resolved_title="The last writes of {} no longer wait to be sent",
     source="node",
     scope="group",
     repaired_if="service_exists",
@@ -413,6 +417,17 @@ VOLUME_NEARLY_FULL: Final = AlertKind(
     repaired_if="never",
     dismissal=None,
     grouping=None,
+)
+WRITES_SET_ASIDE: Final = AlertKind(
+    "writes_set_aside",
+    title="Saved changes are missing from {}",
+    resolved_title="The warning about changes that are missing from {} has ended",
+    source="records",
+    scope="group",
+    repaired_if="service_exists",
+    dismissal=SET_ASIDE_DISMISSAL,
+    grouping=None,
+    panel="loss",
 )
 
 # The causes of an outage or a missing spare.

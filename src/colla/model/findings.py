@@ -43,6 +43,7 @@ FixAction = Literal[
     "force_failover",
     "discard_writes",
     "show_diverged",
+    "clone_snapshot",
     "take_snapshot",
     "show_snapshots",
     "show_backups",
@@ -128,6 +129,8 @@ FIX_SENTENCES: Final[dict[FixAction, str]] = {
     "`colla failover {service}`{where}.",
     "discard_writes": "To discard the unsaved writes, run `colla restart {service}`.",
     "show_diverged": "Run `colla snapshot ls {service}` while that node is online.",
+    "clone_snapshot": "To open one, the app's owner runs "
+    "`colla restore {service}@{value} --clone --node {node}`.",
     "take_snapshot": "To try again, run `colla snapshot create {service}`.",
     "show_snapshots": "Run `colla snapshot ls {service}` to list its snapshots.",
     "run_backup": "Run `colla backup run {service}`.",

@@ -18,7 +18,9 @@ from colla.model.ids import NodeId, ServiceId
 COUNT_MAX = 2**62
 REASON_CHARS_MAX = 600
 BRANCHES_REPORTED_MAX = 32
-"""The most branches, newest first, that a volume replica reports to other nodes."""
+"""The most branches that a volume replica reports to other nodes; see `select_reported_branches`."""
+SNAPSHOT_ID_LENGTH = 10
+"""How many hexadecimal digits of a state's hash are shown as its ID, unless two states share them."""
 NEARLY_FULL = 0.8
 """The fraction of a volume's size limit at which users are warned."""
 VOLUME_RESERVE_BYTES = 256 << 20
@@ -164,11 +166,20 @@ class VolumeBranch(msgspec.Struct, frozen=True):
         answers: How many responses to clients acknowledged writes that the surviving state lacks.
         until_ms: When it is deleted, as Unix time in milliseconds, or 0 to keep it until a user deletes
             it.
+        saved_ms: When it was saved, as Unix time in milliseconds.
+        snapshot_id: The ID of the snapshot that holds it.
     """
 
     position: VolumePosition
     answers: Count = 0
     until_ms: Count = 0
+    saved_ms: Count = 0
+    snapshot_id: Annotated[str, Meta(pattern=r"\A[0-9a-f]{0,64}\Z")] = ""
+
+
+def select_reported_branches(branches: Iterable[VolumeBranch]) -> tuple[VolumeBranch, ...]:
+    """Return the newest of `branches`, which are oldest first. None that expires displaces one that stays."""
+    return tuple(sorted(branches, key=lambda branch: not branch.until_ms))[-BRANCHES_REPORTED_MAX:]
 
 
 SpaceState = Literal["ample", "standby_only", "full"]
@@ -211,7 +222,7 @@ class VolumeContents(msgspec.Struct, frozen=True):
             advances `position` with each write. Only `position` tells whether a copy has data.
         disk_bytes: The total disk use, including the write log and the branches.
         written_ms: When that transaction arrived, as Unix time in milliseconds.
-        branches: Diverged states of the volume that lost to another and were saved here, newest first.
+        branches: Diverged states of the volume that lost to another and were saved here.
         reclaimable_bytes: The part of `disk_bytes` that gives way to writes.
         plain_bytes: The further space of plain files, on a node that cannot mount.
         damaged_position: None unless the node has lost a part of its newest state. It is then the position

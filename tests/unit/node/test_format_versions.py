@@ -55,7 +55,7 @@ def directory(tmp_path: Path) -> Path:
 
 @other_versions
 async def test_data_directory_of_another_version_is_refused(directory: Path, version: int) -> None:
-    assert (directory / "format-version").read_text() == "6\n"
+    assert (directory / "format-version").read_text() == "7\n"
     (directory / "format-version").write_text(f"{version}\n")
     (directory / "node.key").write_text("a key in another format")
     with refused(directory, version, "move the directory away"):

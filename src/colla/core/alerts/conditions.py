@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from msgspec.structs import replace
 
 from colla.core.alerts.problems import ProblemBody, ProblemRegistry
+from colla.core.alerts.set_aside import SetAsideRegistry
 from colla.core.contract.context import Context
 from colla.core.contract.dispatch import handles
 from colla.core.contract.effects import SurveyServices
@@ -105,7 +106,9 @@ class ConditionEvaluator:
         domains: DomainRegistry,
         ownership: OwnershipWatch,
         tokens: AccessTokens,
+        set_aside: SetAsideRegistry,
     ) -> None:
+        self._set_aside = set_aside
         self._tokens = tokens
         self._ownership = ownership
         self._domains = domains
@@ -171,6 +174,9 @@ class ConditionEvaluator:
         findings += self._evaluate_purges(now)
         # A node that has been off for long needs the hold time to learn of the latest uses of a token.
         findings += (replace(warning, hold_s=config.hold_s) for _, warning in self._tokens.list_warnings(now))
+        # The outage that has caused a loss is resolved sooner than this, so the loss is the last message.
+        for loss in self._set_aside.list_alerts():
+            findings.append(file_under(kinds.WRITES_SET_ASIDE, replace(loss, hold_s=config.slow_hold_s)))
         findings += filter(None, map(self._evaluate_problem, problems))
         return findings
 

@@ -79,6 +79,10 @@ class DismissalRegistry:
             for extent in filter(None, accepted)
         )
 
+    def has_dismissed(self, name: str) -> bool:
+        """Return whether the local member has any dismissal with this name."""
+        return bool(self._read(name, self._context.require_member()))
+
     def _measure(self, finding: Finding) -> Extent:
         dismissal = kinds.find_dismissal(finding.dismissal)
         is_settled = dismissal is not None and dismissal.is_settled
@@ -97,7 +101,7 @@ class DismissalRegistry:
     @handles(UndoDismissals)
     def undo(self, request_id: int, request: UndoDismissals, now: Instant) -> None:
         """End the member's dismissals of one name. Raises `CollaError` (`not_found`) if there are none."""
-        if not self._read(request.name, self._context.require_member()):
+        if not self.has_dismissed(request.name):
             text = f"You have not dismissed the warning {request.name}."
             raise CollaError("not_found", text, "If another member has, ask that member to undo it.")
         self._write(request_id, request.name, DismissalBody(()), now)

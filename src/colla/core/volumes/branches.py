@@ -165,8 +165,13 @@ def describe_loss(lineage: Lineage, winner: Lineage, *, is_unsent: bool = False)
     return BranchReason(
         "it was written while partitioned from the nodes that continued",
         answers,
-        bool(answers) or not related,
+        bool(answers) or not related or any(map(_may_have_uncounted_responses, lost)),
     )
+
+
+def _may_have_uncounted_responses(ballot_range: BallotRange) -> bool:
+    """Return whether clients may have been told of writes that needed no quorum, just before a crash."""
+    return not ballot_range.consistent and ballot_range.number > ballot_range.counted
 
 
 def describe_damaged_loss(lineage: Lineage, winner: Lineage, *, is_unsent: bool) -> BranchReason | None:

@@ -111,6 +111,7 @@ from colla.model.volume import (
     REASON_CHARS_MAX,
     GateState,
     VolumeBlocker,
+    VolumeBranch,
     VolumeContents,
     VolumePosition,
     unsent_writes_warning,
@@ -257,7 +258,7 @@ class VolumeController:
             # The other nodes accept no more writes from this one, so the last ones can only be kept here.
             role = Deposed(now.boot_s + self._config.stall_timeout_s)
         self._set_gate(replace(self.gate, blocker=why, lost=is_lost), now)
-        state.step_down(now)
+        state.step_down(now, discards_responses=is_lost)
         self._successor = state.successor
         self._change_role(trigger, role)
         if isinstance(role, Standby):
@@ -499,15 +500,14 @@ class VolumeController:
 
     @property
     def has_abandoned_writes(self) -> bool:
-        """Whether a program's last writes are only here or in a branch, and nothing waits for them."""
+        """Whether a program's last writes are only in the local data, and nothing waits for them."""
         voter = self.voter
         if self.primary_state is not None and self._context.own.must_hurry:
             # The last writes of a program that has not finished stopping are not even stored yet.
             is_unsent = voter.has_unsent_writes or self._program in LAUNCHED
         else:
             is_unsent = voter.has_unsent_writes and self.primary_state is None
-        has_branch = any(branch.position == voter.state.unsent_branch for branch in voter.contents.branches)
-        return has_branch or (is_unsent and not self._is_awaited_by_laptops)
+        return is_unsent and not self._is_awaited_by_laptops
 
     @property
     def _is_awaited_by_laptops(self) -> bool:
@@ -597,6 +597,8 @@ class VolumeController:
                 self._context.outbox.put(Respond(request, None if self.primary_state else NOT_PRIMARY))
             self._suspend_requests = []
         self._report_unsent_writes()
+        if voter.surveyed:
+            self._subsystem.publish_branches(self.service, voter.contents.branches, now)
         self._delete_if_expired(now)
         is_active = service is not None or self._must_compare
         interval_s = self._config.reconcile_interval_s if is_active else self._config.newer_data_wait_s
@@ -1126,6 +1128,7 @@ class VolumeController:
         def dropped(why: VolumeBlocker | None, now: Instant) -> None:
             voter.record_failure(why, now)
             if not why and trashed and self.hosted_service() is None:
+                self._subsystem.publish_branches(self.service, (), now)
                 self._subsystem.forget(self.service)
             elif not why:
                 # Keep the promise and the configuration, so that nodes with an older configuration learn that
@@ -1142,6 +1145,7 @@ class VolumeSubsystem:
         programs: Launches and stops the services' programs on this node.
         objects_bytes: Returns how much of the contributed disk space other stored files use.
         send_keys: Sends the decryption keys of a service's secrets to a standby node.
+        publish_branches: Tells the group of a service's local branches, if they have changed.
     """
 
     def __init__(
@@ -1150,8 +1154,10 @@ class VolumeSubsystem:
         programs: LocalPrograms,
         objects_bytes: Callable[[], int],
         send_keys: Callable[[ServiceId, NodeId], None],
+        publish_branches: Callable[[ServiceId, Sequence[VolumeBranch], Instant], None],
     ) -> None:
         self.send_keys = send_keys
+        self.publish_branches = publish_branches
         self._context = context
         self._objects_bytes = objects_bytes
         self.programs = programs

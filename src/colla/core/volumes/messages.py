@@ -150,6 +150,8 @@ class BallotRange(msgspec.Struct, frozen=True, array_like=True):
         answered: The last transaction that those responses covered.
         consistent: Whether the writes needed a quorum.
         with_tie_breaker: Whether the first voter, which decides an even split, voted for this primary.
+        counted: The transaction up to which `answers` is complete. A crash may have kept the responses for
+            later ones from being counted.
     """
 
     ballot: VolumeBallot
@@ -158,6 +160,7 @@ class BallotRange(msgspec.Struct, frozen=True, array_like=True):
     answered: Count = 0
     consistent: bool = False
     with_tie_breaker: bool = False
+    counted: Count = 0
 
 
 Lineage = Annotated[tuple[BallotRange, ...], Meta(max_length=BALLOT_RANGES_MAX)]

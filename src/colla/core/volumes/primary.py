@@ -109,6 +109,8 @@ class PrimaryState:
         self.ballot = configuration.ballot
         self._ancestors = voter.lineage[:-1]
         self._ballot_range = voter.lineage[-1]
+        self._uncounted = (0, NEVER)
+        """A confirmed transaction whose responses may still be leaving, and since when (boot clock)."""
         self.confirmed = -1
         self.began_s = self.leased_s = self._renewed_s = self._changed_s = now.boot_s
         self._changed_at = self.last_transaction
@@ -366,7 +368,15 @@ class PrimaryState:
             progress,
         )
 
+    def _advance_counted(self, now: Instant) -> None:
+        """Mark the count of responses as complete for what was confirmed about one renewal ago."""
+        number, since_s = self._uncounted
+        if now.boot_s - since_s >= self._config.renew_interval_s / 2:
+            self._ballot_range = replace(self._ballot_range, counted=number)
+            self._uncounted = (max(0, self.confirmed), now.boot_s)
+
     def _send_renewals(self, now: Instant) -> None:
+        self._advance_counted(now)
         configuration = self.configuration
         renewal = self._build_renewal(now)
         self._renewed_s = self._voter.primary_seen_s = now.boot_s
@@ -422,11 +432,16 @@ class PrimaryState:
                 peer.stored_transaction = -1
                 peer.behind_since_s = min(peer.behind_since_s, now.boot_s)
 
-    def step_down(self, now: Instant) -> None:
+    def step_down(self, now: Instant, *, discards_responses: bool) -> None:
         """Step down as the volume's primary, and tell the online peers, so that none waits for the lease.
 
         The final replication progress is also written to disk.
+
+        Args:
+            discards_responses: Whether no held response will leave, so that their count is final.
         """
+        if discards_responses:
+            self._ballot_range = replace(self._ballot_range, counted=COUNT_MAX)
         self._voter.on_step_down(self.ballot)
         self._voter.record_progress(self._build_renewal(now), now, at_once=True)
         for node in filter(self._is_online, self._peers):

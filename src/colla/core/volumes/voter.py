@@ -76,8 +76,6 @@ class StoredVoterState(msgspec.Struct, frozen=True, array_like=True):
             Each must acknowledge a switch to `consistent` mode.
         sent_transaction: From a program's orderly stop until other nodes have its last writes, the last
             transaction that they have. Otherwise None.
-        unsent_branch: The position of the latest branch that holds such writes, or what is left of a
-            damaged copy. Users are warned until it is deleted.
         exclusion: Set from when this node learns that it is disallowed until it next follows or becomes a
             primary. It is `compared` once a primary or a local branch has all the local writes.
         laptop_copies: For other nodes that are often off, the Unix time in seconds at which this node last
@@ -92,7 +90,6 @@ class StoredVoterState(msgspec.Struct, frozen=True, array_like=True):
     trashed_ms: int = 0
     former_replicas: tuple[NodeId, ...] = ()
     sent_transaction: int | None = None
-    unsent_branch: VolumePosition = NO_POSITION
     exclusion: ExclusionPhase = ""
     laptop_copies: dict[NodeId, int] = {}
 
@@ -730,13 +727,8 @@ class VolumeVoter:
 
         The comparison is complete when a call finds nothing left to save. The local copy must be fenced.
         """
-        if not self.prepare_overwrite(winner, now):
-            return
-        state = replace(self.state, exclusion="compared")
-        at = self.contents.reached_position
-        if any(branch.position == at and not branch.until_ms for branch in self.contents.branches):
-            state = replace(state, unsent_branch=at)
-        self.store(state, now)
+        if self.prepare_overwrite(winner, now):
+            self.store(replace(self.state, exclusion="compared"), now)
 
     def prepare_overwrite(self, winner: Lineage, now: Instant) -> bool:
         """Return whether the local data may now be overwritten by data with the write history `winner`.
@@ -751,10 +743,7 @@ class VolumeVoter:
         is_saved = at != NO_POSITION and any(branch.position == at for branch in self.contents.branches)
         if loss is None or is_saved or at == self._branched_position:
             if is_unsent:
-                unsent_branch = at if loss else self.state.unsent_branch
-                self.store(replace(self.state, sent_transaction=None, unsent_branch=unsent_branch), now)
-            elif loss and loss.needs_attention and self.contents.is_damaged:
-                self.store(replace(self.state, unsent_branch=at), now)
+                self.store(replace(self.state, sent_transaction=None), now)
             return True
 
         def done(failure: VolumeBlocker | None, now: Instant) -> None:

@@ -74,11 +74,19 @@ async def _dismiss(call: ApiCall[None]) -> tuple[Finding, ...]:
     name = _check_name(call.path["name"])
     dismissals = DismissalFilter(call.core)
     health = await _assess_health(call, dismissals)
-    risks = tuple(finding for finding in dismissals.dismissible if finding.dismissal == name)
-    if not risks:
+    names = _expand_name(name, dismissals.dismissible)
+    if not names:
         raise CollaError("not_found", f"There is no warning {name} now.", NAMES_HINT)
-    await call.submit(DismissFindings(risks))
-    return tuple(cause for cause in health.causes if cause.dismissal == name)
+    for full_name in names:
+        risks = tuple(finding for finding in dismissals.dismissible if finding.dismissal == full_name)
+        await call.submit(DismissFindings(risks))
+    return tuple(cause for cause in health.causes if cause.dismissal in names)
+
+
+def _expand_name(name: str, findings: Iterable[Finding]) -> list[str]:
+    """Return the dismissals of `findings` that a name means. Without an ID, it means every snapshot."""
+    full_names = dict.fromkeys(finding.dismissal for finding in findings)
+    return [full_name for full_name in full_names if name in (full_name, full_name.partition("@")[0])]
 
 
 @routes.post("dismissals/{name}", "not_found", "not_allowed", *WRITE_ERRORS, dashboard="write")
@@ -95,7 +103,14 @@ async def _dismiss_risks(call: ApiCall[None]) -> tuple[Finding, ...]:
 @routes.delete("dismissals/{name}", "not_found", *WRITE_ERRORS, dashboard="write")
 async def _undo_dismissals(call: ApiCall[None]) -> EmptyResponse:
     """Show the warnings with this name again."""
-    await call.submit(UndoDismissals(_check_name(call.path["name"])))
+    name = _check_name(call.path["name"])
+    losses = [
+        loss
+        for loss in call.core.set_aside.list_warnings()
+        if call.core.dismissals.has_dismissed(loss.dismissal)
+    ]
+    for full_name in _expand_name(name, losses) or [name]:
+        await call.submit(UndoDismissals(full_name))
     return EmptyResponse()
 
 
@@ -247,5 +262,7 @@ def merge_findings(findings: Iterable[Finding]) -> Iterator[Finding]:
 
 def _localize(finding: Finding, here: str) -> Finding:
     """Return the finding with the fixes for the node `here` marked as being for the caller's node."""
+    if finding.kind is kinds.WRITES_SET_ASIDE:
+        return finding  # Its fix names the node to read from, and runs on any node.
     fixes = tuple(replace(fix, node="") if fix.node == here else fix for fix in finding.fixes)
     return replace(finding, fixes=fixes)

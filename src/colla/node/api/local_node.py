@@ -50,6 +50,7 @@ from colla.node.api.nat_traversal import (
 )
 from colla.node.api.removal_notice import describe_removal, is_removed
 from colla.node.api.routes import ApiCall, NodeComponents, RouteTable
+from colla.node.api.volumes import list_undismissed_losses
 from colla.node.links.relay_policy import find_public_relays
 from colla.node.monitoring.connectivity import (
     check_network,
@@ -160,6 +161,7 @@ async def _run_doctor(call: ApiCall[None]) -> tuple[Finding, ...]:
     return (
         *shortages,
         *omit_explained_disks(_collect_doctor_checks(call.node), shortages, here),
+        *list_undismissed_losses(call.core),
         *call.node.https.checker.diagnose(),
         *await diagnose_egress(call.core.contribution),
         *await diagnose_tasks(call.node.task_failures, call.node.replicas),

@@ -312,10 +312,17 @@ class LossFinder:
         core = self._core
         names = {service.id.hex(): core.display_name(service) for service in core.catalog.services()}
         others = [node for node in self._gone if node != core.identity.node]
-        for problem in core.problems.list_open():
-            if problem.kind is kinds.UNSENT_WRITES and problem.subject in others and problem.name in names:
-                name = names[problem.name]
-                text = f"Some changes to {name} that only {core.node_name(NodeId(problem.subject))} has."
+        found = [
+            (names[problem.name], NodeId(problem.subject))
+            for problem in core.problems.list_open()
+            if problem.kind is kinds.UNSENT_WRITES and problem.name in names
+        ]
+        for writes in core.set_aside.list_all():
+            if all(node in self._gone for node in writes.holders):
+                found += [(core.display_name(writes.service), node) for node in writes.holders]
+        for name, node in dict.fromkeys(found):
+            if node in others:
+                text = f"Some changes to {name} that only {core.node_name(node)} has."
                 hint = f"Run `colla snapshot ls {name}` while that node is online."
                 yield Loss("writes", name, text, hint, is_permanent=True)
 

@@ -83,7 +83,7 @@ from colla.node.api.services import list_services
 from colla.node.api.snapshots import list_loss_warnings, list_purge_warnings, list_takeover_warnings
 from colla.node.api.tokens import list_token_warnings
 from colla.node.api.transfer_offers import list_transfer_offers
-from colla.node.api.volumes import list_capture_warnings, list_unsent_write_warnings
+from colla.node.api.volumes import list_capture_warnings, list_set_aside_warnings, list_unsent_write_warnings
 from colla.node.install.upgrades.report import (
     check_accepted_releases,
     describe_incompatibility,
@@ -126,6 +126,7 @@ async def list_findings(call: ApiCall[None], services: tuple[ServiceInfo, ...]) 
         *core.recovery_uses.list_warnings(now()),
         *list_recovery_warnings(node),
         *list_token_warnings(core),
+        *list_set_aside_warnings(core),
         *list_purge_warnings(core, now()),
         *list_takeover_warnings(core, now()),
         *_list_confirmation_requests(core),

@@ -126,7 +126,7 @@ from colla.node.api.routes import (
     parse_object_id,
 )
 from colla.node.api.volume_size import warn_about_size
-from colla.node.api.volumes import snapshot_before_change
+from colla.node.api.volumes import list_undismissed_losses, snapshot_before_change
 from colla.node.domains.proposals import propose_base_url
 from colla.node.domains.setup import offer_host
 from colla.node.ingress.single_sign_on import generate_oidc_secrets
@@ -405,7 +405,8 @@ def _mark_blocked(line: NodePlacementInfo) -> NodePlacementInfo:
 async def _check_volume(call: ApiCall[Any], service: Service, status: VolumeStatus) -> tuple[Finding, ...]:
     name = call.core.display_name(service)
     capture = await fetch_capture_report(call.node.snapshot_service, service.id, status.primary)
-    return (*check_capture(name, service.specification, capture), *status.findings)
+    losses = [loss for loss in list_undismissed_losses(call.core) if loss.subject.service == service.id]
+    return (*losses, *check_capture(name, service.specification, capture), *status.findings)
 
 
 def _warn_about_slow_disks(call: ApiCall[Any], nodes: Sequence[NodeId]) -> tuple[Finding, ...]:

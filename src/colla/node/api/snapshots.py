@@ -6,6 +6,7 @@ Invariant: the route that deletes a protected snapshot acts only on this node, a
 from __future__ import annotations
 
 import dataclasses
+import logging
 import re
 import time
 from collections.abc import Sequence
@@ -26,6 +27,8 @@ from colla.api.snapshots import (
     SnapshotsQuery,
     SnapshotsResponse,
 )
+from colla.core.alerts.dismissals import DismissFindings
+from colla.core.alerts.set_aside import identify_loss
 from colla.core.contract.time import Instant
 from colla.core.node import Core
 from colla.core.services.manual_snapshots import HOLDERS_MAX, ManualSnapshot, SetManualSnapshot
@@ -60,6 +63,7 @@ from colla.tasks import run_all
 RESERVED_NAME_PATTERN: Final = re.compile(r"[0-9].*|yesterday.*|[0-9a-f]{10}")
 """Names that could be taken for a time or an ID."""
 
+log = logging.getLogger(__name__)
 routes = RouteTable()
 
 
@@ -349,9 +353,24 @@ async def _delete_snapshot(call: ApiCall[SnapshotDeleteRequest]) -> SnapshotDele
             failures.append(CollaError("not_allowed", text, hint))
     if failures:
         raise failures[0]
+    if deleted_on or kept:
+        await _dismiss_loss(call, SnapshotRef(service_id, found.id))
     return SnapshotDeletedResponse(
         call.path["id"], tuple(sorted(deleted_on)), tuple(kept), tuple(map(core.node_name, silent))
     )
+
+
+async def _dismiss_loss(call: ApiCall[SnapshotDeleteRequest], deleted: SnapshotRef) -> None:
+    """End the member's warning about a snapshot with writes that were set aside, which outlasts its data."""
+    for writes in call.core.set_aside.list_all():
+        if (writes.service.id, writes.branch.snapshot_id) == (deleted.service, deleted.id):
+            try:
+                await call.submit(DismissFindings((identify_loss(writes.service, deleted.id),)))
+            except CollaError as error:
+                # A deletion must work on a full disk. The warning then says that the snapshot is gone.
+                log.warning(
+                    "the warning about the deleted snapshot %s stays: %s", shorten_id(deleted.id), error
+                )
 
 
 def _list_unseen_branches(row: TimelineRow) -> list[NodeReport]:
@@ -371,6 +390,7 @@ async def _delete_local_snapshot(call: ApiCall[SnapshotDeleteRequest]) -> EmptyR
         hint = "Only the owner of the node that has a protected snapshot can delete it, at that computer."
         raise CollaError("not_found", f"This node has no snapshot {call.path['id']}.", hint)
     await call.node.held_snapshots.delete(row.ref, including_protected=True)
+    await _dismiss_loss(call, row.ref)
     return EmptyResponse()
 
 

@@ -11,6 +11,7 @@ import contextlib
 import itertools
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from datetime import datetime
 from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
@@ -62,6 +63,7 @@ from colla.node.api.deploy_settings import describe_changes, is_update_unstarted
 from colla.node.api.exclusion import warn_about_allowed_nodes
 from colla.node.api.objects import parse_absolute_path
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
+from colla.node.monitoring.dismissible import DismissalFilter
 from colla.node.volumes.capture_report import check_capture, check_setup, fetch_capture_report
 from colla.node.volumes.fault_report import check_disks
 from colla.node.volumes.snapshots.maintenance import purge_at_s
@@ -226,6 +228,17 @@ async def list_disk_warnings(call: ApiContext, statuses: Iterable[VolumeStatus])
     return [finding for findings in await run_all(*checks) for finding in findings]
 
 
+def list_set_aside_warnings(core: Core) -> list[Finding]:
+    """Return the local member's warnings about writes that were set aside, including dismissed ones."""
+    return core.set_aside.list_warnings(lambda at_s: f"{datetime.fromtimestamp(at_s):%Y-%m-%d at %H:%M}")
+
+
+def list_undismissed_losses(core: Core) -> list[Finding]:
+    """Return those of `list_set_aside_warnings` that the local member must see."""
+    shown, _ = DismissalFilter(core).split_findings(list_set_aside_warnings(core))
+    return shown
+
+
 def list_unsent_write_warnings(core: Core) -> list[Finding]:
     """Return a warning for each node that has reported unsent writes of a service, even if it is offline."""
     names = {service.id.hex(): core.display_name(service) for service in core.catalog.services()}
@@ -265,6 +278,7 @@ async def _get_volume(call: ApiCall[None]) -> VolumeStatusResponse:
         capture_reason=capture.text,
         error=volume_status.trouble,
         findings=(
+            *(loss for loss in list_undismissed_losses(core) if loss.subject.service == service.id),
             *volume_status.findings,
             *await list_disk_warnings(call, [volume_status]),
             *check_capture(core.display_name(service), service.specification, capture),

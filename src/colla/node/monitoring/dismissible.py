@@ -36,6 +36,8 @@ def identify_risk(core: Core, finding: Finding) -> Finding | None:
             return None  # Only `identify_missing_spare` knows that the finding is a cause.
         case "subject":
             return identify(finding.subject, finding.level)
+        case "snapshot":
+            return finding
         case "event":
             event = (finding.code, finding.service, finding.node, finding.at_s)
             return identify(Subject(digest(msgspec.msgpack.encode(event))))

@@ -29,7 +29,7 @@ NODE_KEY = NODE_KEY_NAME
 MEMBER_KEY = "member.key"
 DEFAULT_GATEWAY_PORT = 8642
 SETTINGS_VERSION = 3
-DIRECTORY_VERSION = 6
+DIRECTORY_VERSION = 7
 """The version of a group's data directory: its layout, and all files in it that have no version
 of their own.
 """

@@ -70,11 +70,13 @@ def test_descendant_wins_over_ancestor_with_higher_ballot() -> None:
 
 
 def test_responses_unknown_to_voter_do_not_count_as_divergent() -> None:
-    dead = (BallotRange(ONE, 101, 100, 100),)
+    dead = (BallotRange(ONE, 101, 100, 100, counted=101),)
     successor = (BallotRange(ONE, 100, 50, 50), BallotRange(TWO, 102, 2, 102))
     assert branches.outweighs(successor, dead)
     loss = branches.describe_loss(dead, successor)
     assert loss is not None and not loss.needs_attention
+    uncounted = branches.describe_loss((BallotRange(ONE, 101, 100, 100, counted=100),), successor)
+    assert uncounted is not None and uncounted.needs_attention
 
 
 @pytest.mark.parametrize("with_first", [True, False])

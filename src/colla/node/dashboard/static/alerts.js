@@ -81,7 +81,8 @@ function Subscription({ subscription, status, refresh }) {
         ${alerts.map(one => html`<${Item} key=${one.title} title=${one.title} detail=${labels.sent(one)}>
           ${one.is_firing && one.service
             && html`<a href=${serviceHref(one.service)}>${labels.open(one.service)}</a>`}
-          ${one.is_firing && one.code === 'service_purged' && html`<${SnapshotsLink} />`}
+          ${one.is_firing && ['service_purged', 'writes_set_aside'].includes(one.code)
+            && html`<${SnapshotsLink} />`}
         <//>`)}
       </ul>`}`}
     <h3>${labels.senderList}</h3>

@@ -6,6 +6,7 @@ const PANELS = new Map([
   ['token_expiring', 'tokens'],
   ['token_suspended', 'tokens'],
   ['upgrade_offered', 'upgrade'],
+  ['writes_set_aside', 'loss'],
   ['copy_damaged', 'damage'],
   ['recovery_file_used', 'loss'],
   ['recovery_unfinished', 'loss'],

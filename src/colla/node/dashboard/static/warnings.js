@@ -92,7 +92,10 @@ const labels = {
   confirmRestrictNodes: service => `Keep ${service} off the nodes of members outside the audience?`,
   confirmOwnership: service => `Become the owner of ${service}?`,
   acceptTransfer: service => `Accept ${service}`,
-  confirmDismissOffers: 'Hide the current offers? You do not become the owner.',
+  dismissalQuestions: {
+    'offered-service': 'Hide the current offers? You do not become the owner.',
+    'set-aside': 'Hide this warning? Nothing is deleted, and the changes do not return to the app.',
+  },
   release: 'Give up the name',
   confirmRelease: (service, host) => `Remove ${host} from ${service}?`,
   bind: 'Allow the name',
@@ -269,7 +272,7 @@ const BUTTONS = {
   add_alert_sender: showAlerts,
   add_heartbeat: showAlerts,
   dismiss: ({ fix, ask }) => ask(labels.dismiss,
-    fix.value === 'offered-service' ? labels.confirmDismissOffers : labels.confirmDismiss,
+    labels.dismissalQuestions[fix.value.split('@')[0]] ?? labels.confirmDismiss,
     () => request('POST', `${session.member ? '' : 'node/'}dismissals/${encode(fix.value)}`)),
   undo_dismissal: ({ fix, ask }) =>
     ask(labels.undoDismissal, '', () => request('DELETE', `dismissals/${encode(fix.value)}`)),
@@ -288,6 +291,8 @@ const showSecrets = ({ name, ifAllowed }) =>
 const SERVICE_BUTTONS = {
   explain_service: ({ name }) => link(serviceHref(name), labels.why),
   show_diverged: ({ name }) => link(`#/snapshots/${encode(name)}`, texts.showSnapshots),
+  clone_snapshot: ({ name, ifAllowed }) =>
+    ifAllowed(link(`#/snapshots/${encode(name)}`, texts.showSnapshots)),
   show_logs: ({ name }) => link(serviceHref(name, 'logs'), labels.serviceLogs),
   show_versions: ({ name }) => link(serviceHref(name, 'versions'), labels.versions),
   set_secrets: showSecrets,

@@ -38,13 +38,13 @@ from colla.core.volumes.invariants import VolumeInvariantError
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId, short_id
 from colla.model.volume import (
-    BRANCHES_REPORTED_MAX,
     NO_VOLUME_BALLOT,
     GateState,
     VolumeBlocker,
     VolumeBranch,
     VolumeContents,
     VolumePosition,
+    select_reported_branches,
 )
 from colla.node.volumes.replica import invariants
 from colla.node.volumes.replica.budget import NO_SPACE, NodeBudget, NodeSpace
@@ -206,7 +206,7 @@ class VolumeReplica(RetainedVersions):
 
     def describe_contents(self, usage: NodeSpace) -> VolumeContents:
         """Return `contents` for this use of the node's space."""
-        reported = self.branches[-BRANCHES_REPORTED_MAX:]
+        reported = select_reported_branches(self.branches)
         synced = self.synced
         space = usage.volumes.get(self.service, NO_SPACE)
         return VolumeContents(

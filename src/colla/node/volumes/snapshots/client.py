@@ -67,6 +67,7 @@ class SnapshotClient:
         unsent = [
             problem.subject for problem in core.problems.list_open() if problem.kind is kinds.UNSENT_WRITES
         ]
+        unsent += [node for writes in core.set_aside.list_all() for node in writes.holders]
         peers = [peer for peer in core.context.online_peers() if may_keep(core, peer) or peer in unsent]
 
         async def ask(node: NodeId) -> NodeReport | None:

@@ -598,7 +598,7 @@ class VolumeHistory(SnapshotHistory):
         # Damage may have taken the stored definition too.
         definition = (self.definition or self._describe()) if is_damaged else None
         entry = self._build_entry("diverged", head, definition or self._require_definition())
-        branch = VolumeBranch(head.position, acknowledged_writes, until_ms)
+        branch = VolumeBranch(head.position, acknowledged_writes, until_ms, int(entry.at_s * 1000), entry.id)
         await self._add_durably(replace(entry, branch=branch))
 
     def drop_manual_and_diverged(self) -> None:

@@ -12,10 +12,11 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from colla.api.snapshots import SNAPSHOT_ID_LENGTH, SnapshotTrust
+from colla.api.snapshots import SnapshotTrust
 from colla.core.services.manual_snapshots import ManualSnapshot
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ServiceId
+from colla.model.volume import SNAPSHOT_ID_LENGTH
 from colla.node.volumes.snapshots.rpc import SnapshotListing, SnapshotRef, SnapshotSummary
 
 REASON_ORDER: Final = (
