@@ -169,7 +169,11 @@ def show_revision(request, revision_id):
 
 
 def refuse_two_way_merge(request, **keywords):
-    """Refuse the history's merge, which has no base and so saves both versions of each changed line."""
+    """Refuse the history's merge, which has no base and so saves both versions of each changed line.
+
+    Raises:
+        Http404: Always.
+    """
     raise Http404
 
 
