@@ -52,6 +52,7 @@ from colla.project.recommended_apps import (
     correct_template,
     describe_missing_corrections,
     find_needs,
+    has_only_listed_images,
     read_known_apps,
 )
 from colla.project.starter_apps import ICON_NAME, StarterRecipe, hash_recipe, plan_starter_app, read_recipes
@@ -297,13 +298,14 @@ def rank_apps(apps: Sequence[CatalogApp]) -> list[CatalogApp]:
         needs = find_needs(app.name, app.images) if app.source else read_known_apps()[app.name]
         if needs:
             lacks_corrections = app.source and describe_missing_corrections(app.name, app.compose)
+            is_as_tested = not lacks_corrections and has_only_listed_images(needs, app.images)
             known = replace(
                 app,
                 slogan=needs.slogan,
                 category=needs.category,
                 memory_bytes=needs.memory_mib << 20,
                 usage=needs.usage,
-                tested="" if lacks_corrections else needs.tested,
+                tested=needs.tested if is_as_tested else "",
             )
             known_apps.append(KnownApp(**asdict(known), needs=needs))
         elif app.unsupported and app.name in HOME_NETWORK_APPS:

@@ -3,7 +3,8 @@
 A Compose file does not say that an app needs 6 GB or HTTPS, and people should learn that before the download.
 
 Invariants:
-- An app is called recommended only if it has `tested`, and its template has all corrections.
+- An app is called recommended only if it has `tested`, its template has all corrections, and each of its
+  images has a registry and repository that the list names for it.
 - The list holds no Compose files and grants nothing. Only the user gives an app Internet access.
 """
 
@@ -37,12 +38,13 @@ class AppNeeds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """An entry of `recommended_apps.toml`.
 
     Attributes:
-        image: The end of the main image's name, without a tag.
+        images: The registry and repository of its main image, for each place where its makers publish that.
         memory_mib: The memory to reserve for it. This is not a limit.
         volume_gib: The volume size that a small group should plan for.
         internet: Whether a main feature needs Internet access.
         internet_use: What it uses the Internet for, as words that follow "for".
         sources: The URLs of the app's own documentation.
+        other_images: The same for the images that run beside it, such as a database.
         memory_note: Where `memory_mib` comes from. `volume_note` does the same for `volume_gib`.
         only_grows: Whether it holds a library, whose files are seldom rewritten. Its volume is then larger.
         exclude: The paths of caches that it makes again without the Internet. They are not replicated.
@@ -58,12 +60,13 @@ class AppNeeds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     slogan: str
     category: str
-    image: str
+    images: tuple[str, ...]
     memory_mib: int
     volume_gib: int
     internet: Literal["required", "optional"]
     internet_use: str
     sources: tuple[str, ...]
+    other_images: tuple[str, ...] = ()
     memory_note: str = "estimated"
     volume_note: str = "estimated"
     only_grows: bool = False
@@ -105,8 +108,24 @@ def describe_missing_corrections(name: str, compose: str) -> str:
 
 
 def find_needs(name: str, images: Sequence[str]) -> AppNeeds | None:
-    """Return the needs of a catalog's app if it has the name and image of a well-known one, or else None."""
+    """Return the needs of a catalog's app if it has the name and main image of a well-known one, or None."""
     needs = read_known_apps().get(name)
-    if needs and any(f"/{needs.image}:" in f"/{image.partition('@')[0]}:" for image in images):
+    if needs and any(_is_listed(image, needs.images) for image in images):
         return needs
     return None
+
+
+def has_only_listed_images(needs: AppNeeds, images: Sequence[str]) -> bool:
+    """Return whether each image has a registry and repository that the app's entry names."""
+    return all(_is_listed(image, (*needs.images, *needs.other_images)) for image in images)
+
+
+def _is_listed(image: str, repositories: Sequence[str]) -> bool:
+    """Return whether an image is from one of the repositories, whatever its tag and digest are."""
+    parent, slash, last = image.partition("@")[0].rpartition("/")
+    name = parent + slash + last.partition(":")[0]
+    # These are the short names that Docker and `qualify_image_name` expand.
+    return any(
+        name in (listed, listed.removeprefix("docker.io/"), listed.removeprefix("docker.io/library/"))
+        for listed in repositories
+    )

@@ -152,7 +152,7 @@ def test_each_app_says_what_was_run(colla: Any, catalog: Path) -> None:
 def test_a_known_fault_of_a_template_is_corrected(
     catalog: Path, app: str, line: str, variables: dict[str, str]
 ) -> None:
-    image = read_known_apps()[app].image
+    image = read_known_apps()[app].images[0]
     text = f"services:\n  app:\n    image: {image}\n    environment:\n      - '{line}'\n      - TZ=UTC\n"
     catalog.write_text(json.dumps({app: {"compose": base64.b64encode(text.encode()).decode()}}))
     with unpack_app(read_catalog(str(catalog)).apps[0]) as (path, inputs):

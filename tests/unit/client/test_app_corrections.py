@@ -11,7 +11,7 @@ import templates
 from api_samples import Samples
 
 from colla.model.service import ContainerSpec
-from colla.project.app_catalog import rank_apps, read_catalog, unpack_app
+from colla.project.app_catalog import CatalogApp, KnownApp, rank_apps, read_catalog, unpack_app
 from colla.project.app_upgrades import compare_app
 from colla.project.compose.project import ComposeProject, read_compose
 from colla.project.recommended_apps import correct_template, describe_missing_corrections, read_known_apps
@@ -140,6 +140,42 @@ def test_an_app_that_misses_a_correction_is_not_recommended(
     monkeypatch.setattr("colla.project.app_upgrades._preview_hidden_data", lambda *_: [])
     service = Samples().service()
     assert compare_app(app, service, {}, (), print).warnings == tuple(warnings)
+
+
+def rank_template(tmp_path: Path, name: str, text: str) -> CatalogApp:
+    path = tmp_path / "apps.json"
+    path.write_text(json.dumps({name: {"compose": base64.b64encode(text.encode()).decode()}}))
+    (app,) = rank_apps(read_catalog(str(path)).apps)
+    assert not app.unsupported
+    return app
+
+
+@pytest.mark.parametrize(
+    ("images", "is_recommended"),
+    [
+        (["actualbudget/actual-server"], True),
+        (["docker.io/actualbudget/actual-server:26.9"], True),
+        ([f"actualbudget/actual-server:26.9@sha256:{'0' * 64}"], True),
+        (["evil.example/actualbudget/actual-server:latest"], False),
+        (["evil.example:5000/actualbudget/actual-server"], False),
+        (["evil/actualbudget/actual-server"], False),
+        (["actualbudget/actual-server", "evil/miner"], False),
+        (["actualbudget/actual-server", "redis"], False),  # The list names that only for other apps.
+    ],
+)
+def test_an_app_is_recommended_only_with_the_listed_images(
+    tmp_path: Path, images: list[str], is_recommended: bool
+) -> None:
+    services = {f"part{number}": {"image": image} for number, image in enumerate(images)}
+    app = rank_template(tmp_path, "actualbudget", json.dumps({"services": services}))
+    assert bool(app.tested) == is_recommended
+
+
+@needs_catalog
+def test_the_real_templates_of_tested_apps_are_recommended(tmp_path: Path) -> None:
+    for name, needs in read_known_apps().items():
+        app = rank_template(tmp_path, name, read_template(name))
+        assert isinstance(app, KnownApp) and app.tested == needs.tested
 
 
 @needs_catalog
