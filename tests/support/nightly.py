@@ -21,6 +21,7 @@ PARTS: dict[str, tuple[str, ...]] = {
     "large-volumes": (
         "tests/cluster/test_large_uploads.py",
         "tests/cluster/test_anonymous_uploads.py",
+        "tests/cluster/test_temporary_files.py",
         "tests/cluster/test_tracked_volumes.py",
     ),
     "volume-apps": (

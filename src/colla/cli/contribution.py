@@ -31,6 +31,8 @@ from colla.model.contribution import (
     ALL_AGENTS,
     ISOLATIONS,
     NO_CONTRIBUTION,
+    POD_SCRATCH_BYTES,
+    PROCESS_SCRATCH_BYTES,
     AgentKind,
     Contribution,
     check_trusted_proxy,
@@ -703,6 +705,15 @@ def describe_contribution(contribution: Contribution) -> list[tuple[str, str]]:
         ("address", contribution.address or "detected automatically"),
         ("status", _describe_status(contribution)),
     ]
+
+
+def report_scratch_allowance(out: CommandOutput, contribution: Contribution) -> None:
+    """Say how much disk space replicas may use beyond the contribution, if the node runs any."""
+    if AgentKind.EXECUTOR in contribution.agents:
+        out.note(
+            f"Beyond the contributed disk space, each replica may keep {format_size(PROCESS_SCRATCH_BYTES)} "
+            f"of temporary files ({format_size(POD_SCRATCH_BYTES)} for containers)."
+        )
 
 
 def report_contribution_changes(out: CommandOutput, before: Contribution, after: Contribution) -> None:

@@ -495,6 +495,8 @@ class ReplicaStatus(ReplicaScopedStruct, frozen=True, kw_only=True):
         exit: How it ended, or None while it runs.
         labels: The key-value pairs that the caller passed when it started the replica.
         pod: How its containers are doing, or None if the environment does not say.
+        excess_scratch_bytes: How far its temporary files exceed their fixed allowance. The node counts this
+            toward its contribution if the replica has a volume.
     """
 
     service: str
@@ -508,6 +510,7 @@ class ReplicaStatus(ReplicaScopedStruct, frozen=True, kw_only=True):
     exit: ReplicaExit | None = None
     labels: dict[str, str] = {}
     pod: PodHealth | None = None
+    excess_scratch_bytes: int = 0
 
 
 class ReplicaList(ProtocolStruct, frozen=True, kw_only=True):

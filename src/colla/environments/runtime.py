@@ -210,6 +210,8 @@ class ReplicaPaths:
         self.path = path
         self.endpoint = endpoint
         self.scratch = path / "scratch"
+        self.scratch_excess = path / "scratch-excess"
+        """Where the shim writes by how many bytes the temporary files exceed their fixed allowance."""
         self.mount = path / "mount"
         """Where the replica's volume is mounted."""
         self.status = path / "status"

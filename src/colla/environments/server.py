@@ -249,6 +249,14 @@ class SupportsScratchScan(Protocol):
 
 
 @runtime_checkable
+class SupportsExcessScratch(Protocol):
+    """A running replica whose temporary files may exceed their fixed allowance."""
+
+    def read_excess_scratch_bytes(self) -> int:
+        """Return how far they did at their latest scan."""
+
+
+@runtime_checkable
 class SupportsPods(Protocol):
     """A driver that runs only specifications with `containers`."""
 
@@ -550,7 +558,14 @@ class ManagedReplica:
             exit=self.record.exit,
             labels=self.record.spec.labels,
             pod=self._pod,
+            excess_scratch_bytes=self._read_excess_scratch_bytes(),
         )
+
+    def _read_excess_scratch_bytes(self) -> int:
+        running = self.running
+        if self.record.spec.volume_dir and isinstance(running, SupportsExcessScratch):
+            return running.read_excess_scratch_bytes()
+        return 0
 
     async def wait_until_exited(self, timeout_s: float | None) -> None:
         """Wait until the replica has exited or `timeout_s` seconds have passed."""

@@ -607,6 +607,7 @@ REMOVAL_WITHOUT_HANDOVER: Final = FindingKind("removal_without_handover", dismis
 REPLICAS_MISSING: Final = FindingKind(
     "replicas_missing", dismissal=None, grouping="{} have fewer replicas than they should.", role="symptom"
 )
+SCRATCH_EVICTED: Final = FindingKind("scratch_evicted", dismissal=None, grouping=None)
 SECRETS_EXPOSED: Final = FindingKind(
     "secrets_exposed", dismissal=Dismissal("exposed-secrets", "service", is_settled=False), grouping=None
 )

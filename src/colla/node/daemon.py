@@ -109,6 +109,7 @@ from colla.node.replicas.last_runs import LastRuns
 from colla.node.replicas.manager import ReplicaManager
 from colla.node.replicas.release_phase import ReleasePhaseRunner
 from colla.node.replicas.rpc import ReplicaRpc
+from colla.node.replicas.scratch_eviction import enforce_scratch_totals
 from colla.node.replicas.standby import StandbyPreparer
 from colla.node.replicas.workload_api import EgressServer, WorkloadApiServer, build_workload_access
 from colla.node.runner import CoreClient, CoreRunner
@@ -612,6 +613,7 @@ class NodeDaemon:
         spawn = self._tasks.spawn_restarting
         spawn(partial(self.replicas.stop_idle_environments, self._needs_warm_environment))
         spawn(partial(enforce_memory_totals, self.replicas, lambda: self.core))
+        spawn(partial(enforce_scratch_totals, self.replicas, self.volumes.budget, self.runner.post))
         spawn(self.standby.run)
         spawn(self.last_runs.run)
         spawn(self.replicas.follow_installed_tools)

@@ -107,7 +107,9 @@ OBSERVED_CAUSES: Final[dict[FailureCode, ObservedCause]] = {
         "It may be built for another CPU. Build it for that node, or choose other nodes with --runs-on.",
         node_specific=True,
     ),
-    "scratch_full": ObservedCause("The service wrote more data than is allowed without a volume.", "{data}"),
+    "scratch_full": ObservedCause(
+        "The service wrote more data outside a volume than the node allows.", "{data}"
+    ),
     "wrong_packages": ObservedCause(
         "The bundled Python packages do not match that node's Python version or platform.",
         "List that node's version and platform under [python] in colla.toml.",

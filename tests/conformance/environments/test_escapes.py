@@ -167,8 +167,10 @@ DISK = """
             print("refused", flush=True)
         raise SystemExit(0)
     held = []
+    directory = os.environ["HOME"] + "/files"
+    os.mkdir(directory, 0o300 if MODE == "unreadable" else 0o700)
     for number in range(3):
-        path = f"{os.environ['HOME']}/{number}"
+        path = f"{directory}/{number}"
         held.append(open(path, "wb"))
         os.posix_fallocate(held[-1].fileno(), 0, BOUND // 2)
         if MODE == "deleted":
@@ -307,7 +309,7 @@ async def test_memory_bomb_is_oom_killed(contained):
     assert (await contained.exited(spec)).exit.reason == "out_of_memory"
 
 
-@pytest.mark.parametrize("mode", ["one", "several", "deleted"])
+@pytest.mark.parametrize("mode", ["one", "several", "deleted", "unreadable"])
 async def test_disk_bomb_is_stopped(contained, mode):
     if shutil.disk_usage(contained.directory).free < 4 * SCRATCH_BYTES_MAX:
         pytest.skip("the disk has too little room for the attempt")

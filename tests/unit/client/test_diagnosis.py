@@ -128,7 +128,7 @@ def test_a_path_that_colla_does_not_refuse_gets_no_hint(specification: Specifica
     ("ending", "cause"),
     [
         ({"reason": "out_of_memory"}, "memory limit"),
-        ({"reason": "killed", "signal": 9, "cause": "scratch_full"}, "without a volume"),
+        ({"reason": "killed", "signal": 9, "cause": "scratch_full"}, "outside a volume"),
         ({"reason": "killed", "signal": 4}, "illegal instruction"),
         ({"reason": "killed", "signal": 9}, "was killed"),
         ({"reason": "exited", "code": 139}, "native code"),

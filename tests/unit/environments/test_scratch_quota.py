@@ -29,5 +29,5 @@ def test_only_the_excess_needs_free_disk_space(tmp_path: Path) -> None:
     assert quota.check(5, [tmp_path], lambda: 10) == "disk"
 
 
-def test_a_program_ends_well_before_snapshots_give_way() -> None:
+def test_a_program_ends_well_before_a_full_disk_makes_snapshots_give_way() -> None:
     assert DISK_FREE_BYTES_MIN > 2 * (DISK_MARGIN_BYTES_MAX + HEADROOM_BYTES_MAX)

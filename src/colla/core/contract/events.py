@@ -297,6 +297,13 @@ class ReplicaWroteOutsideVolume(CoreEvent, frozen=True):
     directory: str
 
 
+class ScratchEvicted(CoreEvent, frozen=True):
+    """The node is stopping a replica of `service`, because its temporary files do not fit."""
+
+    service: ServiceId
+    why: str
+
+
 class ReplicaExited(CoreEvent, frozen=True):
     """The replica exited without being asked to stop."""
 

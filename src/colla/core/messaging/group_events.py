@@ -102,6 +102,7 @@ GROUP_EVENT_KINDS = {
     "replica_stopped": "replica_stopped",
     "replica_refused": "replica_refused",
     "unpersisted_write": "unpersisted_write",
+    "scratch_evicted": "scratch_evicted",
     "secret_keys_shared": "secret_keys_shared",
     "volume_branched": "volume_branched",
     "unsent_writes": "unsent_writes",
@@ -325,6 +326,7 @@ class GroupEvents:
 
     def __init__(self, context: Context, record_set: RecordSet, writes: RecordWriter) -> None:
         self._unkept: dict[ServiceId, dict[NodeId, str]] = {}
+        self._scratch_evictions: dict[ServiceId, dict[NodeId, int]] = {}
         self._warnings_position = 0
         self._context = context
         self._record_set = record_set
@@ -551,18 +553,29 @@ class GroupEvents:
         The result maps each service to the latest warning text of each node that reported it. Updating or
         removing a service clears its warnings.
         """
+        self._read_new_warnings()
+        return self._unkept
+
+    def list_scratch_evictions(self, service: ServiceId) -> dict[NodeId, int]:
+        """Return when each node last stopped a service's replica for its temporary files, in Unix ms."""
+        self._read_new_warnings()
+        return self._scratch_evictions.get(service, {})
+
+    def _read_new_warnings(self) -> None:
         for position, record in self.journal.after(self._warnings_position):
             event = self._try_decode(position, record)
-            if (
-                event is not None
-                and event.kind == "unpersisted_write"
-                and self._context.catalog.service(event.service)
-            ):
+            if event is None:
+                continue
+            is_known = self._context.catalog.service(event.service) is not None
+            if event.kind == "unpersisted_write" and is_known:
                 self._unkept.setdefault(event.service, {})[event.author] = event.text
-            elif event is not None and event.kind in ("updated", "service_removed"):
+            elif event.kind == "scratch_evicted" and is_known:
+                self._scratch_evictions.setdefault(event.service, {})[event.author] = event.at_ms
+            elif event.kind in ("updated", "service_removed"):
                 self._unkept.pop(event.service, None)
+                if not is_known:
+                    self._scratch_evictions.pop(event.service, None)
         self._warnings_position = self.journal.last_position
-        return self._unkept
 
     # Publishing group events.
 

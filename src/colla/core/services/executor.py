@@ -36,6 +36,7 @@ from colla.core.contract.events import (
     ReplicaReady,
     ReplicaUnhealthy,
     ReplicaWroteOutsideVolume,
+    ScratchEvicted,
     StandbysChanged,
     VolumeTransferProgressed,
 )
@@ -1166,6 +1167,12 @@ class Executor:
                 fix = "make it write to $COLLA_DATA and deploy it with --volume /data"
             text = f"files written to {directory} are lost on every deploy or move. To persist them, {fix}."
             self._context.outbox.notify("unpersisted_write", text, service=local.service)
+
+    @handles(ScratchEvicted)
+    def on_scratch_evicted(self, service: ServiceId, why: str, now: Instant) -> None:
+        """Tell the group, so that the owners of the service and of this node are warned."""
+        text = f"a replica on {self._context.node_name(self._context.me)} ran out of space. {why}"
+        self._context.outbox.notify("scratch_evicted", text, service=service, node=self._context.me)
 
     @handles(ReplicaExited)
     def on_replica_exited(

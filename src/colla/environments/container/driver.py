@@ -333,6 +333,9 @@ class ContainerReplica:
     def read_pod_health(self) -> PodHealth:
         return read_report(self._paths.path).health
 
+    def read_excess_scratch_bytes(self) -> int:
+        return read_report(self._paths.path).excess_scratch_bytes
+
     def explain_not_listening(self) -> HealthProblem:
         return HealthProblem(read_report(self._paths.path).problem)
 

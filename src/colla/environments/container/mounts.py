@@ -22,10 +22,11 @@ from colla.environments.container.plan import resolve_in_artifact
 from colla.environments.protocol import EnvironmentCallError, ReplicaSpec
 from colla.environments.runtime import FILE_BYTES_MIN, check_artifact, measure_disk_usage
 from colla.model.base_url import substitute_base_url
+from colla.model.contribution import POD_SCRATCH_BYTES
 from colla.model.service import ContainerMount, ContainerSpec, substitute_secrets
 from colla.model.volume_layout import locate_volume
 
-WRITTEN_BYTES_MAX: Final = 4 << 30
+WRITTEN_BYTES_MAX: Final = POD_SCRATCH_BYTES
 """How much a replica's containers may always write outside their volumes. See `ScratchQuota`."""
 TEXT_BYTES_MAX: Final = 1 << 20
 """The maximum size of files with secrets, and of an image's user list."""

@@ -128,6 +128,7 @@ class PodReport(msgspec.Struct):
             they are frozen.
         exit: Why the pod ended, or None while it runs.
         containers_removed: Whether all containers have been removed from Podman or Docker.
+        excess_scratch_bytes: As in `ReplicaStatus`.
     """
 
     materialized: bool = False
@@ -139,6 +140,7 @@ class PodReport(msgspec.Struct):
     freezers: list[str] = []
     exit: ReplicaExit | None = None
     containers_removed: bool = False
+    excess_scratch_bytes: int = 0
 
 
 def read_report(replica_dir: Path) -> PodReport:

@@ -106,6 +106,8 @@ GUARD_FREEZE_S_MAX: Final = 30.0
 WATCH_S: Final = 1.0
 UNMEASURED_S_MAX: Final = 60.0
 RESCAN_FRACTION: Final = 1 / 32
+EXCESS_REST_FACTOR: Final = 10
+"""While a pod exceeds its fixed allowance, the pause after a scan is this many times its duration."""
 """Disk usage is rescanned when free space has dropped by this fraction of the write quota."""
 NO_SUBUIDS_HINT: Final = (
     "This node's user has no subordinate user IDs, which images that switch users need. Install `uidmap` "
@@ -1047,7 +1049,7 @@ class Pod:
 
     async def _watch_disk(self) -> None:
         free = dict[Path, int]()
-        measured_s = 0.0
+        due_s = 0.0
         while True:
             await sleep_until_tick(WATCH_S)
             directories = [
@@ -1063,11 +1065,19 @@ class Pod:
                 free.get(directory, 0) - free_bytes > RESCAN_FRACTION * self.plan.written_bytes_max
                 for directory, free_bytes in now.items()
             )
-            if filling or time.monotonic() - measured_s > UNMEASURED_S_MAX:
+            started_s = time.monotonic()
+            if filling or started_s > due_s:
                 if violation := await asyncio.to_thread(self._check_disk_quota, directories):
                     self.abort(str(violation))
                 free = now
-                measured_s = time.monotonic()
+                excess_bytes = self._scratch_quota.excess_bytes
+                rest_s = UNMEASURED_S_MAX
+                if excess_bytes:  # The node must not evict the pod for files that are gone.
+                    rest_s = min(rest_s, EXCESS_REST_FACTOR * (time.monotonic() - started_s))
+                due_s = time.monotonic() + rest_s
+                if excess_bytes != self._report.excess_scratch_bytes:
+                    self._report.excess_scratch_bytes = excess_bytes
+                    self.publish_report()
 
     def _check_scratch_quota(self, directories: Sequence[Path]) -> ExceededPodQuota | None:
         quota = self._scratch_quota

@@ -69,12 +69,13 @@ DRAIN_BYTES_MAX = 1 << 20
 PR_SET_CHILD_SUBREAPER = 36
 THAW_WAIT_S = 10.0
 
-ScratchLimit = Literal["bytes", "disk", "files", "depth"]
+ScratchLimit = Literal["bytes", "disk", "files", "depth", "unreadable"]
 EXCESS_TEXTS: dict[ScratchLimit, str] = {
     "bytes": "more than {} bytes",
     "disk": "{} bytes, which the node's disk cannot spare,",
     "files": "more than {} files",
     "depth": "directories nested deeper than {} levels",
+    "unreadable": "a directory without read or search permission, whose size cannot be measured,",
 }
 
 
@@ -89,6 +90,8 @@ class Shim:
         self.config = config
         for fd in (config["listener"], config["status"], *config["logs"]):
             os.set_inheritable(fd, False)
+        if config.get("scratch_excess") is not None:
+            os.set_inheritable(config["scratch_excess"], False)
         self.selector: selectors.BaseSelector = selectors.DefaultSelector()
         self.listener = socket.socket(fileno=config["listener"])
         self.log = LogSegments(config["logs"], config["log_bytes_max"])
@@ -1356,7 +1359,12 @@ class DiskQuotaMonitor:
         self.quota = ScratchQuota(self.bytes_max, config.get("disk_free_bytes_min", 0))
         self.measure_volume: Callable[[], int] = lambda: 0
         """Returns the volume's free bytes, up to which the directories may exceed `bytes_max`."""
+        self.must_be_readable: bool = config.get("scratch_must_be_readable", False)
+        """Whether a directory that would hide its files from the scan is a violation."""
         self.used_bytes = 0
+        self.excess_file: int | None = config.get("scratch_excess")
+        """Holds `ScratchQuota.excess_bytes`, which changes too often to be appended to the status file."""
+        self.reported_excess_bytes = 0
         self.due = time.monotonic() + QUOTA_CHECK_INTERVAL_S
         self.unpersisted_dir = ""
         """Where the program appears to store data that is not persisted: a path in `~`, `/tmp`, or ""."""
@@ -1371,8 +1379,8 @@ class DiskQuotaMonitor:
         """Check the program's directories against their disk quota, if that is worth the cost of a scan now.
 
         Checks are at least a second apart, and further apart if scans are slow. A check scans the directories
-        only if the file system's free space or inodes have dropped noticeably, or if the last scan is more
-        than 15 seconds old.
+        only if the file system's free space or inodes have dropped noticeably, if the last scan is more
+        than 15 seconds old, or if it found an excess, which the program may have deleted since.
 
         Returns:
             The seconds until the next call (None if there is no quota), and the result of `measure`, or
@@ -1383,10 +1391,19 @@ class DiskQuotaMonitor:
         now = time.monotonic()
         if now < self.due:
             return self.due - now, None
-        found = self.measure() if self.is_disk_filling() or now - self.measured > UNMEASURED_S_MAX else None
+        is_stale = self.quota.excess_bytes > 0 or now - self.measured > UNMEASURED_S_MAX
+        found = self.measure() if self.is_disk_filling() or is_stale else None
+        self.report_excess()
         took_s = time.monotonic() - now
         self.due = now + max(QUOTA_CHECK_INTERVAL_S, REST_FACTOR * took_s)
         return self.due - now, found
+
+    def report_excess(self) -> None:
+        """Write the excess to its file if it has changed. After an error, the next check tries again."""
+        if self.excess_file is not None and self.quota.excess_bytes != self.reported_excess_bytes:
+            with contextlib.suppress(OSError):
+                os.pwrite(self.excess_file, b"%20d" % self.quota.excess_bytes, 0)
+                self.reported_excess_bytes = self.quota.excess_bytes
 
     def is_disk_filling(self) -> bool:
         """Return whether a watched file system has lost enough free bytes or inodes to justify a quota scan.
@@ -1418,6 +1435,8 @@ class DiskQuotaMonitor:
         files = 0
         written = 0
         bytes_by_directory: dict[str, int] = {}
+        if self.must_be_readable and not all(os.access(root, os.R_OK | os.X_OK) for root in self.directories):
+            return "unreadable", 0
         pending = [(directory, 0) for directory in self.directories]
         while pending:
             directory, depth = pending.pop()
@@ -1436,6 +1455,8 @@ class DiskQuotaMonitor:
                         elif entry.is_dir(follow_symlinks=False) and entry.path != self.volume_home:
                             if depth == self.depth_max:
                                 return "depth", self.depth_max
+                            if self.must_be_readable and is_unreadable(entry):
+                                return "unreadable", 0
                             pending.append((entry.path, depth + 1))
         self.used_bytes = written + count_deleted_open_bytes(self.directories)
         if excess := self.quota.check(self.used_bytes, self.directories, self.measure_volume):
@@ -1466,6 +1487,12 @@ class DiskQuotaMonitor:
             self.unpersisted_dir = homes.pop() if len(homes) == 1 else "~"
         elif self.tmp_growths >= TMP_GROWTHS:
             self.unpersisted_dir = "/tmp"
+
+
+def is_unreadable(directory: os.DirEntry[str]) -> bool:
+    """Return whether the mode of a directory keeps its owner from listing it or measuring its files."""
+    needed = stat.S_IRUSR | stat.S_IXUSR
+    return directory.stat(follow_symlinks=False).st_mode & needed != needed
 
 
 def get_free_space(directory: str) -> tuple[int, int]:

@@ -2,9 +2,8 @@
 
 Many programs keep an upload in a temporary file, so whatever fits into the volume must fit there too.
 
-Invariant: beyond their fixed quota, these files use only free disk space. The node does not charge them to
-its budget, and the program ends before they alone make snapshots give way. A write that the node admits in
-advance finds the disk as it is, so it can still be refused or displace snapshots.
+Invariant: beyond their fixed quota, these files leave `DISK_FREE_BYTES_MIN` of the disk free. Only the node
+knows whether those of all replicas fit into its contribution, so it is told each one's `excess_bytes`.
 """
 
 from __future__ import annotations
@@ -28,12 +27,14 @@ class ScratchQuota:
 
     Attributes:
         bytes_max: The limit after the latest `check`.
+        excess_bytes: How far the files exceeded `fixed_bytes` then.
     """
 
     def __init__(self, fixed_bytes: int, disk_free_bytes_min: int) -> None:
         self.fixed_bytes = fixed_bytes
         self._disk_free_bytes_min = disk_free_bytes_min
         self.bytes_max = fixed_bytes
+        self.excess_bytes = 0
 
     def check(
         self,
@@ -47,7 +48,8 @@ class ScratchQuota:
             directories: Where the files are.
             measure_volume: Returns the volume's free bytes. It is called only beyond the fixed quota.
         """
-        if used_bytes <= self.fixed_bytes:
+        self.excess_bytes = max(0, used_bytes - self.fixed_bytes)
+        if not self.excess_bytes:
             self.bytes_max = self.fixed_bytes
             return None
         # Copying a file into the volume lowers its free size while the temporary file still exists.

@@ -79,6 +79,7 @@ from colla.node.api.public_relays import sign_initial_relays
 from colla.node.api.recovery import describe_ended_file, list_recovery_warnings
 from colla.node.api.removal_notice import describe_removal, is_removed
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, NodeComponents, RouteTable
+from colla.node.api.scratch_warnings import list_scratch_evictions
 from colla.node.api.services import list_services
 from colla.node.api.snapshots import list_loss_warnings, list_purge_warnings, list_takeover_warnings
 from colla.node.api.tokens import list_token_warnings
@@ -136,6 +137,7 @@ async def list_findings(call: ApiCall[None], services: tuple[ServiceInfo, ...]) 
         *check_agents(node),
         *list_overruled_answers(core.context),
         *_check_ownership_and_writes(core),
+        *list_scratch_evictions(core, now()),
         *await list_capture_warnings(call),
         *list_unsent_write_warnings(core),
         *list_loss_warnings(core),

@@ -87,7 +87,7 @@ async def enforce_memory_totals(manager: ReplicaManager, get_core: Callable[[], 
     while True:
         plan = plan_evictions(await _measure_replicas(manager, get_core()), get_core().contribution)
         for replica, message in plan.evictions.items():
-            manager.evict(replica, message)
+            manager.evict(replica, message, "out_of_memory")
         await _wait_for_growth(plan.headroom_bytes // 2)
 
 

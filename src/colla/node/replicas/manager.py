@@ -20,7 +20,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import assert_never
+from typing import Literal, assert_never
 
 import msgspec
 from blake3 import blake3
@@ -94,7 +94,9 @@ KILL_RETRY_S = 5.0
 CORRUPT_GRACE_S = 5.0
 """The grace period for stopping a replica whose files are corrupt."""
 EVICTION_GRACE_S = 5.0
-"""The grace period of an evicted replica. Its own would let it keep the memory for as long as it likes."""
+"""The grace period of an evicted replica. Its own would let it keep its resources for as long as it likes."""
+LIST_TIMEOUT_S = 10.0
+"""How long one environment may delay the check of the temporary files in the others."""
 FAILED_SERVICES_MAX = 64
 """How many services are in the failure history, which keeps the first and last failure of each."""
 FAILURE_LINES_MAX = 100
@@ -106,6 +108,8 @@ PROGRESS_EVERY_S = 5.0
 HIDDEN_DIRECTORY = "hidden"
 """Holds an empty file for each hidden replica. A label would not do, because a replica can be revealed."""
 
+
+EvictionCause = Literal["out_of_memory", "scratch_full"]
 
 TOKEN_CONTEXT = "colla 2026-12 token of a replica"
 
@@ -181,9 +185,10 @@ class ReplicaFailureRecord(msgspec.Struct, frozen=True):
 
 
 class ReplicaEviction(msgspec.Struct, frozen=True):
-    """Why the node stops a replica for its use of memory, and the task that does so."""
+    """Why the node stops a replica for its use of memory or disk space, and the task that does so."""
 
     message: str
+    cause: EvictionCause
     task: asyncio.Task[None]
 
 
@@ -709,7 +714,7 @@ class ReplicaManager:
                     self._endpoints[status.replica_id] = _endpoint(status.endpoint)
         return tuple(listed)
 
-    # -- memory ---------------------------------------------------------------------------------------------
+    # -- eviction -------------------------------------------------------------------------------------------
 
     def list_running(self) -> dict[ReplicaId, TrackedReplica]:
         """Return the replicas, including hidden ones, that are not being stopped or evicted."""
@@ -730,13 +735,34 @@ class ReplicaManager:
             return None
         return (await client.stats(replica)).memory_bytes
 
-    def evict(self, replica: ReplicaId, message: str) -> None:
-        """Begin to stop a running replica. Its exit then counts as a lack of memory, with this message."""
+    async def read_excess_scratch_bytes(self) -> dict[ReplicaId, int]:
+        """Return the replicas whose temporary files exceed their fixed allowance, with that excess.
+
+        The replicas of an environment that does not respond are left out.
+        """
+        excesses = {}
+        stateful = (tracked for tracked in self.list_running().values() if tracked.has_volume)
+        for kind in dict.fromkeys(tracked.kind for tracked in stateful):
+            if (client := self._clients.get(kind)) is None:
+                continue
+            try:
+                async with asyncio.timeout(LIST_TIMEOUT_S):
+                    listed = await client.list()
+            except (CollaError, TimeoutError) as error:
+                log.debug("the temporary files in the environment %s cannot be measured: %r", kind, error)
+                continue
+            for status in listed:
+                if status.excess_scratch_bytes > 0:
+                    excesses[status.replica_id] = status.excess_scratch_bytes
+        return excesses
+
+    def evict(self, replica: ReplicaId, message: str, cause: EvictionCause) -> None:
+        """Begin to stop a running replica. Its exit then counts as a failure with this message and cause."""
         if replica in self.list_running():
             log.warning("replica %s: %s", short_id(replica), message)
             self._remove_endpoint(replica)
             task = spawn_restarting(partial(self._stop_evicted, replica))
-            self._evictions[replica] = ReplicaEviction(message, task)
+            self._evictions[replica] = ReplicaEviction(message, cause, task)
 
     async def _stop_evicted(self, replica: ReplicaId) -> None:
         while True:
@@ -752,7 +778,10 @@ class ReplicaManager:
         eviction = self._evictions.get(replica)
         if eviction is None:
             return replica_exit
-        return msgspec.structs.replace(replica_exit, reason="out_of_memory", message=eviction.message)
+        reason = "out_of_memory" if eviction.cause == "out_of_memory" else "killed"
+        return msgspec.structs.replace(
+            replica_exit, reason=reason, message=eviction.message, cause=eviction.cause
+        )
 
     # -- hidden replicas ------------------------------------------------------------------------------------
 

@@ -194,6 +194,15 @@ async def test_lowered_contribution_costs_history_but_permits_deletions(pair: Pa
     await program.commit(*file(b"journal", randbytes(8000)), PathDeletion(b"table"))
 
 
+async def test_history_gives_way_to_temporary_files_which_refuse_no_write(pair: Pair) -> None:
+    primary, _ = pair
+    await make_history(primary, 8)
+    assert measure_disk(primary) > 8 * MIB
+    primary.data.budget.scratch_bytes = 10 * MIB
+    await eventually(lambda: measure_disk(primary) <= CONTRIBUTED_BYTES - 10 * MIB)
+    assert await store(primary, NEIGHBOR, file(b"page", randbytes(4 * MIB)))
+
+
 async def test_history_gives_way_on_a_disk_that_others_fill(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -180,6 +180,7 @@ export const texts = {
         `${node}, a computer of ${member || 'a former member'}, took over ${app}.`,
       service_degraded: app => `${app} could not start everywhere it should run.`,
       release_failed: app => `The new version of ${app} failed.`,
+      scratch_evicted: (app, node) => `${node} restarted ${app}, whose temporary files did not fit.`,
       unpersisted_write: app => `${app} wrote files that are lost when it moves or is updated.`,
     },
   },

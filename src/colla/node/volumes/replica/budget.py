@@ -112,12 +112,15 @@ class NodeSpace:
         contributed_bytes: The contribution, less what objects and hosted backups take of it.
         limit_bytes: The same, or less if the disk does not have that much.
         disk_free_bytes: What can be written before stores refuse even deletions.
+        scratch_bytes: The temporary files of replicas beyond their fixed allowances. They are not charged, so
+            they refuse no write, but caches and history give way to them.
     """
 
     contributed_bytes: int
     limit_bytes: int
     volumes: Mapping[ServiceId, VolumeSpace]
     disk_free_bytes: float = math.inf
+    scratch_bytes: int = 0
 
     @cached_property
     def used_bytes(self) -> int:
@@ -161,6 +164,13 @@ class NodeSpace:
     def headroom_bytes(self) -> int:
         """What history leaves free, because a program writes before the node hears of it."""
         return min(HEADROOM_BYTES_MAX, self.limit_bytes // 16)
+
+    @property
+    def spare_bytes(self) -> int:
+        """What is free beyond the headroom and the temporary files. It is negative if they lack space."""
+        # A limit that the disk sets is already lower by what the temporary files take.
+        scratch_bytes = max(0, self.scratch_bytes - (self.contributed_bytes - self.limit_bytes))
+        return self.free_bytes - self.headroom_bytes - scratch_bytes
 
 
 class Room(NamedTuple):
@@ -228,7 +238,7 @@ def count_excess_bytes(space: NodeSpace) -> int:
     if space.free_bytes >= 0:
         dispensable_bytes -= sum(volume.staged_bytes for volume in space.volumes.values())
     # No write needs this space yet, so the most valuable snapshots stay even on a full node.
-    return min(space.headroom_bytes - space.free_bytes, dispensable_bytes - space.deletion_reserve_bytes)
+    return min(-space.spare_bytes, dispensable_bytes - space.deletion_reserve_bytes)
 
 
 def compute_room(space: NodeSpace, service: ServiceId) -> Room:
@@ -291,6 +301,8 @@ class NodeBudget:
         """These count for the volumes that this node stores."""
         self.restoring_bytes: Counter[ServiceId] = Counter()
         """What the spools of each volume's restores take."""
+        self.scratch_bytes = 0
+        """`NodeSpace.scratch_bytes`, which `enforce_scratch_totals` keeps up to date."""
         self._directory = directory
         self._get_contributed_bytes = get_contributed_bytes
         self._release_history = release_history
@@ -318,7 +330,7 @@ class NodeBudget:
         limit_bytes = int(max(0, min(contributed_bytes, self.disk_limit_bytes)))
         volumes = {service: self.get_space(service) for service in self.consumers}
         present = {service: volume for service, volume in volumes.items() if volume is not NO_SPACE}
-        space = NodeSpace(contributed_bytes, limit_bytes, present, self._disk_free_bytes)
+        space = NodeSpace(contributed_bytes, limit_bytes, present, self._disk_free_bytes, self.scratch_bytes)
         return space if space.charged_bytes <= space.usable_bytes else self._omit_unwritten_files(space)
 
     @property
@@ -411,7 +423,7 @@ class NodeBudget:
         space = self.usage
         volume = space.volumes.get(service, NO_SPACE)
         promised_bytes = sum(other.admitted_bytes * other.write_cost for other in space.volumes.values())
-        free_bytes = space.free_bytes - space.headroom_bytes - math.ceil(promised_bytes)
+        free_bytes = space.spare_bytes - math.ceil(promised_bytes)
         allowed_bytes = count_available_bytes(space, service) - volume.staged_bytes
         # What is being freed now is meant for another write.
         return 0 if self._release_lock.locked() else max(0, min(free_bytes, allowed_bytes))
