@@ -197,9 +197,16 @@ class GroupChangeResponse(msgspec.Struct, frozen=True):
 
 
 class TransferServiceResponse(GroupChangeResponse, frozen=True):
-    """The result of that request. `is_offered` says that the member has yet to accept the service."""
+    """The result of that request.
+
+    Attributes:
+        is_offered: Whether the member has yet to accept the service.
+        is_revocable: Whether the former owner can still take it back, because no administrator's node has
+            confirmed the transfer.
+    """
 
     is_offered: bool = False
+    is_revocable: bool = False
 
 
 class RemovalResponse(GroupChangeResponse, frozen=True):

@@ -458,6 +458,8 @@ async def _transfer(context: CommandContext, client: Client, name: str, member: 
     response = await client.transfer_service(name, member, code=code)
     offered = f"Offered {name} to {member}, who must accept it. Their status shows how."
     text = offered if response.is_offered else f"{name} belongs to {member or 'you'}."
+    if response.is_revocable:
+        text = f"{name} is accepted, but the transfer is not final."
     report_group_change(context, response, text)
 
 

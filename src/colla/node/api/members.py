@@ -83,6 +83,7 @@ from colla.node.api.scratch_warnings import list_scratch_evictions
 from colla.node.api.services import list_services
 from colla.node.api.snapshots import list_loss_warnings, list_purge_warnings, list_takeover_warnings
 from colla.node.api.tokens import list_token_warnings
+from colla.node.api.transfer_finality import list_revocable_transfers, wait_for_confirmation
 from colla.node.api.transfer_offers import list_transfer_offers
 from colla.node.api.volumes import list_capture_warnings, list_set_aside_warnings, list_unsent_write_warnings
 from colla.node.install.upgrades.report import (
@@ -130,6 +131,7 @@ async def list_findings(call: ApiCall[None], services: tuple[ServiceInfo, ...]) 
         *list_set_aside_warnings(core),
         *list_purge_warnings(core, now()),
         *list_takeover_warnings(core, now()),
+        *list_revocable_transfers(core),
         *_list_confirmation_requests(core),
         *core.new_nodes.list_warnings(now()),
         *node.node_events.list_warnings(),
@@ -523,13 +525,16 @@ async def _transfer_service(call: ApiCall[TransferServiceRequest]) -> TransferSe
     findings = await warn_about_transfer(call, service, owner) if owner == mine else ()
     request = AcceptTransfer(service.id, code) if code else TransferService(service.id, owner)
     changed: ServiceWritten = await call.submit(request)
+    if revocable := await wait_for_confirmation(core, service.id):
+        findings = (revocable, *findings)
     transferred = core.catalog.service(service.id) or service
     before, after = (core.problems.find_backup_deadline(state, now()) for state in (service, transferred))
     if before and before.interval_s and not (after and after.interval_s):
         name = core.display_name(transferred)
         text = f"The scheduled backups of {name} have stopped, because only its owner's nodes make them."
         findings += (warn_about_service(name, kinds.BACKUPS_STOPPED, text, Fix("enable_backups")),)
-    return TransferServiceResponse(changed.copies, findings, is_offered=transferred.owner != owner)
+    is_offered = transferred.owner != owner
+    return TransferServiceResponse(changed.copies, findings, is_offered, is_revocable=revocable is not None)
 
 
 @routes.post(

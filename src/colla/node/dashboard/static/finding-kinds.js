@@ -16,6 +16,7 @@ const PANELS = new Map([
   ['upgrade_stalled', 'upgrade'],
   ['name_conflict', 'domains'],
   ['container_failing', 'service'],
+  ['transfer_not_final', 'service'],
   ['transfer_offered', 'service'],
 ])
 const NOTICES = [

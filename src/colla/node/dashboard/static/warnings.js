@@ -91,6 +91,9 @@ const labels = {
   restrictNodes: 'Restrict the nodes too',
   confirmRestrictNodes: service => `Keep ${service} off the nodes of members outside the audience?`,
   confirmOwnership: service => `Become the owner of ${service}?`,
+  confirmTransfer: service => `Become the owner of ${service}? The transfer is not final until an `
+    + 'administrator’s computer has confirmed it. Until then, the former owner can take the app back with '
+    + 'all that you store in it, and a warning here says so.',
   acceptTransfer: service => `Accept ${service}`,
   dismissalQuestions: {
     'offered-service': 'Hide the current offers? You do not become the owner.',
@@ -315,7 +318,7 @@ const SERVICE_BUTTONS = {
   // The key closes an open question if the service changes, so that a click accepts only what was read.
   accept_transfer: ({ fix: { value: code }, name, path, refresh }) => html`
     <${ActionButton} key=${code} label=${labels.acceptTransfer(name)} refresh=${refresh}
-      question=${labels.confirmOwnership(name)}
+      question=${labels.confirmTransfer(name)}
       action=${() => request('POST', `${path}/owner`, { code })} />`,
   rename_service: ({ name, path, refresh, ifAllowed }) => ifAllowed(html`
     <${Form} class="inline" submit=${labels.rename} refresh=${refresh}
