@@ -228,7 +228,7 @@ async def test_a_member_who_was_alone_recovers_from_the_repository(
         await browser.check_accessibility("recovery-alone")
         # She installs the app again first, and its backup in the same repository is the newest.
         await deploy_wiki(laptop, "wiki")
-        await laptop.run_colla("backup", "enable", "wiki", "--to", disk)
+        await laptop.run_colla("backup", "enable", "wiki", "--to", disk, "--yes")
         await wait_for_backup(laptop, "wiki")
         newest, lost = await laptop.ask(lambda client: client.list_backups(BackupListRequest("wiki")))
         assert newest.service_id != lost.service_id

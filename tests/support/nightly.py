@@ -123,6 +123,7 @@ PARTS: dict[str, tuple[str, ...]] = {
     ),
     "backups": ("tests/cluster/test_backups.py", "tests/unit/node/backups/"),
     "recovery": (
+        "tests/cluster/test_foreign_recovery_file.py",
         "tests/cluster/test_quiet_status.py",
         "tests/cluster/test_recovery.py",
         "tests/cluster/test_recovery_file.py",

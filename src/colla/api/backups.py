@@ -39,10 +39,19 @@ class BackupRepository(msgspec.Struct, frozen=True):
 
 
 class BackupEnableRequest(msgspec.Struct, frozen=True):
-    """A request to back up a service to `repository` every `interval_s` seconds."""
+    """A request to back up a service to `repository` every `interval_s` seconds.
+
+    Attributes:
+        trusts_recovery_file: The user's consent after the error `recovery_file_untrusted`, which says that
+            the node has the repository or its key only from a recovery file.
+        restored_from: The `service_id` of the backup from which the service was restored, if it is to
+            continue those backups. A request for all services ignores it.
+    """
 
     repository: BackupRepository
     interval_s: Annotated[float, Meta(ge=BACKUP_INTERVAL_S_MIN, le=BACKUP_INTERVAL_S_MAX)] = 86400.0
+    trusts_recovery_file: bool = False
+    restored_from: Annotated[str, Meta(pattern="^[0-9a-f]{0,64}$")] = ""
 
 
 class BackupScheduleInfo(msgspec.Struct, frozen=True):
@@ -209,6 +218,8 @@ class BackupRestoreResponse(msgspec.Struct, frozen=True):
         repository: Where its backups go on, or "" if it has none until they are enabled.
         size_bytes: The size of the files that its volume got.
         secrets: The names of the secrets that it got.
+        untrusted_repository: Where its backups can go on if the user trusts a recovery file, or "". See
+            `BackupEnableRequest`.
     """
 
     service: str
@@ -218,6 +229,7 @@ class BackupRestoreResponse(msgspec.Struct, frozen=True):
     repository: str = ""
     size_bytes: int = 0
     secrets: tuple[str, ...] = ()
+    untrusted_repository: str = ""
 
 
 class HostedRepositoryInfo(msgspec.Struct, frozen=True):

@@ -11,16 +11,19 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
+from msgspec.structs import replace
 
 from colla.api.backups import (
     BACKUP_CREDENTIALS,
     BACKUP_INTERVAL_S_MAX,
     BACKUP_INTERVAL_S_MIN,
     BackupEnableRequest,
+    BackupEnableResponse,
     BackupInfo,
     BackupListRequest,
     BackupRepository,
     BackupRestoreRequest,
+    BackupRestoreResponse,
     BackupScheduleInfo,
     HostedRepositoryChange,
 )
@@ -43,6 +46,7 @@ from colla.files.text_files import decode_text, read_stdin_lines
 from colla.model.errors import CollaError
 
 ID_CHARS = 8
+TRUST_QUESTION = "Did you save that recovery file yourself, and should new backups go there?"
 REPOSITORY_HELP = (
     "Where the backups are stored: member:NAME, node:NAME, a directory, sftp:USER@HOST:/PATH, "
     "or s3:https://HOST/BUCKET."
@@ -137,6 +141,7 @@ async def enable_backups(
         str, typer.Option("--every", metavar="DURATION", help="The time between backups.")
     ] = "1d",
     key_file: KeyFileOption = "",
+    yes: YesOption = False,
 ) -> None:
     """Schedule encrypted backups of a service, or of all your services.
 
@@ -144,6 +149,8 @@ async def enable_backups(
     restic. With member:NAME, a node of that member stores them, and cannot read them. For S3, set
     AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. The repository is created if it does not exist. Your recovery
     file opens it; if you have none, the command prints the backup key. Repeat it to change the settings.
+
+    The command asks before it uses a repository or a key that this node has only from a recovery file.
 
     Examples:
         colla backup enable photos --to member:ben
@@ -155,11 +162,16 @@ async def enable_backups(
     repository = _describe_repository(address, _read_key(key_file) if key_file else "")
     async with context.open_client() as client:
         await offer_restic(context.out)
-        with context.out.show_progress("Opening the repository"):
-            request = BackupEnableRequest(repository, interval_s)
-            enabled = await (
-                client.enable_all_backups(request) if for_all else client.enable_backups(name, request)
-            )
+        request = BackupEnableRequest(repository, interval_s)
+        try:
+            enabled = await _request_schedule(context, client, name, request)
+        except CollaError as error:
+            if error.code != "recovery_file_untrusted":
+                raise
+            context.out.warn(str(error))
+            context.confirm(TRUST_QUESTION, yes)
+            request = replace(request, trusts_recovery_file=True)
+            enabled = await _request_schedule(context, client, name, request)
         if for_all:
             await _note_services_of_others(context, client)
     context.out.warn(*enabled.schedule.findings)
@@ -184,6 +196,14 @@ async def enable_backups(
         "backup key opens the backups after the loss of your nodes:"
     )
     context.out.print_verbatim(enabled.backup_key)
+
+
+async def _request_schedule(
+    context: CommandContext, client: Client, name: str, request: BackupEnableRequest
+) -> BackupEnableResponse:
+    """Enable the backups of the service `name`, or of all services if it is empty."""
+    with context.out.show_progress("Opening the repository"):
+        return await (client.enable_backups(name, request) if name else client.enable_all_backups(request))
 
 
 def _warn_about_same_disk(context: CommandContext, address: str) -> None:
@@ -368,7 +388,8 @@ async def restore_backup(
 
     SERVICE is needed if the repository holds several services, and --id if several have had that name. This
     node tries every backup key that it has had, including those from a recovery file. If such
-    a key opens the repository and the original service is gone, the new one continues its backups.
+    a key opens the repository and the original service is gone, the new one continues its backups. The
+    command asks first if the repository or the key is only from a recovery file.
 
     Examples:
         colla backup restore --from member:ben
@@ -383,7 +404,9 @@ async def restore_backup(
             restored = await client.restore_backup(request)
             service = await client.get_service(restored.service)
             await wait_until_serving(context, client, service, require_new=False)
-    context.out.warn(*restored.findings)
+        context.out.warn(*restored.findings)
+        if restored.untrusted_repository and context.out.can_ask:
+            restored = await _offer_to_continue(context, client, request.source, restored)
     backups = (
         f"It has no backups of its own until you run `colla backup enable {service.name} --to REPOSITORY`."
     )
@@ -396,6 +419,27 @@ async def restore_backup(
         f"A backup has no key-value store. {backups}"
     )
     context.out.print_result(restored, service.url or service.name)
+
+
+async def _offer_to_continue(
+    context: CommandContext, client: Client, source: BackupListRequest, restored: BackupRestoreResponse
+) -> BackupRestoreResponse:
+    """Ask whether backups go on in the repository of a recovery file. Return `restored` with the outcome."""
+    if not context.out.ask_yes_no(TRUST_QUESTION, default=False):
+        return restored
+    credentials = source.repository.credentials if source.repository else {}
+    request = BackupEnableRequest(
+        BackupRepository(restored.untrusted_repository, credentials=credentials),
+        trusts_recovery_file=True,
+        restored_from=restored.backup.service_id,
+    )
+    try:
+        enabled = await _request_schedule(context, client, restored.service, request)
+    except CollaError as error:  # The restore itself has succeeded.
+        context.out.warn(f"Its backups could not be continued. {error}")
+        return restored
+    context.out.warn(*enabled.schedule.findings)
+    return replace(restored, repository=enabled.schedule.repository, untrusted_repository="")
 
 
 async def manage_hosted_repositories(

@@ -2,6 +2,7 @@
 
 Invariants:
 - Only a join token gives an identity. A name that is taken merely leads to the recovery file.
+- A recovery file never creates a member.
 - A node that has joined as somebody else leaves only after the group has admitted its replacement.
 """
 
@@ -75,9 +76,10 @@ async def join(
     serves phones on its LAN. With --contribute or --environments, or without a terminal, it asks nothing. You
     then join under your login name unless that is taken, and the node contributes only what the options say.
 
-    A recovery file brings back your membership, secrets and backups. Another node must be online. If none is
-    left, first create a group with the same name. If this computer has joined as somebody else, that
-    membership ends after you have confirmed what it loses.
+    A recovery file brings back your membership, secrets and backups. Use only one that you saved yourself,
+    because whoever supplied it can act as its member. Another node must be online. If none is left, first
+    create a group with the same name. If this computer has joined as somebody else, that membership ends
+    after you have confirmed what it loses.
 
     Examples:
         colla join
@@ -89,6 +91,7 @@ async def join(
         await _join_with_invite(context, source, options, given)
         return
     join_token = _select_join_token(source, _read_invite(context) if with_invite else source.join_token)
+    _warn_about_supplier(context, source)
     given = dataclasses.replace(given, member=source.member, timeout=given.timeout or RECOVERY_TIMEOUT_S)
     path = quote_argument(words[0]) if words else "FILE"
     if (directory := _find_joined_directory(context, source)) is None:
@@ -98,7 +101,7 @@ async def join(
         )
         with _explain_failed_join(source, path, last_resort):
             directory = await up.join_with_token(context, join_token, options, given)
-        await _start_recovery(context, directory, source)
+        await _recover_after_joining(context, directory, source)
         return
     await up.start_in_background(directory)
     try:
@@ -116,7 +119,7 @@ async def join(
             with _explain_failed_join(source, path, "This computer has kept its membership."):
                 replacement = await _admit_replacement(context, directory, join_token, given)
             await _replace_node(context, replacement, accepted, options, given)
-        await _start_recovery(context, directory, source)
+        await _recover_after_joining(context, directory, source)
         advise_on_stopped_apps(context, accepted)
 
 
@@ -209,6 +212,7 @@ async def _join_with_invite(
         if not context.out.ask_yes_no(f"Are you that {name}?", default=True):
             return invite, up.ask_member_name(context, "Which other name do you want?", "")
         file = _ask_for_file(context, name, invite)
+        _warn_about_supplier(context, file)
         return _select_join_token(file, invite), file.member
 
     try:
@@ -218,7 +222,7 @@ async def _join_with_invite(
             raise _refused_file_error(file, error) from None
         raise
     if file is not None:
-        await _start_recovery(context, directory, file)
+        await _recover_after_joining(context, directory, file)
     elif not context.out.json:
         context.out.note("Next, run `colla status` to see the group's apps.")
 
@@ -264,6 +268,26 @@ def _find_joined_directory(context: CommandContext, file: RecoveryFile) -> Path 
             if directory.name == file.group and not settings.join_token:
                 successor = directory
     return successor
+
+
+def _warn_about_supplier(context: CommandContext, file: RecoveryFile) -> None:
+    context.out.warn(
+        f"This file says that it gives the identity of the member {file.member}. Whoever supplied it can act "
+        "as that member, and read their secrets and backups. Use only a file that you saved yourself."
+    )
+
+
+async def _recover_after_joining(context: CommandContext, directory: Path, file: RecoveryFile) -> None:
+    """Start the recovery on a node that the file's token has admitted, under its member's real name."""
+    async with Client(directory) as client:
+        member = (await client.get_node()).member_name
+    if member != file.member:
+        # Anybody can edit the name in a file, and a member can be renamed.
+        context.out.warn(
+            f"The file names {file.member}, but it has given this computer the identity of {member}. Whoever "
+            f"supplied it can act as {member}. If you are not {member}, run `colla group leave`."
+        )
+    await _start_recovery(context, directory, replace(file, member=member))
 
 
 async def _start_recovery(context: CommandContext, directory: Path, file: RecoveryFile) -> None:

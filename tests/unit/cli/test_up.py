@@ -278,7 +278,7 @@ def test_join_takes_an_invite_or_a_recovery_file(
 ) -> None:
     is_invite = source == "invite file"
     token = join_token(time.time() + 99, own_node=not is_invite)
-    recovery = RecoveryFile(group="choir", member="anna", id="abcdef", join_token=token).encode()
+    recovery = RecoveryFile(group="choir", member="ana", id="abcdef", join_token=token).encode()
     monkeypatch.setattr(Client, "start_recovery", start_recovery := AsyncMock())
     (file := tmp_path / "file").write_text(f"echo {token} | colla join\n" if is_invite else recovery)
     result = colla("join", input=recovery) if source.endswith("stdin") else colla("join", file)

@@ -178,6 +178,7 @@ async def _list_schedules(call: ApiCall[None]) -> tuple[BackupScheduleInfo, ...]
     "services/{name}/backup-schedule",
     "not_owner",
     "no_volume",
+    "recovery_file_untrusted",
     *_RESTIC_ERRORS,
     *WRITE_ERRORS,
     dashboard="write",
@@ -187,7 +188,10 @@ async def _enable_backups(call: ApiCall[BackupEnableRequest]) -> BackupEnableRes
     service = call.resolve_service()
     backups = call.node.backups
     target = await _make_target(call, call.body.repository, create=True)
-    plan = await backups.enable(service, target, call.body.interval_s)
+    body = call.body
+    plan = await backups.enable(
+        service, target, body.interval_s, body.restored_from, trusts_file=body.trusts_recovery_file
+    )
     has_file = await _open_to_recovery_files(call, target.repository)
     info = backups.describe_schedule(service)
     info = replace(info, findings=(*info.findings, *await _check_backup_site(call, service)))
@@ -214,12 +218,14 @@ async def _get_default_schedule(call: ApiCall[None]) -> BackupScheduleInfo:
     return BackupScheduleInfo("", address, plan.interval_s, is_lost=bool(backups.find_former_host(plan)))
 
 
-@routes.post("default-backup-schedule", *_RESTIC_ERRORS, *WRITE_ERRORS, dashboard="write")
+@routes.post(
+    "default-backup-schedule", "recovery_file_untrusted", *_RESTIC_ERRORS, *WRITE_ERRORS, dashboard="write"
+)
 async def _enable_all_backups(call: ApiCall[BackupEnableRequest]) -> BackupEnableResponse:
     """Schedule backups of all the caller's services that have a volume, including later ones."""
     backups = call.node.backups
     target = await _make_target(call, call.body.repository, create=True)
-    plan = await backups.enable_all(target, call.body.interval_s)
+    plan = await backups.enable_all(target, call.body.interval_s, trusts_file=call.body.trusts_recovery_file)
     has_file = await _open_to_recovery_files(call, target.repository)
     left_out = sorted(
         call.core.display_name(service)
@@ -694,6 +700,11 @@ async def _continue_backups(
     try:
         await backups.enable(current, replace(target, backup_key=""), interval_s, origin)
     except CollaError as error:
+        if error.code == "recovery_file_untrusted":
+            text = f"Its backups do not go on without your consent. {error}"
+            warning = warn_about_service(restored.service, kinds.BACKUPS_STOPPED, text)
+            address = backups.format_address(target.repository)
+            return replace(restored, findings=(*restored.findings, warning), untrusted_repository=address)
         text = f"Its backups could not be continued. {error}"
         warning = warn_about_service(restored.service, kinds.BACKUPS_STOPPED, text, Fix("enable_backups"))
         return replace(restored, findings=(*restored.findings, warning))

@@ -182,6 +182,20 @@ class BackupPlanStore:
         found = (target for address in (repository, "") for target in targets if target.repository == address)
         return list(dict.fromkeys(target.backup_key for target in found))
 
+    def is_key_from_file(self, key: str) -> bool:
+        """Return whether a backup key is that of a recovery file which the member has used.
+
+        Only such keys have no repository. The escrow keeps that, so a later recovery knows them too.
+        """
+        return BackupTarget("", key) in self.list_targets()
+
+    def is_repository_from_file(self, repository: str) -> bool:
+        """Return whether a recovery file names a repository, and no plan of the member is known to have."""
+        if self.find_planned_key(repository):
+            return False
+        keys = [target.backup_key for target in self.list_targets() if target.repository == repository]
+        return bool(keys) and all(map(self.is_key_from_file, keys))
+
     def list_repositories(self) -> list[str]:
         """Return the repositories of all plans, also of disabled ones, and those from a recovery file."""
         planned = [plan.target.repository for plan in self.plans.values()]

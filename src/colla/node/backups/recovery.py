@@ -7,6 +7,8 @@ object. In case the group is lost too, each repository also gets a restic key wh
 Invariants:
 - Nothing new is encrypted to a file that this node knows to be revoked, or whose node was removed.
 - Only an escrow that the member's own nodes wrote counts, and using one never replaces a plan.
+- A file's own key and repositories only open backups, because anybody can make a file. `BackupService.enable`
+  needs the user's consent to write there.
 - A node keeps a file's private key only during a recovery, which lasts from the use of a file until a new
   one is saved after the old one has ended.
 """
@@ -98,11 +100,23 @@ class RecoveryState(msgspec.Struct, frozen=True):
 
 
 def read_seed(file: RecoveryFile) -> bytes:
-    """Return the private key in a recovery file. Raises `CollaError` (`bad_recovery_file`)."""
+    """Return the private key in a recovery file.
+
+    Raises:
+        CollaError: `bad_recovery_file` if its join token is damaged, or would create a new member.
+    """
     try:
-        return decode_join_token(file.join_token).seed
+        token = decode_join_token(file.join_token)
     except CollaError:
         raise CollaError("bad_recovery_file", "The recovery file is damaged.", FILE_HINT) from None
+    if not token.own_node:
+        text = (
+            "That is not a recovery file, because it holds an invite for a new member. Whoever made it knows "
+            "its backup key."
+        )
+        hint = "Do not use it. To join as a new member, ask for an ordinary invite."
+        raise CollaError("bad_recovery_file", text, hint)
+    return token.seed
 
 
 def derive_password(seed: bytes) -> str:
@@ -183,8 +197,9 @@ class RecoveryService:
         seed = read_seed(file)
         password = derive_password(seed)
         targets = [BackupTarget(known.address, password, known.credentials) for known in file.repositories]
-        await self._backups.store.keep_recovered_repositories(targets)
+        # This comes first, because it marks the repositories as those of a file.
         await self._backups.store.keep_recovered_keys([BackupTarget("", password)])
+        await self._backups.store.keep_recovered_repositories(targets)
         async with self._escrow_lock:
             await self._save(replace(self._state, seed=seed, started_s=self.started_s or time.time()))
         await self.exchange_escrows()

@@ -239,9 +239,14 @@ class BackupService:
                 service, replace(plan, changed_ms=changed_ms, node=self._core().identity.node)
             )
 
-    async def _open_or_create(self, target: BackupTarget, previous_key: str) -> tuple[BackupTarget, bool]:
+    async def _open_or_create(
+        self, target: BackupTarget, previous_key: str, *, trusts_file: bool
+    ) -> tuple[BackupTarget, bool]:
         """Return `target` with the key that a plan should have, and whether the repository was created."""
         address = target.repository
+        needs_consent = not (trusts_file or target.backup_key)
+        if needs_consent and self.store.is_repository_from_file(address):
+            raise self._untrusted_file_error(address)
         wanted_key = target.backup_key or self.store.find_planned_key(address)
         new_key = generate_backup_key()
         keys = [target.backup_key] if target.backup_key else self.store.list_keys(address)
@@ -255,6 +260,9 @@ class BackupService:
             if error.code not in ("no_repository", "repository_lost"):
                 raise
         else:
+            key = repository.target.backup_key
+            if needs_consent and key != wanted_key and self.store.is_key_from_file(key):
+                raise self._untrusted_file_error(address)
             return await self._choose_key(repository, target, wanted_key), False
         # The key is stored first, so that no failure leaves a repository that nobody can open.
         await self._coordinator.share_initial_key(address, new_key)
@@ -265,6 +273,14 @@ class BackupService:
             await repository.add_key(wanted_key)
         return replace(target, backup_key=wanted_key or new_key), True
 
+    def _untrusted_file_error(self, address: str) -> CollaError:
+        text = (
+            f"This node has the repository {self.format_address(address)} or its key only from a recovery "
+            "file. Whoever supplied that file could read new backups there, with their secrets."
+        )
+        hint = "Agree to that only if you saved the file yourself. Otherwise, choose another place."
+        return CollaError("recovery_file_untrusted", text, hint)
+
     async def _choose_key(
         self, repository: ResticRepository, target: BackupTarget, wanted_key: str
     ) -> BackupTarget:
@@ -273,15 +289,23 @@ class BackupService:
             if not await repository.list_snapshots():
                 await repository.add_key(wanted_key)  # Its creation was interrupted before this step.
             repository = await self.unlock_repository(target)
-        if any(key.current and key.recovery_file for key in await repository.list_keys()):
-            # A plan needs a key of its own, because that of a recovery file is removed when the file ends.
+        is_from_file = self.store.is_key_from_file(repository.target.backup_key)
+        if is_from_file or any(key.current and key.recovery_file for key in await repository.list_keys()):
+            # A plan needs a key of its own. That of a recovery file is removed when the file ends, and its
+            # supplier could open each repository to which the plan moves.
             target = replace(target, backup_key=generate_backup_key())
             await repository.add_key(target.backup_key)
             return target
         return repository.target
 
     async def enable(
-        self, service: Service, target: BackupTarget, interval_s: float, restored_from: str = ""
+        self,
+        service: Service,
+        target: BackupTarget,
+        interval_s: float,
+        restored_from: str = "",
+        *,
+        trusts_file: bool = False,
     ) -> BackupPlan:
         """Open or create the repository, and schedule backups to it.
 
@@ -290,13 +314,16 @@ class BackupService:
                 else a recovered one, the service's previous key or a new one. If it has no credentials and
                 the repository is unchanged, the previous ones are used.
             restored_from: As in `BackupPlan`.
+            trusts_file: Whether the user has agreed to a repository or a key from a recovery file.
 
         Raises:
             CollaError: `not_owner`, `no_volume`, `bad_option` for a repository inside the node's data
-                directory, or an error of `ResticRepository`, such as `wrong_key`.
+                directory, `recovery_file_untrusted`, or an error of `ResticRepository`, such as `wrong_key`.
         """
         self._require_owner(service)
-        return await self._enable(service.id, target, interval_s, restored_from)
+        if trusts_file and not target.credentials:
+            target = replace(target, credentials=self.store.find_credentials(target.repository))
+        return await self._enable(service.id, target, interval_s, restored_from, trusts_file=trusts_file)
 
     async def _enable(
         self,
@@ -305,6 +332,7 @@ class BackupService:
         interval_s: float,
         restored_from: str = "",
         *,
+        trusts_file: bool,
         included: Sequence[Service] = (),
     ) -> BackupPlan:
         if _is_inside(target.repository, self._directory.parent):
@@ -318,7 +346,8 @@ class BackupService:
             before = self.store.plans.get(service)
             if before and before.target.repository == target.repository and not target.credentials:
                 target = replace(target, credentials=before.target.credentials)
-            target, is_new = await self._open_or_create(target, before.target.backup_key if before else "")
+            previous_key = before.target.backup_key if before else ""
+            target, is_new = await self._open_or_create(target, previous_key, trusts_file=trusts_file)
             # The default plan changes last, so that repeating an interrupted call finds the other services.
             for changed in (*(other.id for other in included), service):
                 plan = self._make_plan(changed, target, interval_s)
@@ -328,14 +357,16 @@ class BackupService:
                 await self._set_plan(changed, plan)
         return plan
 
-    async def enable_all(self, target: BackupTarget, interval_s: float) -> BackupPlan:
+    async def enable_all(
+        self, target: BackupTarget, interval_s: float, *, trusts_file: bool = False
+    ) -> BackupPlan:
         """Like `enable`, for the member's present and later services. Return the default plan.
 
         A service that is backed up to a place of its own keeps that, unless it was a node that has left. One
         whose backups were disabled stays without them only if the default plan is enabled already.
 
         Raises:
-            CollaError: `bad_option` as in `enable`, or an error of `ResticRepository`.
+            CollaError: As `enable`, except `not_owner` and `no_volume`.
         """
         for planned in self._list_plan_ids():
             await self._synchronize(planned)
@@ -352,7 +383,9 @@ class BackupService:
         included = list(filter(is_included, self.list_own_services()))
         if not target.credentials:
             target = replace(target, credentials=self.store.find_credentials(target.repository))
-        return await self._enable(ALL_SERVICES, target, interval_s, included=included)
+        return await self._enable(
+            ALL_SERVICES, target, interval_s, trusts_file=trusts_file, included=included
+        )
 
     async def disable_all(self) -> list[Service]:
         """Disable the default plan and the backups of the services that follow it. Return those services.

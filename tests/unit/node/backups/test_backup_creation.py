@@ -121,6 +121,36 @@ async def test_three_commands_on_two_nodes_create_one_repository(
 
 @needs_restic
 @pytest.mark.extended
+async def test_the_key_of_a_recovery_file_never_becomes_that_of_a_plan(
+    nodes: OwnerNodes, target: BackupTarget
+) -> None:
+    desk = nodes.start(b"desk")
+    # The file's supplier does not mark the key as that of a file.
+    await desk.open_repository(replace(target, backup_key="known-to-the-supplier")).create()
+    await desk.store.keep_recovered_keys([BackupTarget("", "known-to-the-supplier")])
+    with pytest.raises(CollaError) as raised:
+        await enable(desk, b"wiki", target)
+    assert raised.value.code == "recovery_file_untrusted"
+    plan = await desk.enable(Mock(id=b"wiki", owner=b"anna"), target, 86400, trusts_file=True)
+    assert plan.target.backup_key != "known-to-the-supplier"
+
+
+async def test_the_repository_of_a_file_needs_consent_also_after_a_later_recovery(
+    nodes: OwnerNodes, target: BackupTarget
+) -> None:
+    desk = nodes.start(b"desk")
+    await desk.store.keep_recovered_keys([BackupTarget("", "of-the-file")])
+    await desk.store.keep_recovered_repositories([replace(target, backup_key="of-the-file")])
+    laptop = nodes.start(b"laptop")
+    await laptop.store.keep_recovered_keys(desk.store.list_targets())  # This is what an escrow holds.
+    for node in (desk, laptop):
+        with pytest.raises(CollaError) as raised:
+            await enable(node, b"wiki", target)
+        assert raised.value.code == "recovery_file_untrusted"
+
+
+@needs_restic
+@pytest.mark.extended
 @pytest.mark.parametrize("was_online", [True, False])
 async def test_another_node_continues_an_interrupted_creation(
     nodes: OwnerNodes, target: BackupTarget, was_online: bool

@@ -33,6 +33,7 @@ const labels = {
   backupKey: 'Backup key',
   wrongKey: 'That place already has backups, perhaps of an app that was removed. Enter the backup key that '
     + 'you saved for them, use your recovery file under Recovery, or choose another place.',
+  trust: 'I saved that recovery file myself, and new backups may go there',
   all: 'Back up all my apps, also later ones',
   allHint: 'An app that is backed up to another place keeps that place.',
   later: 'New apps',
@@ -153,14 +154,19 @@ function ScheduleForm({ path, status, volume, schedule, forAll, setEnabled, refr
   const external = schedule.is_lost || findHost(schedule.repository, status) ? '' : schedule.repository || ''
   const [chosen, choose] = useState(external ? '' : friends[0]?.member ?? '')
   const [typed, setTyped] = useState(external)
+  // The consent is only for the address about which the node has warned.
+  const [untrusted, setUntrusted] = useState(null)
   const friend = friends.find(({ member }) => member === chosen)
   const caveat = friend && sharesSite(chosen, volume, status) ? ` ${labels.sameSite(chosen)}` : ''
   const places = [...friends.map(({ member }) => [member, labels.friend(member)]), ['', labels.elsewhere]]
-  const save = async ({ address = friend.address, interval_s, backup_key, all, ...credentials }, form) => {
+  const save = async (fields, form) => {
+    const { address = friend.address, interval_s, backup_key, all, trust, ...credentials } = fields
     const given = Object.fromEntries(Object.entries(credentials).filter(([, value]) => value))
+    const repository = { address, backup_key, credentials: given }
     const enable = target => request('POST', target,
-      { repository: { address, backup_key, credentials: given }, interval_s: Number(interval_s) })
+      { repository, interval_s: Number(interval_s), trusts_recovery_file: Boolean(trust) })
       .catch(error => {
+        if (error.code === 'recovery_file_untrusted') setUntrusted(address)
         if (error.code !== 'wrong_key') throw error
         // The node's hint names an option of the command line.
         form.querySelector('details').open = true
@@ -188,5 +194,7 @@ function ScheduleForm({ path, status, volume, schedule, forAll, setEnabled, refr
     <details><summary>${labels.existing}</summary>
       <${Field} label=${labels.backupKey} name="backup_key" type="password" />
     </details>
+    ${untrusted === (friend?.address ?? typed) && html`
+      <${Field} label=${labels.trust} name="trust" type="checkbox" />`}
   <//>`
 }

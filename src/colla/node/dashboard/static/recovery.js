@@ -36,7 +36,8 @@ const labels = {
   finished: 'The recovery is finished, and the new file works. Keep it away from this computer.',
   onlyLocal: 'Only a browser on this node’s own computer can save or use a recovery file.',
   useTitle: 'Have you lost a computer?',
-  useHint: 'Choose the recovery file that you saved on it. This computer then gets your secrets and backups.',
+  useHint: 'Choose the recovery file that you saved on it. This computer then gets your secrets and backups. '
+    + 'Use only a file that you saved yourself, because whoever supplied it can act as its member.',
   rejoinHint: 'If other members’ nodes still run, leave this new group instead, and run '
     + '“colla join FILE” with the file.',
   use: 'Use a recovery file',

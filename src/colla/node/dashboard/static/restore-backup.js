@@ -1,8 +1,8 @@
 // The "Restore from a backup" view. It does not depend on a service's page, which is gone after a loss.
 
-import { request } from './api.js'
+import { request, servicePath } from './api.js'
 import { describeRepository } from './backups.js'
-import { Card, ErrorNotice, Field, Form, Item, serviceHref, useAction } from './components.js'
+import { ActionButton, Card, ErrorNotice, Field, Form, Item, serviceHref, useAction } from './components.js'
 import { capitalize, formatTime, texts } from './texts.js'
 import { html, useEffect, useState } from './vendor/preact-htm.js'
 import { describeFinding } from './warnings.js'
@@ -46,6 +46,8 @@ const labels = {
   notRunning: reason => `It is not running yet${reason ? `: ${reason}` : ''}.`,
   continues: place => `Its backups go on (${place}).`,
   noBackups: 'It has no backups until you turn them on.',
+  trust: 'Continue the backups there',
+  confirmTrust: 'Did you save that recovery file yourself, and should new backups go there?',
   elsewhere: 'Look in another place',
   repository: 'Where the backups are',
   repositoryHint: 'member:NAME for a friend’s node, a directory such as /mnt/disk/backups, '
@@ -85,7 +87,7 @@ export function BackupList({ status, refresh, isRecovering, sources = [] }) {
     search(found?.repository)
   }, [revision, busy])
   const onRestored = response => {
-    setRestored(before => [...before, response])
+    setRestored(before => [...before, { ...response, credentials: found.repository?.credentials }])
     refresh()
     search(found.repository)
   }
@@ -95,7 +97,7 @@ export function BackupList({ status, refresh, isRecovering, sources = [] }) {
   return html`
     ${isNothingLost && html`<div class="notice good">${labels.noneLost}</div>`}
     <div role="status">${restored.map(response => html`
-      <${Restored} ...${response} status=${status} />`)}</div>
+      <${Restored} ...${response} status=${status} onContinued=${() => search(found.repository)} />`)}</div>
     <${ErrorNotice} error=${error} />
     ${found?.findings.map(({ text, hint }) => html`<${ErrorNotice} error=${{ message: text, hint }} />`)}
     ${found?.histories.length > 0 && html`<ul class="list divided" aria-label=${labels.title}>${
@@ -112,14 +114,24 @@ export function BackupList({ status, refresh, isRecovering, sources = [] }) {
 }
 
 /** The outcome of a restore. It follows the app's state, because no node may be able to start the app. */
-function Restored({ service, repository, findings, size_bytes, backup, status }) {
+function Restored({ service, size_bytes, backup, status, credentials, onContinued, ...response }) {
+  const [{ repository, findings, untrusted_repository: address }, setOutcome] = useState(response)
+  const trust = async () => {
+    const { schedule } = await request('POST', `${servicePath(service)}/backup-schedule`,
+      { repository: { address, credentials }, trusts_recovery_file: true, restored_from: backup.service_id })
+    const others = findings.filter(({ code }) => code !== 'backups_stopped')
+    setOutcome({ repository: schedule.repository, findings: others })
+    onContinued()
+  }
   const state = status.services.find(({ name }) => name === service)?.state
   return html`<div class=${state?.is_serving ? 'notice good' : 'notice'}>
     <span>${labels.restored} <a href=${serviceHref(service)}>${service}</a>. ${
       texts.broughtBack(size_bytes, backup)} ${
       state?.is_serving ? labels.running : labels.notRunning(state?.message)} ${
       repository ? labels.continues(describeRepository(repository, status)) : labels.noBackups} ${
-      describeFindings(findings)}</span></div>`
+      describeFindings(findings)}</span>
+    ${address && html`<div class="buttons"><${ActionButton} label=${labels.trust} action=${trust}
+      question=${labels.confirmTrust} /></div>`}</div>`
 }
 
 function RepositoryForm({ load }) {
