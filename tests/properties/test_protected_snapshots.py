@@ -463,7 +463,7 @@ async def snapshots(siege: Siege) -> held.HeldSnapshots:
     core: Any = SimpleNamespace(
         identity=SimpleNamespace(node=siege.victim.node, group=b"g"),
         membership=SimpleNamespace(owner_of=lambda node: ANNA),
-        context=SimpleNamespace(online_peers=list),
+        context=SimpleNamespace(online_peers=list, find_share_holder=lambda service, creator: creator),
         problems=SimpleNamespace(list_open=list),
         set_aside=SimpleNamespace(list_all=list),
         node_name=bytes.hex,

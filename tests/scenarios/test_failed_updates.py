@@ -268,5 +268,6 @@ def test_change_beside_the_program_neither_ends_an_update_nor_is_undone_with_it(
     shop.wait_for("")
     restored = shop.get_service()
     version = restored.specification.version
-    assert restored.specification == replace(changed.specification, command=(), version=version)
+    expected = replace(changed.specification, command=(), version=version)
+    assert restored.specification == replace(expected, signatures=restored.specification.signatures)
     assert restored.origins.flags == changed.origins.flags

@@ -176,7 +176,8 @@ def test_the_files_of_a_release_are_in_use() -> None:
     publish(group, group[0], release)
     references = group[1].core.repository._references
     assert references.objects() == {release.bundle.object: 10}
-    assert list(references.object_owners()) == [(release.bundle.object, group.get_owner(group[0]).id)]
+    owners = references.object_owners(group[0].core.context.find_share_holder)
+    assert list(owners) == [(release.bundle.object, group.get_owner(group[0]).id)]
 
 
 def holds_lock(group: SimGroup, host: SimHost) -> bool:

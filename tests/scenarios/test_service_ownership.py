@@ -38,7 +38,7 @@ from colla.model.record import (
     encode_body,
     sign_record,
 )
-from colla.model.service import AllowedNodes, SecretText, Service, VolumeSpec
+from colla.model.service import AllowedNodes, SecretText, Service, SignedSpecification, VolumeSpec
 from colla.model.text import format_size
 from colla.node.api.diagnostics import list_name_conflicts
 from colla.node.api.snapshots import list_takeover_warnings
@@ -97,6 +97,13 @@ def get_agreed(group: SimGroup, service: ServiceId) -> Service:
     first, *others = (host.core.catalog.service(service) for host in group.get_up_hosts())
     assert first is not None and all(other == first for other in others)
     return first
+
+
+def with_authors_of(accepted: Service, shown: SignedSpecification) -> SignedSpecification:
+    """Return the version that was shown as it is after its acceptance, which changes only its authors."""
+    authors = accepted.specification.authors
+    assert {author.member for author in authors} == {accepted.owner}
+    return replace(shown, authors=authors, signatures=accepted.specification.signatures)
 
 
 def get_member(group: SimGroup, host: SimHost) -> MemberId:
@@ -174,7 +181,8 @@ def test_each_owner_can_transfer_and_the_changes_of_all_stay(group: SimGroup) ->
         group.transfer(shop, group[owner], group[recipient])
         after = get_agreed(group, shop)
         assert after.owner == get_member(group, group[recipient])
-        assert (after.specification, after.replicas, after.conflicts) == (before.specification, step + 2, ())
+        assert after.specification == with_authors_of(after, before.specification)
+        assert (after.replicas, after.conflicts) == (step + 2, ())
         assert after.secrets == before.secrets and len(after.secrets) == step + 1
 
 
@@ -324,6 +332,8 @@ def test_a_transferred_service_loses_host_root_on_its_creators_node(
     group.run(5.0)
     if is_returned:
         # The other member can return it with a program of their choice.
+        theirs = replace(group[2].core.catalog.service(shop).specification, command=("theirs",))
+        assert isinstance(group.call(group[2], ModifyService(shop, theirs)), ServiceWritten)
         group.transfer(shop, group[2], creator)
         group.run(5.0)
         assert creator.core.catalog.service(shop).owner == get_member(group, creator)
@@ -511,7 +521,11 @@ def test_a_change_that_is_concurrent_with_the_acceptance_does_not_count(group: S
     converge(group)
     after = get_agreed(group, gift)
     assert after == replace(
-        shown, adopted_by=get_member(group, anna), activated_ms=after.activated_ms, origins=after.origins
+        shown,
+        specification=with_authors_of(after, shown.specification),
+        adopted_by=get_member(group, anna),
+        activated_ms=after.activated_ms,
+        origins=after.origins,
     )
 
 
@@ -633,7 +647,8 @@ def test_an_acceptance_waits_for_an_update_and_fixes_its_outcome(
     )
     forge_outcome(eve, gift, later)
     converge(group)
-    assert get_agreed(group, gift).specification == shown
+    after = get_agreed(group, gift)
+    assert after.specification == with_authors_of(after, shown)
 
 
 @pytest.mark.parametrize("shift", range(3))

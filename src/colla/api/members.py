@@ -172,10 +172,13 @@ class TransferServiceRequest(msgspec.Struct, frozen=True):
 
     Attributes:
         code: Accepts an offer to the caller instead. It comes from the fix `accept_transfer` of a finding.
+        trust: With `code`, lets that version run like the caller's own programs, which can mean weaker
+            isolation or the host's root.
     """
 
     member: str = ""
     code: str = ""
+    trust: bool = False
 
 
 class DelegatesRequest(msgspec.Struct, frozen=True):

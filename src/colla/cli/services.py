@@ -366,6 +366,22 @@ async def rename(
     report_group_change(context, response, f"Renamed {name} to {new}.")
 
 
+AcceptOption = Annotated[
+    str,
+    typer.Option(
+        "--accept", metavar="CODE", help="Accept the offered version. `colla status` shows the code."
+    ),
+]
+TrustOption = Annotated[
+    bool,
+    typer.Option(
+        "--trust",
+        help="With --accept: run it like your own programs, even with weaker isolation or as the host's "
+        "root.",
+    ),
+]
+
+
 async def configure_service(
     context: CommandContext,
     service: ServiceArgument,
@@ -379,12 +395,8 @@ async def configure_service(
             autocompletion=complete_members,
         ),
     ] = "",
-    code: Annotated[
-        str,
-        typer.Option(
-            "--accept", metavar="CODE", help="Accept the offered version. `colla status` shows the code."
-        ),
-    ] = "",
+    code: AcceptOption = "",
+    trust: TrustOption = False,
     delegates: Annotated[
         list[str] | None,
         typer.Option(
@@ -435,6 +447,8 @@ async def configure_service(
         raise typer.BadParameter(
             "pass exactly one of --audience, --own-login, --owner, --accept, --delegate and --prefer"
         )
+    if trust and not code:
+        raise typer.BadParameter("pass --trust only with --accept")
     async with context.open_client() as client:
         if audience:
             change = await client.set_audience(service, audience)
@@ -451,11 +465,13 @@ async def configure_service(
             response = await client.set_delegates(service, members)
             report_group_change(context, response, text if members else f"{service} has no delegates now.")
         else:
-            await _transfer(context, client, service, "" if owner == "me" else owner, code)
+            await _transfer(context, client, service, "" if owner == "me" else owner, code, trust=trust)
 
 
-async def _transfer(context: CommandContext, client: Client, name: str, member: str, code: str) -> None:
-    response = await client.transfer_service(name, member, code=code)
+async def _transfer(
+    context: CommandContext, client: Client, name: str, member: str, code: str, *, trust: bool
+) -> None:
+    response = await client.transfer_service(name, member, code=code, trust=trust)
     offered = f"Offered {name} to {member}, who must accept it. Their status shows how."
     text = offered if response.is_offered else f"{name} belongs to {member or 'you'}."
     if response.is_revocable:

@@ -573,7 +573,7 @@ class Client:
         return await self._call("POST", path, GroupChangeResponse, RenameRequest(name))
 
     async def transfer_service(
-        self, service: str, member: str = "", *, code: str = ""
+        self, service: str, member: str = "", *, code: str = "", trust: bool = False
     ) -> TransferServiceResponse:
         """Offer a service to `member`, take it over, or accept it. See `TransferServiceRequest`.
 
@@ -581,7 +581,9 @@ class Client:
             CollaError: `not_owner`, `not_found` or `busy`.
         """
         path = f"services/{_quote_segment(service)}/owner"
-        return await self._call("POST", path, TransferServiceResponse, TransferServiceRequest(member, code))
+        return await self._call(
+            "POST", path, TransferServiceResponse, TransferServiceRequest(member, code, trust)
+        )
 
     async def move_service(self, service: str, node: str) -> MoveResult:
         """Move one replica of a service to `node` in a planned switchover, and wait until it is ready there.

@@ -97,6 +97,7 @@ from colla.core.records.anti_entropy import AntiEntropyScheduler, AntiEntropySes
 from colla.core.records.gossip import Multicast, RecordsPush, RecordWriter
 from colla.core.records.record_set import RecordSet
 from colla.core.records.topic import RecordQuota, subjects_quota
+from colla.core.services.authorship import VersionSigner
 from colla.core.services.ballots import ServiceReactivator
 from colla.core.services.catalog import ServiceCatalog
 from colla.core.services.catalog_editor import CatalogEditor
@@ -242,7 +243,10 @@ class Core:
         record_set.limit_members(self.membership.nodes_sharing_quota, config.quotas.member_bytes)
         self.catalog = ServiceCatalog(record_set, self.membership, record_set.quarantine)
         self.names = ObjectNames(record_set, self.membership, self.catalog, record_set.quarantine)
-        self.catalog_editor = CatalogEditor(self.catalog, self.membership, self.names.current_frontiers)
+        self.signer = VersionSigner(self.identity, self.membership)
+        self.catalog_editor = CatalogEditor(
+            self.catalog, self.membership, self.names.current_frontiers, self.signer
+        )
         self.sessions = AntiEntropySessions(identity, config.records, rng, outbox, record_set)
         # A forwarding node can forge the origin, so multicast may carry only self-authenticating messages.
         carried = MessageCodec((RecordsPush, PresenceUpdate), config.frame_bytes_max)

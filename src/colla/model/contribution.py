@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping
+from functools import partial
 from ipaddress import ip_address, ip_network
 from typing import Annotated, Final
 
@@ -17,7 +18,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import KEY_BYTES, MemberId
 from colla.model.kubernetes import KUBERNETES
 from colla.model.runtimes import InstalledRuntimes
-from colla.model.service import BYTES_MAX, CPUS_MAX, SignedSpecification
+from colla.model.service import BYTES_MAX, CPUS_MAX, UNKNOWN_MEMBER, Author, SignedSpecification
 from colla.model.text import escape_controls
 
 SITE_LABEL = "site"
@@ -235,6 +236,10 @@ class Contribution(msgspec.Struct, frozen=True):
         is_denied = self.own_only or member_id in self.denied_members or name in self.denied_members
         return not is_denied and (not self.allowed_members or member_id in self.allowed_members)
 
+    def trusts_member(self, member: MemberId, owner: MemberId | None) -> bool:
+        """Return whether `member` is the node's `owner` or one of its `allowed_members`."""
+        return member == owner or member.hex() in self.allowed_members
+
     def label(self, name: str) -> str:
         """Return the value of a label such as `site`, or "" if it is not set."""
         return dict(self.labels).get(name, "")
@@ -339,8 +344,8 @@ def check_policy(
 
     The rules cover members, labels, Internet access, the number of processes, and isolation, but not free
     capacity. The node enforces them itself, and schedulers use this function to predict its answer. The
-    limits on processes and isolation apply only to members who neither own the node nor are in
-    `allowed_members`.
+    rules for members must admit all of the specification's `authors`. The limits on processes and isolation
+    apply if any of them is untrusted (see `find_untrusted_author`).
 
     Args:
         contribution: The node's offer of resources, which contains the rules.
@@ -349,20 +354,25 @@ def check_policy(
             only an id can allow it.
         isolation: The isolation level of the service's runtime on the node, or None to skip that check.
     """
-    own = specification.owner == owner
-    names = (specification.owner.hex(), owner_name)
-    if contribution.own_only and not own:
-        return PolicyRefusal("own_only", "the owner runs only their own services")
-    named = specification.owner.hex() in contribution.allowed_members
-    if contribution.allowed_members and not named:
-        return PolicyRefusal("member_not_allowed", "the owner does not allow this member's services")
-    if specification.limits.processes > UNTRUSTED_PROCESSES_MAX and not (own or named):
-        return PolicyRefusal(
-            "too_many_processes",
-            f"other members' services are limited to {UNTRUSTED_PROCESSES_MAX} processes",
-        )
-    if any(name in contribution.denied_members for name in names):
-        return PolicyRefusal("member_denied", "the owner denies this member's services")
+    authors = specification.list_authors()
+    refuse = partial(_refuse_author, specification)
+    others = [author for author in authors if author.member != owner]
+    if contribution.own_only and others:
+        return refuse("own_only", "the owner runs only their own services", others[0])
+    unlisted = [author for author in authors if author.member.hex() not in contribution.allowed_members]
+    # The node's owner has to be listed only for their own services, and not for their share in another's.
+    unlisted = [author for author in unlisted if author.member != owner or author.role == "owner"]
+    if contribution.allowed_members and unlisted:
+        return refuse("member_not_allowed", "the owner does not allow this member's services", unlisted[0])
+    untrusted = find_untrusted_author(contribution, owner, specification)
+    if specification.limits.processes > UNTRUSTED_PROCESSES_MAX and untrusted:
+        text = f"other members' services are limited to {UNTRUSTED_PROCESSES_MAX} processes"
+        return refuse("too_many_processes", text, untrusted)
+    for author in authors:
+        names = (author.member.hex(), author.name, owner_name if author.role == "owner" else "")
+        # An unknown author may be the very member who is denied.
+        if any(name in names or author.member == UNKNOWN_MEMBER for name in contribution.denied_members):
+            return refuse("member_denied", "the owner denies this member's services", author)
     if contribution.allowed_labels and not any(
         label in contribution.allowed_labels for label in specification.labels.items()
     ):
@@ -375,47 +385,64 @@ def check_policy(
             return PolicyRefusal(
                 "label_denied", f"the owner denies services that request {format_label(label)}"
             )
-    if isolation == HOST_ROOT_ISOLATION and not own and contribution.root_containers is not True:
+    foreign = [author for author in authors if author.member != owner or author.is_adopted]
+    if isolation == HOST_ROOT_ISOLATION and foreign and contribution.root_containers is not True:
         engine = "cluster" if KUBERNETES in contribution.environments else "Docker"
-        return PolicyRefusal(
-            "root_containers",
-            f"its {engine} gives containers the host's root, so it runs only its owner's containers",
-        )
-    if (
-        isolation is not None
-        and not own
-        and not named
-        and is_weaker_isolation(isolation, contribution.min_isolation)
-    ):
-        return PolicyRefusal(
-            "isolation",
+        text = f"its {engine} gives containers the host's root, so it runs only its owner's containers"
+        return refuse("root_containers", text, foreign[0])
+    if isolation is not None and untrusted and is_weaker_isolation(isolation, contribution.min_isolation):
+        text = (
             f"the owner requires {contribution.min_isolation} or stronger isolation for untrusted services, "
-            f"not {isolation}",
+            f"not {isolation}"
         )
+        return refuse("isolation", text, untrusted)
     return None
 
 
+def find_untrusted_author(
+    contribution: Contribution, owner: MemberId | None, specification: SignedSpecification
+) -> Author | None:
+    """Return an author of a version who keeps it from the weaker isolation that a node grants, or None.
+
+    The node grants it to the own work of its `owner` and of its `allowed_members`.
+    """
+    for author in specification.list_authors():
+        if author.is_adopted or not contribution.trusts_member(author.member, owner):
+            return author
+    return None
+
+
+def _refuse_author(specification: SignedSpecification, code: str, rule: str, author: Author) -> PolicyRefusal:
+    """Return a refusal that names the author to whom `rule` applies, unless the creator owns the service."""
+    name = author.name or "a former member"
+    what = escape_controls(author.setting) if "." in author.setting else "program"
+    if author.role == "command":
+        return PolicyRefusal(code, f"{rule}, and the request comes from {name}")
+    if author.role == "owner":
+        is_creator = author.member == specification.owner
+        return PolicyRefusal(code, rule if is_creator else f"{rule}, and it now belongs to {name}")
+    if author.member == UNKNOWN_MEMBER:
+        return PolicyRefusal(code, f"{rule}, and nobody has signed its {what}")
+    if author.is_adopted:
+        return PolicyRefusal(code, f"{rule}, and {name} accepted its {what} without --trust")
+    return PolicyRefusal(code, f"{rule}, and {name} wrote its {what}")
+
+
 def check_unbounded_policy(
-    contribution: Contribution, owner: MemberId | None, service_owner: MemberId
+    contribution: Contribution, owner: MemberId | None, specification: SignedSpecification
 ) -> PolicyRefusal | None:
     """Decide whether a service may run on a node whose runtime cannot limit its memory and processes.
 
-    It may if `service_owner` is the node's `owner` or is in the node's `allowed_members`, or if the node
-    allows unsandboxed programs.
+    It may if the node trusts all of its authors, or allows unsandboxed programs.
 
     Returns:
         None if it may run, or else the reason for refusing it.
     """
-    if (
-        service_owner == owner
-        or service_owner.hex() in contribution.allowed_members
-        or contribution.unsandboxed
-    ):
+    untrusted = find_untrusted_author(contribution, owner, specification)
+    if untrusted is None or contribution.unsandboxed:
         return None
-    return PolicyRefusal(
-        "unbounded",
-        "the node cannot enforce resource limits for it, so it runs only its owner's services",
-    )
+    text = "the node cannot enforce resource limits for it, so it runs only its owner's services"
+    return _refuse_author(specification, "unbounded", text, untrusted)
 
 
 class PolicyRefusal(msgspec.Struct, frozen=True):
@@ -433,6 +460,11 @@ class PolicyRefusal(msgspec.Struct, frozen=True):
     needed: str = ""
 
 
+MEMBER_REFUSALS = (
+    *("own_only", "member_not_allowed", "member_denied", "too_many_processes"),
+    *("root_containers", "isolation", "unbounded"),
+)
+"""The refusal codes that depend on who owns a service, and on who wrote it."""
 TRANSIENT_REFUSALS = (
     "failed",
     "backing_off",

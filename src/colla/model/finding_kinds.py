@@ -512,6 +512,7 @@ COPY_DAMAGED: Final = FindingKind("copy_damaged", dismissal=None, grouping=None,
 DAMAGED_DATABASE_KEPT: Final = FindingKind("damaged_database_kept", dismissal=None, grouping=None)
 DISK_TOO_SMALL: Final = FindingKind("disk_too_small", dismissal=None, grouping=None)
 EXCLUDED_WRITER: Final = FindingKind("excluded_writer", dismissal=None, grouping=None)
+TRANSFER_LOSES_NODES: Final = FindingKind("transfer_loses_nodes", dismissal=None, grouping=None)
 FREEZE_FAILED: Final = FindingKind("freeze_failed", dismissal=None, grouping=None)
 METADATA_NOT_RESTORED: Final = FindingKind("metadata_not_restored", dismissal=None, grouping=None)
 MODE_CHANGE_PENDING: Final = FindingKind("mode_change_pending", dismissal=None, grouping=None)

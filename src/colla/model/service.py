@@ -566,6 +566,45 @@ class EncryptedVariables(msgspec.Struct, frozen=True, array_like=True):
     access: AccessRevisions = AccessRevisions()
 
 
+UNKNOWN_MEMBER = MemberId(b"")
+"""The author of a part that has no valid signature. Only rules that admit everybody admit it."""
+PART_DIGEST_BYTES = 16
+AuthorRole = Literal["owner", "program", "secret", "command"]
+
+
+class Author(msgspec.Struct, frozen=True, array_like=True):
+    """A member whom a node's rules must admit before it runs a version of a service.
+
+    Attributes:
+        role: Whether the member owns the service, wrote its program or a secret, or runs a command in it.
+        setting: The path of one setting or secret that the member wrote.
+        name: The member's name, or "" if they have left.
+        is_adopted: Whether the member only accepted another's work, without trusting it like their own.
+    """
+
+    member: Annotated[MemberId, Meta(max_length=32)]
+    role: AuthorRole
+    setting: str = ""
+    name: str = ""
+    is_adopted: bool = False
+
+
+class PartSignature(msgspec.Struct, frozen=True, array_like=True):
+    """A node's statement that its member wrote or adopted some parts of a service (see `authorship`).
+
+    Attributes:
+        parts: The digests of those parts.
+        coauthors: Who else wrote them, if they were copied from another version or service.
+        is_adopted: See `Author`.
+    """
+
+    node: Annotated[NodeId, Meta(max_length=32)]
+    parts: tuple[bytes, ...]
+    coauthors: tuple[Author, ...] = ()
+    is_adopted: bool = False
+    signature: bytes = b""
+
+
 class SignedSpecification(Specification, frozen=True, kw_only=True):
     """One version of a service's definition, as it is stored in the group's signed, replicated state.
 
@@ -576,6 +615,9 @@ class SignedSpecification(Specification, frozen=True, kw_only=True):
         object_bytes: The size of those files.
         encrypted_variables: The values for which the variables have only placeholders.
         setup_marker: The random value that a copy of the volume must have while `own_login` is `ready`.
+        signatures: Prove who wrote its program.
+        authors: The present owner, and then who wrote its program and its secrets. The catalog computes this
+            from the signatures and the records, and never reads what a record claims.
     """
 
     owner: MemberId
@@ -584,6 +626,17 @@ class SignedSpecification(Specification, frozen=True, kw_only=True):
     object_bytes: _Bytes
     encrypted_variables: Annotated[tuple[EncryptedVariables, ...], Meta(max_length=ENCRYPTED_SETS_MAX)] = ()
     setup_marker: SetupMarker = b""
+    signatures: tuple[PartSignature, ...] = ()
+    authors: tuple[Author, ...] = ()
+
+    def list_authors(self) -> tuple[Author, ...]:
+        """Return `authors`, or only the creator for a version that is not in the catalog yet."""
+        return self.authors or (Author(self.owner, "owner"),)
+
+    @property
+    def present_owner(self) -> MemberId:
+        """The member who owned the service when the catalog computed `authors`."""
+        return self.list_authors()[0].member
 
     @property
     def unsigned(self) -> Specification:

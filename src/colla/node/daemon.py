@@ -259,7 +259,9 @@ class NodeDaemon:
             lambda token: build_workload_access(run_directory, token),
             self.identity.secret.seed,
             volumes=self.volumes,
-            get_allowance=lambda member: self.core.executor.get_allowance(member),
+            get_allowance=lambda service, creator: self.core.executor.get_allowance(
+                self.core.context.find_share_holder(service, creator)
+            ),
             is_trusted=lambda service: self.core.executor.is_trusted(service),
             own_address=lambda service: self.tunnels.find_own_address(service),
             find_base_url=lambda service: self.tunnels.find_base_url(service),
@@ -313,10 +315,11 @@ class NodeDaemon:
             known = self.core.catalog.service(service)
             return known.specification.volume.max_size_bytes if known and known.specification.volume else 0
 
-        def find_share(creator: MemberId) -> tuple[MemberId, float]:
-            charged = self.core.context.quota_member(creator)
+        def find_share(service: ServiceId, creator: MemberId) -> tuple[MemberId, float]:
+            holder = self.core.context.find_share_holder(service, creator)
+            charged = self.core.context.quota_member(holder)
             share = self.core.contribution.share
-            return charged or creator, share.disk_bytes if charged and share else math.inf
+            return charged or holder, share.disk_bytes if charged and share else math.inf
 
         def can_mount(service: ServiceId) -> bool:
             known = self.core.catalog.service(service)

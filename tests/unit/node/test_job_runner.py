@@ -50,7 +50,9 @@ class FakeJobHost:
             identity=SimpleNamespace(node=ME),
             catalog=SimpleNamespace(services=lambda: [service], service=lambda _: service),
             jobs=SimpleNamespace(read_history=lambda *_: self.history),
-            executor=SimpleNamespace(replicas=lambda: [SimpleNamespace(id=b"r", phase=self.phase)]),
+            executor=SimpleNamespace(
+                replicas=lambda: [SimpleNamespace(id=b"r", phase=self.phase)], check_job=lambda *_: None
+            ),
             dispatcher=SimpleNamespace(locations=lambda *_: self.locations),
             context=SimpleNamespace(
                 records=SimpleNamespace(

@@ -105,7 +105,8 @@ class FakeCluster(RpcNetwork):
             identity=SimpleNamespace(node=me),
             node_name=lambda node: node.decode(),
             contribution=gives,
-            executor=SimpleNamespace(replicas=list),
+            member_name=bytes.hex,
+            executor=SimpleNamespace(replicas=list, check_command=lambda service, authors: None),
             presence=SimpleNamespace(entry=lambda node: None),
             catalog=SimpleNamespace(
                 service=lambda service: (

@@ -20,6 +20,9 @@ from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
 from colla.model.runtimes import find_missing_runtimes, format_missing_runtimes
 from colla.model.service import SignedSpecification
 
+STRONGEST_ISOLATIONS = {"process": "bubblewrap", "container": "container"}
+"""The best isolation of each built-in environment that executes programs. Nodes do not announce theirs."""
+
 
 class ExecutorCapacity(msgspec.Struct, frozen=True, array_like=True):
     """The resources that an executor contributes, and how much of them its replicas have reserved.
@@ -97,7 +100,7 @@ def unfit_reason(
     if labels:
         return PolicyRefusal("label_missing", f"it lacks the label {labels[0]}", labels[0])
     is_host_root = specification.environment == "container" and contribution.root_containers is False
-    isolation = HOST_ROOT_ISOLATION if is_host_root else None
+    isolation = HOST_ROOT_ISOLATION if is_host_root else STRONGEST_ISOLATIONS.get(environment)
     refused = check_policy(contribution, candidate.member, specification, owner_name, isolation)
     if refused is not None:
         return refused

@@ -326,6 +326,16 @@ class Context:
         ranked = rank_nodes_by_hash(object_id, self.presence.nodes_with_agent(AgentKind.REPOSITORY))
         return spread_nodes(spread_nodes(ranked, self.membership.owner_of), self.site_of)
 
+    def find_share_holder(self, service: ServiceId, creator: MemberId) -> MemberId:
+        """Return the member whose share of this node a service uses, also after it was purged.
+
+        That is its creator, so that a transfer frees no share. The creator has no share on their own node, so
+        there it is the present owner.
+        """
+        known = self.catalog.service(service)
+        is_own_node = creator == self.membership.owner_of(self.me)
+        return known.owner if known is not None and is_own_node else creator
+
     def quota_member(self, member: MemberId) -> MemberId | None:
         """Return the member against whose quota on this node the resources that `member` uses are counted.
 

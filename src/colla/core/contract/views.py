@@ -105,6 +105,9 @@ class MembershipView(Protocol):
         """Return the name of a current or former node, or a prefix of its id if it was never admitted."""
 
     def owner_of(self, node: NodeId) -> MemberId | None: ...
+    def last_owner_of(self, node: NodeId) -> MemberId | None:
+        """Return the current or former member who owns or owned `node`, or None if it was never admitted."""
+
     def role_of(self, node: NodeId) -> Role | None:
         """Return the role of the node's owner, or None if the node belongs to no member."""
 

@@ -148,6 +148,10 @@ class Membership:
         owner = self.owner_of(node)
         return self.role(owner) if owner is not None else None
 
+    def last_owner_of(self, node: NodeId) -> MemberId | None:
+        ownership = self._roster.roles.ownership_of(node)
+        return ownership[1] if ownership is not None else None
+
     def sponsor_of(self, node: NodeId) -> MemberId | None:
         return self._roster.sponsor_of(node)
 

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Annotated, TypeAlias
 
 import msgspec
@@ -206,10 +206,12 @@ class ObjectNames:
                     found[version.binding.object] = version.binding.stored_bytes
         return found
 
-    def object_owners(self) -> Iterator[tuple[ObjectId, MemberId]]:
+    def object_owners(
+        self, find_share_holder: Callable[[ServiceId, MemberId], MemberId]
+    ) -> Iterator[tuple[ObjectId, MemberId]]:
         """Yield (object, member) for each object that a name uses, with the member whose quota it counts for.
 
-        That is the member who wrote the name or, for a name in a service's namespace, the service's creator.
+        That is the member who wrote the name or, for a name in a service's namespace, its share holder.
         """
         for key, entry in self._entries.items():
             service = self._catalog.service(ServiceId(key.subject[:-SUBJECT_BYTES]))
@@ -217,7 +219,9 @@ class ObjectNames:
                 if version.binding is not None:
                     yield (
                         version.binding.object,
-                        version.member if service is None else service.specification.owner,
+                        version.member
+                        if service is None
+                        else find_share_holder(service.id, service.specification.owner),
                     )
 
     # Reading the names of a service.

@@ -351,24 +351,29 @@ class ObjectReferences:
         return uses + list(dict.fromkeys(map(repr, paths)))
 
     def _collect_service_objects(self) -> dict[ObjectId, int]:
-        return {specification.object: specification.object_bytes for specification in self._specifications()}
+        return {
+            specification.object: specification.object_bytes for _, specification in self._specifications()
+        }
 
-    def _specifications(self) -> Iterator[SignedSpecification]:
+    def _specifications(self) -> Iterator[tuple[ServiceId, SignedSpecification]]:
         for service in self._catalog.services():
             versions = self._records.versions(TOPIC_CATALOG, RecordKey(KIND_SPEC, service.id))
             editors = (service.specification.owner, service.owner, *service.delegates)
             for record in authorized_records(self._membership, versions, *editors):
-                yield decode_spec(record.body).specification
-            yield from self._catalog.list_rollback_targets(service.id)
-            yield service.specification
+                yield service.id, decode_spec(record.body).specification
+            for specification in (*self._catalog.list_rollback_targets(service.id), service.specification):
+                yield service.id, specification
 
-    def object_owners(self) -> Iterator[tuple[ObjectId, MemberId]]:
+    def object_owners(
+        self, find_share_holder: Callable[[ServiceId, MemberId], MemberId]
+    ) -> Iterator[tuple[ObjectId, MemberId]]:
         """Yield (object, member) for each object in use and each member whose disk quota it counts against.
 
-        That is the creator of a service that uses it, or the member who gave it a name. Pairs may repeat.
+        That is the share holder of a service that uses it, or the member who named it. Pairs may repeat.
         """
-        yield from ((specification.object, specification.owner) for specification in self._specifications())
-        yield from self._names.object_owners()
+        for service, specification in self._specifications():
+            yield specification.object, find_share_holder(service, specification.owner)
+        yield from self._names.object_owners(find_share_holder)
         yield from ((object_id, publisher) for object_id, _, publisher in self._release_objects())
 
     def members_objects(self) -> dict[ObjectId, int]:
@@ -446,7 +451,7 @@ class DiskShares:
         known = self._context.catalog.service(service) if service is not None else None
         member = self._context.membership.owner_of(requester)
         if known is not None and known.allows_node(requester, member):
-            member = known.specification.owner
+            member = self._context.find_share_holder(known.id, known.specification.owner)
         if member is None or size_bytes < 0 or not self.fits(wanted, size_bytes, member):
             return False
         self._granted.setdefault(wanted, (member, size_bytes))
@@ -493,7 +498,8 @@ class DiskShares:
 
     def _accounts_by_object(self) -> dict[ObjectId, list[MemberId | None]]:
         found: dict[ObjectId, list[MemberId | None]] = {}
-        for object_id, member in (*self._references.object_owners(), *self._retained):
+        owners = self._references.object_owners(self._context.find_share_holder)
+        for object_id, member in (*owners, *self._retained):
             found.setdefault(object_id, []).append(self._context.quota_member(member))
         return {
             object_id: [self._context.quota_member(member)]

@@ -49,7 +49,7 @@ from colla.model.encryption import (
     wrap_key,
 )
 from colla.model.errors import CollaError
-from colla.model.ids import NodeId, ObjectId, ServiceId, digest
+from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId, digest
 from colla.model.record import TOPIC_PROGRAMS, RecordKey, encode_body
 from colla.model.service import WRAPPED_KEY_BYTES, Service, WrappedKey
 
@@ -117,13 +117,13 @@ class ServiceObjects:
     def _is_over_quota(self, service: Service) -> bool:
         """Return whether the services of this service's creator have no quota left on this member's nodes."""
         context = self._context
-        sharer = context.quota_member(service.specification.owner)
+
+        def find_sharer(known: Service) -> MemberId | None:
+            return context.quota_member(context.find_share_holder(known.id, known.specification.owner))
+
+        sharer = find_sharer(service)
         member = context.require_member()
-        theirs = [
-            service.id
-            for service in context.catalog.services()
-            if context.quota_member(service.specification.owner) == sharer
-        ]
+        theirs = [service.id for service in context.catalog.services() if find_sharer(service) == sharer]
         mine = [node.id for node in context.membership.nodes() if node.member == member]
         filled = self._record_set.family_sizes(TOPIC_PROGRAMS, mine)
         return sum(filled.get(service_id, 0) for service_id in theirs) >= self._config.programs_bytes

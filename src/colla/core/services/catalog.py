@@ -45,6 +45,7 @@ from colla.core.services.name_claims import (
     ServiceClaim,
     is_domain,
 )
+from colla.model.authorship import list_parts, mark_unsigned
 from colla.model.domains import list_valid_domains
 from colla.model.errors import CollaError
 from colla.model.ids import RANDOM_ID_BYTES, MemberId, ServiceId
@@ -188,12 +189,18 @@ class ServiceCatalog:
         if body is None:
             return None
         current = ServiceSettings.from_service(self._entries[service].service)
+        present = current.specification
+        # The same program keeps its present authors, who may have adopted it since.
+        signatures = mark_unsigned(body.specification).signatures
+        if list_parts(body.specification) == list_parts(present):
+            signatures = present.signatures
+        earlier = msgspec.structs.replace(body.specification, signatures=signatures, authors=present.authors)
         if body.outcome is None:
             # The access settings may have changed since this record was written.
-            restored = with_program(current.specification, body.specification)
+            restored = with_program(current.specification, earlier)
             restored = keep_restrictions(restored, current.specification)
             return msgspec.structs.replace(current, specification=restored)
-        before = ServiceSettings(body.specification, body.replicas, body.origins)
+        before = ServiceSettings(earlier, body.replicas, body.origins)
         return revert_update(current, before, body.outcome, self._entries[service].service.owner)
 
     def find_previous(self, service: ServiceId, with_volume: bool = False) -> SpecificationBody | None:
@@ -415,13 +422,14 @@ def with_program(specification: SignedSpecification, other: SignedSpecification)
         "own_login",
         "setup_marker",
         "allowed_origins",
+        "authors",
     )
     return msgspec.structs.replace(other, **{name: getattr(specification, name) for name in staying})
 
 
 def is_update(before: SignedSpecification, after: SignedSpecification) -> bool:
     """Return whether two specifications differ in their files or runtime settings."""
-    return with_program(before, after) != before
+    return msgspec.structs.replace(with_program(before, after), signatures=before.signatures) != before
 
 
 def has_same_program(specification: SignedSpecification, other: SignedSpecification) -> bool:

@@ -16,6 +16,7 @@ from colla.core.contract.views import MembershipView
 from colla.core.records.topic import undominated
 from colla.core.services.audience import intersect_audiences
 from colla.core.services.authority import authorized_records
+from colla.core.services.authorship import VersionSigner
 from colla.core.services.catalog import (
     ServiceCatalog,
     has_same_program,
@@ -75,6 +76,7 @@ from colla.model.service import (
     EPOCH_MAX,
     REPLICAS_MAX,
     AllowedNodes,
+    Author,
     JobSpec,
     OwnLogin,
     Service,
@@ -105,6 +107,7 @@ class CatalogEditor:
 
     Args:
         frontiers_of: Returns how far a service's object names extend in each log.
+        signer: Signs the parts that a change writes. Without it, they have an unknown author.
     """
 
     def __init__(
@@ -112,7 +115,9 @@ class CatalogEditor:
         catalog: ServiceCatalog,
         membership: MembershipView,
         frontiers_of: Callable[[ServiceId], Frontiers] = lambda service: (),
+        signer: VersionSigner | None = None,
     ) -> None:
+        self.signer = signer
         self.catalog = catalog
         self._membership = membership
         self._frontiers_of = frontiers_of
@@ -125,6 +130,12 @@ class CatalogEditor:
             if preferred_port(service) not in taken:
                 break
         return service, nonce
+
+    def sign_change(
+        self, service: Service, specification: SignedSpecification, restored: Sequence[Author] = ()
+    ) -> SignedSpecification:
+        """Return the service's next version with its changes signed. See `VersionSigner.sign_change`."""
+        return self.signer.sign_change(service, specification, restored) if self.signer else specification
 
     def create(
         self,
@@ -153,6 +164,8 @@ class CatalogEditor:
         service, nonce = self._choose_id(rng, specification.owner)
         if encrypt is not None:
             specification = encrypt(Service(service, specification, active, replicas), specification)
+        if self.signer is not None:
+            specification = self.signer.sign_new_service(service, specification)
         allowed_nodes = AllowedNodesBody(specification.runs_on, (), origins.runs_on)
         specification = msgspec.structs.replace(specification, runs_on=AllowedNodes())
         body = SpecificationBody(
@@ -421,7 +434,7 @@ class CatalogEditor:
             for key, listed_job in (before.jobs | {name: job}).items()
             if listed_job is not None
         }
-        after = replace(before, jobs=jobs, runs_on=AllowedNodes())
+        after = self.sign_change(entry.service, replace(before, jobs=jobs, runs_on=AllowedNodes()))
         flags = [flag for flag in origins.flags if flag != JOB_PREFIX + name]
         if job:
             flags.append(JOB_PREFIX + name)
@@ -533,13 +546,16 @@ class CatalogEditor:
         offer = TransferOfferBody(owner, next_revision(entry.records.transfer_number))
         return [(RecordKey(KIND_OFFERED, service), encode_body(offer))]
 
-    def accept_transfer(self, service: ServiceId, code: str, author: MemberId) -> RecordItems:
+    def accept_transfer(
+        self, service: ServiceId, code: str, author: MemberId, *, is_trusted: bool = False
+    ) -> RecordItems:
         """Return the records by which `author` becomes the owner of a service that is offered to them.
 
         They repeat its state under the new owner's signature, because the former owner can delete records.
 
         Args:
             code: From `MergedService.find_acceptance_code`, for the version that the member has seen.
+            is_trusted: Whether that version may have the weaker isolation of the member's own programs.
 
         Raises:
             CollaError: `guest`, `not_allowed`, `not_found` for a wrong code, or `busy` during an update.
@@ -558,7 +574,10 @@ class CatalogEditor:
             # The new owner's record could not overwrite all of them, so one could outrank it later.
             message = f"Too many nodes have written a version of {existing.name} to accept it safely."
             raise CollaError("not_allowed", message, "Deploy it as a new service.")
-        same = msgspec.structs.replace(existing.specification, version=entry.version, runs_on=AllowedNodes())
+        same = existing.specification
+        if self.signer is not None:
+            same = self.signer.sign_acceptance(existing, entry.secret_authors, is_trusted=is_trusted)
+        same = msgspec.structs.replace(same, version=entry.version, runs_on=AllowedNodes())
         bodies = {
             kind: record.body
             for kind in (KIND_BEFORE, KIND_REPLICAS, KIND_PREFERRED, KIND_SIZE, KIND_WANTED)

@@ -19,6 +19,7 @@ from colla.core.records.topic import (
     undominated,
 )
 from colla.core.services.authority import ServiceRecords
+from colla.core.services.authorship import SecretAuthors, verify_authors
 from colla.core.services.catalog_records import (
     KIND_HOSTS,
     KIND_ORIGIN,
@@ -47,6 +48,7 @@ from colla.core.services.catalog_records import (
     decode_transfer,
     decode_transfer_offer,
     parse_secret_key,
+    secret_key,
 )
 from colla.core.services.release_records import (
     KIND_FALLBACK,
@@ -54,6 +56,7 @@ from colla.core.services.release_records import (
     decode_release_report,
     merge_release_reports,
 )
+from colla.model.authorship import attribute_part, drop_unused, list_parts
 from colla.model.domains import list_valid_domains
 from colla.model.ids import MemberId, NodeId, digest
 from colla.model.own_login import carry_own_login
@@ -61,7 +64,9 @@ from colla.model.record import Record, RecordKey, Stamp, encode_body
 from colla.model.release_phase import ReleasePhase
 from colla.model.service import (
     SECRETS_MAX,
+    UNKNOWN_MEMBER,
     AllowedNodes,
+    Author,
     EncryptedSecret,
     Service,
     SettingOrigins,
@@ -69,6 +74,7 @@ from colla.model.service import (
     VolumeOrigin,
 )
 from colla.model.service_settings import (
+    SECRET_PREFIX,
     VOLUME_SIZE,
     close_until_setup,
     has_default_size,
@@ -88,6 +94,8 @@ _OUTSIDE_RELEASE = (
     "name",
     "domains",
     "volume",
+    "authors",
+    "signatures",
 )
 """The fields of a specification that can change while a version is starting, without ending its phase."""
 
@@ -106,6 +114,7 @@ class MergedService(msgspec.Struct, frozen=True):
     records: ServiceRecords
     record: Record
     names: tuple[str, ...]
+    secret_authors: SecretAuthors
 
     def make_body(self, specification: SignedSpecification, origins: SettingOrigins) -> SpecificationBody:
         """Return the body of a new `spec` record that keeps the release phase.
@@ -200,16 +209,15 @@ def merge_service(records: ServiceRecords, secret_keys: Sequence[RecordKey]) -> 
     if any(decode_spec(record.body).specification.own_login == "setup" for record in valid[1:]):
         body = msgspec.structs.replace(body, specification=close_until_setup(body.specification))
     version = body.specification.version
-    kinds = (
-        (KIND_SPEC, valid),
-        (KIND_WANTED, wanted),
-        (KIND_REPLICAS, replicas),
-        (KIND_RUNS_ON, owner_records),
+    kinds = {KIND_SPEC: valid, KIND_WANTED: wanted, KIND_REPLICAS: replicas, KIND_RUNS_ON: owner_records}
+    specification = msgspec.structs.replace(
+        _apply_default_size(records, body), version=version + revisions, runs_on=allowed_nodes.runs_on
     )
+    secret_authors = _list_secret_authors(records, secrets)
     merged = Service(
         id=service,
-        specification=msgspec.structs.replace(
-            _apply_default_size(records, body), version=version + revisions, runs_on=allowed_nodes.runs_on
+        specification=verify_authors(
+            records.membership, service, owner, specification, secret_authors, secrets
         ),
         # A service whose owner left or was removed stays stopped until it is transferred.
         active=bool(wanted)
@@ -219,7 +227,7 @@ def merge_service(records: ServiceRecords, secret_keys: Sequence[RecordKey]) -> 
         # Include activations that lost to a concurrent change, because a master may have used their
         # epoch.
         epoch=max((decode_activation(record.body).epoch for record in activations), default=0),
-        conflicts=tuple(kind for kind, found in kinds if _in_conflict(found)),
+        conflicts=tuple(kind for kind, found in kinds.items() if _in_conflict(found)),
         adopted_by=adopted.owner if adopted is not None else MemberId(b""),
         delegates=records.delegates,
         secrets=secrets,
@@ -240,7 +248,9 @@ def merge_service(records: ServiceRecords, secret_keys: Sequence[RecordKey]) -> 
     )
     names = (merged.name, *list_valid_domains(body.specification.domains))
     claimed = body.claimed or valid[0].stamp
-    return MergedService(merged, claimed, body.nonce, version, allowed_nodes, records, valid[0], names)
+    return MergedService(
+        merged, claimed, body.nonce, version, allowed_nodes, records, valid[0], names, secret_authors
+    )
 
 
 def merge_accepted_hosts(records: ServiceRecords) -> AcceptedHostsBody:
@@ -304,6 +314,9 @@ def _merge_release(
         finished = {path: at_ms for path, at_ms in volume.imports.items() if at_ms}
         volume = replace(earlier, paths=volume.paths, names=volume.names, imports=earlier.imports | finished)
     restored = replace(keep_restrictions(previous.specification, latest), name=latest.name, volume=volume)
+    # The volume's paths may be those that the failed version has signed.
+    needed = drop_unused((*restored.signatures, *latest.signatures), list_parts(restored))
+    restored = replace(restored, signatures=tuple(dict.fromkeys((*restored.signatures, *needed))))
     if latest.own_login == carry_own_login(previous.specification, latest) == "ready":
         restored = replace(restored, own_login="ready")  # It never needed what the failed version added.
     origins = keep_restriction_origins(previous.origins, body.origins, previous.specification, restored)
@@ -369,6 +382,17 @@ def _merge_secrets(
                 )
             )
     return revisions, tuple(found), tuple(by_command)
+
+
+def _list_secret_authors(records: ServiceRecords, secrets: Sequence[EncryptedSecret]) -> SecretAuthors:
+    authors = {}
+    for secret in secrets:
+        winner = records.filter_current(records.authorized_at(secret_key(records.service, secret.name)))[0]
+        writer = records.membership.author_of(winner)
+        signer = Author(writer.member if writer else UNKNOWN_MEMBER, "secret")
+        path = SECRET_PREFIX + secret.name
+        authors[path] = attribute_part(path, [signer, *decode_secret(winner.body).coauthors])
+    return authors
 
 
 def _allowed_nodes(

@@ -64,6 +64,7 @@ from colla.model.service import (
     REPLICAS_MAX,
     AccessRevisions,
     AllowedNodes,
+    Author,
     SettingOrigins,
     SignedSpecification,
     VolumeOrigin,
@@ -272,6 +273,7 @@ class SecretBody(msgspec.Struct, frozen=True, array_like=True):
         membership_heads: The ids of the latest changes to the group's membership that the author knew.
         by_command: Whether a user set the secret directly, and not as part of a deploy.
         access: See `EncryptedSecret`.
+        coauthors: Who else wrote the value, if a restore or a clone has copied it.
     """
 
     revision: Annotated[int, Meta(ge=1, le=REVISION_MAX)]
@@ -280,6 +282,7 @@ class SecretBody(msgspec.Struct, frozen=True, array_like=True):
     membership_heads: Annotated[tuple[bytes, ...], Meta(max_length=MEMBERSHIP_HEADS_MAX)] = ()
     by_command: bool = False
     access: AccessRevisions = AccessRevisions()
+    coauthors: tuple[Author, ...] = ()
 
 
 _decode_specification = msgspec.msgpack.Decoder(SignedSpecification).decode

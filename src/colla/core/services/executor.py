@@ -42,6 +42,7 @@ from colla.core.contract.events import (
 )
 from colla.core.contract.time import Instant, IterationSchedule
 from colla.core.contract.views import PresenceChange, ProgramPhase
+from colla.core.services.authorship import list_job_authors
 from colla.core.services.ballots import BallotFloors, is_void, report_excessive_ballot
 from colla.core.services.messages import (
     NO_REPLICA,
@@ -83,17 +84,20 @@ from colla.core.services.replicas import (
     StartSlotDue,
     StopRetryDue,
     SurveyDue,
+    check_author_policy,
 )
 from colla.core.services.secrets import LocalSecrets, list_needed_secrets
 from colla.model import encrypted_variables
-from colla.model.contribution import NO_CONTRIBUTION, Contribution
+from colla.model.contribution import NO_CONTRIBUTION, Contribution, find_untrusted_author
 from colla.model.failures import FailureCode
 from colla.model.ids import MemberId, NodeId, ReplicaId, ServiceId
 from colla.model.location import NO_BALLOT, Ballot, Replica, first_ballot
 from colla.model.pod_health import PodHealth
 from colla.model.service import (
+    Author,
     EncryptedSecret,
     Service,
+    SignedSpecification,
     held_back_message,
     unset_secrets_message,
 )
@@ -834,12 +838,28 @@ class Executor:
         return contribution
 
     def is_trusted(self, service: ServiceId) -> bool:
-        """Return whether a service now belongs to this node's owner or to one of its allowed members."""
+        """Return whether a service now belongs to, and was written by, members whom this node trusts."""
         policy = self._owner_policy()
         found = self._context.catalog.service(service)
-        return found is not None and (
-            found.owner == policy.member or found.owner.hex() in policy.contribution.allowed_members
+        return found is not None and not find_untrusted_author(
+            policy.contribution, policy.member, found.specification
         )
+
+    def check_rules(self, specification: SignedSpecification) -> AdmissionRefusal | None:
+        """Return why the owner's rules forbid a version on this node, whatever its capacity, or None."""
+        return self._lifecycle.check_rules(specification)
+
+    def check_job(self, service: Service, version: SignedSpecification, name: str) -> AdmissionRefusal | None:
+        """Like `check_command`, for those who wrote the job `name` of a version of the service."""
+        authors = list_job_authors(self._context.membership, service.id, version, name)
+        return self.check_command(service, authors)
+
+    def check_command(self, service: Service, authors: Sequence[Author]) -> AdmissionRefusal | None:
+        """Return why the rules for members forbid a command or files of `authors` in a service, or None."""
+        local = self._lifecycle.table.get(service.id)
+        running = local.specification if local else service.specification
+        involved = (service.specification.list_authors()[0], *authors)
+        return check_author_policy(self._owner_policy(), msgspec.structs.replace(running, authors=involved))
 
     def standby_services(self, now: Instant) -> list[Service]:
         """Return the active services that could fail over to this node, and whose files it has or should get.

@@ -85,8 +85,8 @@ from colla.core.contract.time import TIMER_SLACK_S, Instant
 from colla.core.contract.views import ProgramPhase
 from colla.core.services.messages import NODE_NOT_ALLOWED, PrefetchHint
 from colla.core.services.secrets import LocalSecrets
+from colla.model.authorship import follow_authors, with_secret_authors
 from colla.model.contribution import (
-    HOST_ROOT_ISOLATION,
     AgentKind,
     Contribution,
     check_policy,
@@ -179,6 +179,10 @@ class ReplicaStage(enum.StrEnum):
     STOPPING = "stopping"
 
 
+_BEFORE_LAUNCH = (
+    *(ReplicaStage.RESERVING, ReplicaStage.AWAITING_KEYS, ReplicaStage.QUEUED),
+    *(ReplicaStage.FETCHING, ReplicaStage.AWAITING_PRIMARY),
+)
 PHASES = {
     ReplicaStage.RESERVING: ReplicaPhase.PREPARING,
     ReplicaStage.AWAITING_KEYS: ReplicaPhase.PREPARING,
@@ -517,7 +521,6 @@ class ReplicaLifecycle:
             contribution = msgspec.structs.replace(owner.contribution, draining=False)
             owner = msgspec.structs.replace(owner, contribution=contribution)
         refusal = check_capacity(owner, specification, name, self.capacity(), holds)
-        refusal = refusal or check_transfer(owner, self._context.catalog.service(service))
         return refusal or self._check_member_share(service, specification)
 
     def check_release_command(self, service: Service, capacity: ExecutorCapacity) -> AdmissionRefusal | None:
@@ -528,19 +531,21 @@ class ReplicaLifecycle:
         name = self._member_name(wanted)
         holds = self.holds(wanted.object)
         refusal = check_capacity(self._owner(), wanted, name, capacity, holds)
-        refusal = refusal or check_transfer(self._owner(), service)
         return refusal or self._check_member_share(service.id, wanted)
 
     def _check_member_share(self, service: ServiceId, wanted: SignedSpecification) -> AdmissionRefusal | None:
-        running = [local.specification for local in self.table.all() if local.service != service]
-        if len(running) in self._over_share([*running, wanted]):
+        running = [
+            (local.service, local.specification) for local in self.table.all() if local.service != service
+        ]
+        holder = self._context.find_share_holder(service, wanted.owner)
+        if len(running) in self._over_share([*running, (service, wanted)]):
             what = (
                 "memory or replicas"
                 if wanted.limits.memory_bytes
                 else "memory, because it sets no memory limit"
             )
         elif not (
-            self.holds(wanted.object) or self._holdings.fits(wanted.object, wanted.object_bytes, wanted.owner)
+            self.holds(wanted.object) or self._holdings.fits(wanted.object, wanted.object_bytes, holder)
         ):
             what = "disk"
         else:
@@ -550,17 +555,16 @@ class ReplicaLifecycle:
             "share_taken", f"it exceeds one member's share ({percent}%) of this node's {what}"
         )
 
-    def _over_share(self, running: Sequence[SignedSpecification]) -> list[int]:
-        """Return the indexes in `running` of the replicas that exceed their member's share of this node.
-
-        A service is charged to its creator, so that a transfer does not free the creator's share.
-        """
+    def _over_share(self, replicas: Sequence[tuple[ServiceId, SignedSpecification]]) -> list[int]:
+        """Return the indexes of the replicas that exceed their member's share of this node."""
         share = self._owner().contribution.share
         if share is None:
             return []
         places: dict[MemberId, list[int]] = {}
-        for place, specification in enumerate(running):
-            if (quota_member := self._context.quota_member(specification.owner)) is not None:
+        running = [specification for _, specification in replicas]
+        for place, (service, specification) in enumerate(replicas):
+            holder = self._context.find_share_holder(service, specification.owner)
+            if (quota_member := self._context.quota_member(holder)) is not None:
                 places.setdefault(quota_member, []).append(place)
         share_policy = msgspec.structs.replace(self._owner(), contribution=share)
         over = []
@@ -821,8 +825,7 @@ class ReplicaLifecycle:
             if local.is_stopping:
                 continue
             service = self._context.catalog.service(local.service)
-            refusal = check_owner_policy(owner, local.specification, self._member_name(local.specification))
-            refusal = refusal or check_transfer(owner, service)
+            refusal = self._review_authors(local, service) if service else None
             if service is None or not service.active:
                 local.intent = "deactivation"
                 why = "the service was removed" if service is None else "the service is not active"
@@ -832,13 +835,30 @@ class ReplicaLifecycle:
             elif refusal is not None:
                 self.stop(local, 0.0, refusal.reason, now)
         kept = [local for local in self.table.all() if not local.is_stopping]
-        for place in self._over_share([local.specification for local in kept]):
+        for place in self._over_share([(local.service, local.specification) for local in kept]):
             self.stop(kept[place], 0.0, "the owner reduced each member's share", now)
         kept = [local for local in self.table.all() if not local.is_stopping]
         for place in over_limit(owner, [local.specification for local in kept]):
             self.stop(kept[place], 0.0, "the owner reduced the node's contribution", now)
         self._enforcing = False
         self._fill_slots(now)
+
+    def _review_authors(self, local: LocalReplica, service: Service) -> AdmissionRefusal | None:
+        """Update a replica's `authors`, and return why the owner's rules no longer admit it, or None.
+
+        A replica of an older version keeps running if only the new version is refused, unless it has yet to
+        launch, because it would get the new secrets.
+        """
+        current = service.specification
+        local.specification = follow_authors(local.specification, current)
+        refusal = self.check_rules(local.specification)
+        if refusal is None and local.stage in _BEFORE_LAUNCH:
+            return self.check_rules(with_secret_authors(local.specification, current))
+        return refusal
+
+    def check_rules(self, specification: SignedSpecification) -> AdmissionRefusal | None:
+        """Return why the owner's rules forbid a version on this node, whatever its capacity, or None."""
+        return check_owner_policy(self._owner(), specification, self._member_name(specification))
 
     def mark_all_changed(self) -> None:
         """Mark all local replicas as changed, so that their state is reported to their schedulers again.
@@ -1176,8 +1196,10 @@ class ReplicaLifecycle:
 
     def _launch(self, local: LocalReplica) -> None:
         self._mark_changed(local.service)
-        if self._secrets.missing_secrets(local.service):
-            # A secret changed while the replica waited, and it must not start with incomplete secrets.
+        service = self._context.catalog.service(local.service)
+        if self._secrets.missing_secrets(local.service) or (service and self._review_authors(local, service)):
+            # A secret changed while the replica waited, and it must not start with incomplete secrets. If the
+            # rules refuse their author, `enforce` stops it.
             local.stage = ReplicaStage.AWAITING_KEYS
             return
         if local.specification.volume is not None and local.stage is not ReplicaStage.AWAITING_PRIMARY:
@@ -1241,7 +1263,7 @@ class ReplicaLifecycle:
         self._changes.services[service] = None
 
     def _member_name(self, specification: SignedSpecification) -> str:
-        member = self._context.membership.member(specification.owner)
+        member = self._context.membership.member(specification.present_owner)
         return member.name if member is not None else ""
 
     def _notify(self, kind: str, text: str, local: LocalReplica) -> None:
@@ -1364,27 +1386,30 @@ def check_owner_policy(
         )
     if environment == KUBERNETES and (obstacle := find_kubernetes_obstacle(specification)):
         return AdmissionRefusal("kubernetes", str(obstacle))
+    return _check_rules(owner, specification, owner_name)
+
+
+def check_author_policy(owner: OwnerPolicy, specification: SignedSpecification) -> AdmissionRefusal | None:
+    """Return why the node refuses the version's `authors`, whether or not it could run it now, or None."""
+    contribution = msgspec.structs.replace(
+        owner.contribution, allowed_labels=(), denied_labels=(), egress=True
+    )
+    return _check_rules(msgspec.structs.replace(owner, contribution=contribution), specification, "")
+
+
+def _check_rules(
+    owner: OwnerPolicy, specification: SignedSpecification, owner_name: str
+) -> AdmissionRefusal | None:
+    contribution = owner.contribution
+    environment = owner.get_environment(specification)
     # An attached environment that reports no isolation level counts as the weakest. A detached one is not
     # checked here.
     attached = environment in owner.environments
     isolation = dict(owner.isolation).get(environment, "" if attached else None)
     refused = check_policy(contribution, owner.member, specification, owner_name, isolation)
     if refused is None and environment in owner.unbounded:
-        refused = check_unbounded_policy(contribution, owner.member, specification.owner)
+        refused = check_unbounded_policy(contribution, owner.member, specification)
     return AdmissionRefusal(refused.code, refused.reason) if refused is not None else None
-
-
-def check_transfer(owner: OwnerPolicy, service: Service | None) -> AdmissionRefusal | None:
-    """Return a refusal if a service that was transferred would get the host's root on this node.
-
-    `check_owner_policy` cannot tell, because a specification names the creator even after a transfer. A
-    transfer back changes nothing, because it brings the other member's program along.
-    """
-    if service is None or not service.adopted_by or owner.contribution.root_containers is True:
-        return None
-    if dict(owner.isolation).get(owner.get_environment(service.specification)) != HOST_ROOT_ISOLATION:
-        return None
-    return AdmissionRefusal("root_containers", "it would get the host's root, and it has changed its owner")
 
 
 def check_capacity(

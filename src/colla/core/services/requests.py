@@ -16,19 +16,24 @@ from colla.core.contract.effects import RequestRefusal, Respond
 from colla.core.contract.events import CoreRequest, WriteRequest
 from colla.core.contract.time import Instant
 from colla.core.records.gossip import RecordWriter
+from colla.core.services.admission_forecast import check_admitted
+from colla.core.services.authorship import mark_reencrypted
 from colla.core.services.catalog_editor import CatalogEditor
 from colla.core.services.catalog_records import (
     KIND_ORIGIN,
     KIND_PREFERRED,
+    KIND_SECRET,
     KIND_SPEC,
     RecordItems,
     SpecificationBody,
+    decode_secret,
     decode_spec,
 )
 from colla.core.services.messages import KeysResponse
 from colla.core.services.secrets import SecretKeyring, SecretWriter
 from colla.core.volumes import placement, quorum
 from colla.core.volumes.requests import ForceFailover
+from colla.model.authorship import list_parts
 from colla.model.base_url import choose_base_url, uses_base_url
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ServiceId
@@ -37,6 +42,7 @@ from colla.model.release_phase import RELEASE_ID_MAX, ReleaseAction
 from colla.model.service import (
     EPOCH_MAX,
     AllowedNodes,
+    Author,
     JobSpec,
     OwnLogin,
     SecretText,
@@ -95,6 +101,8 @@ class UpdateService(WriteRequest, frozen=True):
     release: ReleaseAction = "keep"
     secrets_by_command: bool = True
     """See `SetSecrets.by_command`."""
+    restored: tuple[Author, ...] = ()
+    """For a restore, the authors of the version from which the settings and the secrets are."""
 
 
 class SetActive(WriteRequest, frozen=True):
@@ -170,6 +178,8 @@ class SetSecrets(WriteRequest, frozen=True):
     values: tuple[tuple[str, SecretText], ...]
     by_command: bool = False
     """Whether the user set them directly, and not as part of a deploy."""
+    restored: tuple[Author, ...] = ()
+    """For a restore or a clone, the authors of the version from which the values are."""
 
 
 class ImportSecretKeys(CoreRequest, frozen=True):
@@ -204,6 +214,8 @@ class AcceptTransfer(WriteRequest, frozen=True):
 
     service: ServiceId
     code: str
+    is_trusted: bool = False
+    """See `CatalogEditor.accept_transfer`."""
 
 
 class SetDelegates(WriteRequest, frozen=True):
@@ -259,6 +271,18 @@ ServiceChangeRequest = (
 
 def _origin_items(service: ServiceId, origin: VolumeOrigin | None) -> RecordItems:
     return [] if origin is None else [(RecordKey(KIND_ORIGIN, service), encode_body(origin))]
+
+
+def _writes_program(service: Service, request: ServiceChangeRequest, items: RecordItems) -> bool:
+    """Return whether the records of a request set a secret, or a part that the service does not have."""
+    if not isinstance(request, ModifyService | UpdateService | SetJob | SetSecrets):
+        return False
+    present = list_parts(service.specification).items()
+    return any(
+        (key.kind == KIND_SPEC and not list_parts(decode_spec(body).specification).items() <= present)
+        or (key.kind == KIND_SECRET and decode_secret(body).ciphertext)
+        for key, body in items
+    )
 
 
 class ServiceRequests:
@@ -323,6 +347,10 @@ class ServiceRequests:
         # A failed release keeps the audience and `own_login`.
         if known and bodies and not isinstance(request, SetAudience | SetOwnLogin | SetDelegates):
             self._refuse_during_release(known, bodies[0])
+        if known and _writes_program(known, request, items):
+            check_admitted(
+                self._context, self._catalog.entry(known.id), items, self._context.require_member()
+            )
         if known and bodies:
             after = msgspec.structs.replace(known, specification=bodies[0].specification)
             if self._must_learn_base_url(known, after):
@@ -371,25 +399,8 @@ class ServiceRequests:
                 specification, origin = self._prepare_specification(service, specification, me)
                 items = self._editor.modify(service, specification, me, origins=origins)
                 return _origin_items(service, origin) + items
-            case UpdateService(settings=settings, after_failure=failed):
-                specification, origin = self._prepare_specification(service, settings.specification, me)
-                settings = msgspec.structs.replace(settings, specification=specification)
-                release_id = self._choose_release_id(request.release)
-                items = self._editor.update(
-                    service,
-                    settings,
-                    me,
-                    remember=not failed,
-                    release_id=release_id,
-                    is_guarded=request.release != "watch",
-                )
-                items += self._secrets.remove(service, request.removed_secrets, me)
-                if request.secrets:
-                    secrets = self._secrets.set(
-                        service, request.secrets, me, request.secrets_by_command, specification.runs_on
-                    )
-                    items = secrets + items
-                return _origin_items(service, origin) + items
+            case UpdateService():
+                return self._update(request, me)
             case ForceFailover(node=node):
                 return self._force_failover(self._catalog.require_changeable(service, me), node, now)
             case SetActive(active=active, trashed_ms=trashed_ms):
@@ -411,7 +422,7 @@ class ServiceRequests:
             case SetJob(name=name, job=job):
                 return self._editor.set_job(service, name, job, me)
             case SetSecrets(values=values):
-                return self._secrets.set(service, values, me, request.by_command)
+                return self._secrets.set(service, values, me, request.by_command, restored=request.restored)
             case RemoveSecrets(names=names):
                 return self._secrets.remove(service, names, me)
             case RemoveService():
@@ -419,7 +430,7 @@ class ServiceRequests:
             case TransferService(owner=owner):
                 return self._editor.transfer(service, owner, me)
             case AcceptTransfer(code=code):
-                return self._editor.accept_transfer(service, code, me)
+                return self._editor.accept_transfer(service, code, me, is_trusted=request.is_trusted)
             case SetDelegates(delegates=delegates):
                 items = self._editor.delegate(service, delegates, me)
                 return self._editor.keep_audience(service, delegates) + items
@@ -431,17 +442,53 @@ class ServiceRequests:
             case _:
                 assert_never(request)
 
+    def _update(self, request: UpdateService, me: MemberId) -> RecordItems:
+        service = request.service
+        settings = request.settings
+        specification, origin = self._prepare_specification(
+            service, settings.specification, me, request.restored
+        )
+        settings = msgspec.structs.replace(settings, specification=specification)
+        release_id = self._choose_release_id(request.release)
+        items = self._editor.update(
+            service,
+            settings,
+            me,
+            remember=not request.after_failure,
+            release_id=release_id,
+            is_guarded=request.release != "watch",
+        )
+        items += self._secrets.remove(service, request.removed_secrets, me)
+        if request.secrets:
+            secrets = self._secrets.set(
+                service,
+                request.secrets,
+                me,
+                request.secrets_by_command,
+                specification.runs_on,
+                request.restored,
+            )
+            items = secrets + items
+        return _origin_items(service, origin) + items
+
     def _choose_release_id(self, action: ReleaseAction) -> int | None:
         if action in ("run", "watch"):
             return self._context.rng.randint(1, RELEASE_ID_MAX)
         return 0 if action == "skip" else None
 
     def _prepare_specification(
-        self, service: ServiceId, specification: SignedSpecification, author: MemberId
+        self,
+        service: ServiceId,
+        specification: SignedSpecification,
+        author: MemberId,
+        restored: Sequence[Author] = (),
     ) -> tuple[SignedSpecification, VolumeOrigin | None]:
-        """Encrypt the variables of a service's next version, and apply `_apply_volume_defaults`."""
+        """Encrypt the variables of a service's next version, sign it, and apply `_apply_volume_defaults`."""
         before = self._catalog.require_changeable(service, author)
-        return self._apply_volume_defaults(self._keyring.encrypt_variables(before, specification), before)
+        encrypted = self._keyring.encrypt_variables(before, specification)
+        revealed = self._keyring.reveal_variables(service, before.specification)
+        encrypted = mark_reencrypted(before.specification, revealed, specification, encrypted)
+        return self._apply_volume_defaults(self._editor.sign_change(before, encrypted, restored), before)
 
     def _apply_volume_defaults(
         self, specification: SignedSpecification, before: Service | None

@@ -25,6 +25,7 @@ from colla.core.contract.dispatch import handles
 from colla.core.contract.effects import DropLocalEntry, StoreLocalEntry
 from colla.core.contract.time import Instant
 from colla.core.services.audience import may_read_variables
+from colla.core.services.authorship import list_coauthors
 from colla.core.services.catalog import ServiceCatalog
 from colla.core.services.catalog_records import KEYS_MAX, MEMBERSHIP_HEADS_MAX, SecretBody, secret_key
 from colla.core.services.mastership import UNREADY, Mastership
@@ -44,6 +45,7 @@ from colla.model.secret_encryption import decrypt_value, encrypt_value, unwrap_c
 from colla.model.service import (
     SECRETS_MAX,
     AllowedNodes,
+    Author,
     EncryptedSecret,
     SecretText,
     Service,
@@ -359,12 +361,13 @@ class SecretWriter:
         author: MemberId,
         by_command: bool = False,
         runs_on: AllowedNodes | None = None,
+        restored: Sequence[Author] = (),
     ) -> RecordItems:
         """Encrypt secrets of a service, and return the (key, body) records that the caller must write.
 
         `values` holds (name, value) pairs, and `author` is the member who sets them. At first, only this node
         and the nodes of the author and of the service's owner can decrypt them. `runs_on` gives the allowed
-        nodes, if the same write sets them.
+        nodes, if the same write sets them. `restored` are the authors of the version that had the values.
 
         Raises:
             CollaError: `not_found`, `not_owner`, `guest`, `bad_secret_name`, `bad_secret`, `too_many_secrets`
@@ -384,6 +387,7 @@ class SecretWriter:
                 membership_heads,
                 by_command,
                 self._catalog.count_access_revisions(service, runs_on),
+                list_coauthors(restored, "secret", author),
             )
             items.append((secret_key(service, name), encode_body(body)))
         return items

@@ -1268,10 +1268,15 @@ class VolumeSubsystem:
         if self._objects_bytes() + sum(taken.values()) + removed_bytes > contribution.disk_bytes:
             return VolumeBlocker("over_quota", f"not enough contributed disk space is free{cause}")
         share = contribution.share
-        quota_member = context.quota_member(service.specification.owner)
+        quota_member = context.quota_member(
+            context.find_share_holder(service.id, service.specification.owner)
+        )
         if share is not None and quota_member is not None:
             known = filter(None, map(context.catalog.service, taken))
-            charges = [(hosted.specification.owner, taken[hosted.id]) for hosted in known]
+            charges = [
+                (context.find_share_holder(hosted.id, hosted.specification.owner), taken[hosted.id])
+                for hosted in known
+            ]
             charges += [(usage.creator, usage.disk_bytes) for usage in removed]
             charges += [(usage.creator, usage.program_bytes) for usage in self.snapshot_usages]
             charged_bytes = sum(

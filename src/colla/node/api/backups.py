@@ -45,7 +45,15 @@ from colla.model.finding_kinds import FindingCode
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import NodeId, ServiceId, check_name
 from colla.model.own_login import find_own_login_obstacle, warn_about_setup
-from colla.model.service import ALL_MEMBERS, MINE, AllowedNodes, SecretText, Service, SignedSpecification
+from colla.model.service import (
+    ALL_MEMBERS,
+    MINE,
+    AllowedNodes,
+    Author,
+    SecretText,
+    Service,
+    SignedSpecification,
+)
 from colla.model.service_ports import make_ports_private
 from colla.model.service_settings import intersect_callers
 from colla.model.volume import VolumeStatus
@@ -712,6 +720,21 @@ async def _continue_backups(
     return replace(restored, repository=backups.format_address(target.repository))
 
 
+def _list_restored_authors(call: ApiContext, specification: SignedSpecification) -> tuple[Author, ...]:
+    """Return the authors of a saved version, with this member in the place of an owner who is no member.
+
+    Whoever has the backups of such an owner is that person, in a new group or after joining again.
+    """
+    core = call.core
+    if core.membership.member(specification.present_owner) is not None:
+        return specification.authors
+    me = core.context.require_member()
+    return tuple(
+        replace(author, member=me) if author.member == specification.present_owner else author
+        for author in specification.authors
+    )
+
+
 async def create_restored_service(
     call: ApiCall[Any],
     specification: SignedSpecification,
@@ -721,13 +744,14 @@ async def create_restored_service(
     replicas: int = 1,
 ) -> ServiceId:
     """Create the inactive service with its secrets and its volume. After a failure, remove it again."""
+    specification = replace(specification, authors=_list_restored_authors(call, specification))
     written: ServiceWritten = await call.submit(
         CreateService(specification, replicas, False, manifest.origins)
     )
     service = Service(written.service, specification, False, 1)
     try:
         if values := tuple((name, SecretText(text)) for name, text in sorted(manifest.secrets.items())):
-            await call.submit(SetSecrets(service.id, values))
+            await call.submit(SetSecrets(service.id, values, restored=specification.authors))
         if specification.volume is None:
             return service.id
         primary = (await call.node.backups.reader.wait_for_primary(service)).primary

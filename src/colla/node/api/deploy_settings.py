@@ -43,6 +43,10 @@ NODE_PREFIX = "node:"
 """Precedes the name of a node in a `runs_on` list."""
 
 
+_NOT_REQUESTED = ("owner", "version", "setup_marker", "signatures", "authors")
+"""The fields of a specification that no request sets, and that a deploy takes from the current one."""
+
+
 def merge_request(
     body: DeployRequest, requested: SignedSpecification, current: ServiceSettings | None
 ) -> tuple[ServiceSettings, list[str]]:
@@ -70,7 +74,7 @@ def merge_request(
         )
     have = current.specification
     origins = current.origins
-    requested = replace(requested, owner=have.owner, version=have.version, setup_marker=have.setup_marker)
+    requested = replace(requested, **{name: getattr(have, name) for name in _NOT_REQUESTED})
     kept = list_kept(have, origins, requested, asked, unset)
     given_paths = body.specification.volume.paths if body.specification.volume else ()
     if requested.volume and not set(requested.volume.paths) <= set(given_paths) and VOLUME_PATHS not in kept:

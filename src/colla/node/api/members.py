@@ -84,7 +84,7 @@ from colla.node.api.services import list_services
 from colla.node.api.snapshots import list_loss_warnings, list_purge_warnings, list_takeover_warnings
 from colla.node.api.tokens import list_token_warnings
 from colla.node.api.transfer_finality import list_revocable_transfers, wait_for_confirmation
-from colla.node.api.transfer_offers import list_transfer_offers
+from colla.node.api.transfer_offers import list_transfer_offers, warn_about_lost_nodes
 from colla.node.api.volumes import list_capture_warnings, list_set_aside_warnings, list_unsent_write_warnings
 from colla.node.install.upgrades.report import (
     check_accepted_releases,
@@ -523,7 +523,14 @@ async def _transfer_service(call: ApiCall[TransferServiceRequest]) -> TransferSe
     owner = call.resolve_member(call.body.member) if call.body.member and not code else mine
     service = call.resolve_service()
     findings = await warn_about_transfer(call, service, owner) if owner == mine else ()
-    request = AcceptTransfer(service.id, code) if code else TransferService(service.id, owner)
+    if owner != service.owner:
+        is_offer = owner != mine
+        findings += warn_about_lost_nodes(
+            core, service, owner, adopts=is_offer or bool(code), trusts=call.body.trust
+        )
+    request = (
+        AcceptTransfer(service.id, code, call.body.trust) if code else TransferService(service.id, owner)
+    )
     changed: ServiceWritten = await call.submit(request)
     if revocable := await wait_for_confirmation(core, service.id):
         findings = (revocable, *findings)

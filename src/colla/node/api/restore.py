@@ -215,7 +215,7 @@ def _build_update(core: Core, prepared: PreparedRestore, service: Service) -> Se
     after = replace(before, specification=_with_replicated_paths(specification, definition))
     if specification.volume is None:
         after = replace(after, replicas=definition.replicas)
-    if after == before:
+    if replace(after, specification=replace(after.specification, signatures=current.signatures)) == before:
         return None
     if definition.specification.setup_marker != current.setup_marker:
         # That program starts on the current data, which has the marker, but may have no accounts for it.
@@ -269,13 +269,16 @@ async def _restore_in_place(
     name = core.display_name(service)
     secrets = _find_changed_secrets(core, prepared, service)
     planned = _build_update(core, prepared, service)
+    authors = prepared.definition.specification.authors
 
     async def update(texts: tuple[tuple[str, SecretText], ...] = ()) -> None:
         latest = core.catalog.service(service.id) or service  # It may have been restricted meanwhile.
         if settings := _build_update(core, prepared, latest):
-            await call.submit(UpdateService(service.id, settings, secrets=texts, release="skip"))
+            await call.submit(
+                UpdateService(service.id, settings, secrets=texts, release="skip", restored=authors)
+            )
         elif texts:
-            await call.submit(SetSecrets(service.id, texts))
+            await call.submit(SetSecrets(service.id, texts, restored=authors))
 
     if service.specification.volume is None:
         await update(tuple((secret, SecretText(value)) for secret, value in secrets.items()))
@@ -292,7 +295,7 @@ async def _restore_in_place(
             call, service, source, prepared.size_bytes, is_chosen=bool(call.body.node)
         )
         outcome = await restore_from(
-            call, service, source, prepared.size_bytes, secrets, update if planned else None
+            call, service, source, prepared.size_bytes, secrets, update if planned else None, authors
         )
     key_count, findings = await _restore_key_values(call, prepared, service.id, name)
     if planned:
@@ -329,7 +332,13 @@ async def _clone(
         }
     secrets = current | prepared.secrets
     tree = call.node.snapshots.read(prepared.holder.node, prepared.row.ref)
-    specification = replace(specification, name=name)
+    # The clone can have the program and the secrets of either version.
+    earlier_authors = prepared.definition.specification.authors
+    authors = [author for author in earlier_authors if settings or author.role == "secret"]
+    for author in service.specification.authors:
+        if current.keys() - prepared.secrets.keys() if author.role == "secret" else not settings:
+            authors.append(author)
+    specification = replace(specification, name=name, authors=tuple(authors))
     clone = (await create_clone(call, specification, secrets, tree, prepared.size_bytes)).service
     key_count, findings = await _restore_key_values(call, prepared, clone, name)
     await call.submit(SetActive(clone, True))

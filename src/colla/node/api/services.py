@@ -155,7 +155,7 @@ EXECUTOR_POLL_S = 0.25
 
 routes = RouteTable()
 _SERVICE_WRITE_ERRORS = ("not_found", "not_owner", "no_effect", *WRITE_ERRORS)
-_SECRET_WRITE_ERRORS = (*_SERVICE_WRITE_ERRORS, "guest")
+_SECRET_WRITE_ERRORS = (*_SERVICE_WRITE_ERRORS, "guest", "not_allowed")
 
 
 async def _refresh_locations(call: ApiContext, service: Service) -> None:
@@ -732,7 +732,8 @@ async def _create_or_update_service(call: ApiContext, body: DeployRequest) -> Se
     _refuse_restricted_site(settings.specification, settings.specification.runs_on)
     if existing is not None:  # Only then can the settings be compared with the stored ones.
         encrypted = core.keyring.encrypt_variables(existing, settings.specification)
-        settings = msgspec.structs.replace(settings, specification=encrypted)
+        signed = core.signer.sign_deploy(existing, encrypted, kept)
+        settings = msgspec.structs.replace(settings, specification=signed)
     with_url = add_default_url(call, existing, settings.specification)
     settings = msgspec.structs.replace(settings, specification=with_url)
     values = await _add_single_sign_on_secrets(body, settings, existing)

@@ -47,7 +47,7 @@ from colla.model.errors import CollaError
 from colla.model.findings import Finding, warn_about_service
 from colla.model.ids import NodeId
 from colla.model.own_login import needs_setup_marker, require_setup, warn_about_setup
-from colla.model.service import SecretText, Service, SignedSpecification, Specification, VolumeSpec
+from colla.model.service import Author, SecretText, Service, SignedSpecification, Specification, VolumeSpec
 from colla.model.service_ports import make_ports_private
 from colla.model.service_settings import ACCESS_SETTINGS, ServiceSettings, format_setting
 from colla.model.volume import (
@@ -173,11 +173,13 @@ def read_secrets(core: Core, service: Service) -> tuple[dict[str, str], tuple[st
     return values, tuple(secret.name for secret in service.secrets if secret.name not in values)
 
 
-async def _set_secrets(call: ApiCall[Any], service: Service, values: Mapping[str, str]) -> None:
+async def _set_secrets(
+    call: ApiCall[Any], service: Service, values: Mapping[str, str], authors: tuple[Author, ...]
+) -> None:
+    """Set secrets that were copied from a version with these `authors`."""
     if values:
-        await call.submit(
-            SetSecrets(service.id, tuple((name, SecretText(values[name])) for name in sorted(values)))
-        )
+        texts = tuple((name, SecretText(values[name])) for name in sorted(values))
+        await call.submit(SetSecrets(service.id, texts, restored=authors))
 
 
 # -- status --------------------------------------------------------------------------------------------------
@@ -473,11 +475,13 @@ async def restore_from(
     size_bytes: int,
     new_secrets: Mapping[str, str],
     update: Callable[[], Awaitable[None]] | None = None,
+    authors: tuple[Author, ...] = (),
 ) -> VolumeRestoreResponse:
     """Replace a volume's contents and set secrets, in a way that can be undone.
 
     Args:
         update: Changes the program. That goes first, because the current one may have destroyed the data.
+        authors: Those of the version that had `new_secrets`.
 
     Raises:
         CollaError: `not_ready` if the secrets would change without a snapshot to undo that, `no_primary`, or
@@ -504,15 +508,16 @@ async def restore_from(
     try:
         if isinstance(source, VolumeSource):
             call.operation.commit()
-            await _set_secrets(call, service, changed)
+            await _set_secrets(call, service, changed, authors)
         else:
-            source = commit_at_end(call, source, lambda: _set_secrets(call, service, changed))
+            source = commit_at_end(call, source, lambda: _set_secrets(call, service, changed, authors))
         replaced = await _replace_contents(call, service, source, size_bytes)
     except CollaError as error:
         if call.operation.committed and error.code in _UNCONFIRMED_ERRORS:
             raise _make_unconfirmed_error(name, error) from error
         if call.operation.committed:
-            await _set_secrets(call, service, {name: current[name] for name in changed if name in current})
+            former = {name: current[name] for name in changed if name in current}
+            await _set_secrets(call, service, former, service.specification.authors)
         if update:
             text = f"{error.message} {name} already has the earlier program, but still its current data."
             hint = f"{error.hint} Repeat the restore to complete it."
@@ -737,7 +742,7 @@ async def create_clone(
     written: ServiceWritten = await call.submit(CreateService(specification, 1, False))
     clone = Service(written.service, specification, False, 1)
     try:
-        await _set_secrets(call, clone, secrets)
+        await _set_secrets(call, clone, secrets, specification.authors)
         if volume:
             await _replace_contents(call, clone, tree, size_bytes)
     except CollaError:

@@ -106,7 +106,9 @@ async def _wait_for_growth(growth_bytes: int) -> None:
 async def _measure_replicas(manager: ReplicaManager, core: Core) -> list[ReplicaMemory]:
     """Return the memory of all running replicas, or nothing if none of them may exceed its reservation."""
 
-    async def measure(replica: ReplicaId, kind: str, specification: SignedSpecification) -> ReplicaMemory:
+    async def measure(
+        replica: ReplicaId, tracked: TrackedReplica, specification: SignedSpecification
+    ) -> ReplicaMemory:
         reserved_bytes = specification.limits.memory_bytes
         try:
             async with asyncio.timeout(MEASURE_TIMEOUT_S):
@@ -116,17 +118,18 @@ async def _measure_replicas(manager: ReplicaManager, core: Core) -> list[Replica
             used_bytes = None
         if used_bytes is None:
             used_bytes = reserved_bytes
-        if not may_burst(specification, kind):
+        if not may_burst(specification, tracked.kind):
             used_bytes = min(used_bytes, reserved_bytes)  # The rest belongs to colla's helper processes.
-        member = core.context.quota_member(specification.owner)
+        holder = core.context.find_share_holder(tracked.service, specification.owner)
+        member = core.context.quota_member(holder)
         return ReplicaMemory(replica, member, reserved_bytes, used_bytes)
 
     running = [
-        (replica, tracked.kind, specification)
+        (replica, tracked, specification)
         for replica, tracked in manager.list_running().items()
         if (specification := _find_specification(core, replica, tracked))
     ]
-    if not any(may_burst(specification, kind) for _, kind, specification in running):
+    if not any(may_burst(specification, tracked.kind) for _, tracked, specification in running):
         return []
     return list(await run_all(*(measure(*entry) for entry in running)))
 

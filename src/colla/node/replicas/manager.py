@@ -260,7 +260,7 @@ class ReplicaManager:
         command_for_kind: Callable[[str], tuple[str, ...]] = lambda kind: (),
         workload_access: Callable[[str], protocol.WorkloadApiAccess | None] = lambda token: None,
         secret: bytes = b"",
-        get_allowance: Callable[[MemberId], Contribution] = lambda member: NO_CONTRIBUTION,
+        get_allowance: Callable[[ServiceId, MemberId], Contribution] = lambda *_: NO_CONTRIBUTION,
         volumes: VolumeManager | None = None,
         is_trusted: Callable[[ServiceId], bool] = lambda service: False,
         own_address: Callable[[ServiceId], tuple[tuple[str, ...], tuple[int, ...]]] = lambda _: ((), ()),
@@ -276,7 +276,7 @@ class ReplicaManager:
             command_for_kind: Returns the command of a custom environment, or () for a built-in one.
             workload_access: Returns the workload API details for a replica's token.
             secret: The key from which the replicas' tokens are derived.
-            get_allowance: Returns the resources that this node offers to a member's services.
+            get_allowance: Returns the resources that this node offers to a service, given its creator.
             is_trusted: Returns whether a service belongs to the node's owner or to an allowed member.
         """
         self.directory = directory
@@ -501,7 +501,7 @@ class ReplicaManager:
             await _prepare(client, specification, artifact, on_progress, repair=attempts.needs_repair)
             volume_dir, volume_store = await self._prepare_volume(tracked, client, on_progress, trial)
             own_hosts, own_ports = self._own_address(effect.service)
-            allowance = self._get_allowance(specification.owner)
+            allowance = self._get_allowance(effect.service, specification.owner)
             base_url = self._find_base_url(effect.service)
             program = apply_base_url(specification.unsigned, base_url)
             spec = protocol.ReplicaSpec(

@@ -30,13 +30,13 @@ from colla.core.services.catalog import may_change
 from colla.core.services.readiness import INDIRECT_LINKS_MAX, PUBLIC_RELAY, NetworkObstacle, ReadinessReport
 from colla.environments.client import EnvironmentClient
 from colla.environments.protocol import ReplicaExecRequest, ReplicaLogLine, TerminalInput
-from colla.model.contribution import check_unbounded_policy
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ReplicaId, ServiceId
 from colla.model.job_history import ScheduleTime
 from colla.model.service import Service
 from colla.model.text import ELSEWHERE
 from colla.model.wheelhouse import WheelTarget
+from colla.node.caller_rules import check_caller_admitted
 from colla.node.links import Links, NatKind, RelayState, UdpState
 from colla.node.links.peer_rpc import PeerRpc, RpcMethod
 from colla.node.replicas.manager import ReplicaFailureRecord, ReplicaManager
@@ -161,6 +161,7 @@ def check_exec_permission(core: Core, caller: NodeId, service_id: ServiceId) -> 
             f"The owner of {name} does not allow commands in {whose}.",
             f"To allow it, run `colla node contribute --exec`{ELSEWHERE}on {name}.",
         )
+    check_caller_admitted(core, caller, service_id)
 
 
 class ReplicaRpc:
@@ -487,6 +488,8 @@ class ReplicaRpc:
                 raise CollaError("not_allowed", "Only the service's master may start its scheduled runs.")
         elif not self._may_manage(caller, request.service, as_delegate=True):
             raise CollaError("not_allowed", "Only those who may change the service may start its jobs.")
+        else:
+            check_caller_admitted(self._core(), caller, request.service)
 
     async def _authorize_command(self, caller: NodeId, request: CommandRequest) -> None:
         if caller != self._core().identity.node:
@@ -501,7 +504,8 @@ class ReplicaRpc:
             return True
         member = context.membership.owner_of(caller)
         owner = context.membership.owner_of(context.me)
-        return member is not None and check_unbounded_policy(context.own.contribution, owner, member) is None
+        contribution = context.own.contribution
+        return member is not None and (contribution.unsandboxed or contribution.trusts_member(member, owner))
 
     async def _check_starting(self, caller: NodeId, kind: str) -> bool:
         return self._replicas.is_starting(kind)

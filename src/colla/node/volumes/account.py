@@ -167,7 +167,9 @@ class VolumeAccount:
         self._size_bytes = context.bytes_max(volume_replica.service)
         self._is_removed = not self._size_bytes or is_removed(self._history.entries)
         if definition := self._history.definition:
-            self._creator, self._share_bytes = context.find_share(definition.specification.owner)
+            self._creator, self._share_bytes = context.find_share(
+                volume_replica.service, definition.specification.owner
+            )
         if not self._is_idle():
             self.note_live_directory()
         state = (volume_replica.disk_bytes, volume_replica.head)

@@ -501,7 +501,8 @@ def test_previous_version_is_tracked_only_from_authorized_writes(ada: CatalogNod
     eve.sync_from(ada)
     eve.write(eve.editor.modify(service, specification("renamed", ADA), ADA), 9.0)
     ada.sync_from(eve)
-    assert ada.catalog.previous_specification(service) == specification("calendar", ADA)
+    previous = ada.catalog.previous_specification(service)
+    assert msgspec.structs.replace(previous, authors=(), signatures=()) == specification("calendar", ADA)
 
 
 @pytest.mark.parametrize(

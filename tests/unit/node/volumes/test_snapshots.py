@@ -212,6 +212,7 @@ def connect_to_primary(caller: bytes, role: Role, data) -> tuple[PeerRpc, Mock]:
     )
     core.catalog.service.return_value = Service(b"wiki", wiki, True, 1)
     core.membership = Mock(owner_of=lambda node: node, member=lambda member: MemberInfo(member, "", role, 0))
+    core.executor.check_command.return_value = None
     data.services.return_value = [b"wiki"]
     rpc = (network := RpcNetwork()).add(core)
     SnapshotService(lambda: core, data, None, rpc)

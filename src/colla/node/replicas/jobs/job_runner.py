@@ -36,7 +36,7 @@ from colla.model.job_history import LOST_DETAIL, RUNS_KEPT, JobHistory, JobRun, 
 from colla.model.location import ReplicaPhase
 from colla.model.processes import JOB_LOG_PREFIX
 from colla.model.record import TOPIC_CATALOG, RecordKey
-from colla.model.service import JobSpec, Service
+from colla.model.service import JobSpec, Service, SignedSpecification
 from colla.node.logs import NodeEventLog
 from colla.node.replicas.manager import ReplicaManager
 from colla.node.replicas.rpc import ReplicaRpc
@@ -118,7 +118,7 @@ class JobRunner:
             scheduled_s: The scheduled time as Unix time in seconds, or 0 if a user starts the run.
 
         Raises:
-            CollaError: `not_found`, `not_running`, or a refusal of `BeginJobRun`.
+            CollaError: `not_found`, `not_running`, `not_allowed`, or a refusal of `BeginJobRun`.
         """
         if (job := self._get_job(service, name)) is None:
             hint = "Run `colla job ls SERVICE` to list its jobs."
@@ -126,6 +126,7 @@ class JobRunner:
         if self._find_replica(service) is None:
             hint = "Run `colla status` to see where its replicas run."
             raise CollaError("not_running", "The service has no ready replica on this node.", hint)
+        self._check_authors(service, name)
         run = self._make_run(scheduled_s)
         # The run has a task of its own, so that it continues if the master that asked for it dies.
         verdict = asyncio.Queue[CollaError | None]()
@@ -371,11 +372,24 @@ class JobRunner:
         return self._list_jobs(known).get(name) if known else None
 
     def _list_jobs(self, service: Service) -> dict[str, JobSpec]:
-        """Return the jobs to run, which are those of the old replicas until a release has passed."""
-        specification = service.specification
+        return self._find_version(service).jobs if service.active else {}
+
+    def _find_version(self, service: Service) -> SignedSpecification:
+        """Return the version whose jobs run, which is that of the old replicas until a release has passed."""
         if service.is_held_back:
-            specification = self._node.core.catalog.previous_specification(service.id) or specification
-        return specification.jobs if service.active else {}
+            return self._node.core.catalog.previous_specification(service.id) or service.specification
+        return service.specification
+
+    def _check_authors(self, service_id: ServiceId, name: str) -> None:
+        """Raise `CollaError` (`not_allowed`) unless this node's rules admit who wrote the job.
+
+        The replica may be of an older version, which was admitted without this job.
+        """
+        core = self._node.core
+        service = core.catalog.service(service_id)
+        if service and (refusal := core.executor.check_job(service, self._find_version(service), name)):
+            text = f"{core.node_name(core.identity.node)} does not run the job {name}: {refusal.reason}."
+            raise CollaError("not_allowed", text, "Have a member whom that node admits set the job.")
 
     def _has_volume(self, service: ServiceId) -> bool:
         known = self._node.core.catalog.service(service)

@@ -40,7 +40,10 @@ class VolumeContext:
     upload: UploadLimiter
     describe_service: Callable[[ServiceId], ServiceDefinition | None] = lambda service: None
     """Returns the definition for a service's snapshots, or None if it is unknown or has no volume."""
-    find_share: Callable[[MemberId], tuple[MemberId, float]] = lambda creator: (creator, math.inf)
+    find_share: Callable[[ServiceId, MemberId], tuple[MemberId, float]] = lambda _, creator: (
+        creator,
+        math.inf,
+    )
     """Returns the member to whom a creator's volumes are charged, and that member's share in bytes."""
     can_commit: Callable[[ServiceId, Collection[NodeId]], bool] = lambda service, standbys: True
     """Returns whether this node, as the primary, needs no other standbys than these for a write."""

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from colla.capture.protocol import FileChange
 from colla.core.contract.roles import Permission
 from colla.core.node import Core
+from colla.core.services.authorship import verify_earlier_version
 from colla.model import encrypted_variables
 from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
@@ -117,6 +118,11 @@ class SnapshotClient:
         """
         identity = self._core().identity
         definition = await self._rpc.call(node, DESCRIBE_SNAPSHOT, request, RESPONSE_TIMEOUT_S)
+        membership = self._core().membership
+        verified = verify_earlier_version(
+            membership, request.service, definition.owner, definition.specification
+        )
+        definition = replace(definition, specification=verified)
         if not may_restore(self._core(), identity.node, request.service, definition.owner):
             return definition, {}
         keys = await self.collect_keys(node, request, definition)

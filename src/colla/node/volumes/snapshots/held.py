@@ -245,7 +245,7 @@ class HeldSnapshots:
         retry_at_s: dict[ObjectId, float] = {}
         while True:
             wanted = {
-                value: (size_bytes, history.entries[-1].definition.specification.owner)
+                value: (size_bytes, _find_share_holder(self._core(), history))
                 for history in (*await self.list_local(), *self.stateless.list_histories())
                 for value, size_bytes in history.values.items()
             }
@@ -493,6 +493,11 @@ def _list_programs(history: SnapshotHistory) -> dict[ObjectId, int]:
     return retention.choose_programs(history.entries, history.definition)
 
 
+def _find_share_holder(core: Core, history: SnapshotHistory) -> MemberId:
+    creator = history.entries[-1].definition.specification.owner
+    return core.context.find_share_holder(history.service, creator)
+
+
 def measure_usage(core: Core, history: SnapshotHistory, stored: dict[ObjectId, int]) -> SnapshotUsage:
     """Return what a service's snapshots take. If the core manages it, that is only its old programs.
 
@@ -513,7 +518,7 @@ def measure_usage(core: Core, history: SnapshotHistory, stored: dict[ObjectId, i
     programs |= history.values
     return SnapshotUsage(
         history.service,
-        history.entries[-1].definition.specification.owner,
+        _find_share_holder(core, history),
         disk_bytes,
         sum(stored.get(program, 0) for program in programs),
         tuple(programs),

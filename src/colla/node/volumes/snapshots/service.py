@@ -19,6 +19,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId, short_id
 from colla.model.own_login import check_may_say_ready
 from colla.model.service import Service
+from colla.node.caller_rules import check_supplier_admitted
 from colla.node.links import LinkStream
 from colla.node.links.peer_rpc import PeerRpc
 from colla.node.volumes.ingest.change_ingest import read_setup_marker
@@ -231,6 +232,8 @@ class SnapshotService:
             check_may_say_ready(service, self._core().membership.owner_of(caller))
         accesses_data = request.operation not in ("capture", "mark")
         authorize_request(self._core(), service, caller, accesses_data=accesses_data)
+        if request.operation == "replace" and request.snapshot is None:
+            check_supplier_admitted(self._core(), caller, service)
 
     async def _wait_for_service(self, service_id: ServiceId, version: int = 0) -> Service:
         for _ in range(round(RESPONSE_TIMEOUT_S / 2 / VERSION_POLL_S)):

@@ -25,6 +25,7 @@ from colla.model.ids import NodeId, ServiceId
 from colla.model.service import IMPORTS_MAX, VolumeSpec
 from colla.model.volume import Count
 from colla.model.volume_layout import to_stored_volume
+from colla.node.caller_rules import check_supplier_admitted
 from colla.node.links.peer_rpc import PeerRpc, RpcMethod
 from colla.node.volumes.ingest.change_ingest import ChangeIngest
 from colla.node.volumes.ingest.import_channel import import_error
@@ -249,3 +250,4 @@ class ImportService:
         if (known := self._core().catalog.service(request.service)) is None:
             raise import_error("the primary does not know the service")
         authorize_request(self._core(), known, caller)
+        check_supplier_admitted(self._core(), caller, known)
