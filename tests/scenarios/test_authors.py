@@ -2,23 +2,29 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
+from colla.api.variables import ChangeVariablesRequest
 from colla.core.contract.effects import RequestRefusal
-from colla.core.contract.events import EnvironmentsChanged
+from colla.core.contract.events import CoreRequest, EnvironmentsChanged
 from colla.core.members.requests import RemoveMember
 from colla.core.services import catalog_records
+from colla.core.services.authorship import verify_earlier_version
 from colla.core.services.discovery import ExplainService
 from colla.core.services.requests import (
     AcceptTransfer,
     CreateService,
     ModifyService,
+    RemoveService,
     ResizeVolume,
     ServiceWritten,
+    SetActive,
     SetAudience,
     SetDelegates,
     SetJob,
@@ -29,7 +35,17 @@ from colla.core.services.requests import (
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, ServiceId
 from colla.model.record import TOPIC_CATALOG, RecordKey, encode_body
-from colla.model.service import JobSpec, ResourceLimits, SecretText, SignedSpecification, VolumeSpec
+from colla.model.service import (
+    ContainerSpec,
+    JobSpec,
+    ResourceLimits,
+    SecretText,
+    SettingOrigins,
+    SignedSpecification,
+    VolumeSpec,
+)
+from colla.node.api import variables
+from colla.node.api.backups import create_restored_service
 from colla.node.api.transfer_offers import list_transfer_offers
 from colla.node.replicas.rpc import check_exec_permission
 from sim.group import SimGroup, populate_group
@@ -348,3 +364,106 @@ def test_the_only_copy_of_a_volume_stays_on_a_node_that_no_longer_admits_it() ->
     shop.group.run(900.0)
     assert shop.group.count_serving(shop.id) == 0
     assert holder.core.volumes.controllers[shop.id].voter.contents == stored
+
+
+def set_variables(shop: Shop, host: SimHost, monkeypatch: pytest.MonkeyPatch, **values: str) -> None:
+    """Run the real handler of `colla env set`."""
+
+    async def submit(request: CoreRequest) -> object:
+        return shop.group.call(host, request)
+
+    async def is_unstarted(*_: object) -> bool:
+        return False
+
+    monkeypatch.setattr(variables, "is_update_unstarted", is_unstarted)
+    monkeypatch.setattr(variables, "describe_changes", lambda *_: [])
+    call = SimpleNamespace(
+        core=host.core,
+        body=ChangeVariablesRequest(set=values),
+        submit=submit,
+        resolve_service=lambda: host.core.catalog.service(shop.id),
+    )
+    asyncio.run(variables._write_variables(call))
+    shop.group.run(40.0)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"env": {"LD_PRELOAD": "/data/x.so"}},
+        {"containers": (ContainerSpec("web", command=("sh", "-c", "theirs")),)},
+    ],
+    ids=["variable", "pod-command"],
+)
+def test_setting_a_variable_does_not_sign_a_forged_plaintext_value(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, settings: dict[str, object]
+) -> None:
+    shop.delegate()
+    shop.forge(shop.eve, **settings)
+    set_variables(shop, shop.owner, monkeypatch, MODE="fast")
+    assert "MODE" in repr(shop.read(shop.owner)), "the change was recorded"
+    assert not shop.is_running(shop.owner)
+
+
+def test_a_variable_is_adopted_with_a_new_value(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    shop.delegate()
+    set_variables(shop, shop.eve, monkeypatch, MODE="fast")
+    assert not shop.is_running(shop.owner)
+    set_variables(shop, shop.owner, monkeypatch, MODE="slow")
+    assert shop.is_running(shop.owner)
+
+
+def test_a_deploy_adopts_a_volume_path_only_if_it_names_it() -> None:
+    shop = Shop(VolumeSpec(paths=("/data",)))
+    shop.delegate()
+    shop.forge(shop.eve, volume=replace(shop.read(shop.eve).volume, paths=("/data", "/app")))
+    core = shop.owner.core
+    for kept, is_adopted in ((["volume.paths"], False), ([], True)):
+        service = core.catalog.service(shop.id)
+        shop.write(
+            shop.owner, ModifyService(shop.id, core.signer.sign_deploy(service, service.specification, kept))
+        )
+        members = {author.member for author in shop.read(shop.owner).authors}
+        assert (members == {shop.get_member(shop.owner)}) == is_adopted
+
+
+def test_a_snapshot_of_a_removed_members_service_keeps_its_author(shop: Shop) -> None:
+    shop.transfer(shop.owner, shop.eve)
+    shop.change(shop.eve, command=("theirs",))
+    saved = shop.read(shop.owner)
+    eve = shop.get_member(shop.eve)
+    shop.group.call(shop.administrator, RemoveService(shop.id))
+    shop.group.call(shop.administrator, RemoveMember(eve))
+    shop.group.run(40.0)
+    core = shop.owner.core
+
+    async def submit(request: CoreRequest) -> object:
+        return shop.group.call(shop.owner, request)
+
+    saved = verify_earlier_version(core.membership, shop.id, eve, saved)
+    manifest = SimpleNamespace(origins=SettingOrigins(), secrets={})
+    call = SimpleNamespace(core=core, submit=submit)
+    restored = asyncio.run(create_restored_service(call, saved, manifest, None, 0, 3))
+    shop.write(shop.owner, SetActive(restored, True))
+    shop.group.run(40.0)
+    serving = shop.group.get_serving_hosts(restored)
+    assert serving and shop.owner not in serving
+
+
+@pytest.mark.parametrize("weakness", ["isolation", "unbounded"])
+def test_a_secret_that_the_only_node_is_too_weak_for_is_not_recorded(weakness: str) -> None:
+    shop = Shop()
+    shop.delegate()
+    for host in (shop.administrator, shop.eve, shop.other):
+        shop.set_rules(host, environments=())
+    shop.set_rules(shop.owner, min_isolation="bubblewrap", unsandboxed=False)
+    kinds = shop.owner.core.context.own.environments
+    if weakness == "isolation":
+        shop.owner.post(EnvironmentsChanged(kinds, tuple((kind, "landlock") for kind in kinds)))
+    else:
+        shop.owner.post(EnvironmentsChanged(kinds, tuple((kind, "bubblewrap") for kind in kinds), kinds))
+    shop.group.run(20.0)
+    answer = shop.group.call(shop.eve, SetSecrets(shop.id, (("KEY", SecretText("value")),)))
+    shop.group.run(120.0)
+    assert isinstance(answer, RequestRefusal) and answer.code == "not_allowed"
+    assert shop.is_running(shop.owner)

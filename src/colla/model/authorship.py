@@ -170,12 +170,9 @@ def attribute_part(path: str, authors: Iterable[Author]) -> list[Author]:
 
 
 def select_deployed(parts: Parts, kept: Collection[str]) -> list[str]:
-    """Return the paths of the parts that a deploy supplies itself, given the settings that it keeps.
-
-    A volume's paths are always among them, because nobody can take one away.
-    """
+    """Return the paths of the parts that a deploy supplies itself, given the settings that it keeps."""
     prefixes = tuple(f"{path}." for path in kept)
-    return [path for path in parts if path == VOLUME_PATHS or not (path in kept or path.startswith(prefixes))]
+    return [path for path in parts if path not in kept and not path.startswith(prefixes)]
 
 
 def with_owner(specification: SignedSpecification, owner: Author, *, adopts: bool) -> SignedSpecification:

@@ -21,7 +21,7 @@ from colla.model.runtimes import find_missing_runtimes, format_missing_runtimes
 from colla.model.service import SignedSpecification
 
 STRONGEST_ISOLATIONS = {"process": "bubblewrap", "container": "container"}
-"""The best isolation of each built-in environment that executes programs. Nodes do not announce theirs."""
+"""The best isolation of each built-in environment that executes programs. Placement assumes it."""
 
 
 class ExecutorCapacity(msgspec.Struct, frozen=True, array_like=True):

@@ -164,6 +164,8 @@ class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
         primaries: The `available` volumes that it serves as primary, each with its ballot. A node lists them
             only while it lacks a link.
         slow_flush_ms: About how long its disk has recently needed for a flush, or 0 if the disk is not slow.
+        isolation: The isolation level of each of its `environments`, as (kind, level) pairs.
+        unbounded: The `environments` that cannot limit a program's memory or number of processes.
     """
 
     node: NodeId
@@ -184,6 +186,8 @@ class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
     untracked: tuple[str, ...] = ()
     primaries: tuple[tuple[ServiceId, VolumeBallot], ...] = ()
     slow_flush_ms: int = 0
+    isolation: tuple[tuple[str, str], ...] = ()
+    unbounded: tuple[str, ...] = ()
 
 
 class PresencePhase(enum.StrEnum):

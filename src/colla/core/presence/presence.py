@@ -477,6 +477,8 @@ class Presence:
             untracked=self._own.untracked,
             primaries=self._own.primaries,
             slow_flush_ms=self._own.slow_flush_ms,
+            isolation=tuple(pair for pair in self._own.isolation if pair[0] in self._own.environments),
+            unbounded=tuple(kind for kind in self._own.unbounded if kind in self._own.environments),
         )
         self.duplicate_keys.on_announcement(self._identity.node, self._started_ms, now)
         signed = sign_announcement(self._identity, announcement)

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from colla.core.contract.constraints import PlacementCandidate, unfit_reason
 from colla.core.contract.context import Context
+from colla.core.contract.views import NodeAnnouncement
 from colla.core.services.authorship import describe_author, verify_authors
 from colla.core.services.catalog_merge import MergedService
 from colla.core.services.catalog_records import (
@@ -22,9 +23,10 @@ from colla.core.services.catalog_records import (
     parse_secret_key,
 )
 from colla.model.authorship import attribute_part
-from colla.model.contribution import MEMBER_REFUSALS, PolicyRefusal
+from colla.model.contribution import MEMBER_REFUSALS, PolicyRefusal, check_policy, check_unbounded_policy
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId
+from colla.model.kubernetes import choose_environment
 from colla.model.service import Author, Service, SignedSpecification
 from colla.model.service_settings import SECRET_PREFIX
 
@@ -43,9 +45,24 @@ def forecast_admission(context: Context, service: Service) -> dict[NodeId, Polic
             node, member, contribution, contribution.environments, None, True, 0.0, 0, announced.platform
         )
         refusal = unfit_reason(candidate, service.specification, "")
+        if refusal is None:
+            refusal = _check_environment(announced, member, service.specification)
         if refusal is None or refusal.code in MEMBER_REFUSALS:
             verdicts[node] = refusal
     return verdicts
+
+
+def _check_environment(
+    announced: NodeAnnouncement, member: MemberId, specification: SignedSpecification
+) -> PolicyRefusal | None:
+    """Return why the environment that a node has announced is too weak for a version's authors, or None."""
+    contribution = announced.contribution
+    environment = choose_environment(specification, contribution.environments)
+    isolation = dict(announced.isolation).get(environment)
+    refusal = check_policy(contribution, member, specification, "", isolation)
+    if refusal is None and environment in announced.unbounded:
+        return check_unbounded_policy(contribution, member, specification)
+    return refusal
 
 
 def check_admitted(context: Context, entry: MergedService, items: RecordItems, author: MemberId) -> None:

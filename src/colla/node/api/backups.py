@@ -48,6 +48,7 @@ from colla.model.own_login import find_own_login_obstacle, warn_about_setup
 from colla.model.service import (
     ALL_MEMBERS,
     MINE,
+    UNKNOWN_MEMBER,
     AllowedNodes,
     Author,
     SecretText,
@@ -639,6 +640,7 @@ async def _restore_backup(call: ApiCall[BackupRestoreRequest]) -> BackupRestoreR
         # Whatever exceeded the volume's limit must be holes in sparse files, which take no space.
         volume = manifest.specification.volume
         stored_bytes = min(size_bytes, volume.max_size_bytes) if volume else 0
+        specification = replace(specification, authors=_list_restored_authors(call, specification))
         async with _setting_aside(call, taken) as moved:
             service = await create_restored_service(call, specification, manifest, tree, stored_bytes)
     written: ServiceWritten = await call.submit(SetActive(service, True))
@@ -721,17 +723,18 @@ async def _continue_backups(
 
 
 def _list_restored_authors(call: ApiContext, specification: SignedSpecification) -> tuple[Author, ...]:
-    """Return the authors of a saved version, with this member in the place of an owner who is no member.
+    """Return the authors of a backup's version, with this member in the place of an owner who is no member.
 
-    Whoever has the backups of such an owner is that person, in a new group or after joining again.
+    Whoever has the backups of such an owner is that person, in a new group or after joining again. That
+    is not so for snapshots, which other members' nodes keep.
     """
     core = call.core
-    if core.membership.member(specification.present_owner) is not None:
+    owner = specification.present_owner
+    if owner == UNKNOWN_MEMBER or core.membership.member(owner) is not None:
         return specification.authors
     me = core.context.require_member()
     return tuple(
-        replace(author, member=me) if author.member == specification.present_owner else author
-        for author in specification.authors
+        replace(author, member=me) if author.member == owner else author for author in specification.authors
     )
 
 
@@ -744,7 +747,6 @@ async def create_restored_service(
     replicas: int = 1,
 ) -> ServiceId:
     """Create the inactive service with its secrets and its volume. After a failure, remove it again."""
-    specification = replace(specification, authors=_list_restored_authors(call, specification))
     written: ServiceWritten = await call.submit(
         CreateService(specification, replicas, False, manifest.origins)
     )

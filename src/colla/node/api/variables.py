@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from colla.api.services import ServiceChangeResponse
 from colla.api.variables import ChangeVariablesRequest, ServiceVariableInfo
+from colla.core.services.authorship import mark_reencrypted
 from colla.core.services.requests import ServiceWritten
 from colla.model import finding_kinds as kinds
 from colla.model.base_url import choose_base_url, substitute_base_url
@@ -58,6 +59,8 @@ async def _write_variables(call: ApiCall[ChangeVariablesRequest]) -> ServiceChan
     stored = {name: value.text for name, value in core.keyring.decrypt_all(service.id)}
     request = plan_variable_change(service, call.body, stored)
     encrypted = core.keyring.encrypt_variables(service, request.settings.specification)
+    revealed = core.keyring.reveal_variables(service.id, service.specification)
+    encrypted = mark_reencrypted(service.specification, revealed, request.settings.specification, encrypted)
     encrypted = add_default_url(call, service, encrypted)
     request = replace(request, settings=replace(request.settings, specification=encrypted))
     written = ServiceWritten(service.id, 1)
