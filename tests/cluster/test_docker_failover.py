@@ -299,9 +299,7 @@ async def test_a_transferred_service_loses_host_root_on_its_creators_node() -> N
             return [row[0] for table in tables for row in table["Processes"] if row[-1].startswith("httpd")]
 
         async def is_refused() -> bool:
-            return "it has changed its owner" in " ".join(
-                (await cluster.colla(other, "why", "board")).split()
-            )
+            return "it now belongs to ben" in " ".join((await cluster.colla(other, "why", "board")).split())
 
         await cluster.colla(other, "node", "contribute", "--environments", "none")
         await eventually(lambda: creator.ask(has_containers), "the probe container has run on Docker")
