@@ -161,7 +161,9 @@ class SupervisorClient:
     """The sidecar's side of the line protocol that `supervisor` describes."""
 
     def __init__(self, line: socket.socket) -> None:
-        self._line = line.makefile("rwb")
+        # Writes have no buffer, which would fail again at exit if the parent has gone.
+        self._line = line
+        self._replies = line.makefile("rb")
 
     def call(self, command: str) -> str:
         """Send a one-line command, such as `freeze` or `thaw`, to the parent process, and return its reply.
@@ -170,8 +172,7 @@ class SupervisorClient:
         code 1, because it could no longer tell whether the service is running.
         """
         with contextlib.suppress(ConnectionError):
-            self._line.write(" ".join(command.split())[:1000].encode(errors="replace") + b"\n")
-            self._line.flush()
-            if answer := self._line.readline():
+            self._line.sendall(" ".join(command.split())[:1000].encode(errors="replace") + b"\n")
+            if answer := self._replies.readline():
                 return answer.decode().strip()
         sys.exit(1)
