@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -134,3 +135,20 @@ async def test_a_restore_and_a_clone_keep_the_authors(nodes: list[RealNode]) -> 
 
 async def has_variable(node: RealNode) -> bool:
     return "theirs" in (await node.run_colla("env", "ls", "shop")).text
+
+
+async def test_the_advised_acceptance_with_trust_runs_the_program(nodes: list[RealNode]) -> None:
+    _, ben, eve = nodes
+    await deploy_program(eve, "shop")
+    await ben.run_colla("node", "contribute", "--min-isolation", "nothing-executed")
+    await wait_for_hosts(ben, "shop")
+    await eve.run_colla("service", "set", "shop", "--owner", "member-of-home2")
+
+    async def find_advice() -> re.Match[str] | None:
+        return re.search(
+            r"`colla (service set shop --accept \S+ --trust)", (await ben.run_colla("status", code=None)).text
+        )
+
+    advice = await eventually(find_advice, "the offer names the command")
+    await ben.run_colla(*advice[1].split())
+    await wait_for_hosts(ben, "shop", ben)
