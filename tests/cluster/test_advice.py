@@ -467,7 +467,9 @@ WITHOUT_CASE = {
     ),
     "`test_set_aside_writes.py` loses a write, and runs this command.": ("restore --clone --node",),
     "The problem needs an offer. `test_backups.py` runs this command.": ("service set --accept",),
-    "The problem needs an offer. `test_author_rules.py` runs this command.": ("service set --accept --trust",),
+    "The problem needs an offer. `test_author_rules.py` runs this command.": (
+        "service set --accept --trust",
+    ),
     "The problem needs an attacker. `test_incident_response.py` runs this command.": ("invite confirm",),
     "The problem needs a thief. `test_recovery_file.py` runs this command.": (
         "group recovery dismiss",
