@@ -21,6 +21,7 @@ from colla.core.services.requests import (
     ServiceWritten,
     SetActive,
     SetSecrets,
+    TransferService,
 )
 from colla.core.services.secrets import seal_keys
 from colla.model.service import SecretText
@@ -174,8 +175,9 @@ def test_keys_from_a_recovery_file_stay_and_start_the_service_on_another_node():
     keys = lost.core.keyring.list_content_keys(service)
     new = group.join_own_host(lost)
     new.contribute(msgspec.structs.replace(new.settings.contribution, paused=True))
-    group.run(5.0)
+    # The new node would otherwise fetch the key.
     group.crash(lost)
+    group.run(5.0)
     assert not can_read(group, service)
     identity = new.core.identity
     group.call(
@@ -215,3 +217,25 @@ def test_no_key_is_shared_while_full_disk_prevents_auditing():
     assert not all_have(group, service, 1, PASSWORD="one")
     owner.disk.free_space()
     group.run_until(lambda: all_have(group, service, 1, PASSWORD="one"), 90.0, "it runs")
+
+
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_secrets_outlive_the_nodes_of_whoever_set_them(is_stopped):
+    group, service = shop(ElectionKind.HASHING, replicas=1)
+    founder = group[0]
+    set_secrets(group, service, PASSWORD="one")
+    group.run_until(lambda: all_have(group, service, 1, PASSWORD="one"), 20.0, "it starts with its secret")
+    (runner,) = group.get_serving_hosts(service)
+    receiver = next(host for host in group.hosts if host not in (founder, runner))
+    receiver.contribute(msgspec.structs.replace(receiver.settings.contribution, paused=True))
+    if is_stopped:
+        group.call(founder, SetActive(service, False))
+    group.call(founder, TransferService(service, group.get_owner(receiver).id))
+    group.run(5.0)
+    assert receiver not in can_read(group, service), "an offer passes no key"
+
+    group.transfer(service, founder, receiver)
+    group.run(5.0)
+    group.crash(founder, runner)
+    group.call(receiver, SetActive(service, True))
+    group.run_until(lambda: all_have(group, service, 1, PASSWORD="one"), 60.0, "the new owner has the key")

@@ -605,7 +605,8 @@ class KeyDeliveryOrder(PeerMessage, frozen=True, tag="key>"):
     """An instruction from a service's scheduler to send the decryption keys of some secrets to `node`.
 
     It goes to a node that may hold the keys, after `node` was chosen to run a replica. `secrets` holds the
-    ids of the secrets. A node also sends it in its own name, for the keys of variables.
+    ids of the secrets. A node also sends it in its own name, for the keys of variables or of its member's
+    secrets.
     """
 
     service: ServiceId

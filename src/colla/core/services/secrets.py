@@ -133,8 +133,8 @@ class SecretKeyring:
 
     Invariants: only keys that decrypt a current secret of the service are kept. Plaintext values are produced
     on demand and never stored. Received keys are deleted `kept_s` after the service's last local replica was
-    seen, or at once when the service is removed. The nodes of the service's owner keep them, because they may
-    have them from a recovery file.
+    seen, or at once when the service is removed. The nodes of the service's owner keep them, because the
+    nodes for which they were wrapped may be gone.
     """
 
     def __init__(self, context: Context) -> None:
@@ -343,8 +343,8 @@ class SecretWriter:
     """Builds the catalog records that set or remove secrets.
 
     Anyone who may change a service may change its secrets. A value's key is wrapped for the current nodes of
-    the service's owner and of the member who sets it. Any other node receives the key when it is chosen to
-    run the service.
+    the service's owner and of the member who sets it. The owner's later nodes fetch it (`variable_keys`), and
+    any other node receives it when it is chosen to run the service.
     """
 
     def __init__(self, context: Context, catalog: ServiceCatalog) -> None:
@@ -473,10 +473,17 @@ class KeyDistributor:
 
         The instruction is silently ignored if `peer` is not that scheduler, the service is not active, the
         named node may not run it, this node has none of the keys, or the disk is too full to record the
-        transfer. A node that may read the service's variables can order their keys for itself.
+        transfer. A node that may read the service's variables can order their keys for itself, and a node of
+        the service's owner also those of its secrets.
         """
         service = self._context.catalog.service(order.service)
         if service and order.node == peer and may_read_variables(self._context.membership, service, peer):
+            if (
+                self._context.membership.owner_of(peer) == service.owner
+                and not self._context.outbox.disk_full
+            ):
+                self._deliver(service, order, None)
+                return
             sealed = self._keyring.export_variable_keys(service, order.secrets, peer)
             if sealed is not None:
                 self._context.outbox.send(peer, KeysResponse(service.id, sealed))
@@ -505,14 +512,17 @@ class KeyDistributor:
 
     def _send_keys(self, service: Service, order: KeyDeliveryOrder, chooser: NodeId) -> None:
         belongs = self._context.membership.owner_of(order.node) is not None
-        if not belongs or order.node not in self._context.executors_for(order.service):
-            return
+        if belongs and order.node in self._context.executors_for(order.service):
+            self._deliver(service, order, chooser)
+
+    def _deliver(self, service: Service, order: KeyDeliveryOrder, chooser: NodeId | None) -> None:
+        """Send the keys that this node has. `chooser` is None if the recipient belongs to the owner."""
         sealed = self._keyring.export_keys(service, order.secrets, order.node)
         if sealed is not None:
             self._audit(service, order, chooser)
             self._context.outbox.send(order.node, KeysResponse(order.service, sealed))
 
-    def _audit(self, service: Service, order: KeyDeliveryOrder, master: NodeId) -> None:
+    def _audit(self, service: Service, order: KeyDeliveryOrder, chooser: NodeId | None) -> None:
         lacking = self._keyring.missing_secrets(service.id)
         name = self._context.node_name
         given = [secret for secret in service.secrets if secret.id in order.secrets and secret not in lacking]
@@ -523,10 +533,8 @@ class KeyDistributor:
             self._audited.clear()
         self._audited.update(((secret.id, order.node), None) for secret in new)
         names = ", ".join(secret.name for secret in new)
-        text = (
-            f"{name(self._context.me)} sent the keys of {names} to {name(order.node)}, which "
-            f"{name(master)} selected"
-        )
+        reason = "belongs to the owner" if chooser is None else f"{name(chooser)} selected"
+        text = f"{name(self._context.me)} sent the keys of {names} to {name(order.node)}, which {reason}"
         self._context.outbox.notify("secret_keys_shared", text, service=service.id, node=order.node)
 
     def _is_master(self, service: ServiceId, node: NodeId, now: Instant) -> bool:
@@ -557,7 +565,7 @@ def relay_keys_query(context: Context, mastership: Mastership | None, peer: Node
     holders = [node for node in dict.fromkeys(possible_holders) if node != peer and present(node)]
     if not holders:
         context.outbox.send(peer, KeysResponse(query.service, b""))
-        # A node of the owner may have the keys from a recovery file.
+        # A node of the owner may have fetched the keys, or have them from a recovery file.
         owned = [node.id for node in context.membership.nodes() if node.member == service.owner]
         holders = [node for node in owned if node != peer and present(node)]
     count = min(context.config.secrets.holders_asked_max, len(holders))

@@ -1,7 +1,10 @@
-"""Fetches the keys of services' variables for the nodes that may read them.
+"""Fetches the keys of services' variables for the nodes that may read them, and of secrets for their owners.
 
 Most services have variables, so a node must not depend on another one being online when it has to start a
 replica. Unlike the keys of secrets, these are therefore fetched as soon as a node may read them.
+
+The key of a secret is wrapped only for the nodes that its owner had when it was set. A later node or a later
+owner fetches it too, because the secret would otherwise be lost with those nodes and the running replica.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ from colla.core.contract.outbox import DeadlineTimer
 from colla.core.contract.time import Instant
 from colla.core.services.audience import may_read_variables
 from colla.core.services.messages import KeyDeliveryOrder
-from colla.core.services.secrets import SecretKeyring
+from colla.core.services.secrets import SecretKeyring, list_needed_secrets
 from colla.model.ids import NodeId
 from colla.model.service import EncryptedSecret, Service
 
@@ -45,7 +48,7 @@ class VariableKeyFetcher:
     def on_group_changed(self, *event_args: Any) -> None:
         """Try again soon, because a key may be newly needed, permitted or available."""
         now: Instant = event_args[-1]
-        if any(service.specification.encrypted_variables for service in self._context.catalog.services()):
+        if any(list_needed_secrets(service) for service in self._context.catalog.services()):
             self._delay_s = FIRST_DELAY_S
             self._timer.set(now.boot_s + self._delay_s, now)
 
@@ -59,11 +62,19 @@ class VariableKeyFetcher:
         for service in context.catalog.services():
             if not may_read_variables(context.membership, service, context.me):
                 continue
-            if missing := self._keyring.list_missing_variables(service):
+            if missing := self._list_missing(service):
                 order = KeyDeliveryOrder(service.id, tuple(secret.id for secret in missing), context.me)
                 for node in self._choose_holders(service, missing):
                     context.outbox.send(node, order)
                 self._timer.set(now.boot_s + self._delay_s, now)
+
+    def _list_missing(self, service: Service) -> list[EncryptedSecret]:
+        missing = self._keyring.list_missing_variables(service)
+        if service.owner == self._context.membership.owner_of(self._context.me):
+            missing += [
+                secret for secret in self._keyring.missing_secrets(service.id) if secret not in missing
+            ]
+        return missing
 
     def _choose_holders(self, service: Service, missing: Sequence[EncryptedSecret]) -> list[NodeId]:
         """Return some online nodes for which a key was wrapped, and some that may have fetched it."""
