@@ -200,6 +200,18 @@ def test_members_whom_a_stolen_node_invited_go_only_on_request(with_invited: boo
     assert len(honest.core.membership.members()) == (2 if with_invited else 4)
 
 
+def test_phones_stay_signed_in_when_their_member_replaces_her_computer() -> None:
+    group = start_sim_group(2, settle_s=3.0)
+    anna, old = group.hosts
+    new = group.join_own_host(old)
+    token = derive_token_key(group.group, "phone")
+    group.call(old, CreateAccessToken(token, "phone", (), 3600))
+    change(group, old, LeaveGroup())
+    assert old.name not in list_nodes(anna) and anna.core.access_tokens.find_valid(token.public, EARLY)
+    change(group, new, LeaveGroup())
+    assert anna.core.access_tokens.find_valid(token.public, EARLY) is None
+
+
 @pytest.mark.parametrize("retire", [False, True])
 def test_a_retired_node_keeps_what_it_made(retire: bool) -> None:
     group = start_sim_group(2, settle_s=3.0)

@@ -595,7 +595,7 @@ class MembershipAdmin:
     def leave(self, now: Instant, *, force: bool = False) -> MemberRemovalBody | NodeRemovalBody:
         """Return the body of the record with which this node leaves the group. The caller writes the record.
 
-        If this is its owner's last node, the record removes the member, and otherwise only the node.
+        If this is its owner's last node, the record removes the member, and otherwise retires the node.
 
         Raises:
             CollaError: `last_administrator` if the group's only administrator would leave other members
@@ -612,6 +612,7 @@ class MembershipAdmin:
                 self._positions_of(nodes),
                 self._admissions_to_preserve(nodes),
                 self._causal_heads(),
+                retire=True,
             )
         if not force:
             self._check_not_last_admin(info.member, "Appoint another administrator first")
