@@ -524,6 +524,8 @@ def test_a_change_that_is_concurrent_with_the_acceptance_does_not_count(group: S
         shown,
         specification=with_authors_of(after, shown.specification),
         adopted_by=get_member(group, anna),
+        former_owner=get_member(group, eve),
+        offered_to=None,
         activated_ms=after.activated_ms,
         origins=after.origins,
     )

@@ -474,8 +474,7 @@ class Core:
 
     def member_name(self, member: MemberId) -> str:
         """Return the name of a current or former member, or a prefix of the id if the member is unknown."""
-        info = self.membership.member(member) or self.membership.former_member(member)
-        return info.name if info is not None else member.hex()[:10]
+        return self.membership.member_name(member)
 
     # Entry points.
 
@@ -488,6 +487,7 @@ class Core:
         """
         self.own.role = self.membership.role_of(self.identity.node)
         self.newcomers.refresh(now)
+        self.catalog.start(now)
         self.meetings.start(now)
         self.own.stable = self.group.uptime.begin(now, is_usually_on=self.own.configured.is_usually_on)
         self._dispatch_internal(self.presence.start(now), now)

@@ -745,6 +745,14 @@ class Service(msgspec.Struct, frozen=True):
     """When it was last activated or deactivated (Unix time in milliseconds, by the clock of that writer)."""
     accepted_hosts: tuple[str, ...] = ()
     """The names in the group's domains that its owner has accepted for its base URL, oldest first."""
+    offered_to: MemberId | None = None
+    """The member who may accept it now."""
+    former_owner: MemberId | None = None
+    """The member from whom its owner has accepted it."""
+    kept_callers: tuple[ServiceId, ...] = ()
+    """The services that could call it when it was last offered. See `keeps_caller`."""
+    grace_until_s: float = 0.0
+    """Until when it may run although its owner has left, because the offer is open (Unix time), or 0."""
 
     @property
     def pending_imports(self) -> list[str]:
@@ -817,13 +825,25 @@ class Service(msgspec.Struct, frozen=True):
         """Return whether the programs of the service `user` may call this service under their own identity.
 
         If this service has a `used_by` list, `user` must be on it. Otherwise `user` must have the same owner,
-        and must have been created by this service's owner or creator.
+        and must have been created by this service's owner or creator, unless a transfer has kept its access.
         """
         used_by = self.specification.used_by
         if used_by is not None:
             return user.id.hex() in used_by
+        if self.keeps_caller(user):
+            return True
         # A service that was accepted or taken over still runs another member's program.
         return user.owner == self.owner and user.specification.owner in (self.owner, self.specification.owner)
+
+    def keeps_caller(self, user: Service) -> bool:
+        """Return whether `user` could call this service before a transfer, and goes to the same member.
+
+        The receiver accepts the two services one after the other, so either may still be on offer.
+        """
+        if user.id not in self.kept_callers:
+            return False
+        is_following = user.owner == self.former_owner and user.offered_to == self.owner
+        return is_following or user.owner in (self.owner, self.offered_to)
 
     def format_name(self, owner_name: str) -> str:
         """Return the service's name, or `NAME--OWNER` if it does not hold that name."""

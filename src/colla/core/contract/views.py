@@ -104,6 +104,15 @@ class MembershipView(Protocol):
     def name_of(self, node: NodeId) -> str:
         """Return the name of a current or former node, or a prefix of its id if it was never admitted."""
 
+    def member_name(self, member: MemberId) -> str:
+        """Return the name of a current or former member, or a prefix of the id if the member is unknown."""
+
+    def left_s(self, member: MemberId) -> float | None:
+        """Return the Unix time at which a former member claims to have left of their own accord.
+
+        The result is None for a current member, and for one whom anybody else has removed, even afterward.
+        """
+
     def owner_of(self, node: NodeId) -> MemberId | None: ...
     def last_owner_of(self, node: NodeId) -> MemberId | None:
         """Return the current or former member who owns or owned `node`, or None if it was never admitted."""

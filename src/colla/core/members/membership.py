@@ -35,6 +35,7 @@ from colla.core.members.facts import (
     RenameBody,
     RoleChangeBody,
     TokenRevocationBody,
+    iter_indexes,
     parse_fact,
 )
 from colla.core.members.proofs import build_proof
@@ -191,6 +192,21 @@ class Membership:
     def name_of(self, node: NodeId) -> str:
         """Return the name of a current or former node, or a prefix of its id if it was never admitted."""
         return self._roster.unique_names.get(node) or short_id(node)
+
+    def member_name(self, member: MemberId) -> str:
+        info = self.member(member) or self.former_member(member)
+        return info.name if info is not None else member.hex()[:10]
+
+    def left_s(self, member: MemberId) -> float | None:
+        roster = self._roster
+        times = []
+        for index in iter_indexes(roster.roles.member_removals(member, roster.roles.valid)):
+            removal = roster.facts[index]
+            assert isinstance(removal.body, MemberRemovalBody)
+            if self.last_owner_of(removal.author) != member:
+                return None
+            times.append(removal.body.removed_s)
+        return min(times, default=None)
 
     def former_node_ids(self) -> tuple[NodeId, ...]:
         """Return the nodes that were admitted once but do not belong now, sorted."""

@@ -7,7 +7,7 @@ but only to explain a refusal and to hide what would be refused.
 from __future__ import annotations
 
 from colla.core.contract.roles import Permission
-from colla.core.contract.views import MembershipView
+from colla.core.contract.views import CatalogView, MembershipView
 from colla.model.ids import MemberId, NodeId
 from colla.model.own_login import admits_own_clients
 from colla.model.service import ALL_MEMBERS, MINE, NAMED_MAX, ContainerPort, Service
@@ -49,6 +49,34 @@ def may_use(
     return is_in_audience(membership, service, member) and (
         is_for_audience(service.specification, port) or is_maintainer(membership, service, member)
     )
+
+
+def has_excluded_creator(membership: MembershipView, caller: Service, target: Service) -> bool:
+    """Return whether `caller` comes from a member whom the owner of `target` has left out of its audience.
+
+    Someone in the audience can accept it or take it over, with that member's program in it.
+    They can then leave the group, so a former member's service counts as well, unless `used_by` lists it.
+    A caller that was handed over together with `target` does not count.
+    """
+    creator = caller.specification.owner
+    audience = target.specification.audience
+    if not audience or ALL_MEMBERS in audience or creator == caller.owner or target.keeps_caller(caller):
+        return False
+    if membership.member(creator) is None:
+        return target.specification.used_by is None
+    return not is_in_audience(membership, target, creator)
+
+
+def list_callers(membership: MembershipView, catalog: CatalogView, target: Service) -> list[Service]:
+    """Return the other services that list `target` in `uses` and may call it, sorted by id."""
+    callers = []
+    for caller in catalog.services():
+        used = filter(None, map(catalog.by_name, caller.specification.services_used))
+        if caller.id == target.id or not any(service.id == target.id for service in used):
+            continue
+        if target.allows_caller(caller) and not has_excluded_creator(membership, caller, target):
+            callers.append(caller)
+    return callers
 
 
 def may_forward_own_clients(membership: MembershipView, service: Service, node: NodeId) -> bool:

@@ -6,11 +6,13 @@ Invariants:
 - A former owner's records count only if the transfer lists them.
 - A transfer lasts as long as its offer, and for good once an administrator's node has confirmed it. The
   records cannot show whether a withdrawal came before the acceptance, so that node decides.
+- Only the receiver of an offer can decline it, and a decline ends no offer to anybody else.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
 import msgspec
 
@@ -44,6 +46,11 @@ from colla.core.services.catalog_records import (
 from colla.model.ids import MemberId, ServiceId
 from colla.model.record import TOPIC_CATALOG, Record, RecordKey, encode_body
 from colla.model.service import AccessRevisions
+
+GRACE_PERIOD_S: Final = 30 * 86400.0
+"""How long an offered service may run after its owner has left."""
+LEAVING_CLOCK_SKEW_S: Final = 86400.0
+"""How far the clock of a leaving member's node may be ahead."""
 
 
 def authorized_records(
@@ -120,12 +127,54 @@ class ServiceRecords:
         return self._is_by_administrator(transfer) and (body.confirms is not None or is_by_new_owner)
 
     def _list_offers(self) -> list[Record]:
-        """Return the offers and withdrawals since the last change of owner, with the winner first."""
-        signed = filter(self._is_by_giver, self.versions(KIND_OFFERED))
+        """Return the offers, withdrawals and declines since the last change of owner, the winner first."""
+        stored = self._list_stored_offers()
+        offers = undominated(list(filter(self._is_by_giver, stored)))
+        if not offers:
+            return []
+        receiver = decode_transfer_offer(offers[0].body).receiver
+        declines = [
+            record
+            for record in self.written_by(receiver, stored)
+            if decode_transfer_offer(record.body).receiver == self.owner and dominates(record, offers[0])
+        ]
+        return [*declines, *offers]
+
+    def _list_stored_offers(self) -> list[Record]:
+        """Return the `offered` records that concern the next transfer, whoever wrote them."""
         wanted = next_revision(self.transfer_number)
-        return undominated(
-            [offer for offer in signed if decode_transfer_offer(offer.body).transfer_number == wanted]
-        )
+        stored = self.versions(KIND_OFFERED)
+        return [offer for offer in stored if decode_transfer_offer(offer.body).transfer_number == wanted]
+
+    def find_receiver(self) -> MemberId | None:
+        """Return the member who may accept the service now. A former member or a guest may not."""
+        if self.offer is None:
+            return None
+        receiver = self.membership.member(decode_transfer_offer(self.offer.body).receiver)
+        return receiver.id if receiver and receiver.has_permission(Permission.OFFER) else None
+
+    def find_grace_end_s(self, now_s: float) -> float:
+        """Return until when the service may run without its owner, or 0 if that does not apply at `now_s`.
+
+        It may if the owner has offered it and then left, and an offer is open. An administrator may have
+        passed the offer on to another member. Both times are Unix times.
+        """
+        if self.find_receiver() is None or self.membership.member(self.owner) is not None:
+            return 0.0
+        left_s = self.membership.left_s(self.owner)
+        # The owner has chosen that time, and must not gain a longer period by postdating it.
+        if left_s is None or not left_s - LEAVING_CLOCK_SKEW_S <= now_s < left_s + GRACE_PERIOD_S:
+            return 0.0
+        by_owner = undominated(self.written_by(self.owner, self._list_stored_offers()))
+        if not by_owner or decode_transfer_offer(by_owner[0].body).receiver == self.owner:
+            return 0.0
+        return left_s + GRACE_PERIOD_S
+
+    def list_kept_callers(self) -> tuple[ServiceId, ...]:
+        """Return the callers that the open offer lists, or else those of the last transfer."""
+        if self.offer is not None:
+            return decode_transfer_offer(self.offer.body).callers
+        return decode_transfer(self.transfer.body).callers if self.transfer else ()
 
     def _is_by_giver(self, offer: Record) -> bool:
         """Return whether the owner has signed the offer, or a member who is still an administrator."""

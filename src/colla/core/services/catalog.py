@@ -4,7 +4,8 @@
 of one service, and `catalog_editor` builds new ones.
 
 Invariants:
-- The catalog is a pure function of the stored records and the membership.
+- The catalog is a pure function of the stored records and the membership. The time decides only whether the
+  grace period of a former member's service has ended.
 - A tombstone overrides all other records of its id.
 - A short name or a domain has at most one holder, which `name_claims` chooses.
 """
@@ -16,7 +17,13 @@ from collections.abc import Sequence
 import msgspec
 
 from colla.core.contract.dispatch import handles
-from colla.core.contract.events import CatalogChanged, InternalEvent, MembershipChanged, RecordsChanged
+from colla.core.contract.events import (
+    CatalogChanged,
+    InternalEvent,
+    MembershipChanged,
+    RecordsChanged,
+    RoundBegan,
+)
 from colla.core.contract.roles import Permission
 from colla.core.contract.time import Instant
 from colla.core.contract.views import MembershipView, RecordChange, RecordsView
@@ -90,7 +97,12 @@ class ServiceCatalog:
         self.name_evidence = NameEvidence(records, membership)
         self._gone: dict[ServiceId, None] = {}
         self._sorted: tuple[Service, ...] | None = None
+        self._now_s = 0.0
         self._refresh(self.list_known_ids())
+
+    def start(self, now: Instant) -> None:
+        """Tell the catalog the time. Call this before any other subsystem starts."""
+        self.on_round_began(now)
 
     # Queries (views.CatalogView).
 
@@ -114,6 +126,24 @@ class ServiceCatalog:
             owner = self._membership.member(found.owner)
             if owner is not None and owner.name == member and found.name == plain:
                 return found
+        return self._find_by_former_owner([rival for rival in rivals if rival.name == plain], member)
+
+    def _find_by_former_owner(self, rivals: Sequence[Service], name: str) -> Service | None:
+        """Return the service that `NAME--MEMBER` led to before the member `name` left or handed it over."""
+        membership = self._membership
+        owners = [(rival, rival.owner) for rival in rivals]
+        creators = [(rival, rival.specification.owner) for rival in rivals]
+        for rival, member in (*owners, *creators):
+            if membership.member(member) is None and membership.member_name(member) == name:
+                return rival
+        # The new owner writes `former_owner`, so it counts only for the holder of the plain name.
+        for rival in rivals:
+            if (
+                rival.has_short_name
+                and rival.former_owner
+                and membership.member_name(rival.former_owner) == name
+            ):
+                return rival
         return None
 
     def by_domain(self, domain: str) -> Service | None:
@@ -286,6 +316,7 @@ class ServiceCatalog:
         Returns a `CatalogChanged` event if any service was added, changed, renamed or removed, and otherwise
         an empty list.
         """
+        self._now_s = now.wall_s
         touched = {
             # A secret's key has the secret's name after the service id.
             ServiceId(
@@ -304,7 +335,22 @@ class ServiceCatalog:
 
         Returns a `CatalogChanged` event if any service changed, and otherwise an empty list.
         """
+        self._now_s = now.wall_s
         return self._changed(self.list_known_ids())
+
+    @handles(RoundBegan)
+    def on_round_began(self, now: Instant) -> list[InternalEvent]:
+        """Rebuild the services whose grace period has ended, or has begun by this node's clock.
+
+        Returns a `CatalogChanged` event if there are any, and otherwise an empty list.
+        """
+        self._now_s = now.wall_s
+        outdated = [
+            service
+            for service, entry in self._entries.items()
+            if entry.records.find_grace_end_s(now.wall_s) != entry.service.grace_until_s
+        ]
+        return self._changed(outdated)
 
     def _changed(self, subjects: Sequence[ServiceId]) -> list[InternalEvent]:
         changed = self._refresh(subjects) if subjects else ()
@@ -355,7 +401,7 @@ class ServiceCatalog:
         if authorized_records(self._membership, tombstones, *records.editors):
             self._gone[service] = None
             return None
-        return merge_service(records, secret_keys)
+        return merge_service(records, secret_keys, self._now_s)
 
     def _read_records(self, service: ServiceId, specs: Sequence[Record]) -> ServiceRecords:
         # All specifications of one id name the same creator, because the id is a hash of the creator's key.

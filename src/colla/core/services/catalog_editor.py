@@ -14,7 +14,7 @@ from colla.core.contract.config import RecordConfig
 from colla.core.contract.roles import Permission
 from colla.core.contract.views import MembershipView
 from colla.core.records.topic import undominated
-from colla.core.services.audience import intersect_audiences
+from colla.core.services.audience import intersect_audiences, list_callers
 from colla.core.services.authority import authorized_records
 from colla.core.services.authorship import VersionSigner
 from colla.core.services.catalog import (
@@ -30,6 +30,7 @@ from colla.core.services.catalog_merge import (
 )
 from colla.core.services.catalog_records import (
     DELEGATES_MAX,
+    KEPT_CALLERS_MAX,
     KIND_ADOPTED,
     KIND_BEFORE,
     KIND_DELEGATES,
@@ -58,6 +59,7 @@ from colla.core.services.catalog_records import (
     check_deployable,
     decode_fallback,
     decode_spec,
+    decode_transfer_offer,
     new_service_id,
     next_revision,
     secret_key,
@@ -70,7 +72,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import MemberId, ServiceId
 from colla.model.lan import preferred_port
 from colla.model.own_login import OWN_LOGIN, check_may_say_ready, check_may_skip_setup
-from colla.model.record import RecordKey, encode_body
+from colla.model.record import Record, RecordKey, encode_body
 from colla.model.release_phase import RELEASE_ID_MAX
 from colla.model.service import (
     EPOCH_MAX,
@@ -518,6 +520,7 @@ class CatalogEditor:
         """Return the records that offer the service to the member `owner`, in place of any earlier offer.
 
         An offer to its present owner only withdraws. Administrators who name themselves take it over at once.
+        The service of a removed member stays stopped until its new owner starts it.
 
         Raises:
             CollaError: `not_found`, `not_owner`, `guest` or `busy`.
@@ -540,11 +543,31 @@ class CatalogEditor:
                 f"Ask an administrator to run `colla member role {info.name} member`{ELSEWHERE}on their "
                 "node.",
             )
+        items = self.deactivate(service, author) if self._is_removed(existing.owner) else []
         if owner == author != existing.owner:
-            return self._list_ownership_items(entry, owner, b"")
+            return items + self._list_ownership_items(entry, owner, None)
         _require_final_transfer(entry)
-        offer = TransferOfferBody(owner, next_revision(entry.records.transfer_number))
-        return [(RecordKey(KIND_OFFERED, service), encode_body(offer))]
+        callers = [caller.id for caller in list_callers(self._membership, self.catalog, existing)]
+        transfer_number = next_revision(entry.records.transfer_number)
+        offer = TransferOfferBody(owner, transfer_number, tuple(callers[:KEPT_CALLERS_MAX]))
+        return [*items, (RecordKey(KIND_OFFERED, service), encode_body(offer))]
+
+    def _is_removed(self, member: MemberId) -> bool:
+        return self._membership.member(member) is None and self._membership.left_s(member) is None
+
+    def decline_transfer(self, service: ServiceId, author: MemberId) -> RecordItems:
+        """Return the record by which `author` ends the offer of a service to them.
+
+        Raises:
+            CollaError: `not_found` if the service is not offered to them.
+        """
+        existing = self.catalog.service(service)
+        if existing is None or existing.offered_to != author:
+            message = "The service is not offered to you."
+            raise CollaError("not_found", message, "Run `colla status` to see the current offers.")
+        transfer_number = next_revision(self.catalog.entry(service).records.transfer_number)
+        decline = TransferOfferBody(existing.owner, transfer_number)
+        return [(RecordKey(KIND_OFFERED, service), encode_body(decline))]
 
     def accept_transfer(
         self, service: ServiceId, code: str, author: MemberId, *, is_trusted: bool = False
@@ -587,9 +610,11 @@ class CatalogEditor:
         bodies[KIND_HOSTS] = encode_body(merge_accepted_hosts(entry.records))
         bodies[KIND_ORIGIN] = encode_body(existing.origin)
         items = [(RecordKey(kind, service), body) for kind, body in bodies.items()]
-        return items + self._list_ownership_items(entry, author, entry.records.offer.digest)
+        return items + self._list_ownership_items(entry, author, entry.records.offer)
 
-    def _list_ownership_items(self, entry: MergedService, owner: MemberId, offer: bytes) -> RecordItems:
+    def _list_ownership_items(
+        self, entry: MergedService, owner: MemberId, offer: Record | None
+    ) -> RecordItems:
         """Return the records that make their author the owner, with the same nodes and no delegates."""
         records = entry.records
         service = records.service
@@ -605,7 +630,15 @@ class CatalogEditor:
         transfer_number = next_revision(records.transfer_number)
         unseen = _list_unseen_programs(entry) if offer else []
         accepted = tuple(digest for digest in records.list_accepted() if digest not in unseen)
-        bodies[KIND_ADOPTED] = TransferBody(owner, allowed, accepted, None, transfer_number, offer)
+        transfer = TransferBody(owner, allowed, accepted, None, transfer_number)
+        if offer is not None:
+            transfer = msgspec.structs.replace(
+                transfer,
+                offer=offer.digest,
+                former_owner=entry.service.owner,
+                callers=decode_transfer_offer(offer.body).callers,
+            )
+        bodies[KIND_ADOPTED] = transfer
         return [(RecordKey(kind, service), encode_body(body)) for kind, body in bodies.items()]
 
     def delegate(self, service: ServiceId, delegates: Sequence[MemberId], author: MemberId) -> RecordItems:

@@ -170,7 +170,11 @@ class MergedService(msgspec.Struct, frozen=True):
         if offer is None or decode_transfer_offer(offer.body).receiver != member:
             return ""
         secrets = [secret.id for secret in self.service.secrets]
-        content = msgspec.msgpack.encode((offer.digest, self.service.specification, secrets))
+        specification = self.service.specification
+        # An author's name changes when that member leaves, which a giver does while the offer is open.
+        authors = tuple(msgspec.structs.replace(author, name="") for author in specification.authors)
+        specification = msgspec.structs.replace(specification, authors=authors)
+        content = msgspec.msgpack.encode((offer.digest, specification, secrets))
         return digest(content)[:ACCEPTANCE_CODE_BYTES].hex()
 
     def choose_next_version(self) -> int:
@@ -183,11 +187,14 @@ class MergedService(msgspec.Struct, frozen=True):
         return _find_fallback(self.records, self.service.release.id)
 
 
-def merge_service(records: ServiceRecords, secret_keys: Sequence[RecordKey]) -> MergedService | None:
+def merge_service(
+    records: ServiceRecords, secret_keys: Sequence[RecordKey], now_s: float
+) -> MergedService | None:
     """Merge the records of a service that has no valid tombstone, or return None if no specification counts.
 
     Args:
         secret_keys: The keys of its `secret` records.
+        now_s: The Unix time, which matters only after its owner has left.
     """
     adopted = decode_transfer(records.transfer.body) if records.transfer else None
     service = records.service
@@ -219,16 +226,12 @@ def merge_service(records: ServiceRecords, secret_keys: Sequence[RecordKey]) -> 
         specification=verify_authors(
             records.membership, service, owner, specification, secret_authors, secrets
         ),
-        # A service whose owner left or was removed stays stopped until it is transferred.
-        active=bool(wanted)
-        and decode_activation(wanted[0].body).active
-        and records.membership.member(owner) is not None,
+        active=bool(wanted) and decode_activation(wanted[0].body).active,
         replicas=decode_replicas(replicas[0].body).count if replicas and not body.specification.volume else 1,
         # Include activations that lost to a concurrent change, because a master may have used their
         # epoch.
         epoch=max((decode_activation(record.body).epoch for record in activations), default=0),
         conflicts=tuple(kind for kind, found in kinds.items() if _in_conflict(found)),
-        adopted_by=adopted.owner if adopted is not None else MemberId(b""),
         delegates=records.delegates,
         secrets=secrets,
         trashed_ms=decode_activation(wanted[0].body).trashed_ms if wanted else 0,
@@ -246,10 +249,27 @@ def merge_service(records: ServiceRecords, secret_keys: Sequence[RecordKey]) -> 
         ),
         release=msgspec.structs.replace(release, version=release.version + (revisions if release.id else 0)),
     )
+    merged = _apply_ownership(merged, records, now_s)
     names = (merged.name, *list_valid_domains(body.specification.domains))
     claimed = body.claimed or valid[0].stamp
     return MergedService(
         merged, claimed, body.nonce, version, allowed_nodes, records, valid[0], names, secret_authors
+    )
+
+
+def _apply_ownership(service: Service, records: ServiceRecords, now_s: float) -> Service:
+    """Return the service with its owner and its offer. Without an owner, it stops after the grace period."""
+    transfer = decode_transfer(records.transfer.body) if records.transfer else None
+    grace_until_s = records.find_grace_end_s(now_s)
+    has_owner = records.membership.member(records.owner) is not None
+    return msgspec.structs.replace(
+        service,
+        active=service.active and (has_owner or grace_until_s > 0),
+        adopted_by=transfer.owner if transfer else MemberId(b""),
+        former_owner=transfer.former_owner if transfer else None,
+        offered_to=records.find_receiver(),
+        kept_callers=records.list_kept_callers(),
+        grace_until_s=grace_until_s,
     )
 
 

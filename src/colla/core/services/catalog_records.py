@@ -9,7 +9,7 @@ changes to different aspects do not conflict:
 - `release`: the reports on that phase (see `release_records`).
 - `wanted`: whether the service is active, inactive or in the trash.
 - `replicas`: the desired number of replicas.
-- `offered`: the member who may accept a transfer of it.
+- `offered`: the member who may accept a transfer of it, or that member's decline.
 - `adopted`: the current owner, after an accepted transfer or a takeover.
 - `delegates`: the other members who may change the service.
 - `runs_on`: the nodes that may run it.
@@ -54,7 +54,16 @@ from colla.core.services.release_records import (
 from colla.model.domains import DOMAINS_MAX
 from colla.model.encryption import TAG_BYTES
 from colla.model.errors import CollaError
-from colla.model.ids import KEY, KEY_BYTES, RANDOM_ID_BYTES, MemberId, ServiceId, check_name, digest
+from colla.model.ids import (
+    KEY,
+    KEY_BYTES,
+    RANDOM_ID,
+    RANDOM_ID_BYTES,
+    MemberId,
+    ServiceId,
+    check_name,
+    digest,
+)
 from colla.model.own_login import find_own_login_obstacle
 from colla.model.processes import check_processes
 from colla.model.record import TOPIC_CATALOG, Record, RecordKey, Stamp, encode_body
@@ -98,6 +107,7 @@ KINDS: tuple[str, ...] = (
     *(KIND_FALLBACK, KIND_RELEASE, KIND_PREFERRED, KIND_SIZE, KIND_HOSTS),
 )
 DELEGATES_MAX = 64
+KEPT_CALLERS_MAX = 256
 ACCEPTED_MAX = 512
 """The most records that a transfer keeps valid."""
 COPIED_KINDS = (
@@ -182,6 +192,7 @@ class ReplicaCountBody(msgspec.Struct, frozen=True, array_like=True):
 
 _Revision = Annotated[int, Meta(ge=0, le=REVISION_MAX)]
 _Member = Annotated[MemberId, KEY]
+_Callers = Annotated[tuple[Annotated[ServiceId, RANDOM_ID], ...], Meta(max_length=KEPT_CALLERS_MAX)]
 Frontiers = tuple[
     tuple[
         Annotated[bytes, Meta(min_length=NAME_BYTES, max_length=NAME_BYTES)],
@@ -212,14 +223,16 @@ class AllowedNodesBody(msgspec.Struct, frozen=True, array_like=True):
 
 
 class TransferOfferBody(msgspec.Struct, frozen=True, array_like=True):
-    """The body of an `offered` record. An offer to the owner withdraws the one before.
+    """The body of an `offered` record. An offer to the owner withdraws the one before, or declines it.
 
     Attributes:
         transfer_number: That of the transfer which it permits, so that any change of owner ends the offer.
+        callers: See `Service.kept_callers`.
     """
 
     receiver: _Member
     transfer_number: _Revision
+    callers: _Callers = ()
 
 
 class TransferBody(msgspec.Struct, frozen=True, array_like=True):
@@ -234,6 +247,8 @@ class TransferBody(msgspec.Struct, frozen=True, array_like=True):
             that it replaces. Otherwise None.
         transfer_number: The number of the service's transfers, including this one.
         offer: The digest of the `offered` record that it accepts, or nothing for a takeover.
+        former_owner: Who owned the service when that offer was accepted.
+        callers: Those of that offer.
     """
 
     owner: _Member
@@ -242,6 +257,8 @@ class TransferBody(msgspec.Struct, frozen=True, array_like=True):
     confirms: tuple[bytes, ...] | None = None
     transfer_number: _Revision = 1
     offer: bytes = b""
+    former_owner: _Member | None = None
+    callers: _Callers = ()
 
 
 class DelegatesBody(msgspec.Struct, frozen=True, array_like=True):

@@ -218,6 +218,12 @@ class AcceptTransfer(WriteRequest, frozen=True):
     """See `CatalogEditor.accept_transfer`."""
 
 
+class DeclineTransfer(WriteRequest, frozen=True):
+    """A request to end the offer of a service to this node's member. Response: `ServiceWritten`."""
+
+    service: ServiceId
+
+
 class SetDelegates(WriteRequest, frozen=True):
     """A request to set the members who may change a service like its owner. Response: `ServiceWritten`."""
 
@@ -258,6 +264,7 @@ ServiceChangeRequest = (
     | RemoveService
     | TransferService
     | AcceptTransfer
+    | DeclineTransfer
     | SetDelegates
     | SetAllowedNodes
     | SetPreferredNode
@@ -431,6 +438,8 @@ class ServiceRequests:
                 return self._editor.transfer(service, owner, me)
             case AcceptTransfer(code=code):
                 return self._editor.accept_transfer(service, code, me, is_trusted=request.is_trusted)
+            case DeclineTransfer():
+                return self._editor.decline_transfer(service, me)
             case SetDelegates(delegates=delegates):
                 items = self._editor.delegate(service, delegates, me)
                 return self._editor.keep_audience(service, delegates) + items

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from colla.core.contract.roles import Permission
 from colla.core.node import Core
-from colla.core.services.audience import is_in_audience
+from colla.core.services.audience import is_in_audience, list_callers
 from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix, warn_about_service
@@ -63,10 +63,8 @@ def warn_about_audience(core: Core, service: Service) -> tuple[Finding, ...]:
         findings.append(
             warn_about_service(name, kinds.RUNS_OUTSIDE_AUDIENCE, text, _restrict(core, service, service))
         )
-    for caller in core.catalog.services():
-        used = (core.catalog.by_name(used_name) for used_name in caller.specification.services_used)
-        is_caller = caller.id != service.id and service in used and service.allows_caller(caller)
-        if is_caller and _may_run_outside(core, caller, service):
+    for caller in list_callers(core.membership, core.catalog, service):
+        if _may_run_outside(core, caller, service):
             caller_name = core.display_name(caller)
             text = f"{caller_name} uses {name}, which refuses calls from nodes outside its audience."
             fix = _restrict(core, caller, service)

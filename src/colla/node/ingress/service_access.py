@@ -21,7 +21,12 @@ import msgspec
 
 from colla.core.contract.effects import LocalEvent
 from colla.core.node import Core
-from colla.core.services.audience import is_in_audience, may_forward_own_clients, may_use
+from colla.core.services.audience import (
+    has_excluded_creator,
+    is_in_audience,
+    may_forward_own_clients,
+    may_use,
+)
 from colla.core.services.discovery import LocateService
 from colla.environments.protocol import PORTS_SUFFIX
 from colla.gateway.access_log import ACCESS_LOG_NAME, AccessLog
@@ -76,7 +81,7 @@ from colla.model.ids import MemberId, NodeId, ReplicaId, ServiceId
 from colla.model.lan import preferred_port
 from colla.model.own_login import lacks_setup_marker
 from colla.model.processes import get_main_worker
-from colla.model.service import ALL_MEMBERS, ContainerPort, Service
+from colla.model.service import ContainerPort, Service
 from colla.model.service_ports import find_main_port, is_for_audience, list_extra_ports, list_public_ports
 from colla.node.ingress.lan_gateway import LanGatewayManager
 from colla.node.ingress.own_url import check_own_host, list_own_hosts, list_own_ports
@@ -697,7 +702,7 @@ def _require_calling_service(
             f"{target.name} does not allow access from {caller.name}. Its owner can allow it in colla.toml: "
             f'used_by = ["{name}"]'
         )
-    if _has_excluded_creator(core, caller, target):
+    if has_excluded_creator(core.membership, caller, target):
         raise _refuse(
             f"{caller.name} was created by {core.member_name(caller.specification.owner)}, who is not in the "
             f"audience of {target.name}. Add that member, or deploy {caller.name} as a new service."
@@ -709,21 +714,6 @@ def _require_calling_service(
             f"{target.name}. Its owner can restrict it with `colla service runs-on {caller.name} mine`."
         )
     return caller
-
-
-def _has_excluded_creator(core: Core, caller: Service, target: Service) -> bool:
-    """Return whether `caller` comes from a member whom the owner of `target` has left out of its audience.
-
-    Someone in the audience can accept it or take it over, with that member's program in it.
-    They can then leave the group, so a former member's service counts as well, unless `used_by` lists it.
-    """
-    creator = caller.specification.owner
-    audience = target.specification.audience
-    if not audience or ALL_MEMBERS in audience or creator == caller.owner:
-        return False
-    if core.membership.member(creator) is None:
-        return target.specification.used_by is None
-    return not is_in_audience(core.membership, target, creator)
 
 
 def _refuse(reason: str) -> RequestRejectedError:
