@@ -466,10 +466,10 @@ WITHOUT_CASE = {
         "failover", "volume set --consistency",
     ),
     "`test_set_aside_writes.py` loses a write, and runs this command.": ("restore --clone --node",),
-    "The problem needs an offer. `test_backups.py` runs this command.": ("service set --accept",),
-    "The problem needs an offer. `test_author_rules.py` runs this command.": (
-        "service set --accept --trust",
+    "The problem needs a member who leaves. `test_handover_list.py` runs these commands.": (
+        "handover accept", "handover decline", "domain add --owner",
     ),
+    "The problem needs an offer. `test_author_rules.py` runs this command.": ("handover accept --trust",),
     "The problem needs an attacker. `test_incident_response.py` runs this command.": ("invite confirm",),
     "The problem needs a thief. `test_recovery_file.py` runs this command.": (
         "group recovery dismiss",

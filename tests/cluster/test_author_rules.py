@@ -10,6 +10,8 @@ import pytest
 from real_nodes import FAILURE, RealNode, get_replica_locations, make_group
 from waiting import eventually
 
+from colla import Client
+
 pytestmark = [pytest.mark.cluster]
 
 SERVE = "sh -c 'exec python3 -m http.server $PORT --bind 127.0.0.1'"
@@ -144,11 +146,9 @@ async def test_the_advised_acceptance_with_trust_runs_the_program(nodes: list[Re
     await wait_for_hosts(ben, "shop")
     await eve.run_colla("service", "set", "shop", "--owner", "member-of-home2")
 
-    async def find_advice() -> re.Match[str] | None:
-        return re.search(
-            r"`colla (service set shop --accept \S+ --trust)", (await ben.run_colla("status", code=None)).text
-        )
-
-    advice = await eventually(find_advice, "the offer names the command")
-    await ben.run_colla(*advice[1].split())
+    await eventually(lambda: ben.ask(Client.list_handovers), "the offer arrives")
+    shown = await ben.run_colla("handover", "accept", "member-of-home3", code=FAILURE)
+    advice = re.search(r"`colla (handover accept member-of-home3 shop --trust)", shown.text)
+    assert advice
+    await ben.run_colla(*advice[1].split(), "--yes")
     await wait_for_hosts(ben, "shop", ben)

@@ -345,10 +345,10 @@ async def test_a_member_accepts_an_offered_service(club: DashboardGroup, tab: Pa
     giver = club.nodes["kitchen-pi"]
     await giver.ask(lambda client: client.transfer_service("recipes", "anna"))
     await club.visit("")
-    await club.visit("service/recipes")
     await wait_for_text(tab, "If you accept, its program may use")
     await button(tab, "Accept recipes").click()
-    await tab.get_by_role("group", name="Become the owner of recipes?").get_by_text("Accept recipes").click()
+    await wait_for_text(tab, "You have accepted recipes.")
+    await club.visit("service/recipes")
     await tab.get_by_role("definition").filter(has_text="anna").wait_for()
     await club.nodes["attic"].ask(lambda client: client.transfer_service("recipes", MEMBERS["kitchen-pi"]))
     assert "recipes belongs to you" in await giver.accept_transfer("recipes")

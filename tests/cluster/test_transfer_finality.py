@@ -59,11 +59,12 @@ async def test_the_dashboard_says_that_a_transfer_is_not_final(nodes: list[RealN
     administrator, _, receiver = nodes
     administrator.cut_power()
     async with open_dashboard(receiver) as browser:
+        await browser.wait_for_text("offers you 2 apps")
+        await browser.wait_for_text("the former owner can take an app back")
+        await browser.button("Accept all").click()
+        await browser.wait_for_text("You have accepted blog, notes.")
         await browser.tab.evaluate("location.hash = '#/service/notes'")
         await browser.tab.get_by_role("heading", name="notes", level=1).wait_for()
-        await browser.button("Accept notes").click()
-        question = browser.tab.get_by_role("group", name="the former owner can take the app back")
-        await question.get_by_text("Accept notes").click()
         await browser.wait_for_text(NOT_FINAL)
         await browser.check_accessibility("transfer-not-final")
         await browser.tab.evaluate("location.hash = '#/'")

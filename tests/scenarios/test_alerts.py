@@ -39,11 +39,12 @@ from colla.core.domains.registry import (
     SetDomain,
 )
 from colla.core.members.access_tokens import CreateAccessToken, RenewAccessToken, derive_token_key
+from colla.core.members.requests import LeaveGroup
 from colla.core.objects.requests import PlaceObject
 from colla.core.records.topic import WALL_MS_MAX
 from colla.core.services.discovery import LocateService
 from colla.core.services.executor import Executor
-from colla.core.services.requests import CreateService
+from colla.core.services.requests import AcceptTransfer, CreateService, TransferService
 from colla.core.volumes.requests import SuspendProgram
 from colla.model.domains import DomainSettings, GroupDomain
 from colla.model.errors import CollaError
@@ -1066,3 +1067,30 @@ def test_restore_is_no_alert() -> None:
     assert not group.count_serving(wiki)
     expect_silence(group, 40.0)
     assert group.count_serving(wiki)
+
+
+def test_the_receiver_and_the_administrators_are_told_of_the_grace_period_and_its_end() -> None:
+    group = start_group(4)
+    administrator, giver, receiver, bystander = group.hosts
+    web = group.deploy("web", 1, at=giver)
+    subscribe(group, receiver)
+    subscribe(group, administrator, f"{URL}-administrator")
+    subscribe(group, bystander, f"{URL}-bystander")
+    member = group.get_owner(giver).name
+    group.call(giver, TransferService(web, group.get_owner(receiver).id))
+    group.call(giver, LeaveGroup())
+    group.crash(giver)
+
+    def list_told(code: str) -> list[str]:
+        group.run(receiver.core.context.config.alerts.slow_hold_s + BOUND_S)
+        readers = ("", "-administrator", "-bystander")
+        return [reader for reader in readers if Alert(code, member) in list_alerts(group, URL + reader)]
+
+    assert list_told("handover_pending") == ["", "-administrator"]
+    assert not list_told("handover_overdue")
+    for host in group.hosts:
+        host.clock.jump(31 * 86400.0)
+    assert list_told("handover_overdue") == ["", "-administrator"]
+    group.call(receiver, AcceptTransfer(web, group.wait_for_offer(web, receiver)))
+    group.run(BOUND_S)
+    assert Alert("handover_overdue", member, "ok") in list_alerts(group)

@@ -46,7 +46,7 @@ from colla.model.service import (
 )
 from colla.node.api import variables
 from colla.node.api.backups import create_restored_service
-from colla.node.api.transfer_offers import list_transfer_offers
+from colla.node.api.transfer_offers import list_handovers
 from colla.node.replicas.rpc import check_exec_permission
 from sim.group import SimGroup, populate_group
 from sim.host import SimHost
@@ -188,9 +188,9 @@ def test_an_accepted_program_gets_weaker_isolation_only_with_consent(rule: str, 
     level = "root-container" if rule == "root" else "landlock"
     shop.eve.post(EnvironmentsChanged(kinds, tuple((kind, level) for kind in kinds)))
     shop.write(shop.owner, TransferService(shop.id, shop.get_member(shop.eve)))
-    (offer,) = list_transfer_offers(shop.eve.core)
-    assert "--trust" in offer.text
-    shop.write(shop.eve, AcceptTransfer(shop.id, offer.fixes[0].value, is_trusted))
+    (offer,) = list_handovers(shop.eve.core)[0].services
+    assert offer.needs_trust
+    shop.write(shop.eve, AcceptTransfer(shop.id, offer.code, is_trusted))
     shop.change(shop.eve)
     shop.group.run(120.0)
     assert shop.is_running(shop.eve) == is_trusted
@@ -348,8 +348,8 @@ def test_an_offer_says_that_the_service_would_lose_its_nodes(shop: Shop, spares:
     for host in (shop.administrator, shop.eve, shop.other)[spares:]:
         shop.set_rules(host, environments=())
     shop.write(shop.owner, TransferService(shop.id, shop.get_member(shop.eve)))
-    (offer,) = list_transfer_offers(shop.eve.core)
-    assert outcome in offer.text
+    (offer,) = list_handovers(shop.eve.core)[0].services
+    assert outcome in " ".join(offer.notes)
 
 
 def test_the_only_copy_of_a_volume_stays_on_a_node_that_no_longer_admits_it() -> None:

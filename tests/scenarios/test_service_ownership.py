@@ -42,9 +42,8 @@ from colla.model.service import AllowedNodes, SecretText, Service, SignedSpecifi
 from colla.model.text import format_size
 from colla.node.api.diagnostics import list_name_conflicts
 from colla.node.api.snapshots import list_takeover_warnings
-from colla.node.api.transfer_offers import list_transfer_offers
+from colla.node.api.transfer_offers import list_handovers, list_transfer_offers
 from colla.node.backups.service import BackupService
-from colla.node.monitoring.dismissible import identify_risk
 from sim.group import SimGroup, populate_group
 from sim.host import SimHost
 
@@ -493,9 +492,9 @@ def test_an_acceptance_is_for_the_version_that_was_shown(group: SimGroup, change
     forge_specification(eve, gift, uses=("network:internet", "diary", "notes"))
     code = offer(group, gift, eve, anna)
     group.run(1.0)
-    (shown,) = list_transfer_offers(anna.core)
-    assert "may use the Internet, your app diary, your app notes (once that permits it)." in shown.text
-    assert f"--accept {code}`" in shown.advice and identify_risk(anna.core, shown)
+    (shown,) = list_handovers(anna.core)[0].services
+    assert "may use the Internet, your app diary, your app notes (once that permits it)." in shown.notes[0]
+    assert shown.code == code
     assert not list_transfer_offers(other.core)
     assert group.call(other, AcceptTransfer(gift, code)).code == "not_found"
 
@@ -612,8 +611,8 @@ def test_an_offer_shows_the_size_that_backups_may_have_to_read(group: SimGroup) 
     gift = create(group, eve, "gift").service
     forge_specification(eve, gift, volume=VolumeSpec(paths=("/data",), max_size_bytes=500 * 10**9))
     offer(group, gift, eve, anna)
-    (shown,) = list_transfer_offers(anna.core)
-    assert format_size(500 * 10**9) in shown.text
+    (shown,) = list_handovers(anna.core)[0].services
+    assert format_size(500 * 10**9) in " ".join(shown.notes)
 
 
 def forge_update(group: SimGroup, host: SimHost, service: ServiceId) -> None:

@@ -27,7 +27,6 @@ from colla.api.local_node import LocalNodeInfo
 from colla.api.services import DeployRequest, ServiceChangeResponse
 from colla.model.contribution import Contribution, full_contribution
 from colla.model.errors import CollaError
-from colla.model.findings import Fix
 from colla.model.service import Specification
 from colla.node.storage.group_directory import create_group, prepare_join
 
@@ -240,17 +239,16 @@ class RealNode:
             return await operation(client)
 
     async def accept_transfer(self, service: str) -> str:
-        """Wait for the offer of a service, accept it with the advised command, and return the output."""
+        """Wait for the offer of a service, accept it, and return the output."""
 
-        async def find_fix() -> Fix | None:
-            status = await self.ask(Client.get_status)
-            fixes = (fix for finding in status.findings for fix in finding.fixes)
-            return next(
-                (fix for fix in fixes if (fix.action, fix.service) == ("accept_transfer", service)), None
-            )
+        async def find_giver() -> str | None:
+            for handover in await self.ask(Client.list_handovers):
+                if any(offered.name == service for offered in handover.services):
+                    return handover.giver
+            return None
 
-        fix = await eventually(find_fix, f"{service} is offered")
-        words = str(fix).split("`")[1].split()[1:]
+        giver = await eventually(find_giver, f"{service} is offered")
+        words = ("handover", "accept", giver, service, "--yes")
         return (await self.run_colla(*words, prefix=(), merge=True)).text
 
     def find_processes(self) -> list[psutil.Process]:

@@ -169,16 +169,9 @@ class TransferServiceRequest(msgspec.Struct, frozen=True):
     """A request to offer a service to the member of this name, or to the caller if `member` is empty.
 
     An offer to its owner withdraws the one before, and administrators take it over by naming themselves.
-
-    Attributes:
-        code: Accepts an offer to the caller instead. It comes from the fix `accept_transfer` of a finding.
-        trust: With `code`, lets that version run like the caller's own programs, which can mean weaker
-            isolation or the host's root.
     """
 
     member: str = ""
-    code: str = ""
-    trust: bool = False
 
 
 class DelegatesRequest(msgspec.Struct, frozen=True):

@@ -366,22 +366,6 @@ async def rename(
     report_group_change(context, response, f"Renamed {name} to {new}.")
 
 
-AcceptOption = Annotated[
-    str,
-    typer.Option(
-        "--accept", metavar="CODE", help="Accept the offered version. `colla status` shows the code."
-    ),
-]
-TrustOption = Annotated[
-    bool,
-    typer.Option(
-        "--trust",
-        help="With --accept: run it like your own programs, even with weaker isolation or as the host's "
-        "root.",
-    ),
-]
-
-
 async def configure_service(
     context: CommandContext,
     service: ServiceArgument,
@@ -395,8 +379,6 @@ async def configure_service(
             autocompletion=complete_members,
         ),
     ] = "",
-    code: AcceptOption = "",
-    trust: TrustOption = False,
     delegates: Annotated[
         list[str] | None,
         typer.Option(
@@ -430,8 +412,8 @@ async def configure_service(
     A new audience replaces the previous one, and closes the connections of everyone else. It does not change
     which nodes may run the service and so read its data: `colla service runs-on` does that.
 
-    When a member leaves or is removed, their services stop until they have a new owner. A transfer removes
-    the service's delegates, and its scheduled backups stop until the new owner enables them.
+    The new owner accepts with `colla handover accept`. A transfer removes the service's delegates, and its
+    scheduled backups stop until the new owner enables them.
 
     A service moves to its preferred node once that has been online and ready for five minutes. After each
     return that does not last an hour, the next one waits four times as long.
@@ -443,12 +425,10 @@ async def configure_service(
         colla service set calendar --delegate ben --delegate cleo
         colla service set wiki --prefer attic
     """
-    if sum(map(bool, (audience, own_login, owner, code, delegates, preferred))) != 1:
+    if sum(map(bool, (audience, own_login, owner, delegates, preferred))) != 1:
         raise typer.BadParameter(
-            "pass exactly one of --audience, --own-login, --owner, --accept, --delegate and --prefer"
+            "pass exactly one of --audience, --own-login, --owner, --delegate and --prefer"
         )
-    if trust and not code:
-        raise typer.BadParameter("pass --trust only with --accept")
     async with context.open_client() as client:
         if audience:
             change = await client.set_audience(service, audience)
@@ -465,17 +445,15 @@ async def configure_service(
             response = await client.set_delegates(service, members)
             report_group_change(context, response, text if members else f"{service} has no delegates now.")
         else:
-            await _transfer(context, client, service, "" if owner == "me" else owner, code, trust=trust)
+            await _transfer(context, client, service, "" if owner == "me" else owner)
 
 
-async def _transfer(
-    context: CommandContext, client: Client, name: str, member: str, code: str, *, trust: bool
-) -> None:
-    response = await client.transfer_service(name, member, code=code, trust=trust)
+async def _transfer(context: CommandContext, client: Client, name: str, member: str) -> None:
+    response = await client.transfer_service(name, member)
     offered = f"Offered {name} to {member}, who must accept it. Their status shows how."
     text = offered if response.is_offered else f"{name} belongs to {member or 'you'}."
     if response.is_revocable:
-        text = f"{name} is accepted, but the transfer is not final."
+        text = f"The transfer of {name} is not final."
     report_group_change(context, response, text)
 
 

@@ -50,6 +50,7 @@ from colla.api.domains import (
     PortPublishRequest,
 )
 from colla.api.environments import AddEnvironmentRequest, EnvironmentSummary
+from colla.api.handovers import AcceptHandoverRequest, DeclineHandoverRequest, Handover, HandoverResponse
 from colla.api.health import HealthResponse
 from colla.api.invites import InstallersResponse, InviteInfo, InviteRequest, InviteResponse
 from colla.api.jobs import JobListResponse, JobStartedResponse, OneOffInput, OneOffRequest, SetJobRequest
@@ -572,18 +573,29 @@ class Client:
         path = f"services/{_quote_segment(service)}/name"
         return await self._call("POST", path, GroupChangeResponse, RenameRequest(name))
 
-    async def transfer_service(
-        self, service: str, member: str = "", *, code: str = "", trust: bool = False
-    ) -> TransferServiceResponse:
-        """Offer a service to `member`, take it over, or accept it. See `TransferServiceRequest`.
+    async def transfer_service(self, service: str, member: str = "") -> TransferServiceResponse:
+        """Offer a service to `member`, or take it over. See `TransferServiceRequest`.
 
         Raises:
             CollaError: `not_owner`, `not_found` or `busy`.
         """
         path = f"services/{_quote_segment(service)}/owner"
-        return await self._call(
-            "POST", path, TransferServiceResponse, TransferServiceRequest(member, code, trust)
-        )
+        return await self._call("POST", path, TransferServiceResponse, TransferServiceRequest(member))
+
+    async def list_handovers(self) -> tuple[Handover, ...]:
+        """List the services that are offered to this node's member, by the member who owns them."""
+        return await self._call("GET", "handovers", tuple[Handover, ...])
+
+    async def accept_handover(self, handover: Handover, *, trust: bool = False) -> HandoverResponse:
+        """Accept exactly what `handover` shows. The response lists what has failed."""
+        codes = {service.id: service.code for service in handover.services}
+        request = AcceptHandoverRequest(codes, handover.domains, trust)
+        return await self._call("POST", "handovers/acceptance", HandoverResponse, request)
+
+    async def decline_handover(self, handover: Handover) -> HandoverResponse:
+        """Decline the services of `handover`. The response lists what has failed."""
+        request = DeclineHandoverRequest(tuple(service.id for service in handover.services))
+        return await self._call("POST", "handovers/refusal", HandoverResponse, request)
 
     async def move_service(self, service: str, node: str) -> MoveResult:
         """Move one replica of a service to `node` in a planned switchover, and wait until it is ready there.

@@ -19,7 +19,6 @@ AlertCode = NewType("AlertCode", FindingCode)
 DismissalScope = Literal[
     "service",
     "version",
-    "offer",
     "destination",
     "spare",
     "subject",
@@ -29,7 +28,7 @@ DismissalScope = Literal[
     "tool",
     "administrator",
 ]
-DashboardPanel = Literal["loss", "damage", "upgrade", "domains", "service", "tokens"]
+DashboardPanel = Literal["loss", "damage", "upgrade", "domains", "service", "tokens", "handover"]
 ALERT_CODE_CHARS_MAX: Final = 20
 """The records of problems and of the notification log hold no longer code."""
 
@@ -43,8 +42,8 @@ class Dismissal:
     Attributes:
         name: The argument of `colla dismiss`.
         scope: What one dismissal covers. `service` is the finding's service, or the group if it has none.
-            `version`, `offer` and `destination` are that service's version, offer of a transfer, and place
-            for backups. `spare` is its missing spare, whichever cause is named. `subject` is the `subject`
+            `version` and `destination` are that service's version and its place for backups.
+            `spare` is its missing spare, whichever cause is named. `subject` is the `subject`
             and `level` that the finding already has. `snapshot` is one snapshot, whose ID follows the name
             after `@`. `event` is one past event on one node, so that an intruder cannot hide it. The others
             are the group's use of `relays`, a `tool` that this node lacks, and the only node of an
@@ -192,6 +191,7 @@ UNKNOWN: Final = FindingKind("", dismissal=None, grouping=None)
 LOST_SERVICE_DISMISSAL: Final = Dismissal("lost-service", "event", is_settled=True)
 NEW_NODE_DISMISSAL: Final = Dismissal("new-node", "event", is_settled=True)
 NEW_PORT_DISMISSAL: Final = Dismissal("new-port", "event", is_settled=True)
+NO_BACKUP_DISMISSAL: Final = Dismissal("no-backup", "service", is_settled=False)
 NO_SPARE_DISMISSAL: Final = Dismissal("no-spare", "spare", is_settled=False)
 RELAY_DISMISSAL: Final = Dismissal("relay", "relays", is_settled=False)
 REPAIRED_FILES_DISMISSAL: Final = Dismissal("repaired-files", "event", is_settled=True)
@@ -262,6 +262,26 @@ FULL_GUARANTEE: Final = AlertKind(
     grouping="{} have the full guarantee.",
     trigger="notice",
     shares_text=True,
+)
+HANDOVER_OVERDUE: Final = AlertKind(
+    "handover_overdue",
+    title="The apps of {} have stopped",
+    resolved_title="The stopped apps of {} are no longer offered",
+    source="records",
+    scope="subject",
+    repaired_if="always",
+    dismissal=None,
+    grouping=None,
+)
+HANDOVER_PENDING: Final = AlertKind(
+    "handover_pending",
+    title="The apps of {} have no backup and will stop",
+    resolved_title="The apps of {} no longer run without an owner",
+    source="records",
+    scope="subject",
+    repaired_if="never",
+    dismissal=None,
+    grouping=None,
 )
 JOB_FAILED: Final = AlertKind(
     "job_failed",
@@ -547,10 +567,15 @@ BACKUP_EMPTY: Final = FindingKind("backup_empty", dismissal=None, grouping=None)
 BACKUP_HOST_ALLOWED: Final = FindingKind("backup_host_allowed", dismissal=None, grouping=None)
 BACKUP_INCOMPLETE: Final = FindingKind("backup_incomplete", dismissal=None, grouping=None)
 BACKUP_MISDATED: Final = FindingKind("backup_misdated", dismissal=None, grouping=None)
+BACKUP_NEEDED: Final = FindingKind(
+    "backup_needed",
+    dismissal=NO_BACKUP_DISMISSAL,
+    grouping="You have taken over {}, and they have no backup.",
+)
 BACKUP_PLAN_UNSHARED: Final = FindingKind("backup_plan_unshared", dismissal=None, grouping=None)
 BACKUPS_REMOVED: Final = FindingKind("backups_removed", dismissal=None, grouping=None)
 BACKUPS_STOPPED: Final = FindingKind(
-    "backups_stopped", dismissal=None, grouping="The backups of {} have stopped."
+    "backups_stopped", dismissal=NO_BACKUP_DISMISSAL, grouping="The backups of {} have stopped."
 )
 COPY_IS_PRIVATE: Final = FindingKind("copy_is_private", dismissal=None, grouping=None)
 DOMAIN_TAKEN: Final = FindingKind("domain_taken", dismissal=None, grouping=None)
@@ -561,7 +586,7 @@ KEYS_OMITTED: Final = FindingKind("keys_omitted", dismissal=None, grouping=None)
 LAN_URL_CHANGED: Final = FindingKind("lan_url_changed", dismissal=None, grouping=None)
 NO_BACKUP: Final = FindingKind(
     "no_backup",
-    dismissal=Dismissal("no-backup", "service", is_settled=False),
+    dismissal=NO_BACKUP_DISMISSAL,
     grouping="{} have all their copies at one site, and no backup.",
 )
 SECRETS_ADDED: Final = FindingKind("secrets_added", dismissal=None, grouping=None)
@@ -581,7 +606,14 @@ CONCURRENT_CHANGES: Final = FindingKind(
     grouping=None,
 )
 COPIES_REMAIN: Final = FindingKind("copies_remain", dismissal=None, grouping=None)
+DEVICE_LOST_ACCESS: Final = FindingKind(
+    "device_lost_access",
+    dismissal=Dismissal("lost-access", "subject", is_settled=True),
+    grouping=None,
+    panel="tokens",
+)
 ESCROW_ONLY_HERE: Final = FindingKind("escrow_only_here", dismissal=None, grouping=None)
+HANDOVER_FAILED: Final = FindingKind("handover_failed", dismissal=None, grouping=None)
 JOIN_FAILED: Final = FindingKind("join_failed", dismissal=None, grouping=None)
 NO_RECOVERY_FILE: Final = FindingKind(
     "no_recovery_file", dismissal=Dismissal("no-recovery-file", "service", is_settled=False), grouping=None
@@ -631,7 +663,9 @@ BASE_URL_UNBOUND: Final = FindingKind("base_url_unbound", dismissal=None, groupi
 CERTIFICATES: Final = FindingKind("certificates", dismissal=None, grouping=None)
 CHALLENGES: Final = FindingKind("challenges", dismissal=None, grouping=None)
 DELEGATION: Final = FindingKind("delegation", dismissal=None, grouping=None)
+DOMAIN_OWNER_LEFT: Final = FindingKind("domain_owner_left", dismissal=None, grouping=None)
 DOMAINS: Final = FindingKind("domains", dismissal=None, grouping=None)
+GATEWAY_LEFT: Final = FindingKind("gateway_left", dismissal=None, grouping=None)
 GATEWAYS: Final = FindingKind("gateways", dismissal=None, grouping=None)
 LISTENER_FAILED: Final = FindingKind("listener_failed", dismissal=None, grouping=None)
 NAMES: Final = FindingKind("names", dismissal=None, grouping=None)
@@ -757,10 +791,5 @@ SETUP_UNCONFIRMED: Final = FindingKind("setup_unconfirmed", dismissal=None, grou
 SITE_FILES_READABLE: Final = FindingKind("site_files_readable", dismissal=None, grouping=None)
 SLOW_DISK: Final = FindingKind("slow_disk", dismissal=None, grouping=None)
 TRANSFER_NOT_FINAL: Final = FindingKind("transfer_not_final", dismissal=None, grouping=None, panel="service")
-TRANSFER_OFFERED: Final = FindingKind(
-    "transfer_offered",
-    dismissal=Dismissal("offered-service", "offer", is_settled=True),
-    grouping=None,
-    panel="service",
-)
+TRANSFER_OFFERED: Final = FindingKind("transfer_offered", dismissal=None, grouping=None, panel="handover")
 VARIABLE_EXPOSED: Final = FindingKind("variable_exposed", dismissal=None, grouping=None)

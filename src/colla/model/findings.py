@@ -30,6 +30,7 @@ FixAction = Literal[
     "restrict_nodes",
     "take_ownership",
     "accept_transfer",
+    "decline_transfer",
     "rename_service",
     "release_host",
     "bind_host",
@@ -55,6 +56,7 @@ FixAction = Literal[
     "upload_object",
     "narrow_token",
     "renew_token",
+    "replace_token",
     "revoke_token",
     "invite",
     "invite_own_node",
@@ -95,6 +97,7 @@ FixAction = Literal[
     "change_gateway_port",
     "show_domains",
     "check_domain",
+    "take_domain",
     "add_gateway",
     "remove_gateway",
     "change_dns",
@@ -115,7 +118,8 @@ FIX_SENTENCES: Final[dict[FixAction, str]] = {
     "make_secret": "For a password or a key, unset it and run `colla secret set {service} {value}`.",
     "restrict_nodes": "To restrict the nodes too, run `colla service runs-on {service} {value}`.",
     "take_ownership": "Run `colla service set {service} --owner me` to keep it running.",
-    "accept_transfer": "To become its owner, run `colla service set {service} --accept {value}`.",
+    "accept_transfer": "To review and accept the offer, run `colla handover accept {value}`.",
+    "decline_transfer": "To decline it, run `colla handover decline {value}`.",
     "rename_service": "To withdraw this claim, its owner runs `colla rename service {service} NEW_NAME`.",
     "release_host": "To withdraw this claim, its owner runs `colla domain unbind {value} {service}`.",
     "bind_host": "To allow that, the domain's owner runs `colla domain bind {value} {service}`.",
@@ -139,6 +143,7 @@ FIX_SENTENCES: Final[dict[FixAction, str]] = {
     "enable_backups": "To resume them, its owner runs `colla backup enable {service} --to REPOSITORY`.",
     "disable_backups": "To do without them, run `colla backup disable {service}`.",
     "renew_token": "To let the device go on with it, run `colla token renew {value}`.",
+    "replace_token": "To give it a new code, run `colla token create {value}`.",
     "revoke_token": "To end it for good, run `colla token revoke {value}`.",
     "invite": "Run `colla invite` to add a node.",
     "invite_own_node": "To add a node of your own, run `colla invite --my-node`{where}.",
@@ -175,6 +180,7 @@ FIX_SENTENCES: Final[dict[FixAction, str]] = {
     "allow_public_ports": "Run `colla node contribute --public-ports`{where}.",
     "set_address": "If it has a fixed public address, run `colla node contribute --address ADDRESS`{where}.",
     "check_domain": "Run `colla domain check {domain}` for details.",
+    "take_domain": "To take it over, run `colla domain add {domain} --owner {value}`.",
     "add_gateway": "To add a gateway, run `colla domain add {domain} --gateway NODE`.",
     "remove_gateway": "To do without it, run `colla domain add {domain} --remove-gateway {value}`.",
     "change_dns": "Run `colla domain add {domain} --dns {value}`, and enter the settings again.",
@@ -210,9 +216,6 @@ class Fix(msgspec.Struct, frozen=True):
 
     def __str__(self) -> str:
         """Return a sentence with the command that applies the fix, or "" if there is no such command."""
-        if (self.action, self.value) == ("dismiss", "offered-service"):
-            # The usual sentence would say "accept", which means the opposite here.
-            return "To hide the offer, run `colla dismiss offered-service`."
         where = f"{ELSEWHERE}on {self.node}" if self.node else ""
         return FIX_SENTENCES.get(self.action, "").format(where=where, **msgspec.structs.asdict(self))
 

@@ -44,13 +44,7 @@ CHANGED = GroupChangeResponse(2)
         (
             ("service", "set", "blog", "--owner", "me"),
             "POST services/blog/owner",
-            {"member": "", "code": "", "trust": False},
-            "belongs to you",
-        ),
-        (
-            ("service", "set", "blog", "--accept", "3fa8"),
-            "POST services/blog/owner",
-            {"member": "", "code": "3fa8", "trust": False},
+            {"member": ""},
             "belongs to you",
         ),
         (
@@ -98,7 +92,7 @@ def test_an_offer_is_not_reported_as_a_transfer(colla: RunColla, node: Any) -> N
     node.respond("POST services/blog/owner", TransferServiceResponse(2, is_offered=True))
     result = colla("service", "set", "blog", "--owner", "cleo")
     assert "Offered blog to cleo" in result.stdout and "belongs" not in result.stdout
-    assert node.bodies("POST services/blog/owner") == [{"member": "cleo", "code": "", "trust": False}]
+    assert node.bodies("POST services/blog/owner") == [{"member": "cleo"}]
 
 
 def test_a_refusal_prints_its_hint(colla: RunColla, node: Any) -> None:

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
+from colla.core.alerts.handovers import list_handover_warnings
 from colla.core.alerts.problems import ProblemBody, ProblemRegistry
 from colla.core.alerts.set_aside import SetAsideRegistry
 from colla.core.contract.context import Context
@@ -174,6 +175,10 @@ class ConditionEvaluator:
         findings += self._evaluate_purges(now)
         # A node that has been off for long needs the hold time to learn of the latest uses of a token.
         findings += (replace(warning, hold_s=config.hold_s) for _, warning in self._tokens.list_warnings(now))
+        # A receiver who accepts at once causes no alert.
+        findings += (
+            replace(warning, hold_s=config.slow_hold_s) for warning in list_handover_warnings(context)
+        )
         # The outage that has caused a loss is resolved sooner than this, so the loss is the last message.
         for loss in self._set_aside.list_alerts():
             findings.append(file_under(kinds.WRITES_SET_ASIDE, replace(loss, hold_s=config.slow_hold_s)))
@@ -367,9 +372,10 @@ class ConditionEvaluator:
                 )
                 is_overdue = None if service.id in failed else True  # The failure has an alert of its own.
             status = choose_status(is_overdue)
-            yield AlertFinding(
+            finding = AlertFinding(
                 status, kinds.BACKUPS_MISSED.code, text, subject=subject, hold_s=self._config.hold_s
             )
+            yield replace(finding, dismissal=kinds.NO_BACKUP_DISMISSAL.name) if stopped else finding
 
     def _evaluate_renewal(self, domain: GroupDomain, now: Instant) -> AlertFinding:
         """Return whether a host name's newest certificate on any gateway has expired or is about to."""

@@ -13,6 +13,7 @@ from colla.node.api import (
     dashboard,
     domains,
     fault_tolerance,
+    handovers,
     health,
     jobs,
     local_node,
@@ -43,6 +44,7 @@ from colla.node.api.routes import ApiRoute
 ROUTES: Final[tuple[ApiRoute[Any, Any], ...]] = (
     *local_node.routes,
     *members.routes,
+    *handovers.routes,
     *removal.routes,
     *public_relays.routes,
     *tokens.routes,

@@ -139,7 +139,8 @@ def _list_possible_hosts(call: ApiContext) -> list[str]:
 async def _check_backup_site(call: ApiContext, service: Service) -> list[Finding]:
     """Return a warning if one site holds all copies of the volume and any backups, unless they are disabled.
 
-    A node whose site this node has never learned does not count as another site.
+    A node whose site this node has never learned does not count as another site. The volume of a former
+    member gets a warning wherever its copies are, because that member's backups did not pass on.
     """
     core = call.core
     backup_node = call.node.backups.find_nearest_node(service.id)
@@ -148,6 +149,12 @@ async def _check_backup_site(call: ApiContext, service: Service) -> list[Finding
         return []
     if call.node.backups.awaits_default(service):
         return []
+    if backup_node is None and service.former_owner and core.membership.former_member(service.former_owner):
+        name = core.display_name(service)
+        text = (
+            f"You have taken {name} over from {core.member_name(service.former_owner)}, and it has no backup."
+        )
+        return [warn_about_service(name, kinds.BACKUP_NEEDED, text, Fix("back_up_all", value="REPOSITORY"))]
     status: VolumeStatus = await call.submit(DescribeVolume(service.id))
     holders = [replica.node for replica in status.replicas if replica.role in ("voter", "non_voter")]
     site_of = core.context.last_known_site_of

@@ -286,6 +286,22 @@ def _parse_port(text: str) -> tuple[int, str]:
     return port
 
 
+async def take_over_domain(call: ApiCall[Any], name: str) -> None:
+    """Make this node's member the owner of a former member's domain, and keep its settings.
+
+    Its host names stay as they are, because none of them depends on an owner who is no longer a member.
+
+    Raises:
+        CollaError: `not_allowed` if its owner is a member, or any error of `require_domain` and `SetDomain`.
+    """
+    async with call.node.domains_lock:
+        domain = require_domain(call.core, name)
+        if call.core.membership.member(domain.owner) is not None:
+            message = f"It belongs to {call.core.member_name(domain.owner)} now."
+            raise CollaError("not_allowed", message, "Run `colla domain ls` to list the domains.")
+        await call.submit(SetDomain(replace(domain, owner=call.core.context.require_member())))
+
+
 async def change_domain(call: ApiCall[Any], domain: GroupDomain) -> DomainChangeResponse:
     """Write a domain's new owner and settings, and return the response. Raises the errors of `SetDomain`."""
     durable_nodes = await call.submit(SetDomain(domain))

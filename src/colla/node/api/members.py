@@ -48,7 +48,6 @@ from colla.core.members.requests import (
 from colla.core.members.resolution import CONFIRMATION_ID_HEX, JoinTokenStatus
 from colla.core.node import Core
 from colla.core.services.requests import (
-    AcceptTransfer,
     ModifyService,
     ServiceWritten,
     SetDelegates,
@@ -82,9 +81,14 @@ from colla.node.api.routes import WRITE_ERRORS, ApiCall, NodeComponents, RouteTa
 from colla.node.api.scratch_warnings import list_scratch_evictions
 from colla.node.api.services import list_services
 from colla.node.api.snapshots import list_loss_warnings, list_purge_warnings, list_takeover_warnings
+from colla.node.api.succession import list_succession_warnings
 from colla.node.api.tokens import list_token_warnings
 from colla.node.api.transfer_finality import list_revocable_transfers, wait_for_confirmation
-from colla.node.api.transfer_offers import list_transfer_offers, warn_about_lost_nodes
+from colla.node.api.transfer_offers import (
+    list_transfer_offers,
+    warn_about_lost_nodes,
+    warn_about_stopped_backups,
+)
 from colla.node.api.volumes import list_capture_warnings, list_set_aside_warnings, list_unsent_write_warnings
 from colla.node.install.upgrades.report import (
     check_accepted_releases,
@@ -138,7 +142,8 @@ async def list_findings(call: ApiCall[None], services: tuple[ServiceInfo, ...]) 
         *diagnose_core(core),
         *check_agents(node),
         *list_overruled_answers(core.context),
-        *_check_ownership_and_writes(core),
+        *list_succession_warnings(core),
+        *_check_own_services(core),
         *list_scratch_evictions(core, now()),
         *await list_capture_warnings(call),
         *list_unsent_write_warnings(core),
@@ -201,15 +206,12 @@ def _list_confirmation_requests(core: Core) -> list[Finding]:
     return warnings
 
 
-def _check_ownership_and_writes(core: Core) -> list[Finding]:
-    """Return a warning for each service without an owner, and each of ours that is closed or loses writes."""
+def _check_own_services(core: Core) -> list[Finding]:
+    """Return a warning for each of the member's services that is closed or loses writes."""
     warnings = []
     for service in core.catalog.services():
         name = core.display_name(service)
-        if (former_owner := core.membership.former_member(service.owner)) is not None:
-            text = f"{name} has stopped: {former_owner.text}"
-            warnings.append(warn_about_service(name, kinds.OWNER_LEFT, text, Fix("take_ownership")))
-        elif service.owner == core.membership.owner_of(core.identity.node):
+        if service.owner == core.membership.owner_of(core.identity.node):
             if service.active and service.specification.own_login == "setup":
                 warnings.append(warn_about_setup(name))
             # Only the node that runs a replica can detect writes outside its volume.
@@ -516,30 +518,20 @@ async def _rename_service(call: ApiCall[RenameRequest]) -> GroupChangeResponse:
     dashboard="write",
 )
 async def _transfer_service(call: ApiCall[TransferServiceRequest]) -> TransferServiceResponse:
-    """Offer a service to a member, accept such an offer, or take a service over."""
+    """Offer a service to a member, or take it over."""
     core = call.core
-    code = call.body.code
     mine = core.membership.owner_of(core.identity.node) or MemberId(b"")
-    owner = call.resolve_member(call.body.member) if call.body.member and not code else mine
+    owner = call.resolve_member(call.body.member) if call.body.member else mine
     service = call.resolve_service()
     findings = await warn_about_transfer(call, service, owner) if owner == mine else ()
     if owner != service.owner:
-        is_offer = owner != mine
-        findings += warn_about_lost_nodes(
-            core, service, owner, adopts=is_offer or bool(code), trusts=call.body.trust
-        )
-    request = (
-        AcceptTransfer(service.id, code, call.body.trust) if code else TransferService(service.id, owner)
-    )
-    changed: ServiceWritten = await call.submit(request)
+        findings += warn_about_lost_nodes(core, service, owner, adopts=owner != mine)
+    changed: ServiceWritten = await call.submit(TransferService(service.id, owner))
     if revocable := await wait_for_confirmation(core, service.id):
         findings = (revocable, *findings)
     transferred = core.catalog.service(service.id) or service
-    before, after = (core.problems.find_backup_deadline(state, now()) for state in (service, transferred))
-    if before and before.interval_s and not (after and after.interval_s):
-        name = core.display_name(transferred)
-        text = f"The scheduled backups of {name} have stopped, because only its owner's nodes make them."
-        findings += (warn_about_service(name, kinds.BACKUPS_STOPPED, text, Fix("enable_backups")),)
+    if transferred.owner != service.owner:
+        findings += warn_about_stopped_backups(core, transferred)
     is_offered = transferred.owner != owner
     return TransferServiceResponse(changed.copies, findings, is_offered, is_revocable=revocable is not None)
 

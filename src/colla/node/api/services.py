@@ -40,6 +40,7 @@ from colla.api.services import (
     WhyResponse,
 )
 from colla.core.contract.constraints import PlacementCandidate, unfit_reason
+from colla.core.node import Core
 from colla.core.services.catalog import may_change
 from colla.core.services.default_size import compute_default_size
 from colla.core.services.discovery import ExplainService, LocateService
@@ -125,6 +126,7 @@ from colla.node.api.routes import (
     RouteTable,
     parse_object_id,
 )
+from colla.node.api.succession import warn_about_owner
 from colla.node.api.volume_size import warn_about_size
 from colla.node.api.volumes import list_undismissed_losses, snapshot_before_change
 from colla.node.domains.proposals import propose_base_url
@@ -288,17 +290,21 @@ async def _get_service(call: ApiCall[None]) -> ServiceInfo:
     return _describe_service(call.node, call.resolve_service())
 
 
+def _require_active(core: Core, service: Service) -> None:
+    if service.active:
+        return
+    if ownerless := warn_about_owner(core, service):
+        raise CollaError("inactive", ownerless.text, ownerless.advice)
+    hint = f"Run `colla start {core.display_name(service)}` to start it."
+    raise CollaError("inactive", "The service is not active, so it has no replicas.", hint)
+
+
 @routes.get("services/{name}/why", "not_found", "inactive", "timeout", dashboard="read")
 async def _explain_placement(call: ApiCall[WhyQuery]) -> WhyResponse:
     """Explain the placement of a service's replicas, including recent failures."""
     service = call.resolve_service()
-    if not service.active:
-        raise CollaError(
-            "inactive",
-            "The service is not active, so it has no replicas.",
-            f"Run `colla start {call.core.display_name(service)}` to start it.",
-        )
     core = call.core
+    _require_active(core, service)
     if not core.user.is_watching(service.id):
         await _refresh_locations(call, service)
     status: VolumeStatus | None = (
@@ -338,6 +344,8 @@ async def _explain_placement(call: ApiCall[WhyQuery]) -> WhyResponse:
         hosts = [replica.node for replica in found.replicas] or core.context.executors_for(service.id)
         storing = [replica.node for replica in status.replicas] if status else []
         advice += _warn_about_slow_disks(call, [found.master, *hosts, *storing])
+        if ownerless := warn_about_owner(core, service):
+            advice += (ownerless,)
     volume_findings = await _check_volume(call, service, status) if status else ()
     return WhyResponse(
         service=core.display_name(service),

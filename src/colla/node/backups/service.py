@@ -867,7 +867,7 @@ class BackupService:
             if not service.trashed_ms and self._needs_new_plan(service):
                 name = self._core().display_name(service)
                 text = f"{name}: Its backups have stopped, because it was transferred to you."
-                fixes = (Fix("enable_backups"), Fix("disable_backups"))
+                fixes = (Fix("back_up_all", value="REPOSITORY"), Fix("disable_backups"))
                 warning = warn_about_service(name, kinds.BACKUPS_STOPPED, text, *fixes)
                 found.append(BackupScheduleInfo(name, "", findings=(warning,)))
         return sorted(

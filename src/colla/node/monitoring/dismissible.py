@@ -48,16 +48,13 @@ def identify_risk(core: Core, finding: Finding) -> Finding | None:
         case "administrator":
             node = find_irreplaceable_node(core.membership, now().wall_s)
             return identify(Subject(node.id, members=(node.member,))) if node else None
-        case "offer" | "destination" | "version" | "service":
+        case "destination" | "version" | "service":
             pass  # These need the finding's service.
     if not finding.service:
         return identify(Subject())
     if (service := core.catalog.by_name(finding.service)) is None:
         return None
     match dismissal.scope:
-        case "offer":
-            offer = core.catalog.entry(service.id).records.offer
-            return identify(Subject(offer.digest)) if offer else None
         case "destination":
             # The subject is the destination: another member's node, or else the owner's own disks and LAN.
             hosts = (node.id for node in core.membership.nodes() if node.name == finding.node)

@@ -8,6 +8,7 @@ const PANELS = new Map([
   ['upgrade_offered', 'upgrade'],
   ['writes_set_aside', 'loss'],
   ['copy_damaged', 'damage'],
+  ['device_lost_access', 'tokens'],
   ['recovery_file_used', 'loss'],
   ['recovery_unfinished', 'loss'],
   ['base_url_proposed', 'domains'],
@@ -17,7 +18,7 @@ const PANELS = new Map([
   ['name_conflict', 'domains'],
   ['container_failing', 'service'],
   ['transfer_not_final', 'service'],
-  ['transfer_offered', 'service'],
+  ['transfer_offered', 'handover'],
 ])
 const NOTICES = [
   'full_guarantee',

@@ -4,6 +4,7 @@ import { encode, request, serviceUrl, session } from './api.js'
 import { AppIcon, ServiceIcon } from './app-icon.js'
 import { Card, ErrorNotice, isUp, listOrEmpty, serviceHref, usePoll } from './components.js'
 import { findPanel } from './finding-kinds.js'
+import { Handovers } from './handovers.js'
 import { SiteDiagram } from './site-diagram.js'
 import { capitalize, formatTime, texts, toSentence } from './texts.js'
 import { UpgradeNotice } from './upgrade.js'
@@ -90,8 +91,9 @@ export function Overview({ status, activity, refresh }) {
     ...status.findings.filter(one => findPanel(one) === 'loss'),
     ...causes.filter(one => findPanel(one) === 'damage'),
   ]
-  // The upgrade has a notice of its own.
-  const findings = causes.filter(one => !['upgrade', 'loss', 'damage'].includes(findPanel(one)))
+  const offers = status.findings.filter(one => findPanel(one) === 'handover')
+  // The upgrade and the offers have notices of their own.
+  const findings = causes.filter(one => !['upgrade', 'handover', 'loss', 'damage'].includes(findPanel(one)))
   // Only the most urgent finding may push the apps down, and only if an app's tile shows its effect.
   const isUrgent = apps.some(app => !['safe', 'basic'].includes(app.safety)
     && findings[0]?.services.includes(app.service.name))
@@ -106,6 +108,7 @@ export function Overview({ status, activity, refresh }) {
       ${isUrgent && html`<${FindingNotice} key=${findings[0].code + findings[0].node} finding=${findings[0]}
         ...${{ status, refresh }} />`}
     </div>
+    <${Handovers} ...${{ offers, refresh }} />
     <ul class=${apps.length > 2 * ROW_TILES ? 'apps compact' : 'apps'} aria-label=${labels.apps}>
       ${apps.map(app => html`<${AppTile} key=${app.service.id} ...${app} select=${select} />`)}
       ${!session.readOnly && apps.length < ROW_TILES && html`

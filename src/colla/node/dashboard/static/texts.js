@@ -216,7 +216,7 @@ export const texts = {
     secrets: 'This service needs the following secrets.',
     secretsHint: 'Secrets are stored encrypted. Nodes receive them when they are chosen to run the service.',
     save: 'Save',
-    orphaned: owner => `The owner, ${owner}, is no longer a member. The service needs a new owner to run.`,
+    orphaned: owner => `The owner, ${owner}, is no longer a member. The service needs a new owner.`,
     takeOwnership: 'Take ownership',
     showRelease: 'Show the release',
     showLogs: 'Show the logs',

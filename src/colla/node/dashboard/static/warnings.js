@@ -91,12 +91,12 @@ const labels = {
   restrictNodes: 'Restrict the nodes too',
   confirmRestrictNodes: service => `Keep ${service} off the nodes of members outside the audience?`,
   confirmOwnership: service => `Become the owner of ${service}?`,
-  confirmTransfer: service => `Become the owner of ${service}? The transfer is not final until an `
-    + 'administrator’s computer has confirmed it. Until then, the former owner can take the app back with '
-    + 'all that you store in it, and a warning here says so.',
-  acceptTransfer: service => `Accept ${service}`,
+  reviewOffer: 'Review the offer',
+  replaceToken: 'Make a new code',
+  takeDomain: 'Take it over',
+  confirmTakeDomain: domain => `Become the owner of ${domain}?`,
   dismissalQuestions: {
-    'offered-service': 'Hide the current offers? You do not become the owner.',
+    'lost-access': 'Hide these warnings? The devices stay without access.',
     'set-aside': 'Hide this warning? Nothing is deleted, and the changes do not return to the app.',
   },
   release: 'Give up the name',
@@ -176,6 +176,9 @@ const linkUnlessOpen = (href, label) => location.hash !== href && link(href, lab
 const showAlerts = () => linkUnlessOpen('#/settings/alerts', labels.alerts)
 const reviewSnapshots = reference =>
   link(`#/snapshots/${encode(reference.split('@')[0])}`, labels.reviewSnapshots(reference))
+// The home page shows the list, with the buttons that accept and decline it.
+const OFFER_LINK = link('#/', labels.reviewOffer)
+const showOffer = () => OFFER_LINK
 const showNodes = () => link('#/settings/nodes', labels.nodes)
 const focusButton = (selector, label) =>
   html`<button type="button" onClick=${() => document.querySelector(selector).focus()}>${label}</button>`
@@ -201,6 +204,11 @@ const BUTTONS = {
     ask(...labels.renewToken, () => request('POST', `tokens/${encode(fix.value)}/renewal`)),
   revoke_token: ({ fix, ask }) =>
     ask(...labels.revokeToken, () => request('DELETE', `tokens/${encode(fix.value)}`)),
+  replace_token: () => linkUnlessOpen('#/settings/phone', labels.replaceToken),
+  accept_transfer: showOffer,
+  decline_transfer: showOffer,
+  take_domain: ({ fix: { domain }, status, ask }) => ask(labels.takeDomain, labels.confirmTakeDomain(domain),
+    () => request('POST', 'domains', { name: domain, owner: status.node.member_name })),
   invite: () => html`<${InviteButton} />`,
   invite_own_node: ({ isOwn, delegate }) =>
     isOwn ? html`<${InviteButton} ownNode />` : delegate('colla invite --my-node'),
@@ -315,11 +323,6 @@ const SERVICE_BUTTONS = {
       () => request('POST', `${path}/runs-on`, { runs_on: value.split(' ') }))),
   take_ownership: ({ name, path, ask }) =>
     ask(labels.takeOwnership, labels.confirmOwnership(name), () => request('POST', `${path}/owner`, {})),
-  // The key closes an open question if the service changes, so that a click accepts only what was read.
-  accept_transfer: ({ fix: { value: code }, name, path, refresh }) => html`
-    <${ActionButton} key=${code} label=${labels.acceptTransfer(name)} refresh=${refresh}
-      question=${labels.confirmTransfer(name)}
-      action=${() => request('POST', `${path}/owner`, { code })} />`,
   rename_service: ({ name, path, refresh, ifAllowed }) => ifAllowed(html`
     <${Form} class="inline" submit=${labels.rename} refresh=${refresh}
       action=${fields => request('POST', `${path}/name`, fields)}>
