@@ -9,11 +9,14 @@ from sim_groups import start_sim_group
 from colla.core.contract.roles import Role
 from colla.core.contract.time import Instant
 from colla.core.members.access_tokens import CreateAccessToken, derive_token_key
+from colla.core.members.administrators import list_recovery_tokens
 from colla.core.members.facts import (
     AdmissionBody,
     JoinTokenBody,
+    LogPosition,
     MembershipBody,
     NodeConfirmationBody,
+    NodeRemovalBody,
     TokenRevocationBody,
     add_node_signature,
     membership_key,
@@ -21,6 +24,7 @@ from colla.core.members.facts import (
 )
 from colla.core.members.join_tokens import decode_join_token
 from colla.core.members.new_nodes import NOTICE_S
+from colla.core.members.proofs import build_proof
 from colla.core.members.recovery_uses import DismissRecoveryUse
 from colla.core.members.requests import (
     ConfirmNode,
@@ -30,8 +34,11 @@ from colla.core.members.requests import (
     LeaveGroup,
     RemoveMember,
     RemoveNode,
+    RevokeJoinToken,
     SetMemberRole,
 )
+from colla.core.members.resolution import resolve_membership
+from colla.core.records.topic import log_name
 from colla.model.ids import NodeId, digest
 from colla.model.keys import SecretKey
 from colla.model.record import TOPIC_MEMBERSHIP, Record, RecordPayload, Stamp, encode_body, sign_record
@@ -543,3 +550,127 @@ def test_a_dismissal_ends_one_warning_about_a_recovery_file_on_one_node() -> Non
     group.run(5.0)
     assert list_notices(anna) == [("recovery_file_used", second.name)]
     assert group.call(anna, dismissal).code == "not_found"
+
+
+def retire_with_file(how: str = "leave") -> tuple[SimGroup, SimHost, SimHost, SimHost, str]:
+    """Return a group, its founder, Ben's retired node and his new one, and the file that the former saved."""
+    group, anna, old, _ = start_with_eve()
+    file = save_recovery_file(group, old)
+    new = group.join_own_host(old)
+    group.run(2.0)
+    if how == "leave":
+        change(group, old, LeaveGroup())
+    else:
+        change(group, new, RemoveNode(old.node, retire=True))
+    return group, anna, old, new, file
+
+
+def list_valid_files(host: SimHost) -> list[bytes]:
+    return [token.key for token in list_recovery_tokens(host.core.membership, 0.0) if token.is_valid]
+
+
+def get_key(file: str) -> bytes:
+    return SecretKey(decode_join_token(file).seed).public
+
+
+@pytest.mark.parametrize("how", ["leave", "retire"])
+@pytest.mark.parametrize("end", ["revoked", "stolen", "member left", "member removed"])
+def test_a_recovery_file_outlives_its_retired_node_until_it_is_ended(how: str, end: str) -> None:
+    group, anna, old, new, file = retire_with_file(how)
+    ben = group.get_owner(new).id
+    laptop = use_file(group, file, new)
+    assert anna.core.membership.owner_of(laptop.node) == ben
+    if end == "revoked":
+        change(group, new, RevokeJoinToken(old.node, get_key(file)))
+    elif end == "stolen":
+        change(group, new, RemoveNode(old.node))
+        assert laptop.name not in list_nodes(anna)
+        change(group, new, RemoveNode(old.node, retire=True))
+    elif end == "member left":
+        change(group, laptop, LeaveGroup())
+        change(group, new, LeaveGroup())
+    else:
+        change(group, anna, RemoveMember(ben))
+    assert not list_valid_files(anna)
+    assert not group.has_joined(use_file(group, file, new))
+    assert (laptop.name in list_nodes(anna)) == (end == "revoked")
+
+
+def test_a_recovery_file_brings_back_a_member_whose_only_node_was_retired() -> None:
+    group, anna, ben, _ = start_with_eve()
+    file = save_recovery_file(group, ben)
+    invite = group.call(ben, CreateJoinToken(own_node=True)).text
+    change(group, anna, RemoveNode(ben.node, retire=True))
+    assert not group.has_joined(use_file(group, invite, ben))
+    assert group.has_joined(use_file(group, file, ben))
+
+
+def test_a_recovery_file_has_more_than_eight_uses() -> None:
+    group, anna, _, new, file = retire_with_file()
+    for _ in range(9):
+        change(group, use_file(group, file, new), LeaveGroup())
+    assert list_valid_files(anna) == [get_key(file)]
+
+
+def test_the_theft_of_a_later_node_spares_the_file_of_a_retired_one() -> None:
+    group, anna, _, new, file = retire_with_file()
+    change(group, anna, RemoveNode(new.node))
+    assert group.has_joined(use_file(group, file, new))
+
+
+def test_a_thief_keeps_no_file_by_retiring_a_node_that_he_added() -> None:
+    group, anna, stolen, _ = start_with_eve()
+    added = group.join_own_host(stolen)
+    group.run(2.0)
+    file = save_recovery_file(group, added)
+    change(group, added, LeaveGroup())
+    change(group, anna, RemoveNode(stolen.node))
+    assert not list_valid_files(anna)
+    assert not group.has_joined(use_file(group, file, stolen))
+
+
+def test_a_node_that_joined_with_a_kept_file_proves_its_membership() -> None:
+    group, anna, _, new, file = retire_with_file()
+    laptop = use_file(group, file, new)
+    roster = anna.core.membership.roster
+    proof = build_proof(roster, [laptop.node])
+    assert laptop.node in resolve_membership(fact for fact in roster.facts if fact.record in proof).nodes
+
+
+@pytest.mark.parametrize("how", ["leave", "retire"])
+@pytest.mark.parametrize("trick", ["new file", "same key", "own list", "ghost's list", "own admission"])
+def test_the_key_of_a_retired_node_makes_no_recovery_file(how: str, trick: str) -> None:
+    group, anna, old, new, file = retire_with_file(how)
+    before = list_nodes(anna)
+    (kept,) = anna.core.membership.join_token_status(old.node, get_key(file)).token_facts
+    has_file = trick in ("same key", "own admission")
+    token = SecretKey(decode_join_token(file).seed if has_file else old.node)
+    offer = JoinTokenBody(token.public, group.get_owner(new).id, 1e12, trick != "same key", recovery=True)
+    forged = backdate(group, old, offer)
+    ghost = SecretKey(new.node)
+    member = None if offer.own_node else SecretKey(anna.node)
+    claim = sign_claim(group.group, token, old.node, NodeId(ghost.public), "ghost", member, "puppet")
+    admission = AdmissionBody(add_node_signature(group.group, claim, ghost), 0.0)
+    # An honest node would refuse the request, so a modified one of another member admits the ghost.
+    admitted = backdate(group, old if trick in ("own admission", "ghost's list") else anna, admission)
+    records = [admitted] if trick == "own admission" else [forged, admitted]
+    status = anna.core.membership.join_tokens()
+    preserved = (admitted.digest, *(fact.record.digest for *_, found in status for fact in found.admissions))
+    seen = (LogPosition(log_name(forged.log), 1000),)
+    removal = NodeRemovalBody(
+        old.node, "", 0.0, seen, preserved, (), True, (forged.digest, kept.record.digest)
+    )
+    if trick == "own list":
+        records.append(backdate(group, old, removal))
+    elif trick == "ghost's list":
+        log = replace(forged.log, node=NodeId(ghost.public))
+        payload = RecordPayload(log, 1, membership_key(removal), Stamp(2), (), encode_body(removal))
+        records.append(sign_record(group.group, ghost, payload))
+    anna.core.record_set.receive([record.signed for record in records])
+    group.run(5.0)
+    stored = [fact.record.digest for fact in anna.core.membership.roster.facts]
+    assert all(record.digest in stored for record in records)
+    assert list_nodes(anna) == before
+    assert anna.core.membership.join_token_status(old.node, get_key(file)).token_facts == [kept]
+    assert list_valid_files(anna) == [get_key(file)]
+    assert group.has_joined(use_file(group, file, new))

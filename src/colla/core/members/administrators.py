@@ -11,10 +11,8 @@ from typing import NamedTuple
 
 from colla.core.contract.roles import Role
 from colla.core.contract.views import NodeInfo
-from colla.core.members.facts import JoinTokenBody
 from colla.core.members.join_tokens import JOIN_TOKEN_ID_HEX, join_token_state
 from colla.core.members.membership import Membership
-from colla.core.members.resolution import JoinTokenStatus
 from colla.model.ids import MemberId, NodeId
 
 
@@ -23,7 +21,7 @@ class RecoveryToken(NamedTuple):
 
     Attributes:
         key: Its Ed25519 public key.
-        node: The node that saved the file.
+        node: The node that saved the file. It may have been retired since.
         saved_s: When it was recorded, as Unix time.
         is_valid: Whether it still admits nodes.
     """
@@ -40,11 +38,6 @@ def format_file_id(public_key: bytes) -> str:
     return public_key.hex()[:JOIN_TOKEN_ID_HEX]
 
 
-def is_recovery_token(status: JoinTokenStatus) -> bool:
-    """Return whether the join token was created for a recovery file."""
-    return any(isinstance(fact.body, JoinTokenBody) and fact.body.recovery for fact in status.token_facts)
-
-
 def list_recovery_tokens(membership: Membership, wall_s: float) -> list[RecoveryToken]:
     """Return the token of each member's own recovery files, with its state at the Unix time `wall_s`."""
     return [
@@ -56,7 +49,7 @@ def list_recovery_tokens(membership: Membership, wall_s: float) -> list[Recovery
             join_token_state(membership, author, status, wall_s) == "open",
         )
         for author, key, status in membership.join_tokens()
-        if is_recovery_token(status) and status.offer.own_node and not status.offer.is_for_other_member
+        if status.offer.is_recovery_file
     ]
 
 
@@ -72,5 +65,5 @@ def find_irreplaceable_node(membership: Membership, wall_s: float) -> NodeInfo |
     if len(nodes) != 1 or len(membership.nodes()) == 1:
         return None
     tokens = list_recovery_tokens(membership, wall_s)
-    is_recoverable = any(token.is_valid and token.node == nodes[0].id for token in tokens)
+    is_recoverable = any(token.is_valid and token.member == nodes[0].member for token in tokens)
     return None if is_recoverable else nodes[0]

@@ -986,7 +986,8 @@ def validate_join(
         return JoinDecision(BAD_SIGNATURE, "The invite was created for a different kind of join request.")
     if claim.node in status.admitted and membership.node(claim.node) is not None:
         return JoinDecision(already_admitted=True)
-    if status.revoked or membership.node(claim.author) is None or not _may_invite(membership, offers[0]):
+    is_backed = membership.backs_join_token(claim.author, status)
+    if status.revoked or not is_backed or not _may_invite(membership, offers[0]):
         return JoinDecision(JOIN_TOKEN_REVOKED, "The invite is no longer valid; ask for a new one.")
     token_contacts = claim.node in status.holders
     if not token_contacts and max(len(status.admitted), len(status.holders)) >= status.uses:

@@ -34,6 +34,8 @@ LOGS_NAMED_MAX = 1024
 PRESERVED_ADMISSIONS_MAX = 1024
 """The most preserved admissions that one body lists. At 16 bytes each, they fit in a record."""
 USES_MAX = 1000
+KEPT_FILES_MAX = 64
+"""The most recovery files that one removal keeps, and so the most valid ones that a node may have saved."""
 
 _SIGNATURE = Meta(min_length=SIGNATURE_BYTES, max_length=SIGNATURE_BYTES)
 _Name = Annotated[str, Meta(min_length=1, max_length=NAME_CHARS_MAX)]
@@ -81,7 +83,7 @@ class JoinTokenBody(msgspec.Struct, frozen=True, array_like=True, tag="invite"):
         member: With `own_node`, the member who will own the node, such as one who lost all nodes. Empty means
             the inviter.
         past: The digests of the latest role changes, removals and revocations that the author knew.
-        recovery: Whether the token is kept in a recovery file. This does not affect its validity.
+        recovery: Whether the token is kept in a recovery file. Only such a token can outlast its node.
     """
 
     join_token: JoinTokenKey
@@ -98,6 +100,11 @@ class JoinTokenBody(msgspec.Struct, frozen=True, array_like=True, tag="invite"):
     def is_for_other_member(self) -> bool:
         """Whether the token adds a node for an existing member who is not the inviter."""
         return self.own_node and self.member not in (b"", self.inviter)
+
+    @property
+    def is_recovery_file(self) -> bool:
+        """Whether the token is that of the inviter's own recovery file."""
+        return self.recovery and self.own_node and not self.is_for_other_member
 
 
 class JoinClaim(msgspec.Struct, frozen=True, array_like=True):
@@ -237,6 +244,8 @@ class NodeRemovalBody(msgspec.Struct, frozen=True, array_like=True, tag="retired
         past: The digests of the latest role changes, removals and revocations that the author knew.
         retire: Whether the node's access tokens and releases stay valid. Another removal of the
             same node without this flag overrides it.
+        kept_files: The record digests of the node's recovery tokens that go on admitting nodes. Another
+            removal of the same node ends those that it does not list too.
     """
 
     node: Annotated[NodeId, KEY]
@@ -246,6 +255,7 @@ class NodeRemovalBody(msgspec.Struct, frozen=True, array_like=True, tag="retired
     preserved_admissions: PreservedAdmissions
     past: CausalHeads
     retire: bool = False
+    kept_files: Annotated[tuple[_Digest, ...], Meta(max_length=KEPT_FILES_MAX)] = ()
 
 
 class TokenRevocationBody(msgspec.Struct, frozen=True, array_like=True, tag="revoked"):
@@ -492,6 +502,15 @@ class MembershipFact:
         return isinstance(
             self.body, RoleChangeBody | MemberRemovalBody | NodeRemovalBody | TokenRevocationBody
         )
+
+    @property
+    def is_own_removal(self) -> bool:
+        """Whether the record's author removes itself with it, while its member stays."""
+        return isinstance(self.body, NodeRemovalBody) and self.body.node == self.author
+
+    def keeps_file(self, token_digest: bytes) -> bool:
+        """Return whether this is a node's removal that keeps the recovery token with this record digest."""
+        return isinstance(self.body, NodeRemovalBody) and token_digest in self.body.kept_files
 
     @property
     def sort_key(self) -> tuple[Stamp, bytes, int, bytes]:

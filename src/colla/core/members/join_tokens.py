@@ -57,8 +57,8 @@ RELAY_PREFIX = "relay:"
 JOIN_TOKEN_ID_HEX = 16
 NO_MEMBER = MemberId(b"")
 RECOVERY_LIFETIME_S = 100 * 365 * 24 * 3600.0
-RECOVERY_USES = 8
-"""A recovery file has several uses, because a restore can fail after the node was admitted."""
+RECOVERY_USES = USES_MAX
+"""A recovery file lasts until it is ended. A lower limit would not hinder a thief, who needs one."""
 
 _ALPHABET = "qpzry9x8gf2tvdw0s3jn54khce6mua7l"
 _RFC4648 = "ABCDEFGHIJKLMNOPQRSTUVWXYZ234567"
@@ -195,7 +195,7 @@ def join_token_state(membership: Membership, author: NodeId, status: JoinTokenSt
     """Return the state at Unix time `wall_s` of an invite that the node `author` created.
 
     It is the first that applies of `revoked`, `used` (no uses are left), `void` (that node has left the
-    group, or the inviter has lost the required role), `expired` and `open` (still usable).
+    group without keeping it, or the inviter has lost the required role), `expired` and `open` (still usable).
     """
     token_body = status.offer
     role = membership.role(token_body.inviter)
@@ -203,7 +203,9 @@ def join_token_state(membership: Membership, author: NodeId, status: JoinTokenSt
         return "revoked"
     if len(status.admitted) >= status.uses:
         return "used"
-    if membership.node(author) is None or role is None or role.rank < required_inviter_role(token_body).rank:
+    if not membership.backs_join_token(author, status):
+        return "void"
+    if role is None or role.rank < required_inviter_role(token_body).rank:
         return "void"
     return "expired" if token_body.expires_s < wall_s else "open"
 

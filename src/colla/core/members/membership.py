@@ -20,6 +20,7 @@ from colla.core.contract.time import Instant
 from colla.core.contract.views import ElectionKind, MemberInfo, NodeInfo, RecordAuthor, RecordChange
 from colla.core.members.facts import (
     HEADS_MAX,
+    KEPT_FILES_MAX,
     LOGS_NAMED_MAX,
     PRESERVED_ADMISSIONS_MAX,
     REASON_CHARS_MAX,
@@ -347,6 +348,19 @@ class Membership:
         """Return the status of an invite, or None if it is unknown or `author` had no right to create it."""
         return self._roster.join_tokens.get((author, join_token))
 
+    def backs_join_token(self, author: NodeId, status: JoinTokenStatus) -> bool:
+        """Return whether a token's node `author` is in the group, or kept the token when it was retired."""
+        ownership = self._roster.roles.ownership_of(author)
+        return ownership is not None and ownership[1] in self._roster.members and not status.is_orphaned
+
+    def list_files_to_keep(self, node: NodeId) -> tuple[bytes, ...]:
+        """Return the record digests of the recovery tokens of `node` that have not ended."""
+        return tuple(
+            status.token_facts[0].record.digest
+            for author, _, status in self.join_tokens()
+            if author == node and status.offer.is_recovery_file and not (status.revoked or status.is_orphaned)
+        )[:KEPT_FILES_MAX]
+
     def join_tokens(self) -> tuple[tuple[NodeId, JoinTokenKey, JoinTokenStatus], ...]:
         """Return (author, token key, status) for every join token, sorted by author and key."""
         return tuple((*token_id, status) for token_id, status in sorted(self._roster.join_tokens.items()))
@@ -606,6 +620,7 @@ class MembershipAdmin:
             self._admissions_to_preserve([node]),
             self._causal_heads(),
             retire,
+            self._membership.list_files_to_keep(node) if retire else (),
         )
 
     def leave(self, now: Instant, *, force: bool = False) -> MemberRemovalBody | NodeRemovalBody:
@@ -629,6 +644,7 @@ class MembershipAdmin:
                 self._admissions_to_preserve(nodes),
                 self._causal_heads(),
                 retire=True,
+                kept_files=self._membership.list_files_to_keep(self._node),
             )
         if not force:
             self._check_not_last_admin(info.member, "Appoint another administrator first")
@@ -663,7 +679,7 @@ class MembershipAdmin:
                 "The invite is already revoked.",
                 "Run `colla invite ls` to see the invites that are still open.",
             )
-        if self._membership.owner_of(author) != self._own_member().id:
+        if status.offer.inviter != self._own_member().id:
             self._require_admin("revoke other members' invites")
         return TokenRevocationBody(
             author, join_token, _admission_digests(status)[:PRESERVED_ADMISSIONS_MAX], self._causal_heads()

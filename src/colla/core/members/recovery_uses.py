@@ -65,21 +65,28 @@ def list_recovery_uses(membership: Membership, wall_s: float) -> list[RecoveryUs
 def find_exposed_files(
     membership: Membership, removed: Collection[NodeId], me: NodeId, wall_s: float
 ) -> list[RecoveryToken]:
-    """Return the recovery files that added the `removed` nodes, and that would outlast their removal.
+    """Return the recovery files that added the `removed` nodes and have not ended, and their successors.
 
     A thief can add a second node and let the first one leave, so this looks through former nodes too, except
-    for those from which the remover `me` descends.
+    for those from which the remover `me` descends. The successors are the files that those nodes saved.
     """
     roster = membership.roster
     suspects = _trace_inviters(roster, removed, roster.nodes | _trace_inviters(roster, [me]))
-    tokens = (use.token for use in list_recovery_uses(membership, wall_s) if use.node in suspects)
-    return [
+    lasting = [
         token
-        for token in dict.fromkeys(tokens)
-        if token.node in roster.nodes
-        and token.node not in removed
-        and not roster.join_tokens[token.node, token.key].revoked
+        for token in list_recovery_tokens(membership, wall_s)
+        if membership.backs_join_token(token.node, status := roster.join_tokens[token.node, token.key])
+        and not status.revoked
     ]
+    uses = [
+        use for use in list_recovery_uses(membership, wall_s) if use.node in suspects and use.token in lasting
+    ]
+    successors = [
+        token
+        for token in lasting
+        if token.node in suspects and any(use.node in _trace_inviters(roster, [token.node]) for use in uses)
+    ]
+    return list(dict.fromkeys([*(use.token for use in uses), *successors]))
 
 
 def _trace_inviters(

@@ -28,6 +28,7 @@ from colla.core.contract.time import Instant
 from colla.core.members.admission import AdmissionController
 from colla.core.members.facts import (
     HEADS_MAX,
+    KEPT_FILES_MAX,
     MembershipBody,
     NodeConfirmationBody,
     add_node_signature,
@@ -150,9 +151,9 @@ class RemoveMember(WriteRequest, frozen=True):
 class RemoveNode(WriteRequest, frozen=True):
     """Request to permanently remove a node and the nodes that it added. Its owner stays a member.
 
-    The response is `GroupChanged`. With `retire`, only this node is removed, and its access tokens
-    and releases stay valid. A recovery file that added the node is revoked, unless the file's own member
-    retires the node. The other fields are as in `RemoveMember`.
+    The response is `GroupChanged`. With `retire`, only this node is removed, and its access tokens,
+    releases and recovery files stay valid. A recovery file that added the node is revoked, unless the file's
+    own member retires the node. The other fields are as in `RemoveMember`.
     """
 
     node: NodeId
@@ -332,9 +333,13 @@ class MemberRequests:
         """Create a lasting join token for new nodes of this node's owner, and respond with its text.
 
         Raises:
-            CollaError: An error of `make_invitation`.
+            CollaError: `too_many` if a retirement could not keep another file, or an error of
+                `make_invitation`.
         """
         context = self._context
+        if len(self._membership.list_files_to_keep(context.me)) == KEPT_FILES_MAX:
+            text = f"This node has already saved {KEPT_FILES_MAX} valid recovery files."
+            raise CollaError("too_many", text, "Run `colla invite ls`, and revoke one of them.")
         presence = self._presence
         # This node will be gone when the token is used, so it comes last.
         contacts = list_contacts(context.me, self._membership, presence)
@@ -391,6 +396,9 @@ class MemberRequests:
         if isinstance(request, RemoveNode) and request.retire:
             # Only a file's member knows whether the node was theirs.
             files = [file for file in files if file.member != remover.id]
+        else:
+            # The removal itself ends those that the removed nodes saved.
+            files = [file for file in files if file.node not in scope.nodes]
         bodies += [self._admin.revoke_join_token(file.node, file.key) for file in files]
         return scope._replace(files=tuple(files)), bodies
 

@@ -22,6 +22,9 @@ its dependencies are valid and all of its invalidators are invalid. It is invali
 invalidates it or nothing valid supports it. The result does not depend on the order in which these two rules
 are applied.
 
+The removal of a node spares the uses of the recovery tokens that it lists. A node's removals of itself do not
+invalidate each other, and precede its other facts in a cycle, so its key cannot replace that list later.
+
 The rules leave only cycles undecided, such as two administrators who remove each other. A cycle that depends
 on no other cycle is broken by seniority. Among its facts that would be valid without the undecided ones, that
 of the most senior author becomes valid, and its invalidators become invalid. An admission ranks as the less
@@ -272,6 +275,7 @@ class JoinTokenStatus:
             token allows, these stay in the group and the others are excluded.
         revoked: Whether the token was revoked, so that it admits no more nodes.
         unconfirmed: The records that would admit a node for another member, who has not confirmed it.
+        is_orphaned: Whether the token's node was removed, by a removal that does not keep the token.
     """
 
     token_facts: list[MembershipFact] = field(default_factory=list)
@@ -279,6 +283,7 @@ class JoinTokenStatus:
     holders: tuple[NodeId, ...] = ()
     revoked: bool = False
     unconfirmed: list[MembershipFact] = field(default_factory=list)
+    is_orphaned: bool = False
 
     @property
     def offer(self) -> JoinTokenBody:
@@ -469,7 +474,16 @@ def _collect_join_tokens(roster: Roster, resolver: MembershipResolver) -> None:
             and not resolver.roles.ownership_of(_admitted_node(resolver.facts[index]))
         ]
         status.holders = tuple(resolver.holders(join_token, status.uses))
+        removals = iter_indexes(resolver.roles.node_removals(join_token_id[0], resolver.roles.valid))
+        file = _identify_file(token_facts[0])
+        status.is_orphaned = not all(resolver.facts[removal].keeps_file(file) for removal in removals)
         roster.join_tokens[join_token_id] = status
+
+
+def _identify_file(token_fact: MembershipFact) -> bytes:
+    """Return the digest by which a removal can keep a token, or nothing unless it is a recovery file's."""
+    assert isinstance(token_fact.body, JoinTokenBody)
+    return token_fact.record.digest if token_fact.body.is_recovery_file else b""
 
 
 def _collect_departures(roster: Roster, resolver: MembershipResolver) -> None:
@@ -642,7 +656,10 @@ class MembershipResolver:
             yield from (
                 action
                 for action in admin_actions
-                if action != index and not (self._had_seen(action, index) and self._is_named(action, index))
+                if action != index
+                and not (self._had_seen(action, index) and self._is_named(action, index))
+                and not self.facts[action].keeps_file(requirement.file)
+                and not (fact.is_own_removal and self.facts[action].is_own_removal)
             )
         if isinstance(fact.body, AdmissionBody):
             claim = fact.body.claim
@@ -798,8 +815,9 @@ class MembershipResolver:
                 join_token = self.facts[token_fact].body
                 assert isinstance(join_token, JoinTokenBody)
                 both = past | self.causal_graph.past_of(token_fact)
+                file = _identify_file(self.facts[token_fact])
                 inviting = RoleRequirement(
-                    body.claim.author, join_token.inviter, required_inviter_role(join_token), both
+                    body.claim.author, join_token.inviter, required_inviter_role(join_token), both, file
                 )
                 return [RoleRequirement(node, mine, Role.MEMBER, past), inviting]
             case TokenHolderBody() | NodeConfirmationBody():
@@ -969,6 +987,12 @@ class MembershipResolver:
         if fact.is_admin_action:
             is_past = self.causal_graph.past_of(action) >> index & 1
             return bool(is_past) or len(self.facts[action].past) == HEADS_MAX
+        if isinstance(fact.body, JoinTokenBody):
+            # A second record for the key of a kept file must not take the place of the first.
+            same_key = self.join_tokens[fact.author, fact.body.join_token].token_facts
+            keeps_file = self.facts[action].keeps_file
+            kept = [other for other in same_key if keeps_file(self.facts[other].record.digest)]
+            return not kept or index in kept
         if not isinstance(fact.body, AdmissionBody):
             return True
         claim = fact.body.claim
@@ -1081,7 +1105,8 @@ class MembershipResolver:
         learned of the removal.
         """
         fact = self.facts[index]
-        keys = [(*self._rank_node(fact.author), self._log_order(index))]
+        order: tuple[object, ...] = (not fact.is_own_removal, *self._log_order(index))
+        keys = [(*self._rank_node(fact.author), order)]
         if isinstance(fact.body, AdmissionBody):
             keys.append((*self._rank_node(fact.body.claim.author), ()))
         return max(keys)
@@ -1096,13 +1121,15 @@ class RoleRequirement(NamedTuple):
     """A condition for a membership record to be valid: `member` owns `node` and has at least `role`.
 
     `past` is a bit set of the role changes, removals and revocations that the record's author knew. The
-    member's role is judged as of those.
+    member's role is judged as of those. If the record uses a recovery file, `file` is the digest of that
+    token's record, and the node's removals that keep it do not count.
     """
 
     node: NodeId
     member: MemberId
     role: Role
     past: ActionSet
+    file: bytes = b""
 
 
 class _UndecidedError(Exception):

@@ -22,7 +22,6 @@ from pathlib import Path
 import msgspec
 
 from colla.api.invites import InstallCommandInfo, InstallerInfo, InstallersResponse
-from colla.core.members.administrators import is_recovery_token
 from colla.core.members.join_tokens import decode_join_token, join_token_state
 from colla.core.node import Core
 from colla.fair_pool import FairPool, find_client_share
@@ -288,7 +287,7 @@ class InstallerServer:
             join_token
             for author, join_token, token_state in core.membership.join_tokens()
             if (serves_all or author == core.identity.node)
-            and not is_recovery_token(token_state)
+            and not token_state.offer.recovery
             and join_token_state(core.membership, author, token_state, time.time()) == "open"
         ]
 
