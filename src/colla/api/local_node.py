@@ -6,6 +6,7 @@ from typing import Literal
 
 import msgspec
 
+from colla.api.losses import NO_SUCCESSOR, SuccessorChoice
 from colla.model.contribution import Contribution
 
 
@@ -139,12 +140,14 @@ class LeaveRequest(msgspec.Struct, frozen=True):
         archive_directory: After the node stops, move its group directory out of this machine's list of
             groups.
         accepted: The permanent losses that do not prevent the departure, each as `KIND:NAME`.
+        choice: Who takes over, if this is the member's last node.
     """
 
     skip_drain: bool = False
     force: bool = False
     archive_directory: bool = False
     accepted: tuple[str, ...] = ()
+    choice: SuccessorChoice = NO_SUCCESSOR
 
 
 class ShutdownRequest(msgspec.Struct, frozen=True):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Final, Literal
 
 import msgspec
 
@@ -17,6 +17,9 @@ LossKind = Literal[
     "services",
     "alerts",
     "phones",
+    "secrets",
+    "domain",
+    "handover",
 ]
 
 
@@ -42,8 +45,47 @@ class Loss(msgspec.Struct, frozen=True):
         return f"{self.kind}:{self.name}"
 
 
-class LossQuery(msgspec.Struct, frozen=True):
-    """A query for what goes with some nodes.
+class OwnedApp(msgspec.Struct, frozen=True):
+    """An app of a member who is about to leave.
+
+    Attributes:
+        is_restricted: Whether its audience is not all members.
+        offered_to: The name of the member to whom it is already offered. May be empty.
+    """
+
+    name: str
+    is_restricted: bool = False
+    offered_to: str = ""
+
+
+class SuccessorOptions(msgspec.Struct, frozen=True):
+    """What a member can pass on when their last node leaves, and the `members` who can take it over."""
+
+    members: tuple[str, ...] = ()
+    apps: tuple[OwnedApp, ...] = ()
+    domains: tuple[str, ...] = ()
+    is_only_administrator: bool = False
+
+
+class SuccessorChoice(msgspec.Struct, frozen=True):
+    """Who takes over from a member whose last node leaves.
+
+    Attributes:
+        successor: The name of a member, or empty for nobody. An administrator's domains pass to that member.
+        apps: The names of the apps that are offered to the successor, separated by commas.
+        appoints: Whether the successor becomes an administrator.
+    """
+
+    successor: str = ""
+    apps: str = ""
+    appoints: bool = False
+
+
+NO_SUCCESSOR: Final = SuccessorChoice()
+
+
+class LossQuery(SuccessorChoice, frozen=True):
+    """A query for what goes with some nodes. A successor counts only if this node leaves.
 
     Attributes:
         nodes: The names of nodes that fail together, separated by commas. If empty, this node leaves.

@@ -124,11 +124,13 @@ class RemovalRequest(msgspec.Struct, frozen=True):
         reason: Free text that all members can read, including the one who is removed.
         with_invited: Whether to remove everyone whom it invited too, transitively.
         keep: The names of added nodes that stay, separated by commas.
+        take_over: Whether the caller becomes the owner of the removed members' apps. They stay stopped.
     """
 
     reason: str = ""
     with_invited: bool = False
     keep: str = ""
+    take_over: bool = False
 
 
 class NodeRemovalRequest(RemovalRequest, frozen=True):
@@ -157,12 +159,14 @@ class RemovalPlan(msgspec.Struct, frozen=True):
     Attributes:
         findings: Warnings about the access tokens and recovery files that end.
         losses: What goes with the removed nodes, the permanent losses first.
+        apps: The names of the removed members' apps, which the caller can take over.
     """
 
     removed: tuple[RemovalItem, ...] = ()
     to_review: tuple[RemovalItem, ...] = ()
     findings: tuple[Finding, ...] = ()
     losses: tuple[Loss, ...] = ()
+    apps: tuple[str, ...] = ()
 
 
 class TransferServiceRequest(msgspec.Struct, frozen=True):
@@ -206,9 +210,10 @@ class TransferServiceResponse(GroupChangeResponse, frozen=True):
 
 
 class RemovalResponse(GroupChangeResponse, frozen=True):
-    """The result of a removal. `plan` is what applied at that moment."""
+    """The result of a removal. `plan` is what applied at that moment, and `taken_over` names apps."""
 
     plan: RemovalPlan = RemovalPlan()
+    taken_over: tuple[str, ...] = ()
 
 
 class AuditEntry(msgspec.Struct, frozen=True):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
-from colla.api.losses import Loss
+from colla.api.losses import NO_SUCCESSOR, Loss, SuccessorChoice
 from colla.cli.context import CommandContext
 from colla.model.errors import CollaError
 
@@ -43,7 +43,9 @@ def confirm_losses(
         )
 
 
-async def fetch_departure_losses(context: CommandContext, *, force: bool = False) -> tuple[Loss, ...]:
+async def fetch_departure_losses(
+    context: CommandContext, *, force: bool = False, choice: SuccessorChoice = NO_SUCCESSOR
+) -> tuple[Loss, ...]:
     """Return what goes with the running node of the selected group if it leaves.
 
     To leave after `show_losses` and `confirm_losses`, pass the result to `Client.leave` as `accepted`.
@@ -51,4 +53,4 @@ async def fetch_departure_losses(context: CommandContext, *, force: bool = False
     name = context.find_group_directory().name
     with context.out.show_progress(f"looking for data of {name} that only this computer has"):
         async with context.open_client() as client:
-            return await client.list_losses(force=force)
+            return await client.list_losses(force=force, choice=choice)

@@ -9,7 +9,8 @@ from typing import Annotated, Any, Literal
 import msgspec
 import typer
 
-from colla.api.members import MemberSummary, RemovalItem, RemovalRequest
+from colla.api.losses import Loss
+from colla.api.members import MemberSummary, RemovalItem, RemovalRequest, RemovalResponse
 from colla.api.messaging import MemberPresenceInfo
 from colla.cli.command import (
     ReasonOption,
@@ -150,6 +151,10 @@ async def remove_member(
     reason: ReasonOption = "",
     with_invited: WithInvitedOption = False,
     keep: KeepOption = None,
+    take_over: Annotated[
+        bool,
+        typer.Option("--take-over", help="Become the owner of the member's services. They stay stopped."),
+    ] = False,
     yes: YesOption = False,
 ) -> None:
     """Remove a member and all of their nodes permanently. Only administrators can do this.
@@ -157,16 +162,16 @@ async def remove_member(
     The nodes that the member added for others are removed too, and the open invites, access tokens
     and releases of all those nodes end. The command first lists what would be lost, and what to review.
     It also works for a member who has already left. The member's other changes remain valid, and later ones
-    are ignored. Their services stop until `colla service set` gives them a new owner. A person removed by
-    mistake can be invited again as a new member.
+    are ignored. Their services stop. You can take them over in the same step, and then start each one. A
+    person removed by mistake can be invited again as a new member.
 
     Examples:
         colla member rm ben --reason 'moved away'
         colla member rm otto --with-invited
+        colla member rm carla --take-over
     """
-    await run_removal(
-        context, "members", name, RemovalRequest(reason, with_invited, ",".join(keep or ())), yes
-    )
+    request = RemovalRequest(reason, with_invited, ",".join(keep or ()), take_over)
+    await run_removal(context, "members", name, request, yes)
 
 
 async def run_removal(
@@ -193,11 +198,20 @@ async def run_removal(
         show("This removes:", plan.removed)
     show(f"These stay. Review them if you do not trust {subject}:", plan.to_review)
     context.out.warn(*plan.findings)
+    if plan.apps and not (request.take_over or yes):
+        question = f"Take over {', '.join(plan.apps)}? Each stays stopped until you start it."
+        request = msgspec.structs.replace(request, take_over=context.out.ask_yes_no(question, default=False))
     confirm_losses(context, plan.losses, f"Remove {subject} from the group permanently?", "remove", yes)
     async with context.open_client() as client:
         response = await (client.remove_member if kind == "members" else client.remove_node)(name, request)
     report_group_change(context, response, f"Removed {subject} from the group.")
-    context.out.warn(*(loss.text for loss in response.plan.losses if loss.kind == "services"))
+    stops = [loss for loss in response.plan.losses if loss.kind == "services"]
+    context.out.warn(*(loss.text for loss in stops if not _is_taken_over(loss, response)))
+    if response.taken_over:
+        context.out.note(
+            f"You now own {', '.join(response.taken_over)}. Each stays stopped until you have reviewed it "
+            "and run `colla start SERVICE`."
+        )
     shown = [loss.key for loss in plan.losses]
     context.out.warn(
         *(
@@ -209,6 +223,10 @@ async def run_removal(
     context.out.warn(*(finding for finding in response.plan.findings if finding not in plan.findings))
     show("These were added meanwhile, and are removed too:", _subtract(response.plan.removed, plan.removed))
     show("These changed meanwhile. Review them too:", _subtract(response.plan.to_review, plan.to_review))
+
+
+def _is_taken_over(loss: Loss, response: RemovalResponse) -> bool:
+    return all(name in response.taken_over for name in loss.name.split(","))
 
 
 def _subtract(items: Sequence[RemovalItem], shown: Sequence[RemovalItem]) -> list[RemovalItem]:

@@ -149,7 +149,7 @@ async def remove_node(
     """
     if sys.stdin.isatty() and not (yes or retire or with_invited or keep):
         retire = await _ask_whether_to_retire(context, name)
-    request = NodeRemovalRequest(reason, with_invited, ",".join(keep or ()), retire)
+    request = NodeRemovalRequest(reason, with_invited, ",".join(keep or ()), retire=retire)
     await run_removal(context, "nodes", name, request, yes)
 
 

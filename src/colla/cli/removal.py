@@ -19,8 +19,9 @@ import typer
 from msgspec.structs import replace
 
 from colla.api import paths
-from colla.api.losses import Loss
+from colla.api.losses import NO_SUCCESSOR, Loss, SuccessorChoice
 from colla.cli.command import YesOption, identify_node, read_node_identity
+from colla.cli.completion import complete_services
 from colla.cli.context import CommandContext
 from colla.cli.local_node import (
     STOP_TIMEOUT_S,
@@ -30,12 +31,14 @@ from colla.cli.local_node import (
 )
 from colla.cli.losses import confirm_losses, fetch_departure_losses, show_losses
 from colla.cli.output import StatusLine
+from colla.cli.successors import SuccessorOption, choose_successor
 from colla.cli.up import delete_archive, read_group_status, remove_node, start_in_background, stop_node
 from colla.client.client import Client
 from colla.host import engine_images, service_units
 from colla.host.installation import Installation, find_command_link, find_installation
 from colla.model.errors import CollaError
 from colla.model.manifest import STAGING_NAME
+from colla.model.text import ELSEWHERE
 from colla.platforms import IS_WINDOWS
 from colla.platforms.processes import delete_after_exit
 from colla.platforms.windows_account import set_on_user_path
@@ -59,6 +62,16 @@ ForceOption = Annotated[
 
 async def leave(
     context: CommandContext,
+    successor: SuccessorOption = "",
+    apps: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--app",
+            metavar="SERVICE",
+            help="Offer the successor this app. Repeatable. Default: all without a restricted audience.",
+            autocompletion=complete_services,
+        ),
+    ] = None,
     now: NowOption = False,
     delete: Annotated[
         bool | None,
@@ -76,10 +89,12 @@ async def leave(
     The command lists what would be lost, such as a friend's backups, and asks. The node then hands over its
     replicas, volumes and objects, and stays if that fails. Afterward it stops, and its files, service unit
     and container images are removed. Your other nodes stay in the group. If this is your last node, your
-    membership ends, and your services stop until `colla service set` gives them a new owner.
+    membership ends, and the command asks who takes over. The apps that you offer keep running for up to 30
+    days until that member accepts them, and the others stop. With --yes alone, nothing is offered.
 
     Examples:
         colla group leave
+        colla group leave --successor ben --yes
         colla group leave --now --yes
     """
     directory = context.find_group_directory()
@@ -87,7 +102,7 @@ async def leave(
         text = f"{directory} is not the directory of a node, because it has neither a key nor a database."
         raise CollaError("no_group", text, "Check the data directory, or delete this directory yourself.")
     async with _start_nodes([context], force):
-        losses = await _fetch_losses(context, force)
+        choice, losses = await _plan_departure(context, successor, apps or (), force, yes)
         archive = (force or _has_permanent(losses)) if delete is None else not delete
         outcome = f"moved to {context.home / paths.ARCHIVE_DIRECTORY}" if archive else "deleted"
         show_losses(context, losses)
@@ -98,7 +113,7 @@ async def leave(
         if yes and not force and not (archive and await _is_removed(context)):
             _refuse_permanent(losses)
         confirm_losses(context, losses, "Leave the group?", "leave", yes)
-        await _depart(context, now, force, losses)
+        await _depart(context, now, force, losses, choice)
     archived, problems = remove_node(directory, archive=archive)
     for problem in problems:
         context.out.warn(problem)
@@ -180,16 +195,27 @@ async def _is_removed(context: CommandContext) -> bool:
         return not (await client.get_node()).joined
 
 
-async def _fetch_losses(context: CommandContext, force: bool) -> tuple[Loss, ...]:
-    """Return what goes with the selected group's node. With `force`, that node need not respond."""
+async def _plan_departure(
+    context: CommandContext, successor: str, apps: Sequence[str], force: bool, yes: bool
+) -> tuple[SuccessorChoice, tuple[Loss, ...]]:
+    """Return who takes over in the selected group, and what then goes with its node.
+
+    With `force` and no successor, that node need not respond.
+    """
+    choice = SuccessorChoice(successor, ",".join(apps))
+    timeout_s = FORCED_CHECK_S if force and choice == NO_SUCCESSOR else None
     try:
-        async with asyncio.timeout(FORCED_CHECK_S if force else None):
-            return await fetch_departure_losses(context, force=force)
+        async with asyncio.timeout(timeout_s), context.open_client() as client:
+            options = await client.list_successor_options()
+        choice = choose_successor(context, options, successor, apps, yes)
+        async with asyncio.timeout(timeout_s if choice == NO_SUCCESSOR else None):
+            return choice, await fetch_departure_losses(context, force=force, choice=choice)
     except (CollaError, TimeoutError):
-        if not force:
+        if not force or choice != NO_SUCCESSOR:
             raise
     directory = context.find_group_directory()
-    return _list_unchecked(directory, f"All data in {directory}, whose node cannot check for other copies.")
+    text = f"All data in {directory}, whose node cannot check for other copies."
+    return NO_SUCCESSOR, _list_unchecked(directory, text)
 
 
 def _list_unchecked(directory: Path, text: str, hint: str = "") -> tuple[Loss, ...]:
@@ -220,7 +246,13 @@ async def _start_nodes(groups: Sequence[CommandContext], force: bool) -> AsyncIt
             await stop_node(directory)
 
 
-async def _depart(context: CommandContext, now: bool, force: bool, accepted: Sequence[Loss] = ()) -> None:
+async def _depart(
+    context: CommandContext,
+    now: bool,
+    force: bool,
+    accepted: Sequence[Loss],
+    choice: SuccessorChoice = NO_SUCCESSOR,
+) -> None:
     """Make the node of the selected group leave, and wait until its process has ended."""
     directory = context.find_group_directory()
     process = read_node_identity(directory)
@@ -232,7 +264,7 @@ async def _depart(context: CommandContext, now: bool, force: bool, accepted: Seq
                 nodes = await client.list_nodes()
                 async with TaskScope() as scope:
                     scope.spawn(_follow_departure(context, client, progress))
-                    await client.leave(skip_drain=now, force=force, accepted=accepted)
+                    await client.leave(skip_drain=now, force=force, accepted=accepted, choice=choice)
             statuses = [node.status for node in nodes if not node.me]
             # A node that the group has removed is not among its nodes.
             name = next((node.name for node in nodes if node.me), None)
@@ -242,11 +274,16 @@ async def _depart(context: CommandContext, now: bool, force: bool, accepted: Seq
                     "listed as offline, an administrator can remove it with `colla node rm NODE`."
                 )
         except CollaError as error:
-            if not force or error.code not in ("not_running", "timeout"):
+            if not force or choice.successor or error.code not in ("not_running", "timeout"):
                 raise
             timeout_s = 0.0
         await wait_or_kill(context, process, timeout_s)
     await stop_node(directory)
+    if choice.apps:
+        context.out.note(
+            f"Tell {choice.successor} to accept the offer of {choice.apps.replace(',', ', ')}. The dashboard "
+            f"and `colla status`{ELSEWHERE}on a computer of {choice.successor} show how."
+        )
 
 
 async def _follow_departure(context: CommandContext, client: Client, progress: StatusLine) -> None:
@@ -274,17 +311,22 @@ def _list_units_of(installation: Installation) -> list[service_units.SystemdUnit
 
 
 async def uninstall(
-    context: CommandContext, now: NowOption = False, force: ForceOption = False, yes: YesOption = False
+    context: CommandContext,
+    successor: SuccessorOption = "",
+    now: NowOption = False,
+    force: ForceOption = False,
+    yes: YesOption = False,
 ) -> None:
     """Leave all groups, and remove colla from this computer.
 
     Each node first hands over its replicas, volumes and objects, as with `colla group leave`. The command
     then deletes colla's files, service units and container images, and the program unless it runs from a
-    checkout or a wheel. It first lists what would be lost. Your own files and images stay. With --home, only
-    that data directory is removed.
+    checkout or a wheel. It first asks who takes over from you, and lists what would be lost. Your own files
+    and images stay. With --home, only that data directory is removed.
 
     Examples:
         colla uninstall
+        colla uninstall --successor ben --yes
     """
     if context.group is not None:
         hint = "Run `colla group leave` to leave one group."
@@ -298,12 +340,13 @@ async def uninstall(
     groups = [context.select_group(directory) for directory in directories]
     problems = []
     async with _start_nodes(groups, force):
-        by_group = [await _fetch_losses(group, force) for group in groups]
+        plans = [await _plan_departure(group, successor, (), force, yes) for group in groups]
+        by_group = [losses for _, losses in plans]
         _confirm_uninstall(
             context, dict(zip(directories, by_group, strict=True)), archives, doomed, yes, force
         )
-        for group, directory, losses in zip(groups, directories, by_group, strict=True):
-            await _depart(group, now, force, losses)
+        for group, directory, (choice, losses) in zip(groups, directories, plans, strict=True):
+            await _depart(group, now, force, losses, choice)
             problems += remove_node(directory, archive=False)[1]
             context.out.note(f"Left {directory.name}.")
     for archive in archives:

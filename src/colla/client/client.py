@@ -63,7 +63,7 @@ from colla.api.local_node import (
     NodeEventInfo,
     ShutdownRequest,
 )
-from colla.api.losses import Loss
+from colla.api.losses import NO_SUCCESSOR, Loss, SuccessorChoice, SuccessorOptions
 from colla.api.members import (
     AuditEntry,
     DelegatesRequest,
@@ -409,7 +409,7 @@ class Client:
     async def plan_member_removal(self, member: str, request: RemovalRequest) -> RemovalPlan:
         """Return what `remove_member` would do, or raise its errors."""
         path = f"members/{_quote_segment(member)}/removal"
-        return await self._call("GET", path, RemovalPlan, query=_format_removal(request))
+        return await self._call("GET", path, RemovalPlan, query=_format_query(request))
 
     async def remove_member(self, member: str, request: RemovalRequest | None = None) -> RemovalResponse:
         """Remove a member from the group permanently, with the nodes that the member added for others.
@@ -418,7 +418,7 @@ class Client:
             CollaError: `not_allowed`, or `own_node` for the caller's own member, among others.
         """
         path = f"members/{_quote_segment(member)}"
-        return await self._call("DELETE", path, RemovalResponse, query=_format_removal(request))
+        return await self._call("DELETE", path, RemovalResponse, query=_format_query(request))
 
     async def list_nodes(self) -> tuple[NodeSummary, ...]:
         """Return all nodes of the group, whether online or not."""
@@ -440,7 +440,7 @@ class Client:
     async def plan_node_removal(self, node: str, request: RemovalRequest) -> RemovalPlan:
         """Return what `remove_node` would do, or raise its errors."""
         path = f"nodes/{_quote_segment(node)}/removal"
-        return await self._call("GET", path, RemovalPlan, query=_format_removal(request))
+        return await self._call("GET", path, RemovalPlan, query=_format_query(request))
 
     async def remove_node(self, node: str, request: RemovalRequest | None = None) -> RemovalResponse:
         """Remove a node and those that it added permanently. A `NodeRemovalRequest` can retire it instead.
@@ -449,7 +449,7 @@ class Client:
             CollaError: `not_allowed`, or `own_node` for the local node, among others.
         """
         path = f"nodes/{_quote_segment(node)}"
-        return await self._call("DELETE", path, RemovalResponse, query=_format_removal(request))
+        return await self._call("DELETE", path, RemovalResponse, query=_format_query(request))
 
     # -- invites and access tokens
 
@@ -1730,7 +1730,12 @@ class Client:
         return await self._call("POST", "public-relays", PublicRelaysInfo, request)
 
     async def leave(
-        self, *, skip_drain: bool = False, force: bool = False, accepted: Sequence[Loss] = ()
+        self,
+        *,
+        skip_drain: bool = False,
+        force: bool = False,
+        accepted: Sequence[Loss] = (),
+        choice: SuccessorChoice = NO_SUCCESSOR,
     ) -> None:
         """Hand over this node's replicas and data, leave the group permanently, and stop the node.
 
@@ -1738,20 +1743,26 @@ class Client:
             skip_drain: Do not wait for the replicas and volumes to move to other nodes.
             force: Leave even as the only administrator, or with the last copy of some data.
             accepted: The losses from `list_losses` that do not prevent it, even without `force`.
+            choice: Who takes over, if this is the member's last node.
         Raises:
             CollaError: `last_administrator` or `last_copy`. The node then stays.
         """
-        request = LeaveRequest(
-            skip_drain, force, accepted=tuple(loss.key for loss in accepted if loss.is_permanent)
-        )
+        keys = tuple(loss.key for loss in accepted if loss.is_permanent)
+        request = LeaveRequest(skip_drain, force, accepted=keys, choice=choice)
         await self._call("POST", "leave", EmptyResponse, request, timeout_s=TRANSFER_TIMEOUT_S)
 
-    async def list_losses(self, *nodes: str, force: bool = False) -> tuple[Loss, ...]:
+    async def list_successor_options(self) -> SuccessorOptions:
+        """Return who could take over if this node left, and what. It is empty unless it is the last node."""
+        return await self._call("GET", "successors", SuccessorOptions)
+
+    async def list_losses(
+        self, *nodes: str, force: bool = False, choice: SuccessorChoice = NO_SUCCESSOR
+    ) -> tuple[Loss, ...]:
         """Return what would be lost or stop if `nodes` were destroyed, or without any, if this node left.
 
-        With `force`, a departure does not count on handing data over.
+        With `force`, a departure does not count on handing data over. `choice` is as for `leave`.
         """
-        query = {"nodes": ",".join(nodes), "force": str(force).lower()}
+        query = {"nodes": ",".join(nodes), "force": str(force).lower(), **_format_query(choice)}
         return await self._call("GET", "losses", tuple[Loss, ...], query=query, timeout_s=TRANSFER_TIMEOUT_S)
 
     async def shut_down(self, *, keep_replicas: bool = False, force: bool = False) -> None:
@@ -1853,7 +1864,7 @@ async def _read_body(reader: asyncio.StreamReader, head: HttpResponseHead) -> As
         yield (await reader.readexactly(size + 2))[:-2]
 
 
-def _format_removal(request: RemovalRequest | None) -> dict[str, str]:
+def _format_query(request: RemovalRequest | SuccessorChoice | None) -> dict[str, str]:
     fields = msgspec.structs.asdict(request) if request else {}
     return {name: "true" if value is True else value for name, value in fields.items() if value}
 

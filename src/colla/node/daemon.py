@@ -21,6 +21,7 @@ from random import SystemRandom
 
 import msgspec
 
+from colla.api.losses import NO_SUCCESSOR, SuccessorChoice
 from colla.api.paths import (
     HOSTED_BACKUPS_NAME,
     IDENTITY_NAME,
@@ -794,13 +795,20 @@ class NodeDaemon:
             waited_s += NAMES_POLL_S if self.core.joined else 0.0
 
     async def leave(
-        self, *, skip_drain: bool, force: bool, operation: ApiOperation, accepted: tuple[str, ...] = ()
+        self,
+        *,
+        skip_drain: bool,
+        force: bool,
+        operation: ApiOperation,
+        accepted: tuple[str, ...] = (),
+        choice: SuccessorChoice = NO_SUCCESSOR,
     ) -> None:
         """Remove this node from the group permanently, and make the daemon stop.
 
         The arguments and errors are those of `GroupDeparture` and its `run`.
         """
-        await GroupDeparture(self, accepted).run(skip_drain=skip_drain, force=force, operation=operation)
+        departure = GroupDeparture(self, accepted, choice)
+        await departure.run(skip_drain=skip_drain, force=force, operation=operation)
         self.request_stop()
 
     def _has_votes(self) -> bool:

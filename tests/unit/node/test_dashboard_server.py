@@ -123,6 +123,7 @@ WRITE_ROUTES = {
     "DELETE members/{name}",
     "DELETE nodes/{name}",
     "POST nodes/{id}/confirmation",
+    "GET successors",
     "GET losses",
     "GET members/{name}/removal",
     "GET nodes/{name}/removal",

@@ -1,7 +1,8 @@
 """Takes a node out of its group without losing data that only it stores.
 
 The node drains, waits until other nodes have its volumes and objects, gives up its roles in
-volumes, checks again, and only then tells the group.
+volumes, checks again, passes on what its member leaves behind (`successors.py`), and only then tells
+the group.
 
 Invariants:
 - Without `force`, it is refused for every permanent loss (see `losses.py`) that the user has not accepted.
@@ -18,7 +19,7 @@ from collections.abc import Collection, Sequence
 
 import msgspec
 
-from colla.api.losses import Loss
+from colla.api.losses import NO_SUCCESSOR, Loss, SuccessorChoice
 from colla.api.paths import STOPPING_LOG_PREFIX
 from colla.core.members.requests import LeaveGroup
 from colla.core.node import SetContribution
@@ -28,6 +29,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId
 from colla.node.api.losses import LossFinder, list_departure_losses
 from colla.node.api.routes import NodeComponents
+from colla.node.api.successors import resolve_succession
 from colla.node.objects.service import PLACE_TIMEOUT_S
 from colla.node.operations import ApiOperation
 from colla.node.shutdown import ShutdownTimer
@@ -61,11 +63,14 @@ def _make_refusal(losses: Sequence[Loss]) -> CollaError:
 class GroupDeparture:
     """One attempt of this node to leave its group. It may cause the losses whose keys are `accepted`."""
 
-    def __init__(self, node: NodeComponents, accepted: Collection[str] = ()) -> None:
+    def __init__(
+        self, node: NodeComponents, accepted: Collection[str] = (), choice: SuccessorChoice = NO_SUCCESSOR
+    ) -> None:
         self._node = node
         self._submit = node.core_client.submit
         self._accepted = accepted
-        self._finder = LossFinder(node, [node.core.identity.node], is_departure=True)
+        self._succession = resolve_succession(node.core, choice)
+        self._finder = LossFinder(node, [node.core.identity.node], succession=self._succession)
         self._received: dict[tuple[ServiceId, NodeId], int] = {}
         """The most bytes that each node has been seen to store of a volume that is being handed over."""
         self._last_copies: list[Loss] = []
@@ -88,15 +93,16 @@ class GroupDeparture:
             operation: Can cancel the departure until the handover is complete.
 
         Raises:
-            CollaError: `canceled`, or unless `force` is set, `last_administrator` or `last_copy`. The node
-                then stays.
+            CollaError: `canceled`, or unless `force` is set, `last_administrator` or `last_copy`, or an error
+                of `Succession.carry_out`. The node then stays.
         """
         node = self._node
         if force:
             # The user's list then included what can still be handed over, so the node must wait for that.
             self._accepted = ()
         else:
-            self._refuse_unaccepted(await list_departure_losses(node, hands_over=True))
+            losses = await list_departure_losses(node, self._succession, hands_over=True)
+            self._refuse_unaccepted(losses)
         if not node.core.joined:
             return
         try:
@@ -104,7 +110,9 @@ class GroupDeparture:
             if not force and node.core.joined:
                 # The handover may take hours, during which the other administrators can leave.
                 self._refuse_unaccepted(self._finder.list_last_administrator())
+                self._refuse_unaccepted(await self._finder.list_stranded(hands_over=False))
             operation.commit()
+            await self._pass_on(force)
         except CollaError:
             await self._submit(HandOverVolumes(leaving=False))
             await self._submit(SetContribution(node.settings.current.contribution))
@@ -112,6 +120,15 @@ class GroupDeparture:
         # The node leaves even if this fails. The others then see an offline node and can remove it.
         request = LeaveGroup(force or Loss("administrator", "", "").key in self._accepted)
         await ShutdownTimer().wait_for("the group to be notified", self._submit(request), DEPART_WAIT_S)
+
+    async def _pass_on(self, force: bool) -> None:
+        try:
+            await self._succession.carry_out(self._node, force=force)
+        except CollaError as error:
+            # A node that cannot write, as with a full disk, must still be able to leave.
+            if not force or self._succession.successor is not None:
+                raise
+            log.warning("%sleaving without binding host names: %s", STOPPING_LOG_PREFIX, error.message)
 
     async def _hand_over(self, skip_drain: bool, force: bool) -> None:
         node = self._node

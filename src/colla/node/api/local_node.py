@@ -50,6 +50,7 @@ from colla.node.api.nat_traversal import (
 )
 from colla.node.api.removal_notice import describe_removal, is_removed
 from colla.node.api.routes import ApiCall, NodeComponents, RouteTable
+from colla.node.api.successors import SUCCESSOR_ERRORS
 from colla.node.api.volumes import list_undismissed_losses
 from colla.node.links.relay_policy import find_public_relays
 from colla.node.monitoring.connectivity import (
@@ -202,7 +203,7 @@ async def _connect_to_address(call: ApiCall[ConnectRequest]) -> EmptyResponse:
     return EmptyResponse()
 
 
-@routes.post("leave", "last_administrator", "last_copy", "canceled", dashboard="write")
+@routes.post("leave", "last_administrator", "last_copy", "canceled", *SUCCESSOR_ERRORS, dashboard="write")
 async def _leave_group(call: ApiCall[LeaveRequest]) -> EmptyResponse:
     """Remove this node from the group permanently and stop it."""
     await call.node.leave(
@@ -210,6 +211,7 @@ async def _leave_group(call: ApiCall[LeaveRequest]) -> EmptyResponse:
         force=call.body.force,
         operation=call.operation,
         accepted=call.body.accepted,
+        choice=call.body.choice,
     )
     call.node.archive_on_exit = call.body.archive_directory
     return EmptyResponse()

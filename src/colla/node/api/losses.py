@@ -20,6 +20,8 @@ from colla.api.losses import Loss, LossQuery
 from colla.api.paths import VOLUMES_NAME
 from colla.core.contract.roles import Permission
 from colla.core.objects.requests import CopyCountResult, CountCopies
+from colla.core.services.admission_forecast import forecast_admission
+from colla.core.services.discovery import LocateService
 from colla.core.services.fault_tolerance import forecast_failure, forecast_ignoring_uses, is_current_replica
 from colla.core.volumes import quorum
 from colla.core.volumes.requests import DescribeVolume
@@ -28,10 +30,11 @@ from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId, short_id
 from colla.model.service import Service
-from colla.model.text import format_size
+from colla.model.text import ELSEWHERE, format_size
 from colla.model.volume import VolumeContents, VolumePosition, VolumeStatus
 from colla.node.api.fault_tolerance import list_dependencies
 from colla.node.api.routes import ApiCall, NodeComponents, RouteTable
+from colla.node.api.successors import SUCCESSOR_ERRORS, Succession, is_last_node, resolve_succession
 from colla.node.backups.host_client import ENABLE_ELSEWHERE, make_hosted_address
 from colla.node.backups.plan_store import BACKUP_NAMES
 from colla.node.backups.schedule import ALL_SERVICES, find_last_success, is_repository_lost
@@ -61,19 +64,23 @@ FAILOVER_EFFECT = (
 routes = RouteTable()
 
 
-@routes.get("losses", "not_found", dashboard="write")
+@routes.get("losses", *SUCCESSOR_ERRORS, dashboard="write")
 async def _list_losses(call: ApiCall[LossQuery]) -> tuple[Loss, ...]:
     """List what would be lost, and what would stop, if this node left or the named nodes were destroyed."""
     if call.body.nodes:
         nodes = [call.resolve_node(name) for name in call.body.nodes.split(",")]
         return await LossFinder(call.node, nodes).list_all()
-    return await list_departure_losses(call.node, hands_over=not call.body.force)
+    succession = resolve_succession(call.core, call.body)
+    return await list_departure_losses(call.node, succession, hands_over=not call.body.force)
 
 
-async def list_departure_losses(node: NodeComponents, *, hands_over: bool) -> tuple[Loss, ...]:
+async def list_departure_losses(
+    node: NodeComponents, succession: Succession | None = None, *, hands_over: bool
+) -> tuple[Loss, ...]:
     """Return what goes with this node if it leaves, the permanent losses first.
 
     Args:
+        succession: What its member passes on, if anything.
         hands_over: Leave out the volumes and objects that another node can take over first.
     """
     core = node.core
@@ -85,9 +92,8 @@ async def list_departure_losses(node: NodeComponents, *, hands_over: bool) -> tu
         and time.time() - node.started_s < PEERS_WAIT_S
     ):
         await asyncio.sleep(POLL_S)
-    member = core.context.require_member()
-    is_last = not any(other.member == member and other.id != me for other in core.membership.nodes())
-    finder = LossFinder(node, [me], [member] if is_last else [], is_departure=True)
+    members = [core.context.require_member()] if is_last_node(core) else []
+    finder = LossFinder(node, [me], members, succession=succession or Succession())
     losses = await finder.list_all(hands_over=hands_over)
     if hands_over or not finder.list_receivers():
         return losses
@@ -123,6 +129,8 @@ def _join_names(names: Collection[str]) -> str:
 class LossFinder:
     """Finds what the group would lose with the nodes `gone`, and with the members who go with them.
 
+    A `succession` means that this node leaves in order, and does not fail or get removed.
+
     Attributes:
         wanted: The state of each volume that others must have. It is fixed when the volume is first looked
             at, so that writes cannot outrun a handover.
@@ -135,13 +143,14 @@ class LossFinder:
         gone: Collection[NodeId],
         members: Collection[MemberId] = (),
         *,
-        is_departure: bool = False,
+        succession: Succession | None = None,
     ) -> None:
         self._node = node
         self._core = node.core
         self._gone = gone
         self._members = members
-        self._is_departure = is_departure
+        self._succession = succession or Succession()
+        self._is_departure = succession is not None
         self._is_local = node.core.identity.node in gone
         self.wanted: dict[ServiceId, VolumePosition] = {}
         self.statuses: dict[ServiceId, VolumeStatus] = {}
@@ -157,7 +166,11 @@ class LossFinder:
         found += self.list_last_administrator() if self._is_departure else []
         found += self._list_memberships()
         if any(node.id not in self._gone for node in self._core.membership.nodes()):
-            found += await self._list_outages(lost)
+            if self._is_departure:
+                stranded = await self.list_stranded(hands_over=hands_over)
+                lost += [loss.name for loss in stranded]
+                found += [*stranded, *self._list_successors(lost), *self._list_gateways()]
+            found += await self._list_outages(lost, hands_over=bool(receivers))
             found += [*self._list_possible_writes(lost), *self._list_dependencies(bool(backups))]
         return tuple(sorted(found, key=lambda loss: not loss.is_permanent))
 
@@ -505,6 +518,8 @@ class LossFinder:
         core = self._core
 
         def is_administrator(node: NodeId) -> bool:
+            if self._succession.appoints and core.membership.owner_of(node) == self._succession.successor:
+                return True
             role = core.membership.role_of(node)
             return role is not None and role.has_permission(Permission.ADMINISTER)
 
@@ -513,9 +528,10 @@ class LossFinder:
         except CollaError as error:
             if error.code != "last_administrator":
                 raise
-            text = "The group's only administrator. The longest-standing member would take that role."
-            hint = "To choose the next administrator, run `colla member role NAME administrator`."
-            return [Loss("administrator", "", text, hint, is_permanent=True)]
+            if not self._succession.appoints:
+                text = "The group's only administrator. The longest-standing member would take that role."
+                hint = "To choose the next administrator, run `colla member role NAME administrator`."
+                return [Loss("administrator", "", text, hint, is_permanent=True)]
         if (
             len(core.membership.members()) > 1
             and is_administrator(core.identity.node)
@@ -538,7 +554,103 @@ class LossFinder:
                 text += " Your backups could then be opened only with your recovery file or their keys."
             yield Loss("membership", name, text)
 
-    async def _list_outages(self, lost: Collection[str]) -> list[Loss]:
+    def _is_offered(self, service: Service) -> bool:
+        """Return whether an open offer keeps a service going without its owner. It does not in a removal."""
+        return self._is_departure and self._succession.find_receiver(service) is not None
+
+    async def list_stranded(self, *, hands_over: bool) -> list[Loss]:
+        """Return the apps that should go on after this member's last node has left, but could not.
+
+        Args:
+            hands_over: Count on the replicas of this node to move, which passes on the keys of secrets.
+        """
+        core = self._core
+        if not is_last_node(core):
+            return []
+        me = core.context.require_member()
+        found = []
+        for service in core.catalog.services():
+            name = core.display_name(service)
+            receiver = self._succession.find_receiver(service)
+            if service.trashed_ms or (service.owner == me and receiver is None):
+                continue
+            if service.owner == me and receiver and not self._is_admitted_elsewhere(service):
+                successor = core.member_name(receiver)
+                text = f"The app {name}, which no other online computer may run."
+                hint = (
+                    f"To keep {name}, run `colla service set {name} --owner {successor}`, and leave after "
+                    f"{successor} has accepted it and has a computer online that runs apps."
+                )
+                found.append(Loss("services", name, text, hint, is_permanent=True))
+            elif await self._has_last_secret_keys(service, hands_over):
+                text = f"The secrets of {name}, which no other computer is known to have the keys for."
+                hint = (
+                    f"The keys pass to the online computers of the owner of {name}, and to one that runs it. "
+                    "Have it accepted or start it before you leave, or have the secrets set again."
+                )
+                found.append(Loss("secrets", name, text, hint, is_permanent=True))
+        return found
+
+    def _is_admitted_elsewhere(self, service: Service) -> bool:
+        verdicts = forecast_admission(self._core.context, service)
+        return any(node in verdicts and verdicts[node] is None for node in self.list_staying_nodes())
+
+    async def _has_last_secret_keys(self, service: Service, hands_over: bool) -> bool:
+        core = self._core
+        others = [node.id for node in core.membership.nodes() if node.id not in self._gone]
+        readable = core.keyring.list_content_keys(service.id)
+        secrets = [secret for secret in service.secrets if secret.id in readable]
+        if all(any(key.node in others for key in secret.keys) for secret in secrets):
+            return False
+        if service.owner in map(core.membership.owner_of, self.list_staying_nodes()):
+            return False  # The online nodes of an app's owner fetch its keys.
+        if not service.active:
+            return True
+        if not core.user.is_watching(service.id):
+            await self._node.core_client.submit(LocateService(service.id))
+        holders = [location.node for location in core.user.locations(service.id)]
+        if status := self.statuses.get(service.id):
+            # A primary sends the keys to its standbys.
+            holders += [at.node for at in status.replicas if at.role in ("voter", "non_voter")]
+        will_move = hands_over and core.identity.node in holders and self._is_admitted_elsewhere(service)
+        return not will_move and not any(node in others for node in holders)
+
+    def _list_successors(self, lost: Collection[str]) -> Iterator[Loss]:
+        """Yield who is offered the apps other than `lost`, and who gets the domains and the role."""
+        core = self._core
+        if not self._members:
+            return
+        by_receiver: dict[str, list[str]] = {}
+        for service in core.catalog.services():
+            receiver = self._succession.find_receiver(service)
+            name = core.display_name(service)
+            if service.owner in self._members and receiver and not service.trashed_ms and name not in lost:
+                by_receiver.setdefault(core.member_name(receiver), []).append(name)
+        for successor, names in by_receiver.items():
+            text = (
+                f"{successor} would be offered {', '.join(sorted(names))}. Until {successor} accepts, a "
+                "running app keeps running for up to 30 days, without backups."
+            )
+            yield Loss("handover", successor, text)
+        yield from self._succession.describe(core)
+
+    def _list_gateways(self) -> Iterator[Loss]:
+        """Yield the domains that this node is a gateway of."""
+        core = self._core
+        for domain in core.domains.list_all():
+            gateways = [gateway.node for gateway in core.domains.list_gateways(domain)]
+            if core.identity.node not in gateways:
+                continue
+            if others := [node for node in gateways if node not in self._gone]:
+                effect = f"Make sure that its names lead to {self._name_nodes(others)}."
+            else:
+                effect = (
+                    "Nobody could reach its names until its owner or an administrator runs "
+                    f"`colla domain add {domain.name} --gateway NODE`{ELSEWHERE}on another computer."
+                )
+            yield Loss("domain", domain.name, f"This computer is a gateway of {domain.name}. {effect}")
+
+    async def _list_outages(self, lost: Collection[str], *, hands_over: bool) -> list[Loss]:
         """Return what happens to the running services other than `lost`, with one loss for each effect."""
         core = self._core
         observed = await observe_group(self._node)
@@ -547,6 +659,8 @@ class LossFinder:
         # A service that is handed over does not stop those that use it.
         predict = forecast_ignoring_uses if self._is_departure else forecast_failure
         for forecast in predict(core.context, observed, *online) if online else ():
+            if hands_over and forecast.blocked_by in ("data", "secrets"):
+                continue  # The forecast is for a failure. These move with the app, unless it is in `lost`.
             if self._is_departure:
                 volume = observed.volumes.get(forecast.service)
                 effects[forecast.service] = describe_absence(core, forecast, volume, stays_online=False)
@@ -562,7 +676,7 @@ class LossFinder:
             if not effects.get(service_id):
                 effects[service_id] = describe_lost_spare(core, status, self._gone)
         for service in core.catalog.services():
-            if service.owner in self._members and not service.trashed_ms:
+            if service.owner in self._members and not service.trashed_ms and not self._is_offered(service):
                 effects[service.id] = "would stop until another member takes it over"
         by_effect: dict[str, list[str]] = {}
         for service_id, effect in effects.items():

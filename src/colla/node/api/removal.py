@@ -6,7 +6,7 @@ so the removed node cannot hide anything that is in effect.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from colla.api.members import NodeRemovalRequest, RemovalItem, RemovalPlan, RemovalRequest, RemovalResponse
@@ -20,11 +20,13 @@ from colla.core.members.requests import GroupChanged, RemoveMember, RemoveNode
 from colla.core.node import Core
 from colla.core.services import catalog_records
 from colla.core.services.name_claims import hash_name
+from colla.core.services.requests import TransferService
 from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
-from colla.model.findings import Finding
+from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import MemberId, NodeId
 from colla.model.record import TOPIC_ALERTS, TOPIC_CATALOG, TOPIC_DOMAINS
+from colla.model.service import Service
 from colla.node.api.audit import secret_rotation_warnings
 from colla.node.api.losses import LossFinder
 from colla.node.api.members import REMOVAL_ERRORS, describe_invite
@@ -104,9 +106,36 @@ def _resolve_any_node(call: ApiCall[Any], name: str) -> NodeId:
 
 async def _remove(call: ApiCall[Any], request: RemoveMember | RemoveNode) -> RemovalResponse:
     plan = await _plan(call, request)
+    services = _list_services_of(call.core, call.core.administration.prepare_removal(request, now())[0])
     changed: GroupChanged = await call.submit(request)
     is_retired = isinstance(request, RemoveNode) and request.retire
-    return RemovalResponse(changed.copies, () if is_retired else secret_rotation_warnings(call.core), plan)
+    taken_over, failures = await _take_over(call, services if call.body.take_over else ())
+    findings = () if is_retired else secret_rotation_warnings(call.core)
+    return RemovalResponse(changed.copies, (*failures, *findings), plan, tuple(taken_over))
+
+
+def _list_services_of(core: Core, scope: RemovalScope) -> list[Service]:
+    services = core.catalog.services()
+    owned = [service for service in services if service.owner in scope.members and not service.trashed_ms]
+    return sorted(owned, key=core.display_name)
+
+
+async def _take_over(call: ApiCall[Any], services: Sequence[Service]) -> tuple[list[str], list[Finding]]:
+    """Take over removed members' services. Return the names of those taken, and a warning for each other."""
+    core = call.core
+    taken_over = []
+    failures = []
+    for service in services:
+        name = core.display_name(service)
+        try:
+            await call.submit(TransferService(service.id, core.context.require_member()))
+        except CollaError as error:
+            # The removal has happened, so the request must not fail.
+            text = f"{name} has stopped, and was not taken over. {error.message}"
+            failures.append(warn_about_service(name, kinds.OWNER_LEFT, text, Fix("take_ownership")))
+        else:
+            taken_over.append(core.display_name(core.catalog.service(service.id) or service))
+    return taken_over, failures
 
 
 async def _plan(call: ApiCall[Any], request: RemoveMember | RemoveNode) -> RemovalPlan:
@@ -137,7 +166,8 @@ async def _plan(call: ApiCall[Any], request: RemoveMember | RemoveNode) -> Remov
             "which first moves apps and data to other computers where it can."
         )
         findings = (*findings, Finding("warning", kinds.REMOVAL_WITHOUT_HANDOVER.code, text, hint))
-    return RemovalPlan(tuple(removed), to_review, findings, losses)
+    apps = tuple(map(core.display_name, _list_services_of(core, scope)))
+    return RemovalPlan(tuple(removed), to_review, findings, losses, apps)
 
 
 def _warn_about_copies(finder: LossFinder, scope: RemovalScope) -> Iterator[Finding]:

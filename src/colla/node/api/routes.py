@@ -32,6 +32,7 @@ import msgspec
 from aiohttp import web
 
 import colla
+from colla.api.losses import NO_SUCCESSOR, SuccessorChoice
 from colla.api.protocol import (
     API_VERSION,
     OPERATION_HEADER,
@@ -197,7 +198,13 @@ class NodeComponents(Protocol):
         self, contribution: Contribution, *, restarts_uptime: bool = False
     ) -> ContributionApplied: ...
     async def leave(
-        self, *, skip_drain: bool, force: bool, operation: ApiOperation, accepted: tuple[str, ...] = ()
+        self,
+        *,
+        skip_drain: bool,
+        force: bool,
+        operation: ApiOperation,
+        accepted: tuple[str, ...] = (),
+        choice: SuccessorChoice = NO_SUCCESSOR,
     ) -> None: ...
 
 

@@ -16,6 +16,7 @@ const labels = {
   nobody: 'No. It is broken or erased, so phones stay signed in.',
   somebody: 'Yes. It was lost, stolen or given away, so the phones that it added are signed out.',
   with_invited: 'Also remove the members whom it invited',
+  takeOver: apps => `Take over ${apps.join(', ')}. Each stays stopped until you start it.`,
   keep: 'To keep single nodes, use the command line, which has the option --keep.',
 }
 
@@ -26,14 +27,17 @@ export function RemovalButton({ path, name, mayRetire, refresh }) {
   const [shown, setShown] = useState()
   // An input follows the click at once. It goes back if the plan for its option cannot be loaded.
   const [requested, setRequested] = useState('')
+  const [takesOver, setTakesOver] = useState(false)
   const focusTarget = useRef(null)
-  const query = option => option ? `?${option}=true` : ''
+  const query = (...options) => options.filter(Boolean)
+    .map((option, index) => `${index ? '&' : '?'}${option}=true`).join('')
   const [load, loading, loadError] = useAction(async option => {
     setRequested(option)
     const plan = await request('GET', `${path}/removal${query(option)}`)
     setShown(before => mayRetire && !before ? before : { option, plan })
   })
-  const [remove, removing, error] = useAction(option => request('DELETE', path + query(option)), refresh)
+  const [remove, removing, error] = useAction(
+    option => request('DELETE', path + query(option, takesOver && 'take_over')), refresh)
   useLayoutEffect(() => { if (shown !== undefined) focusFromTop(focusTarget.current) }, [Boolean(shown)])
   if (session.readOnly) return null
   const errors = html`<${ErrorNotice} error=${loadError || error} />`
@@ -61,6 +65,8 @@ export function RemovalButton({ path, name, mayRetire, refresh }) {
         ${(option === 'with_invited' || count(plan.to_review, 'member') > 0) && html`<label class="choice">
           <input type="checkbox" checked=${chosen === 'with_invited'}
             onChange=${() => load(option ? '' : 'with_invited')} />${labels.with_invited}</label>`}
+        ${plan.apps.length > 0 && html`<label class="choice"><input type="checkbox" checked=${takesOver}
+          onChange=${event => setTakesOver(event.target.checked)} />${labels.takeOver(plan.apps)}</label>`}
         ${count(plan.removed, 'node') > 1 && html`<p class="muted">${labels.keep}</p>`}
       </div>
       <${LossConfirmation} losses=${plan.losses} label=${labels.remove} disabled=${loading}
