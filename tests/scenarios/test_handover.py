@@ -10,12 +10,15 @@ from msgspec.structs import replace
 from colla.core.contract.effects import RequestRefusal
 from colla.core.members.requests import GroupChanged, LeaveGroup, RemoveMember
 from colla.core.services import requests
-from colla.core.services.audience import has_excluded_creator
 from colla.core.services.catalog_records import KIND_OFFERED, TransferOfferBody
 from colla.core.services.requests import AcceptTransfer, ServiceWritten, SetActive, TransferService
-from colla.model.ids import MemberId, ServiceId
+from colla.gateway.identity_proxy import RequestRejectedError
+from colla.gateway.interface import ServiceCaller
+from colla.gateway.tunnels import TunnelHeader
+from colla.model.ids import MemberId, ReplicaId, ServiceId
 from colla.model.record import TOPIC_CATALOG, RecordKey, encode_body
 from colla.model.service import MINE, VolumeSpec
+from colla.node.ingress.service_access import build_identity_headers
 from sim.group import SimGroup, populate_group
 from sim.host import SimHost
 
@@ -202,12 +205,13 @@ def create(group: SimGroup, host: SimHost, name: str, **settings: object) -> Ser
 
 
 def may_call(group: SimGroup, caller_id: ServiceId, target_id: ServiceId) -> bool:
+    """Return whether a node that runs both services lets the call through."""
     core = group[0].core
-    caller = core.catalog.service(caller_id)
-    target = core.catalog.service(target_id)
-    is_named = core.catalog.by_name(caller.specification.services_used[0]) == target
-    is_excluded = has_excluded_creator(core.membership, caller, target)
-    return is_named and target.allows_caller(caller) and not is_excluded
+    header = TunnelHeader(target_id, ReplicaId(b""), ServiceCaller(caller_id))
+    try:
+        return caller_id.hex() in build_identity_headers(core, core.identity.node, header)
+    except RequestRejectedError:
+        return False
 
 
 @pytest.mark.standard
@@ -255,4 +259,20 @@ def test_a_kept_caller_loses_its_access_in_other_hands(group: SimGroup) -> None:
     group.transfer(shop, ben, eve)
     group.run(1.0)
     offer(group, shop, eve, ben)
+    assert not may_call(group, shop, database)
+
+
+@pytest.mark.standard
+@pytest.mark.parametrize("is_restricted", [False, True])
+def test_an_app_on_offer_calls_another_members_app_only_if_that_is_for_all_members(
+    group: SimGroup, is_restricted: bool
+) -> None:
+    ada, ben, eve = group.hosts[1:4]
+    shop = create(group, ada, "shop", uses=("database",))
+    audience = (get_member(group, ben).hex(),) if is_restricted else ()
+    database = create(group, eve, "database", used_by=(shop.hex(),), audience=audience)
+    offer(group, shop, ada, ben)
+    leave(group, ada)
+    assert may_call(group, shop, database) != is_restricted
+    write(group, ben, requests.DeclineTransfer(shop))
     assert not may_call(group, shop, database)

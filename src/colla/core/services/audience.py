@@ -67,6 +67,18 @@ def has_excluded_creator(membership: MembershipView, caller: Service, target: Se
     return not is_in_audience(membership, target, creator)
 
 
+def keeps_access_in_handover(caller: Service, target: Service) -> bool:
+    """Return whether `caller` may go on calling `target` although its owner is not in the audience.
+
+    The two may be handed over together, or the caller may run on after its owner has left. The receiver's
+    place in an audience does not count before the acceptance, because the giver chooses the receiver.
+    """
+    if target.keeps_caller(caller):
+        return True
+    is_for_all = ALL_MEMBERS in (target.specification.audience or (ALL_MEMBERS,))
+    return caller.grace_until_s > 0 and (is_for_all or caller.owner == target.owner)
+
+
 def list_callers(membership: MembershipView, catalog: CatalogView, target: Service) -> list[Service]:
     """Return the other services that list `target` in `uses` and may call it, sorted by id."""
     callers = []

@@ -24,6 +24,7 @@ from colla.core.node import Core
 from colla.core.services.audience import (
     has_excluded_creator,
     is_in_audience,
+    keeps_access_in_handover,
     may_forward_own_clients,
     may_use,
 )
@@ -645,7 +646,8 @@ def _identify_caller(
             caller = core.catalog.service(service)
             if caller is None or not _is_own_request(core, peer, header):
                 caller = _require_calling_service(core, peer, member, caller, target)
-                _require_use(core, target, caller.owner, port)
+                if not keeps_access_in_handover(caller, target):
+                    _require_use(core, target, caller.owner, port)
             name = _format_header("Service", core.display_name(caller))
             return name + _format_header("Service-Id", caller.id.hex())
         case TokenCaller(shown):
