@@ -416,6 +416,11 @@ class UserAgent:
             last_hosts=tuple(location.node for location in known.locations),
         )
 
+    def get_reported_state(self, service: ServiceId) -> ServiceState | None:
+        """Return the state that the master of a watched service last reported. Users see `get_state`."""
+        known = self._known.get(service)
+        return known.report.state if known is not None else None
+
     def _mastered_locations(self, service: ServiceId, known: CachedLocations) -> tuple[ReplicaLocation, ...]:
         matching = (item for item in known.locations if item.service == service)
         return tuple(item for item in matching if self._context.may_run(item.node, service))

@@ -34,6 +34,7 @@ from colla.api.dashboard import DashboardDeployRequest, DashboardFileRequest, Da
 from colla.gateway.visitors import has_proxy_headers
 from colla.model.errors import CollaError
 from colla.node.api.routes import ApiRoute, NodeComponents, respond_or_report_error, serve_route
+from colla.node.dashboard.revision import compute_revision
 from colla.tasks import spawn_awaited
 
 if TYPE_CHECKING:
@@ -51,6 +52,8 @@ SNAPSHOT_ARCHIVE_PATH: Final = "snapshot-archive"
 """`GET /api/snapshot-archive?service_id=ID&id=ID&path=PATH` downloads a snapshot or a part of it."""
 TERMINAL_PATH: Final = "terminal"
 SESSION_PATH: Final = "session"
+REVISION_PATH: Final = "revision"
+"""`GET /api/revision` returns a string that changes with what the node knows (see `revision.py`)."""
 CSRF_HEADER: Final = "X-Colla-Dashboard"
 CONTENT_TYPES: Final = {
     ".html": "text/html",
@@ -170,6 +173,8 @@ class DashboardServer:
         _check_sender(request, session, is_websocket=parts == [TERMINAL_PATH])
         if parts == [SESSION_PATH]:
             return _json_response(session)
+        if parts == [REVISION_PATH]:
+            return _json_response(compute_revision(self._node))
         if request.method == "GET" and len(parts) == 3 and (parts[0], parts[2]) == ("services", "icon"):
             return _json_response(await self.fetch_icon(parts[1]))
         if session.read_only:

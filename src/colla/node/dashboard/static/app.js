@@ -9,6 +9,7 @@ import { MembersView } from './members.js'
 import { Overview } from './overview.js'
 import { ServiceView } from './service.js'
 import { SettingsView } from './settings.js'
+import { StatusFeed } from './status-feed.js'
 import { Panel } from './tabs.js'
 import { texts } from './texts.js'
 import { html, render, useEffect, useRef, useState } from './vendor/preact-htm.js'
@@ -60,8 +61,13 @@ function usePolling(route) {
   useEffect(() => {
     let stopped = false, timer = 0, failures = 0, inFlight = false, refreshRequested = false
     feed.current = feed.current || new ActivityFeed()
+    const statusFeed = new StatusFeed()
+    let shown = {}
     const poll = async () => {
-      if (inFlight) { refreshRequested = true; return }
+      if (inFlight) return
+      // The status may be outdated after a failure, too.
+      const isForced = refreshRequested || failures > 0
+      refreshRequested = false
       inFlight = true
       clearTimeout(timer)
       try {
@@ -69,10 +75,11 @@ function usePolling(route) {
           const { member, read_only } = await request('GET', 'session')
           Object.assign(session, { member, readOnly: read_only, isKnown: true })
         }
-        const status = await request('GET', 'status')
+        const status = await statusFeed.poll(isForced)
         const queries = Object.entries((findView(route.view) || VIEWS.overview).queries(route.name, status))
         const [activity, ...responses] = await Promise.all([
-          feed.current.poll(),
+          // A new event changes the revision, and thus brings a new status.
+          status === shown.status ? shown.activity : feed.current.poll(),
           ...queries.map(([, path]) => request('GET', path).catch(error => {
             if (error.code === 'unreachable') throw error
             return error
@@ -80,7 +87,8 @@ function usePolling(route) {
         ])
         failures = 0
         const results = Object.fromEntries(queries.map(([prop], index) => [prop, responses[index]]))
-        if (!stopped) setState({ route, status, activity, events: feed.current.events, ...results })
+        shown = { route, status, activity, events: feed.current.events, ...results }
+        if (!stopped) setState(shown)
       } catch (error) {
         failures += 1
         const shouldReport = error.code !== 'unreachable' || failures >= FAILED_POLLS_MAX
@@ -88,11 +96,13 @@ function usePolling(route) {
       }
       inFlight = false
       if (!stopped && !document.hidden) timer = setTimeout(poll, refreshRequested ? 0 : POLL_INTERVAL_MS)
-      refreshRequested = false
     }
-    const onVisibilityChange = () => document.hidden || poll()
+    refresh.current = () => {
+      refreshRequested = true
+      return poll()
+    }
+    const onVisibilityChange = () => document.hidden || refresh.current()
     document.addEventListener('visibilitychange', onVisibilityChange)
-    refresh.current = poll
     poll()
     return () => {
       stopped = true

@@ -137,6 +137,23 @@ export function usePoll(path, intervalMs = POLL_INTERVAL_MS) {
   return [state.path === path ? state.response : undefined, () => setReloads(previous => previous + 1)]
 }
 
+/**
+ * Fetch the group's health for each new `status`, one request at a time. It is as costly as the status.
+ * Returns `{health}`, `{error}`, or `{}` before the first response and while `status` is false.
+ */
+export function useHealth(status) {
+  const [state, setState] = useState({})
+  const pending = useRef(false)
+  useEffect(() => {
+    if (!status || pending.current || state.status === status) return
+    pending.current = true
+    request('GET', 'health')
+      .then(health => ({ health }), error => ({ error }))
+      .then(result => { pending.current = false; setState({ status, ...result }) })
+  }, [status, state])
+  return status ? state : {}
+}
+
 /** Show a response of `usePoll`: "Loading…", its error, or what the function child returns for it. */
 export const Loaded = ({ value, children }) => value === undefined ? html`<${Loading} />`
   : value instanceof Error ? html`<${ErrorNotice} error=${value} />` : children(value)

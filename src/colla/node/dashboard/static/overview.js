@@ -1,14 +1,14 @@
 // The home page: the group's health in one sentence, a tile for each app, and then the nodes.
 
-import { encode, request, serviceUrl, session } from './api.js'
+import { encode, serviceUrl, session } from './api.js'
 import { AppIcon, ServiceIcon } from './app-icon.js'
-import { Card, ErrorNotice, isUp, listOrEmpty, serviceHref, usePoll } from './components.js'
+import { Card, ErrorNotice, isUp, listOrEmpty, serviceHref, useHealth, usePoll } from './components.js'
 import { findPanel } from './finding-kinds.js'
 import { Handovers } from './handovers.js'
 import { SiteDiagram } from './site-diagram.js'
 import { capitalize, formatTime, texts, toSentence } from './texts.js'
 import { UpgradeNotice } from './upgrade.js'
-import { html, useEffect, useRef, useState } from './vendor/preact-htm.js'
+import { html, useState } from './vendor/preact-htm.js'
 import { DismissedFindings, FindingNotice, Findings } from './warnings.js'
 
 const labels = texts.overview
@@ -44,8 +44,15 @@ function describeApp(service, health) {
   return { service, report, state, safety, verdict }
 }
 
-/** Summarize the apps as `[CSS class, headline, detail]`. The worst state or safety decides. */
-function assessHealth(apps) {
+/** Summarize the group as `[CSS class, headline, detail]`. Only an app that is down outranks `losses`. */
+function assessHealth(apps, losses) {
+  const [severity, headline, detail] = assessApps(apps)
+  if (!losses.length || severity === 'bad') return [severity, headline, detail]
+  return ['warn', labels.needsAttention, apps.length ? headline : '']
+}
+
+/** Summarize the apps in the same form. The worst state or safety decides. */
+function assessApps(apps) {
   const findWorst = (ranking, field) => Object.keys(ranking)
     .map(key => [key, apps.filter(app => app[field] === key).map(app => app.service.name)])
     .find(([, names]) => names.length)
@@ -62,35 +69,19 @@ function assessHealth(apps) {
     labels.details[safety](concerned, names.length)]
 }
 
-/**
- * Fetch the group's health whenever `status` changes. The headline, the tiles, the warnings and the forecast
- * all show this one response. Returns `{health}`, `{error}`, or `{}` before the first one.
- */
-function useHealth(status) {
-  const [state, setState] = useState({})
-  const pending = useRef(false)
-  useEffect(() => {
-    if (pending.current) return
-    pending.current = true
-    request('GET', 'health')
-      .then(health => ({ health }), error => ({ error }))
-      .then(result => { pending.current = false; setState(result) })
-  }, [status])
-  return state
-}
-
 export function Overview({ status, activity, refresh }) {
   const [clicked, select] = useState('')
+  // The headline, the tiles, the warnings and the forecast all show this one response.
   const { health, error } = useHealth(status)
   const apps = status.services.filter(service => service.can_use)
     .map(service => describeApp(service, health))
-  const [severity, headline, detail] = assessHealth(apps)
   const causes = error ? status.findings : health?.causes || []
   // No tile could show the loss of an app, a recovery file or an app's files, so these findings come first.
   const losses = [
     ...status.findings.filter(one => findPanel(one) === 'loss'),
     ...causes.filter(one => findPanel(one) === 'damage'),
   ]
+  const [severity, headline, detail] = assessHealth(apps, losses)
   const offers = status.findings.filter(one => findPanel(one) === 'handover')
   // The upgrade and the offers have notices of their own.
   const findings = causes.filter(one => !['upgrade', 'handover', 'loss', 'damage'].includes(findPanel(one)))

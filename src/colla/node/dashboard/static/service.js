@@ -2,7 +2,7 @@
 
 import { serviceUrl, session } from './api.js'
 import { ServiceIcon } from './app-icon.js'
-import { listOrEmpty, SnapshotsLink, runningNodes, serviceHref, usePoll } from './components.js'
+import { listOrEmpty, SnapshotsLink, runningNodes, serviceHref, useHealth, usePoll } from './components.js'
 import { hasVolume, SERVICE_TABS } from './panels.js'
 import { Tabs } from './tabs.js'
 import { capitalize, formatTime, texts, toSentence } from './texts.js'
@@ -41,7 +41,7 @@ export function ServiceView({ name, tab, status, events, refresh }) {
   const seesBackups =
     service?.owner === status.node.member_name && hasVolume(service) && !session.readOnly
   const [schedules, refreshSchedules] = usePoll(seesBackups && 'backup-schedules')
-  const [health] = usePoll(service?.locations.length > 0 && 'health')
+  const { health } = useHealth(service?.locations.length > 0 && status)
   if (!service) {
     return html`<h1>${labels.notFound(name)}</h1><p class="buttons">
       <a class="button" href="#/">${labels.toOverview}</a><${SnapshotsLink} name=${name} /></p>`

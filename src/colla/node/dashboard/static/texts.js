@@ -117,6 +117,7 @@ export const texts = {
     useRecovery: 'Use your recovery file.',
     apps: 'Apps',
     ready: 'Your group is ready.',
+    needsAttention: 'Your data needs attention.',
     noApps: 'It has no apps yet.',
     addFirst: 'Pick your first app.',
     headline: (phase, names) => phase === 'stopped' ? 'No app is running.'

@@ -1,38 +1,18 @@
 // The volume of a stateful service: its volume replicas.
 
 import { request, servicePath, session } from './api.js'
-import { Card, ConfirmButton, ErrorNotice, ReplicaStepper, useAction } from './components.js'
+import { Card, ConfirmButton, ErrorNotice, ReplicaStepper, useAction, usePoll } from './components.js'
 import { capitalize, formatSize, formatTime, texts, toSentence } from './texts.js'
-import { html, useEffect, useRef, useState } from './vendor/preact-htm.js'
+import { html } from './vendor/preact-htm.js'
 import { Findings, Fixes, InviteButton } from './warnings.js'
 
+const POLL_INTERVAL_MS = 1000
 const VOLUME_REPLICAS_MAX = 7
 /** With these errors, a forced failover is not needed, and would let an outdated copy win. */
 const OUTDATED_COPY_CODES = ['may_have_run_elsewhere', 'newer_data_offline', 'just_resumed', 'checking']
 
-/**
- * Fetch the volume status of each stateful service whenever `status` changes.
- * Returns an object that maps service names to responses or to `ApiError`s. These requests are separate
- * from the main polling loop because they can be slow while a node is unreachable.
- */
-export function useVolumes(services, status) {
-  const [volumes, setVolumes] = useState({})
-  const pending = useRef(new Set())
-  useEffect(() => {
-    for (const { name, specification } of services) {
-      if (!specification.volume || pending.current.has(name)) continue
-      pending.current.add(name)
-      request('GET', `${servicePath(name)}/volume`).catch(error => error).then(result => {
-        pending.current.delete(name)
-        setVolumes(previous => ({ ...previous, [name]: result }))
-      })
-    }
-  }, [status])
-  return volumes
-}
-
 export function Volume({ service, status, risks, refresh }) {
-  const volume = useVolumes([service], status)[service.name]
+  const [volume] = usePoll(`${servicePath(service.name)}/volume`, POLL_INTERVAL_MS)
   if (!volume?.replicas) {
     return html`<${Card} title=${texts.volume.title}>
       ${volume instanceof Error ? html`<${ErrorNotice} error=${volume} />` : texts.loading}
