@@ -21,6 +21,7 @@ from colla.host.installation import Installation
 from colla.model.errors import CollaError
 
 RunColla = Callable[..., Result]
+NOBODY = {"successor": "", "apps": "", "appoints": False}
 
 
 @pytest.fixture(autouse=True)
@@ -33,7 +34,7 @@ def user_home(home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pa
 
 @pytest.fixture
 def leaving(node: Any) -> Any:
-    return node.respond("GET losses", ()).respond("POST leave", {})
+    return node.respond("GET successors", {}).respond("GET losses", ()).respond("POST leave", {})
 
 
 def write(path: Path, text: str = "") -> Path:
@@ -50,7 +51,7 @@ def test_leave_needs_confirmation_and_deletes_the_directory(
     assert colla("group", "leave").exit_code == 1 and not leaving.bodies("POST leave")
     assert colla("group", "leave", "--yes").exit_code == 0
     assert leaving.bodies("POST leave") == [
-        {"skip_drain": False, "force": False, "archive_directory": False, "accepted": []}
+        {"skip_drain": False, "force": False, "archive_directory": False, "accepted": [], "choice": NOBODY}
     ]
     assert list(home.iterdir()) == [outside.parent] and outside.exists()
 
@@ -84,7 +85,7 @@ def test_leave_never_removes_a_directory_of_the_user(colla: RunColla, user_home:
 def test_leave_can_skip_the_drain_and_force_the_deletion(colla: RunColla, leaving: Any, home: Path) -> None:
     assert colla("group", "leave", "--yes", "--now", "--delete", "--force").exit_code == 0
     assert leaving.bodies("POST leave") == [
-        {"skip_drain": True, "force": True, "archive_directory": False, "accepted": []}
+        {"skip_drain": True, "force": True, "archive_directory": False, "accepted": [], "choice": NOBODY}
     ]
     assert not list(home.iterdir())
 

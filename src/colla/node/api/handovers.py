@@ -18,7 +18,7 @@ from colla.node.api.backups import list_missing_backup_warnings
 from colla.node.api.domains import take_over_domain
 from colla.node.api.exclusion import warn_about_transfer
 from colla.node.api.health import merge_findings
-from colla.node.api.routes import ApiCall, RouteTable
+from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
 from colla.node.api.succession import list_domain_warnings, list_lost_devices
 from colla.node.api.transfer_finality import wait_for_confirmation
 from colla.node.api.transfer_offers import list_handovers, warn_about_lost_nodes, warn_about_stopped_backups
@@ -34,7 +34,7 @@ async def _list_handovers(call: ApiCall[None]) -> tuple[Handover, ...]:
     return tuple(list_handovers(call.core))
 
 
-@routes.post("handovers/acceptance", "not_a_member", dashboard="write")
+@routes.post("handovers/acceptance", "not_a_member", *WRITE_ERRORS, dashboard="write")
 async def _accept_handover(call: ApiCall[AcceptHandoverRequest]) -> HandoverResponse:
     """Become the owner of offered services, and of the domains that their former owner has left behind."""
     core = call.core
@@ -102,7 +102,7 @@ async def _list_next_steps(call: ApiCall[AcceptHandoverRequest], owned: Sequence
     return [*merge_findings(steps), *list_domain_warnings(core), *shown]
 
 
-@routes.post("handovers/refusal", dashboard="write")
+@routes.post("handovers/refusal", *WRITE_ERRORS, dashboard="write")
 async def _decline_handover(call: ApiCall[DeclineHandoverRequest]) -> HandoverResponse:
     """Decline offered services. Those of a former member stop."""
     declined = []

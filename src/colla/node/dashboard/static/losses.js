@@ -50,13 +50,14 @@ export function focusFromTop(button) {
 const listPermanentKeys = losses =>
   losses.filter(loss => loss.is_permanent).map(loss => `${loss.kind}:${loss.name}`)
 
-/** Asks who takes over. `options` is a `SuccessorOptions` and `choice` a `SuccessorChoice` (`api/losses.py`). */
+/** Asks who takes over. See `SuccessorOptions` and `SuccessorChoice` in `api/losses.py`. */
 function SuccessorForm({ options, choice, disabled, onChange }) {
   const hasSomething = options.apps.length > 0 || options.domains.length > 0 || options.is_only_administrator
   if (!hasSomething || !options.members.length) return null
   const chosen = choice.apps.split(',').filter(Boolean)
   const chooseSuccessor = successor => {
-    const usual = options.apps.filter(app => app.offered_to ? app.offered_to === successor : !app.is_restricted)
+    const usual = options.apps
+      .filter(app => app.offered_to ? app.offered_to === successor : !app.is_restricted)
     const apps = usual.map(app => app.name).join()
     onChange(successor ? { successor, apps, appoints: options.is_only_administrator } : NO_SUCCESSOR)
   }
@@ -66,13 +67,15 @@ function SuccessorForm({ options, choice, disabled, onChange }) {
     checked=${checked} aria-disabled=${disabled} onChange=${event => change(event.target.checked)} />
     ${label}</label>`
   return html`<div class="removal-list">
-    <label>${labels.successor} <select value=${choice.successor} onChange=${event => chooseSuccessor(event.target.value)}>
+    <label>${labels.successor} <select value=${choice.successor}
+      onChange=${event => chooseSuccessor(event.target.value)}>
       <option value="">${labels.nobody}</option>
       ${options.members.map(name => html`<option value=${name}>${name}</option>`)}</select></label>
     ${choice.successor && options.apps.map(app =>
       checkbox(labels.offer(app), chosen.includes(app.name), isOn => toggle(app.name, isOn)))}
     ${choice.successor && options.is_only_administrator
-      && checkbox(labels.appoint(choice.successor), choice.appoints, appoints => onChange({ ...choice, appoints }))}
+      && checkbox(labels.appoint(choice.successor), choice.appoints,
+        appoints => onChange({ ...choice, appoints }))}
   </div>`
 }
 
@@ -93,7 +96,8 @@ export function LeaveButton({ label, question, force = false, busy, leave }) {
   useLayoutEffect(() => { if (shown !== undefined) focusFromTop(focusTarget.current) }, [Boolean(losses)])
   if (!losses) {
     return html`<button type="button" ref=${focusTarget} aria-disabled=${loading || busy}
-      onClick=${() => loading || busy || load(NO_SUCCESSOR)}>${label}</button><${ErrorNotice} error=${error} />`
+      onClick=${() => loading || busy || load(NO_SUCCESSOR)}>${label}</button>
+      <${ErrorNotice} error=${error} />`
   }
   return html`<div class="confirm" role="group" aria-label=${question}>
     <b>${question}</b>
