@@ -995,6 +995,23 @@ def test_backup_that_a_transfer_stopped_is_overdue_until_the_new_owner_decides(
     expect(group, Alert("backups_missed", "web", "ok") if due_in_s else ended)
 
 
+def test_backup_of_a_former_member_is_not_overdue_until_the_offer_is_accepted() -> None:
+    group = start_group(3)
+    receiver, giver, _ = group.hosts
+    web = group.deploy("web", 1, at=giver)
+    subscribe(group, receiver)
+    schedule_backup(giver, web, 100.0)
+    group.run(2.0)
+    group.call(giver, TransferService(web, group.get_owner(receiver).id))
+    group.call(giver, LeaveGroup())
+    group.crash(giver)
+    group.run(160.0 + BOUND_S)
+    assert OVERDUE not in list_alerts(group)
+    group.call(receiver, AcceptTransfer(web, group.wait_for_offer(web, receiver)))
+    group.run(BOUND_S)
+    assert OVERDUE in list_alerts(group)
+
+
 @pytest.mark.parametrize(("code", "reports"), [("busy", 0), ("quota_reached", 1)])
 def test_lasting_failure_to_publish_a_backup_schedule_is_reported_once(
     monkeypatch: pytest.MonkeyPatch, code: str, reports: int

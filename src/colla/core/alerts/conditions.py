@@ -352,6 +352,8 @@ class ConditionEvaluator:
             deadline = stopped or self._problems.find_backup_deadline(service, now)
             if deadline is None or not deadline.interval_s or service.trashed_ms:
                 continue
+            if self._context.membership.member(service.owner) is None:
+                continue  # Nobody can make that backup. The warnings about a handover say what to do.
             late_s = now.wall_s - deadline.due_s
             subject = self._make_subject(service)
             name = subject.name
