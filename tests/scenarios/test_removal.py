@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 from sim_groups import start_sim_group
@@ -616,6 +617,18 @@ def test_the_theft_of_a_later_node_spares_the_file_of_a_retired_one() -> None:
     group, anna, _, new, file = retire_with_file()
     change(group, anna, RemoveNode(new.node))
     assert group.has_joined(use_file(group, file, new))
+
+
+def test_a_second_retirement_by_the_retired_key_only_ends_files() -> None:
+    group, anna, old, new, file = retire_with_file()
+    laptop = use_file(group, file, new)
+    (first,) = (fact.body for fact in anna.core.membership.roster.facts if fact.is_own_removal)
+    second = backdate(group, old, msgspec.structs.replace(first, kept_files=()))
+    anna.core.record_set.receive([second.signed])
+    group.run(5.0)
+    assert not list_valid_files(anna)
+    assert laptop.name not in list_nodes(anna)
+    assert new.name in list_nodes(anna)
 
 
 def test_a_thief_keeps_no_file_by_retiring_a_node_that_he_added() -> None:
