@@ -539,7 +539,9 @@ async def test_removing_a_dead_computer_names_its_recovery_file_without_an_id(cl
     await eventually(knows_the_file, "the laptop has the record of the recovery file")
     desk.cut_power()
     shown = await type_into(laptop, "node rm desk --retire", "n\n", code=1)
-    assert "the recovery file from desk" in shown and "should save a new file" in shown
+    assert "recovery file" not in shown
+    shown = await type_into(laptop, "node rm desk", "yes\nn\n", code=1)
+    assert "the recovery file from desk" in shown and "can no longer add a computer" in shown
     assert not re.search("[0-9a-f]{16}", shown)
 
 

@@ -81,7 +81,7 @@ class RecoveryFileInfo(msgspec.Struct, frozen=True):
     """A valid recovery file of the local member.
 
     Attributes:
-        node: The node that saved it. The file ends when that node is removed.
+        node: The node that saved it. The file ends if that node is removed as possibly stolen.
     """
 
     id: str
@@ -95,8 +95,9 @@ class RecoveryProgress(msgspec.Struct, frozen=True):
     Attributes:
         id: The ID of the file that is in use.
         is_same_group: Whether that file is one of this member's in this group.
-        is_valid: Whether the file still admits nodes, because it was not revoked and its node not removed.
-        node: The node that saved the file, if that is still in the group.
+        is_valid: Whether the file still admits nodes. Finishing the recovery revokes it.
+        node: The node that saved the valid file, if that is in the group but offline. A new file finishes the
+            recovery only after its removal.
         secrets: The member's services whose secrets and variables this node can all decrypt.
         secrets_missing: Those of which it cannot decrypt some.
         backups: The services whose backups this node continues.

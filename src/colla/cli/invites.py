@@ -199,7 +199,9 @@ async def revoke_invite(
     context: CommandContext,
     invite: Annotated[str, typer.Argument(help="The ID from `colla invite ls`, or a prefix of it.")],
 ) -> None:
-    """Revoke an invite. Members who have already joined with it stay in the group.
+    """Revoke an invite or a recovery file. Members who have already joined with it stay in the group.
+
+    Your nodes then remove a recovery file's key from your backups.
 
     Examples:
         colla invite revoke 3fa85f64

@@ -337,7 +337,8 @@ def _explain_failed_join(file: RecoveryFile, path: str, ending: str) -> Iterator
 
 def _refused_file_error(file: RecoveryFile, refusal: CollaError) -> CollaError:
     hint = (
-        "A recovery file admits no node once it is revoked or its node is removed. Ask an administrator to "
+        "A recovery file admits no node once it is revoked, its node is removed as possibly stolen, or its "
+        "membership has ended. If you are still a member, ask an administrator to "
         f"run `colla invite --member {quote_argument(file.member)}`, and join with that invite. Then `colla "
         "join FILE` gets your secrets and backups."
     )

@@ -136,8 +136,9 @@ async def remove_node(
     You can remove your own nodes, and administrators can remove any node. The command asks whether somebody
     else could have the computer, and lists what would be lost. If nobody could, or with --retire, only the
     node and its open invites end. Otherwise, and with --yes, the nodes that it added are removed too, except
-    for this one, and their access tokens and releases end. That also works for a node that has already left.
-    A recovery file with which the node joined is revoked, unless the node was yours and you retire it.
+    for this one, and their access tokens, releases and recovery files end. That also works for a node that
+    has already left. A recovery file with which the node joined is revoked, unless the node was yours and you
+    retire it.
 
     Its owner stays a member and can add a new node with `colla invite --my-node`. If they have no node left,
     an administrator runs `colla invite --member MEMBER`.
@@ -161,7 +162,7 @@ async def _ask_whether_to_retire(context: CommandContext, name: str) -> bool:
     context.out.note_choices(
         {
             "no": "It is broken or erased. Phones stay signed in.",
-            "yes": "It was lost, stolen or given away. The phones that it added are signed out.",
+            "yes": "It was lost, stolen or given away. Its phones and recovery files stop working.",
         }
     )
     while True:

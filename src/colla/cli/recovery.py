@@ -13,6 +13,7 @@ from typing import Annotated
 import typer
 
 from colla.api.recovery import FILE_BYTES_MAX, FILE_HINT, RecoveryFile, decode_recovery_file
+from colla.cli.command import YesOption
 from colla.cli.context import CommandContext
 from colla.client.client import Client
 from colla.files.text_files import decode_text
@@ -33,17 +34,22 @@ def read_recovery_file(path: Path) -> RecoveryFile:
     return decode_recovery_file(text, path)
 
 
-async def export_recovery_file(context: CommandContext, file: FileArgument) -> None:
+async def export_recovery_file(context: CommandContext, file: FileArgument, yes: YesOption = False) -> None:
     """Save the file that brings back your membership, secrets and backups if your computers are lost.
 
     It also opens the secrets and backups that you set up later. Anyone who has the file can act as you, so
     store it like a password, and not on this computer. It works until you revoke it with `colla invite
-    revoke` or this node is removed. No file is overwritten.
+    revoke`, or this node is removed as possibly stolen. No file is overwritten. If the new file finishes a
+    recovery, the command asks first, because that revokes the file that you used.
 
     Examples:
         colla group recovery export /media/stick/club.recovery
     """
     async with context.open_client() as client:
+        progress = (await client.get_recovery()).progress
+        if progress and progress.is_valid and not progress.node:
+            context.out.warn(f"This finishes your recovery, and revokes the file {progress.id} that it used.")
+            context.confirm("Replace that file?", yes)
         descriptor = _create_private_file(file)
         is_submitted = False
         try:

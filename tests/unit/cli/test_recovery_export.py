@@ -16,6 +16,7 @@ TEXT = RecoveryFile(group="club", member="anna", id="abcdef", join_token="colla3
 
 
 def prepare_draft(node: Any, activation: object = None) -> None:
+    node.respond("GET recovery", RecoveryStatus(()))
     node.respond("POST recovery/draft", RecoveryFileText(TEXT))
     node.respond("POST recovery/files", activation or RecoveryStatus(()))
     node.respond("DELETE invites/abcdef", GroupChangeResponse(1))
@@ -51,6 +52,7 @@ def test_token_is_recorded_only_after_its_file_is_written(
 
 
 def test_export_does_not_follow_a_link(colla: Any, node: Any, tmp_path: Path) -> None:
+    prepare_draft(node)
     (file := tmp_path / "file").symlink_to(tmp_path / "target")
     assert "already exists" in colla("group", "recovery", "export", file).stderr
     assert file.is_symlink() and not file.exists() and not node.bodies("POST recovery/draft")

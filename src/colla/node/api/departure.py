@@ -132,6 +132,9 @@ class GroupDeparture:
 
     async def _hand_over(self, skip_drain: bool, force: bool) -> None:
         node = self._node
+        if node.recovery.list_valid_files():
+            # The files outlast this node, so a node that has only just joined needs their passwords.
+            await node.recovery.exchange_escrows()
         await self._submit(SetContribution(msgspec.structs.replace(node.core.contribution, draining=True)))
         if not skip_drain and node.core.context.online_peers():
             await self._wait_for_copies(STALL_S, force)

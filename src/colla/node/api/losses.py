@@ -549,6 +549,8 @@ class LossFinder:
             text = f"Your membership as {name} would end, because this is your last computer in the group."
             if len(core.membership.nodes()) == 1:
                 text = "The group would end, because this is its last computer."
+            if self._node.recovery.list_valid_files():
+                text += " Your recovery file would no longer add a computer."
             planned = [service for service in self._node.backups.store.plans if service != ALL_SERVICES]
             if not all(map(self._is_backup_lost, planned)):
                 text += " Your backups could then be opened only with your recovery file or their keys."

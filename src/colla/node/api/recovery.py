@@ -36,12 +36,12 @@ from colla.core.members.join_tokens import (
     list_contacts,
 )
 from colla.core.members.recovery_uses import DismissRecoveryUse
+from colla.core.members.removal import RemovalScope
 from colla.core.members.requests import CreateRecoveryToken, JoinTokenIssued, RevokeJoinToken
 from colla.core.node import Core
 from colla.model import finding_kinds as kinds
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Fix
-from colla.model.ids import NodeId
 from colla.model.keys import SecretKey
 from colla.node.api.nat_traversal import add_reachability, prepare_invite
 from colla.node.api.public_relays import sign_initial_relays
@@ -84,7 +84,7 @@ async def _draft_recovery_file(call: ApiCall[None]) -> RecoveryFileText:
 
 @routes.post("recovery/files", "unreachable", "no_address", *_FILE_ERRORS, *WRITE_ERRORS, dashboard="local")
 async def _activate_recovery_file(call: ApiCall[RecoveryFileText]) -> RecoveryStatus:
-    """Make a saved draft a valid recovery file, and let it open the caller's secrets and backups."""
+    """Make a saved draft a valid recovery file. If that finishes a recovery, revoke the file that it used."""
     core = call.core
     recovery = call.node.recovery
     file = decode_recovery_file(call.body.text)
@@ -107,19 +107,36 @@ async def _activate_recovery_file(call: ApiCall[RecoveryFileText]) -> RecoverySt
         findings.append(
             Finding("warning", kinds.ESCROW_ONLY_HERE.code, text, "Ask a member to contribute storage.")
         )
-    if recovery.used_file and recovery.used_file not in recovery.list_valid_files():
-        if recovery.used_file not in recovery.list_tokens():
-            text = "The old file is of a lost group, so it cannot be revoked. It still opens the backups."
-            findings.append(
-                Finding("warning", kinds.RECOVERY_FILE_ENDED.code, text, "Destroy all copies of it.")
-            )
-            text = "Any phones of the lost group are signed out."
-            findings.append(
-                Finding("warning", kinds.PHONES_SIGNED_OUT.code, text, "Add each of them to this group.")
-            )
-        await recovery.finish()
+    if recovery.used_file and not _find_lost_node(call.node):
+        findings += await _finish_recovery(call)
     status = _describe_recovery(call.node)
     return RecoveryStatus(status.files, status.progress, tuple(findings))
+
+
+async def _finish_recovery(call: ApiCall[RecoveryFileText]) -> list[Finding]:
+    """Revoke the file that was used, and end the recovery. Return warnings about what is left to do."""
+    recovery = call.node.recovery
+    token = recovery.list_tokens().get(recovery.used_file)
+    if token and token.is_valid:
+        await call.submit(RevokeJoinToken(token.node, token.key))
+    await recovery.finish()
+    if token:
+        return []
+    file_text = "The old file is of a lost group, so it cannot be revoked. It still opens the backups."
+    phones_text = "Any phones of the lost group are signed out."
+    return [
+        Finding("warning", kinds.RECOVERY_FILE_ENDED.code, file_text, "Destroy all copies of it."),
+        Finding("warning", kinds.PHONES_SIGNED_OUT.code, phones_text, "Add each of them to this group."),
+    ]
+
+
+def _find_lost_node(node: NodeComponents) -> str:
+    """Return the name of the node that saved the valid file in use, if it is in the group but offline."""
+    core = node.core
+    token = node.recovery.list_tokens().get(node.recovery.used_file)
+    if token and token.is_valid and core.membership.node(token.node):
+        return "" if core.presence.is_present(token.node) else core.node_name(token.node)
+    return ""
 
 
 async def _record_token(call: ApiCall[RecoveryFileText], file: RecoveryFile, key: bytes) -> None:
@@ -223,7 +240,7 @@ def _describe_progress(node: NodeComponents) -> RecoveryProgress | None:
         file,
         is_same_group=token is not None,
         is_valid=token is not None and token.is_valid,
-        node=core.node_name(token.node) if token and core.membership.node(token.node) else "",
+        node=_find_lost_node(node),
         secrets=tuple(sorted(name for name in readable if readable[name])),
         secrets_missing=tuple(sorted(name for name in readable if not readable[name])),
         backups=tuple(schedule.service for schedule in node.backups.list_schedules() if schedule.interval_s),
@@ -278,38 +295,27 @@ def _warn_about_gaps(node: NodeComponents, repositories: Collection[str]) -> lis
     ]
 
 
-def warn_about_removed_files(core: Core, nodes: Collection[NodeId], *, is_retired: bool) -> list[Finding]:
-    """Return what the removal of `nodes` means for each valid recovery file that they saved.
-
-    Args:
-        is_retired: Nobody else has the nodes, so the advice for a theft is left out.
-    """
+def warn_about_removed_files(core: Core, scope: RemovalScope) -> list[Finding]:
+    """Return what a removal that is no retirement means for each valid recovery file of the removed nodes."""
     warnings = []
     for token in list_recovery_tokens(core.membership, time.time()):
-        if not (token.is_valid and token.node in nodes):
+        if not (token.is_valid and token.node in scope.nodes):
             continue
         name = core.member_name(token.member)
-        if all(node.id in nodes for node in core.membership.nodes() if node.member == token.member):
+        if token.member in scope.members:
+            text = f"A recovery file of {name} can no longer add a computer, but still opens their backups."
+            warnings.append(Finding("warning", kinds.RECOVERY_FILE_ENDED.code, text))
+            continue
+        if all(node.id in scope.nodes for node in core.membership.nodes() if node.member == token.member):
             text = f"{name} has no other node, and cannot join with the recovery file after this removal."
             hint = f"If {name} is to come back, let them use the file first."
             warnings.append(Finding("warning", kinds.RECOVERY_COMES_FIRST.code, text, hint))
-        if is_retired:
-            hint = f"It may still open secrets and backups. Afterward, {name} should save a new file."
-            warnings.append(
-                Finding("warning", kinds.RECOVERY_FILE_ENDED.code, _announce_end(core, token), hint)
-            )
-        else:
-            warnings.append(describe_ended_file(core, token))
-    return warnings
-
-
-def _announce_end(core: Core, token: RecoveryToken) -> str:
-    name = core.node_name(token.node)
-    return f"The recovery file from {name} can no longer add a computer, and gets no new keys."
+        warnings.append(describe_ended_file(core, token))
+    return list(dict.fromkeys(warnings))
 
 
 def describe_ended_file(core: Core, token: RecoveryToken) -> Finding:
-    """Return what a recovery file still opens once it is revoked or its node is removed."""
+    """Return what a recovery file still opens once it is revoked or its node is removed as stolen."""
     services = [service for service in core.catalog.services() if service.owner == token.member]
     with_secrets = [
         service for service in services if service.secrets or service.specification.encrypted_variables
@@ -319,7 +325,8 @@ def describe_ended_file(core: Core, token: RecoveryToken) -> Finding:
         for service in services
         if core.names.find(f"{BACKUP_NAMES}{service.id.hex()}/{token.member.hex()}/plan")
     ]
-    text = _announce_end(core, token)
+    node = core.node_name(token.node)
+    text = f"The recovery file from {node} can no longer add a computer, and gets no new keys."
     if with_secrets:
         names = ", ".join(sorted(map(core.display_name, with_secrets)))
         text += f" It still opens the current secrets and variables of {names}."

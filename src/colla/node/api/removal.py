@@ -144,19 +144,19 @@ async def _plan(call: ApiCall[Any], request: RemoveMember | RemoveNode) -> Remov
     if core.identity.node in scope.nodes:
         text = "A removal cannot include the node that runs it."
         raise CollaError("own_node", text, "Run `colla group leave` to take this node out of the group.")
-    removed = [*_list_members_and_nodes(core, scope), *_list_invites(call, scope), *_list_files(core, scope)]
+    is_retired = isinstance(request, RemoveNode) and request.retire
+    invites = _list_invites(call, scope, keeps_files=is_retired)
+    removed = [*_list_members_and_nodes(core, scope), *invites, *_list_files(core, scope)]
     to_review: tuple[RemovalItem, ...] = ()
     findings: tuple[Finding, ...] = ()
-    if not (isinstance(request, RemoveNode) and request.retire):
+    if not is_retired:
         removed += _list_credentials(core, scope)
         to_review = tuple(dict.fromkeys((*_list_people(core, scope), *_list_settings(core, scope))))
-        findings = (*findings, *_warn_about_phones(core, scope))
-    if isinstance(request, RemoveNode):
-        findings = (*findings, *warn_about_removed_files(core, scope.nodes, is_retired=request.retire))
+        findings = (*_warn_about_phones(core, scope), *warn_about_removed_files(core, scope))
     findings = (*findings, *(describe_ended_file(core, file) for file in scope.files))
     finder = LossFinder(call.node, scope.nodes, scope.members)
     losses = await finder.list_all()
-    if not (isinstance(request, RemoveNode) and request.retire):
+    if not is_retired:
         findings = (*findings, *_warn_about_copies(finder, scope))
     online = [core.node_name(node) for node in scope.nodes if core.presence.is_present(node)]
     if online and any(loss.kind in ("volume", "services") for loss in losses):
@@ -195,8 +195,10 @@ def _list_members_and_nodes(core: Core, scope: RemovalScope) -> Iterator[Removal
             yield RemovalItem("node", name, f"the {kind} {name} of {core.member_name(owner)}")
 
 
-def _list_invites(call: ApiCall[Any], scope: RemovalScope) -> Iterator[RemovalItem]:
+def _list_invites(call: ApiCall[Any], scope: RemovalScope, *, keeps_files: bool) -> Iterator[RemovalItem]:
     for author, key, status in call.core.membership.join_tokens():
+        if keeps_files and status.offer.is_recovery_file:
+            continue
         if author in scope.nodes and (invite := describe_invite(call, author, key, status)).status == "open":
             kind = "the recovery file" if invite.recovery else "an open invite"
             yield RemovalItem("invite", invite.id, f"{kind} from {call.core.node_name(author)}")

@@ -5,12 +5,13 @@ nodes encrypts to it the keys of the member's secrets and the backup plans, and 
 object. In case the group is lost too, each repository also gets a restic key whose password the file holds.
 
 Invariants:
-- Nothing new is encrypted to a file that this node knows to be revoked, or whose node was removed.
+- Nothing new is encrypted to a file that this node knows to be revoked, or whose node was removed as
+  possibly stolen. A retirement changes nothing, and neither does the end of the membership remove a key.
 - Only an escrow that the member's own nodes wrote counts, and using one never replaces a plan.
 - A file's own key and repositories only open backups, because anybody can make a file. `BackupService.enable`
   needs the user's consent to write there.
 - A node keeps a file's private key only during a recovery, which lasts from the use of a file until a new
-  one is saved after the old one has ended.
+  one replaces it.
 """
 
 from __future__ import annotations
@@ -427,6 +428,9 @@ class RecoveryService:
             return RETRY_S if error.code == "repository_locked" else REPOSITORY_RETRY_S
         self.repository_errors.pop(address, None)
         if unknown := [file for file in missing if not passwords[file]]:
-            text = f"This node lacks the password of the file {unknown[0]}. Start the node that saved it."
+            text = (
+                f"This node lacks the password of the file {unknown[0]}. Start an older node of yours, or "
+                "replace the file."
+            )
             self.repository_errors[address] = text
         return RETRY_S if is_postponed else REPOSITORY_CHECK_S

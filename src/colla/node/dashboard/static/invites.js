@@ -1,7 +1,7 @@
 // Invites: creating and revoking them.
 
 import { encode, request } from './api.js'
-import { Card, ErrorNotice, handleSubmit, QrCode, useAction } from './components.js'
+import { Card, ConfirmButton, ErrorNotice, handleSubmit, QrCode, useAction } from './components.js'
 import { formatTime, texts } from './texts.js'
 import { html, useEffect, useState } from './vendor/preact-htm.js'
 import { Findings } from './warnings.js'
@@ -67,6 +67,8 @@ function InviteList({ invites, refresh }) {
         <small>${labels.summary(invite.inviter, formatTime(invite.expires_at_s))}</small>
       </span>
       ${invite.recovery && invite.mine ? html`<a class="button" href="#/recovery">${texts.views.recovery}</a>`
+        : invite.recovery ? html`<${ConfirmButton} label=${texts.revoke} busy=${busy}
+          question=${labels.confirmRevokeFile(invite.inviter)} onConfirm=${() => revoke(invite.id)} />`
         : html`<button type="button" disabled=${busy}
           onClick=${() => revoke(invite.id)}>${texts.revoke}</button>`}
     </li>`)}</ul>

@@ -20,8 +20,9 @@ const labels = {
   filesHint: 'It also opens the secrets and backups that you set up later. Anyone who has it can act as you, '
     + 'so keep it like a password, and away from this computer.',
   file: id => `Recovery file ${id.slice(0, 8)}`,
-  saved: ({ node, saved_s }) => `Saved ${formatTime(saved_s)} on ${node}. It ends if that node is removed.`,
-  confirmRevoke: 'Revoke this file? It can then no longer add a computer of yours.',
+  saved: ({ node, saved_s }) =>
+    `Saved ${formatTime(saved_s)} on ${node}. It ends if that computer is removed as lost or stolen.`,
+  confirmRevoke: 'Revoke this file? It can then no longer add a computer or open your backups.',
   revoked: 'The file is revoked.',
   save: 'Save a recovery file',
   saveNew: 'Save a new recovery file',
@@ -58,11 +59,11 @@ const labels = {
   down: 'These apps are down. If one has no backup below, its page says what it waits for:',
   contribute: 'Change what it contributes',
   removeTitle: '3. Remove the lost computers',
-  removeHint: 'Your old recovery file then stops working, so do this after the steps above. '
-    + 'Keep a computer that is only off.',
+  removeHint: 'If somebody else could have a computer, its removal ends the recovery files that it saved. '
+    + 'So do this after the steps above. Keep a computer that is only off.',
   noneToRemove: 'No lost computer of yours is left in the group.',
-  notLost: node => `The old recovery file is from ${node}, which is online. Revoke the file to replace it.`,
   newTitle: '4. Save a new recovery file',
+  revokesOld: 'The new file finishes the recovery. That revokes the file that you used.',
   removeFirst: node => `First remove ${node}, because it could otherwise learn the keys of the new file.`,
 }
 
@@ -176,10 +177,9 @@ function StartButton({ refresh, setOutcome }) {
     <p class="buttons"><${FileButton} label=${labels.use} busy=${busy} onText=${start} /></p>`
 }
 
-function Steps({ progress, status, recovery, refresh, setOutcome }) {
+function Steps({ progress, status, refresh, setOutcome }) {
   const { member_name: me, contribution } = status.node
   const lost = status.nodes.filter(node => node.member === me && !node.me && !isUp(node))
-  const isNotLost = progress.is_valid && !lost.some(node => node.name === progress.node)
   const down = status.services.filter(({ owner, state }) => owner === me && state.phase === 'down')
   return html`
     <${Card} title=${labels.keysTitle}><${Keys} progress=${progress} />
@@ -201,13 +201,11 @@ function Steps({ progress, status, recovery, refresh, setOutcome }) {
             refresh=${refresh} />
         <//>`)}</ul>`}
       <${TokenWarnings} ...${{ status, refresh }} />
-      ${isNotLost && html`<p>${labels.notLost(progress.node)}</p>
-        <${FileList} files=${recovery.files.filter(({ id }) => id === progress.id)}
-          ...${{ refresh, setOutcome }} />`}
     <//>
     <${Card} title=${labels.newTitle}>
-      <p>${progress.is_valid && !isNotLost ? labels.removeFirst(progress.node) : labels.filesHint}</p>
-      ${!progress.is_valid && html`
+      <p>${progress.node ? labels.removeFirst(progress.node) : labels.filesHint}</p>
+      ${!progress.node && progress.is_valid && html`<p><b>${labels.revokesOld}</b></p>`}
+      ${!progress.node && html`
         <${SaveFile} label=${labels.saveNew} isLastStep ...${{ refresh, setOutcome }} />`}
     <//>`
 }

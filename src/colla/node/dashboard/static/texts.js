@@ -324,6 +324,8 @@ export const texts = {
         + ' runs “colla join” and pastes the command there.')
       + ' To send a file instead, run “colla invite --file”.',
     listTitle: 'Open invites',
+    confirmRevokeFile: name =>
+      `Revoke the recovery file of ${name}? It can then no longer add a computer or open their backups.`,
     audience: ({ member, uses, recovery }) => recovery ? `Recovery file of ${member}`
       : member ? `For a node of ${member}` : `For ${count(uses, 'new member')}`,
     summary: (inviter, time) => `Created by ${inviter}, expires ${time}`,
