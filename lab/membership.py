@@ -46,6 +46,7 @@ from colla.core.members.facts import (
     NodeConfirmationBody,
     NodeRemovalBody,
     RoleChangeBody,
+    SeenPositions,
     add_node_signature,
     iter_indexes,
     membership_key,
@@ -592,9 +593,9 @@ def _check_administrator_exists(membership: Membership) -> list[str]:
 
 def _get_log_cutoffs(
     resolver: MembershipResolver, membership: Membership
-) -> dict[NodeId, list[dict[bytes, int]]]:
+) -> dict[NodeId, list[SeenPositions]]:
     """Return, for each removed node, how far each of its removers had seen its logs."""
-    cutoffs: dict[NodeId, list[dict[bytes, int]]] = {}
+    cutoffs: dict[NodeId, list[SeenPositions]] = {}
     for index, fact in enumerate(resolver.facts):
         if resolver.verdicts[index] and isinstance(fact.body, MemberRemovalBody | NodeRemovalBody):
             of_member = isinstance(fact.body, MemberRemovalBody)

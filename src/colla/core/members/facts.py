@@ -585,6 +585,10 @@ class CausalGraph:
             fact.record.digest: index for index, fact in enumerate(facts) if fact.is_admin_action
         }
         self._facts = facts
+        self._actions_by_log: dict[bytes, ActionSet] = {}
+        for index in self._indexes.values():
+            log = facts[index].log
+            self._actions_by_log[log] = self._actions_by_log.get(log, 0) | 1 << index
         self._known: list[ActionSet | None] = [None] * len(facts)
         for index in range(len(facts)):
             self._compute_past(index)
@@ -597,6 +601,11 @@ class CausalGraph:
         known = self._known[index]
         assert known is not None
         return known
+
+    def last_known_number(self, index: int, log: bytes) -> int:
+        """Return the highest sequence number of the actions of `log` in the past of record `index`, or 0."""
+        actions = self.past_of(index) & self._actions_by_log.get(log, 0)
+        return max((self._facts[action].number for action in iter_indexes(actions)), default=0)
 
     def closure(self, heads: Sequence[bytes]) -> ActionSet:
         """Return the role changes, removals and revocations with the digests `heads`, and all earlier ones.
@@ -638,6 +647,27 @@ class CausalGraph:
                 known |= self.past_of(parent) | 1 << parent
             self._known[index] = known
             stack.pop()
+
+
+class SeenPositions:
+    """How far the author of the removal or role change at `index` had seen each log.
+
+    An author who knew a record had seen its log up to that record, whatever the body has `listed`. Positions
+    are computed on demand, because the past of every action includes the logs of all who left before.
+    """
+
+    def __init__(self, graph: CausalGraph, index: int, listed: LogPositions) -> None:
+        self._graph = graph
+        self._index = index
+        self._listed = {entry.log: entry.number for entry in listed}
+        self._computed: dict[bytes, int] = {}
+
+    def get(self, log: bytes, default: int) -> int:
+        """Return the highest sequence number that the author had seen in `log`, or `default` if none."""
+        if log not in self._computed:
+            known = self._graph.last_known_number(self._index, log)
+            self._computed[log] = max(known, self._listed.get(log, 0))
+        return self._computed[log] or default
 
 
 def iter_indexes(actions: ActionSet) -> Iterator[int]:

@@ -92,7 +92,6 @@ class NewNodeTracker:
         member = ownership[1]
         me = self._context.me
         added_by = roster.roles.evidence_by_ownership[ownership].added_by
-        uses = list_recovery_uses(self._membership, now.wall_s)
         if administrator := roster.recovered_by(node):
             code = kinds.NODE_RECOVERED.code
             text = (
@@ -100,9 +99,10 @@ class NewNodeTracker:
                 f"node left to confirm it. It {'now acts' if node in roster.nodes else 'has acted'} as "
                 f"{names[member]}."
             )
-        elif any(use.node == node and use.token.member == member for use in uses):
-            return None  # `RecoveryUseTracker` reports it.
         elif added_by and node != me and member == self._membership.owner_of(me):
+            uses = list_recovery_uses(self._membership, now.wall_s)
+            if any(use.node == node and use.token.member == member for use in uses):
+                return None  # `RecoveryUseTracker` reports it.
             origin = " and ".join(names[sponsor] for sponsor in added_by)
             code = kinds.OWN_NODE_ADDED.code
             text = f"The node {names[node]} was added to your nodes by {origin}."

@@ -39,9 +39,12 @@ Source: the grounded extension of an argumentation framework (Dung, 1995).
 
 from __future__ import annotations
 
+import heapq
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cache
+from itertools import takewhile
 from typing import NamedTuple, TypeAlias, TypeVar, assert_never
 
 import msgspec
@@ -64,6 +67,7 @@ from colla.core.members.facts import (
     NodeRemovalBody,
     RenameBody,
     RoleChangeBody,
+    SeenPositions,
     TokenHolderBody,
     TokenRevocationBody,
     iter_indexes,
@@ -108,6 +112,7 @@ def resolve_membership(facts: Iterable[MembershipFact]) -> Roster:
     if bootstrap is None:
         return Roster()
     roster = Roster(bootstrap, facts=ordered, roles=resolver.roles, heads=resolver.causal_graph.heads())
+    roster.decision_order = resolver.decision_order
     roster.admin_actions = tuple(fact for fact in ordered if fact.is_admin_action)
     roster.valid_actions = tuple(ordered[index].record.digest for index in iter_indexes(resolver.roles.valid))
     _collect_cutoffs(roster, resolver)
@@ -128,6 +133,7 @@ class Roster:
             same for nodes.
         join_tokens: The state of each validly created invite, by (creating node, public key).
         facts: All decoded membership records, valid or not, in their total order.
+        decision_order: The indexes of `facts`, each after those that it depends on, except in a cycle.
         heads: The digests of the latest administrative actions (role changes, removals and revocations).
         valid_actions: The digests of those `admin_actions` that took effect.
         member_cutoffs: For each removal of a member, the last sequence number of each of its record logs that
@@ -146,16 +152,17 @@ class Roster:
     join_tokens: dict[JoinTokenId, JoinTokenStatus] = field(default_factory=dict)
     facts: tuple[MembershipFact, ...] = ()
     roles: RoleTable = field(default_factory=lambda: RoleTable((), CausalGraph(())))
+    decision_order: Sequence[int] = ()
     heads: tuple[bytes, ...] = ()
     acting_admin: MemberId | None = None
     """The member who acts as administrator because the group has no appointed one."""
     admin_actions: tuple[MembershipFact, ...] = ()
     """All stored administrative actions, valid or not."""
     valid_actions: tuple[bytes, ...] = ()
-    member_cutoffs: dict[MemberId, list[dict[bytes, int]]] = field(default_factory=dict)
-    node_cutoffs: dict[NodeId, list[dict[bytes, int]]] = field(default_factory=dict)
+    member_cutoffs: dict[MemberId, list[SeenPositions]] = field(default_factory=dict)
+    node_cutoffs: dict[NodeId, list[SeenPositions]] = field(default_factory=dict)
     """For each removal of a member or node: log name -> the last record number that stays valid."""
-    appointments: dict[int, dict[bytes, int]] = field(default_factory=dict)
+    appointments: dict[int, SeenPositions] = field(default_factory=dict)
     name_revisions: dict[bytes, int] = field(default_factory=dict)
     """The highest rename revision of each member or node id."""
     requested_names: dict[bytes, str] = field(default_factory=dict)
@@ -204,14 +211,7 @@ class Roster:
     def recovered_by(self, node: NodeId) -> MemberId | None:
         """Return the administrator who added `node` for a member who had no node left, or None."""
         ownership = self.roles.ownership_of(node)
-        return next(
-            (
-                evidence.parents[0][1]
-                for of, evidence in self.roles.all_evidence
-                if evidence.is_recovery and of == ownership
-            ),
-            None,
-        )
+        return self.roles.recoveries.get(ownership) if ownership is not None else None
 
     def sponsor_of(self, node: NodeId) -> MemberId | None:
         """Return the current member who owns `node`, or who owned it until it was retired, or None."""
@@ -473,7 +473,7 @@ def _collect_join_tokens(roster: Roster, resolver: MembershipResolver) -> None:
             if index in resolver.unconfirmed
             and not resolver.roles.ownership_of(_admitted_node(resolver.facts[index]))
         ]
-        status.holders = tuple(resolver.holders(join_token, status.uses))
+        status.holders = tuple(resolver.rank_holders(join_token))[: status.uses]
         removals = iter_indexes(resolver.roles.node_removals(join_token_id[0], resolver.roles.valid))
         file = _identify_file(token_facts[0])
         status.is_orphaned = not all(resolver.facts[removal].keeps_file(file) for removal in removals)
@@ -582,6 +582,13 @@ class MembershipResolver:
         self.facts = facts
         self.causal_graph = CausalGraph(facts)
         self.verdicts: list[bool | None] = [None] * len(facts)
+        self.decision_order: list[int] = []
+        self._ready = list(range(len(facts)))
+        """A heap of the facts to evaluate next."""
+        self._waiters: dict[int, dict[int, None]] = {}
+        """For each undecided fact, those to evaluate again once it is decided."""
+        self._stalled: dict[int, None] = {}
+        """The facts that wait for no other, because only an acting administrator could have written them."""
         self.roles = RoleTable(facts, self.causal_graph)
         self.join_tokens: dict[JoinTokenId, JoinTokenFacts] = {}
         self._admissions: dict[NodeId, list[int]] = {}
@@ -599,7 +606,7 @@ class MembershipResolver:
         self.unconfirmed: dict[int, None] = {}
         """The admissions that lacked only a confirmation when they were last evaluated."""
         self._revoked: dict[JoinTokenId, list[int]] = {}
-        self.seen_positions: dict[int, dict[bytes, int]] = {}
+        self.seen_positions: dict[int, SeenPositions] = {}
         """For each removal or role change: log name -> the highest record number that its author had seen."""
         self._preserved: dict[int, frozenset[bytes]] = {}
         self._ignored: dict[int, None] | None = None
@@ -617,19 +624,17 @@ class MembershipResolver:
         """
         while True:
             self._apply_rules()
-            undecided = [index for index, verdict in enumerate(self.verdicts) if verdict is None]
-            if not undecided:
+            if len(self.decision_order) == len(self.facts):
                 return
-            waits: dict[int, dict[int, None]] = {}
-            tentative: dict[int, bool] = {}
-            for index in undecided:
-                tentative[index], waits[index] = self._evaluate_tentatively(index)
-            independent = [index for index in undecided if not waits[index]]
+            # The whole later history may be undecided, so only the facts that matter are evaluated.
+            evaluate = cache(self._evaluate_tentatively)
+            independent = [index for index in sorted(self._stalled) if not evaluate(index).waits]
             for index in independent:
                 # The fact depended only on whether its past has an administrator.
-                self._decide(index, tentative[index])
+                self._decide(index, evaluate(index).verdict)
             if not independent:
-                self._break_cycle(_find_cycle(waits), tentative)
+                cycle = _find_cycle(self.verdicts.index(None), evaluate)
+                self._break_cycle(cycle, {index: evaluate(index).verdict for index in cycle})
 
     def invalidators(self, index: int, needs: Sequence[RoleRequirement]) -> Iterator[int]:
         """Yield the indexes of the records that, if valid, cancel the membership record at `index`.
@@ -666,26 +671,37 @@ class MembershipResolver:
             admin_actions = self._revoked.get((claim.author, claim.join_token), [])
             yield from (action for action in admin_actions if not self._had_seen(action, index))
 
-    def holders(self, join_token: JoinTokenFacts, uses: int, before: int | None = None) -> list[NodeId]:
+    def rank_holders(self, join_token: JoinTokenFacts, before: int | None = None) -> Mapping[NodeId, int]:
         """Return the nodes that the creator of a join token (an invite) has confirmed as its rightful users.
 
         The creator confirms a node by admitting it itself or by writing a record that names it. If too many
-        nodes joined with the token, only the confirmed ones stay in the group.
+        nodes joined with the token, only the confirmed ones stay in the group. Each node is mapped to the
+        number of those that were confirmed before it.
 
         Args:
-            uses: How many nodes the token admits. Only that many of the earliest confirmed nodes are
-                returned.
             before: The index of the record that is being evaluated. If that record itself confirms a node, it
                 and all later ones are left out. Otherwise this has no effect.
         Raises:
             _UndecidedError: If the validity of one of the confirming records is not known yet.
         """
-        relevant = join_token.confirmations
-        if before in relevant:
-            relevant = relevant[: relevant.index(before)]
-        self._require_decided(index for index in relevant if self.verdicts[index] is None)
-        named = [_confirmed_node(self.facts[index]) for index in relevant if self.verdicts[index]]
-        return list(dict.fromkeys(named))[:uses]
+        confirmations = join_token.confirmations
+        ranks = join_token.ranks
+        while join_token.ranked < len(confirmations):
+            index = confirmations[join_token.ranked]
+            if self.verdicts[index] is None:
+                break
+            if self.verdicts[index]:
+                ranks.setdefault(_confirmed_node(self.facts[index]), len(ranks))
+            join_token.ranked += 1
+        rest = list(takewhile(lambda index: index != before, confirmations[join_token.ranked :]))
+        self._require_decided(index for index in rest if self.verdicts[index] is None)
+        if rest:
+            # A tentative evaluation skips undecided records, so its result must not be kept.
+            ranks = dict(ranks)
+            for index in rest:
+                if self.verdicts[index]:
+                    ranks.setdefault(_confirmed_node(self.facts[index]), len(ranks))
+        return ranks
 
     def is_revoked(self, join_token: JoinTokenId) -> bool:
         """Return whether a valid record revokes the invite with this (creating node, public key)."""
@@ -712,6 +728,7 @@ class MembershipResolver:
             case TokenHolderBody(join_token=join_token):
                 status = self.join_tokens.setdefault((fact.author, join_token), JoinTokenFacts())
                 status.confirmations.append(index)
+                status.holder_facts.append(index)
             case RoleChangeBody(member=member):
                 self._role_changes_by_member.setdefault(member, []).append(index)
                 self._record_positions(index, fact.body)
@@ -734,12 +751,7 @@ class MembershipResolver:
     def _record_positions(
         self, index: int, action: RoleChangeBody | MemberRemovalBody | NodeRemovalBody
     ) -> None:
-        seen = {entry.log: entry.number for entry in action.log_positions}
-        for known in iter_indexes(self.causal_graph.past_of(index)):
-            # An author who knew a record had seen its log up to that record, whatever the body claims.
-            fact = self.facts[known]
-            seen[fact.log] = max(fact.number, seen.get(fact.log, 0))
-        self.seen_positions[index] = seen
+        self.seen_positions[index] = SeenPositions(self.causal_graph, index, action.log_positions)
         self._preserved[index] = frozenset(action.preserved_admissions)
 
     def _sort_confirmations(self, join_token: JoinTokenFacts) -> None:
@@ -762,7 +774,11 @@ class MembershipResolver:
         """Return the fact's verdict, or None and some of the undecided facts that it depends on."""
         self.unconfirmed.pop(index, None)
         try:
-            self._require_decided(self.roles.undecided(self.causal_graph.past_of(index)))
+            undecided = self.roles.undecided(self.causal_graph.past_of(index))
+            if undecided and self._ignored is None:
+                # All of them must be decided first, so it is enough to wait for the latest.
+                raise _UndecidedError([undecided.bit_length() - 1])
+            self._require_decided(iter_indexes(undecided))
             needs = self._requirements(index)
             for requirement in needs:
                 self._check_requirement(requirement)
@@ -778,7 +794,7 @@ class MembershipResolver:
             return False, []
         return True, []
 
-    def _evaluate_tentatively(self, index: int) -> tuple[bool, dict[int, None]]:
+    def _evaluate_tentatively(self, index: int) -> _TentativeVerdict:
         """Return the verdict reached by ignoring all undecided dependencies, and those dependencies."""
         waits: dict[int, None] = {}
         self._ignored = waits
@@ -786,7 +802,7 @@ class MembershipResolver:
             while True:
                 verdict, more = self._evaluate(index)
                 if verdict is not None:
-                    return verdict, waits
+                    return _TentativeVerdict(verdict, waits)
                 waits.update(dict.fromkeys(more))
         finally:
             self._ignored = None
@@ -893,8 +909,8 @@ class MembershipResolver:
         status = self.join_tokens[body.claim.author, body.claim.join_token]
         join_token = self.facts[self._find_token_fact(body)].body
         assert isinstance(join_token, JoinTokenBody)
-        holders = self.holders(status, join_token.uses, before=index)
-        if body.claim.node not in holders and len(holders) >= join_token.uses:
+        ranks = self.rank_holders(status, before=index)
+        if ranks.get(body.claim.node, len(ranks)) >= join_token.uses:
             raise _InvalidFactError
 
     def _check_consent(self, index: int) -> None:
@@ -973,7 +989,8 @@ class MembershipResolver:
     def _had_seen(self, action: int, index: int) -> bool:
         """Return whether the author of the action had seen the fact."""
         fact = self.facts[index]
-        seen = self.seen_positions.get(action, {}).get(fact.log, 0) >= fact.number
+        positions = self.seen_positions.get(action)
+        seen = positions is not None and positions.get(fact.log, 0) >= fact.number
         return seen or fact.record.digest in self._preserved[action]
 
     def _is_named(self, action: int, index: int) -> bool:
@@ -1008,21 +1025,34 @@ class MembershipResolver:
 
     def _apply_rules(self) -> None:
         """Apply the validity rules until they decide nothing more."""
-        left = [index for index, verdict in enumerate(self.verdicts) if verdict is None]
-        before = len(left) + 1
-        while left and len(left) < before:
-            before = len(left)
-            remaining = []
-            for index in left:
-                verdict, _ = self._evaluate(index)
-                if verdict is None:
-                    remaining.append(index)
-                else:
-                    self._decide(index, verdict)
-            left = remaining
+        decided = -1
+        while decided < len(self.decision_order):
+            decided = len(self.decision_order)
+            for index in self._stalled:
+                heapq.heappush(self._ready, index)
+            while self._ready:
+                index = heapq.heappop(self._ready)
+                is_repeated = bool(self._ready) and self._ready[0] == index
+                if self.verdicts[index] is None and not is_repeated:
+                    self._try_to_decide(index)
+
+    def _try_to_decide(self, index: int) -> None:
+        verdict, waits = self._evaluate(index)
+        self._stalled.pop(index, None)
+        if verdict is not None:
+            self._decide(index, verdict)
+        elif not waits:
+            self._stalled[index] = None
+        for awaited in waits:
+            self._waiters.setdefault(awaited, {})[index] = None
 
     def _decide(self, index: int, verdict: bool) -> None:
+        assert self.verdicts[index] is None
         self.verdicts[index] = verdict
+        self.decision_order.append(index)
+        self._stalled.pop(index, None)
+        for waiter in self._waiters.pop(index, ()):
+            heapq.heappush(self._ready, waiter)
         fact = self.facts[index]
         if fact.is_admin_action:
             self.roles.record_verdict(index, verdict)
@@ -1044,11 +1074,8 @@ class MembershipResolver:
         sponsors = (self.roles.ownership_of(claim.author), self.roles.ownership_of(fact.author))
         parents = tuple(dict.fromkeys(sponsor for sponsor in sponsors if sponsor is not None))
         depth = 1 + max(self.roles.evidence_by_ownership[parent].depth for parent in parents)
-        settled = [
-            self.facts[confirmation]
-            for confirmation in self.join_tokens[claim.author, claim.join_token].confirmations
-            if self.verdicts[confirmation] and isinstance(self.facts[confirmation].body, TokenHolderBody)
-        ]
+        status = self.join_tokens[claim.author, claim.join_token]
+        settled = [self.facts[holder] for holder in status.holder_facts if self.verdicts[holder]]
         confirmer = None
         if (consent := self._consents.get(index)) is not None:
             confirmer = self.facts[consent].author
@@ -1132,6 +1159,13 @@ class RoleRequirement(NamedTuple):
     file: bytes = b""
 
 
+class _TentativeVerdict(NamedTuple):
+    """Whether a fact would be valid if the undecided facts in `waits` did not exist."""
+
+    verdict: bool
+    waits: dict[int, None]
+
+
 class _UndecidedError(Exception):
     """The fact cannot be decided before the facts in `waits` are."""
 
@@ -1152,11 +1186,16 @@ class JoinTokenFacts:
         admissions: The records that admit a node with the token.
         confirmations: The records in which the token's creator names a node as a rightful user of the token,
             in order of precedence. They decide who stays if too many nodes joined with it.
+        holder_facts: Those of the `confirmations` that are not admissions.
+        ranks: The result of `MembershipResolver.rank_holders` for the first `ranked` confirmations.
     """
 
     token_facts: list[int] = field(default_factory=list)
     admissions: list[int] = field(default_factory=list)
     confirmations: list[int] = field(default_factory=list)
+    holder_facts: list[int] = field(default_factory=list)
+    ranks: dict[NodeId, int] = field(default_factory=dict)
+    ranked: int = 0
 
 
 def _confirmed_node(fact: MembershipFact) -> NodeId:
@@ -1170,25 +1209,29 @@ def _confirmed_node(fact: MembershipFact) -> NodeId:
             raise AssertionError(f"{fact.body!r} does not settle a join token")
 
 
-def _find_cycle(waits: Mapping[int, Iterable[int]]) -> list[int]:
+def _find_cycle(start: int, evaluate: Callable[[int], _TentativeVerdict]) -> list[int]:
     """Return a strongly connected set of facts that depend on no fact outside the set."""
-    index = min(waits)
     while True:
-        cycle = _reachable(waits, index)
-        lower = next((candidate for candidate in cycle if index not in _reachable(waits, candidate)), None)
+        cycle = _reachable(start, lambda index: evaluate(index).waits)
+        dependents: dict[int, list[int]] = {index: [] for index in cycle}
+        for index in cycle:
+            for awaited in evaluate(index).waits:
+                dependents[awaited].append(index)
+        leading_back = _reachable(start, dependents.__getitem__)
+        lower = next((candidate for candidate in cycle if candidate not in leading_back), None)
         if lower is None:
             return sorted(cycle)
-        index = lower
+        start = lower
 
 
-def _reachable(waits: Mapping[int, Iterable[int]], start: int) -> dict[int, None]:
+def _reachable(start: int, neighbors: Callable[[int], Iterable[int]]) -> dict[int, None]:
     found = {start: None}
     stack = [start]
     while stack:
-        for awaited in waits[stack.pop()]:
-            if awaited not in found:
-                found[awaited] = None
-                stack.append(awaited)
+        for neighbor in neighbors(stack.pop()):
+            if neighbor not in found:
+                found[neighbor] = None
+                stack.append(neighbor)
     return found
 
 
@@ -1251,6 +1294,9 @@ class RoleTable:
         """The preferred evidence for each (node, member) pair."""
         self.all_evidence: list[tuple[NodeOwnership, OwnershipEvidence]] = []
         """The evidence from every valid admission, and from the record that created the group."""
+        self.recoveries: dict[NodeOwnership, MemberId] = {}
+        """For each recovered node, the administrator who invited it."""
+        self._founders: dict[NodeOwnership, None] = {}
         self._nodes: dict[NodeId, list[NodeOwnership]] = {}
         self._members: dict[MemberId, list[NodeOwnership]] = {}
         self._role_changes_by_member: dict[MemberId, list[int]] = {}
@@ -1287,6 +1333,10 @@ class RoleTable:
         `OwnershipEvidence.seniority`.
         """
         self.all_evidence.append((ownership, evidence))
+        if evidence.claim is None:
+            self._founders[ownership] = None
+        if evidence.is_recovery:
+            self.recoveries.setdefault(ownership, evidence.parents[0][1])
         known = self.evidence_by_ownership.get(ownership)
         if known is None:
             self._nodes.setdefault(ownership[0], []).append(ownership)
@@ -1296,12 +1346,12 @@ class RoleTable:
 
     # Reading.
 
-    def undecided(self, admin_actions: ActionSet) -> list[int]:
-        """Return the indexes of those records in the bit set `admin_actions` whose validity is not known yet.
+    def undecided(self, admin_actions: ActionSet) -> ActionSet:
+        """Return those records in the bit set `admin_actions` whose validity is not known yet.
 
         The records are role changes, removals and revocations. A record that depends on them has to wait.
         """
-        return list(iter_indexes(admin_actions & self._undecided_actions))
+        return admin_actions & self._undecided_actions
 
     def ownership_of(self, node: NodeId) -> NodeOwnership | None:
         """Return (node, owning member) for a current or former node, or None if it never validly joined.
@@ -1433,7 +1483,7 @@ class RoleTable:
             past: The point in history, as a bit set of the role changes and removals that had happened.
         """
         founders = [
-            ownership for ownership, evidence in self.evidence_by_ownership.items() if evidence.claim is None
+            ownership for ownership in self._founders if self.evidence_by_ownership[ownership].claim is None
         ]
         return any(
             not self.member_removals(member, past)
@@ -1443,12 +1493,13 @@ class RoleTable:
         )
 
     def _active_members(self, past: ActionSet) -> list[MemberId]:
-        return [
+        active = [
             member
-            for member in self.members()
+            for member in self._members
             if not self.member_removals(member, past)
             and any(not self.node_removals(node, past) for node in self.nodes_of(member))
         ]
+        return sorted(active, key=lambda member: (self.seniority(member), member))
 
     def _seniority_key(self, ownership: NodeOwnership) -> tuple[Seniority, NodeOwnership]:
         return (self.evidence_by_ownership[ownership].seniority, ownership)
