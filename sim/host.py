@@ -23,6 +23,7 @@ from colla.core.contract.effects import (
     DialPeer,
     DurableState,
     Effect,
+    ExtendHandshake,
     FetchObject,
     ForgetObject,
     KeepLinks,
@@ -596,6 +597,8 @@ class SimHost:
                 links.send(to, frame, message, datagram=datagram)
             case AcceptPeer(peer=peer):
                 links.accept(peer)
+            case ExtendHandshake(peer=peer):
+                links.extend_handshake(peer)
             case CloseLink(peer=peer, reason=reason):
                 links.close_link(peer, reason)
             case SetPeerAddresses(node=node, addresses=addresses):

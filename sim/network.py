@@ -788,6 +788,7 @@ class SimPeerState:
 
     addresses: tuple[str, ...] = ()
     accepted: bool = False
+    extensions: int = 0
     link: SimLink | None = None
     dial_attempt: DialAttempt | None = None
     failed_s: float = float("-inf")
@@ -869,6 +870,13 @@ class SimLinks:
         peer_state.accepted = True
         if peer_state.link is not None:
             self._learn_own_address(peer_state.link)
+
+    def extend_handshake(self, peer: NodeId) -> None:
+        """Give a peer that is not accepted another `ACCEPT_TIMEOUT_S`."""
+        peer_state = self._peers.get(peer)
+        if peer_state is not None and peer_state.link is not None:
+            peer_state.extensions += 1
+            self._set_accept_timer(peer, peer_state, peer_state.link)
 
     def _learn_own_address(self, link: SimLink) -> None:
         """Learn the address at which an accepted peer sees this node."""
@@ -1022,11 +1030,18 @@ class SimLinks:
         if peer_state.accepted:
             self._learn_own_address(link)
         else:
-            self._world.after(ACCEPT_TIMEOUT_S, self._close_if_unaccepted, peer, peer_state, link)
+            self._set_accept_timer(peer, peer_state, link)
         link.recheck_connectivity()
 
-    def _close_if_unaccepted(self, peer: NodeId, peer_state: SimPeerState, link: SimLink) -> None:
-        if self.alive and peer_state.link is link and not peer_state.accepted:
+    def _set_accept_timer(self, peer: NodeId, peer_state: SimPeerState, link: SimLink) -> None:
+        extensions = peer_state.extensions
+        self._world.after(ACCEPT_TIMEOUT_S, self._close_if_unaccepted, peer, peer_state, link, extensions)
+
+    def _close_if_unaccepted(
+        self, peer: NodeId, peer_state: SimPeerState, link: SimLink, extensions: int
+    ) -> None:
+        is_current = peer_state.link is link and peer_state.extensions == extensions
+        if self.alive and is_current and not peer_state.accepted:
             self.close_link(peer, "not accepted in time")
 
     def _finish_dial(self, peer_state: SimPeerState, dial_attempt: DialAttempt, up: bool = False) -> None:

@@ -124,6 +124,7 @@ PARTS: dict[str, tuple[str, ...]] = {
     "backups": ("tests/cluster/test_backups.py", "tests/unit/node/backups/"),
     "recovery": (
         "tests/cluster/test_foreign_recovery_file.py",
+        "tests/cluster/test_many_departures.py",
         "tests/cluster/test_quiet_status.py",
         "tests/cluster/test_recovery.py",
         "tests/cluster/test_recovery_file.py",

@@ -13,6 +13,7 @@ from colla.core.contract.effects import (
     DeliverAlert,
     DialPeer,
     Effect,
+    ExtendHandshake,
     FetchObject,
     ForgetObject,
     KeepLinks,
@@ -108,6 +109,8 @@ class NodeEffectPerformer:
                 self._links.send(to, self._codec.frame(message, proof), datagram=datagram)
             case AcceptPeer(peer=peer):
                 self._links.set_accepted(peer, True)
+            case ExtendHandshake(peer=peer):
+                self._links.extend_handshake(peer)
             case CloseLink(peer=peer, reason=reason):
                 self._links.close_link(peer, reason)
             case SetPeerAddresses(node=node, addresses=addresses):

@@ -188,13 +188,19 @@ class MembershipConfig(msgspec.Struct, frozen=True):
     """
 
     proof_bytes_max: int = 256 * 1024
-    """The largest membership proof, in bytes."""
+    """How many bytes of a proof a node collects before it validates them. It then stores what members wrote,
+    and continues only if at most half of this size is left.
+    """
+    proof_total_bytes_max: int = 8 * 1024 * 1024
+    """The largest membership proof, in bytes. Each departure or removal adds up to 1.6 KiB."""
+    long_proofs_max: int = 4
+    """The most peers at a time whose handshake is extended because their proof has several pages."""
     proof_page_bytes_max: int = 48 * 1024
     """The most bytes in one page of a proof."""
     proof_page_records_max: int = 128
     """The most records in one page of a proof."""
     greeting_timeout_s: float = 5.0
-    """How long, in seconds, a peer has to complete the handshake."""
+    """How long, in seconds, a peer has to complete the handshake, or to send the next page of its proof."""
     greeting_repeat_s: float = 1.0
     """The interval, in seconds, at which an unanswered handshake message is resent."""
     handshake_messages_max: int = 64
@@ -219,7 +225,7 @@ class MembershipConfig(msgspec.Struct, frozen=True):
     refusal_chars_max: int = 300
     """The most characters shown of a peer's reason for a rejection."""
     join_timeout_s: float = 10.0
-    """How long, in seconds, one attempt to join may take."""
+    """How long, in seconds, one attempt to join may take, or wait for the next page of the proof."""
     join_repeat_s: float = 2.0
     """The interval, in seconds, between retries within an attempt to join."""
     referred_addresses_max: int = 12

@@ -1,7 +1,8 @@
 """The effects that a step of the core asks the runtime to perform, and the state that survives a restart.
 
 Effects are plain values. Every effect that has an `id` ends in exactly one event with the same id.
-`SendToPeer`, `WakeAt`, `Respond`, `Notify`, `AcceptPeer` and `CloseLink` have no outcome event.
+`SendToPeer`, `WakeAt`, `Respond`, `Notify`, `AcceptPeer`, `ExtendHandshake` and `CloseLink` have no outcome
+event.
 """
 
 from __future__ import annotations
@@ -321,6 +322,12 @@ class DialPeer(Effect, frozen=True):
 
 class AcceptPeer(Effect, frozen=True):
     """Trust the peer as a member's node: let it open streams, and lift the limits on untrusted peers."""
+
+    peer: NodeId
+
+
+class ExtendHandshake(Effect, frozen=True):
+    """Let a peer that is not accepted yet use its link's allowance of time and traffic once more."""
 
     peer: NodeId
 

@@ -5,10 +5,10 @@ sender knows the group id. A peer that has not shown this and is not a member's 
 is ignored.
 
 A known member's node is accepted at once. An unknown node must send the chain of signed records that proves
-its membership, much like a certificate chain. The chain is limited to `proof_bytes_max` and is validated
-before any of it is stored, so an untrusted peer cannot make this node store data. Acceptance applies to one
-link and is checked again when the membership changes. From peers that are not accepted, the node drops
-everything except admission messages.
+its membership, much like a certificate chain. Each part of the chain is validated before it is stored (see
+`proofs`), so an untrusted peer cannot make this node store data of its own. Acceptance applies to one link
+and is checked again when the membership changes. From peers that are not accepted, the node drops everything
+except admission messages.
 
 A joining node has a join token and no records. Any node with a group agent can validate the token, write the
 admission record, and respond with the membership chains of both nodes. The joining node trusts only chains
@@ -21,15 +21,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import msgspec
 from msgspec import Meta
 
 from colla.core.contract.codec import PeerMessage, Timer
-from colla.core.contract.config import MembershipConfig
+from colla.core.contract.config import CoreConfig, MembershipConfig
 from colla.core.contract.dispatch import handles
-from colla.core.contract.effects import AcceptPeer, CloseLink, DialPeer
+from colla.core.contract.effects import AcceptPeer, CloseLink, DialPeer, ExtendHandshake
 from colla.core.contract.events import (
     InternalEvent,
     JoinRefused,
@@ -58,7 +58,14 @@ from colla.core.members.facts import (
 )
 from colla.core.members.join_tokens import CONTACTS_MAX, JoinContact, choose_contacts
 from colla.core.members.membership import Membership, MembershipAdmin
-from colla.core.members.proofs import ProofCollector, build_proof, paginate_proof
+from colla.core.members.proofs import (
+    ProofCollector,
+    ProofPage,
+    build_proof,
+    paginate_proof,
+    select_members_records,
+    take_newest,
+)
 from colla.core.members.resolution import (
     JOIN_TOKEN_RACED,
     JOIN_TOKEN_REVOKED,
@@ -67,6 +74,7 @@ from colla.core.members.resolution import (
 )
 from colla.core.records.gossip import RecordWriter
 from colla.core.records.record_set import RecordSet
+from colla.model.errors import CollaError
 from colla.model.formats import PEER_PROTOCOL_VERSION
 from colla.model.ids import GroupId, NodeId, digest, short_id
 from colla.model.record import TOPIC_MEMBERSHIP, Record, SignedRecord, encode_body
@@ -75,6 +83,8 @@ PROOF_PAGE_RECORDS_MAX = 1024
 TEXT_CHARS_MAX = 1000
 UNCONFIRMED_EXTRA_MAX = 8
 """How many more nodes than an invite has uses may wait for a confirmation. Each new attempt has a new key."""
+REMOVAL_RESERVE_RECORDS = 256
+"""The part of a node's quota of membership records that invites leave for removals."""
 
 # Reasons for rejecting a join request. The codes are stable; the texts are for users.
 JOIN_TOKEN_EXPIRED = "invite_expired"
@@ -112,6 +122,7 @@ TRANSIENT_CODES: tuple[str, ...] = (
     "silent",
 )
 """Temporary failures: a later attempt to join may succeed."""
+BAD_PROOF_TEXT = "The membership proof is invalid or too long."
 NO_RESPONSE_TEXT = "None of the group's nodes responded at its known addresses."
 CLOCKS_DIFFER_TEXT = (
     "A node of the group reports that the invite has expired, but by this node's clock it has not. Compare "
@@ -124,6 +135,7 @@ Another node may still admit it.
 
 _Text = Annotated[str, Meta(max_length=TEXT_CHARS_MAX)]
 _Records = Annotated[tuple[SignedRecord, ...], Meta(max_length=PROOF_PAGE_RECORDS_MAX)]
+_PageNumber = Annotated[int, Meta(ge=0)]
 
 
 class ProtocolVersionRange(msgspec.Struct, frozen=True, array_like=True):
@@ -180,18 +192,22 @@ class HandshakeHello(PeerMessage, frozen=True, tag="greet"):
 
 
 class MembershipProofRequest(PeerMessage, frozen=True, tag="proof?"):
-    """Asks an unknown peer for the records that prove its membership."""
+    """Asks an unknown peer for one page of the records that prove its membership."""
+
+    page: _PageNumber = 0
 
 
 class MembershipProof(PeerMessage, frozen=True, tag="proof!"):
     """One page of the signed records by which the sender proves to a peer that it belongs to the group.
 
     Like a certificate chain, they lead from the record that created the group to the sender's admission. The
-    message answers `MembershipProofRequest`, and `last` marks the final page.
+    message answers `MembershipProofRequest`, and `last` marks the final page. If there are several, page 0
+    repeats the newest records, which are all that most peers lack.
     """
 
     records: _Records
     last: bool
+    page: _PageNumber = 0
 
 
 class HandshakeRejection(PeerMessage, frozen=True, tag="refused"):
@@ -215,16 +231,15 @@ class JoinRequest(PeerMessage, frozen=True, tag="join?"):
     """Asks a node of the group to admit the sender. It is safe to repeat.
 
     `claim` states the sender's ids and requested names, and is signed with the key from the invite. The
-    response is `JoinAcceptance` or `JoinRejection`.
+    response is `JoinAcceptance` or `JoinRejection`. `page` says which page of the acceptance to send.
     """
 
     claim: JoinClaim
+    page: _PageNumber = 0
 
 
 class JoinAcceptance(PeerMessage, frozen=True, tag="join!"):
     """Tells a joining node that it was admitted to the group.
-
-    A long response takes several of these messages.
 
     `records` is one page of the signed records that prove that both the sender and the joining node belong to
     the group. `last` marks the final page.
@@ -232,6 +247,7 @@ class JoinAcceptance(PeerMessage, frozen=True, tag="join!"):
 
     records: _Records
     last: bool
+    page: _PageNumber = 0
 
 
 class JoinRejection(PeerMessage, frozen=True, tag="join-"):
@@ -398,6 +414,8 @@ class AdmissionController:
         self._links.pop(peer, None)
         if self._attempt is not None:
             self._attempt.candidates.pop(peer, None)
+            if self._attempt.current_peer == peer:
+                self._attempt.current_peer = None
             self._request_join_from_next(now)
         return []
 
@@ -417,7 +435,8 @@ class AdmissionController:
             belongs = self._membership.node(peer) is not None
             if link.accepted and not belongs:
                 events += self._reject_non_member(peer)
-            elif not link.accepted and belongs and link.hello is not None:
+            elif not link.accepted and belongs and link.hello is not None and self._attempt is None:
+                # A joining node may have stored a peer's admission, but not yet its removal.
                 events += self._accept(peer, link)
         return events
 
@@ -452,7 +471,7 @@ class AdmissionController:
         with a `JoinSucceeded` or `JoinRefused` event.
         """
         number = (self._attempt.number if self._attempt else 0) + 1
-        received = ProofCollector(self._identity.group, self._config)
+        received = self._make_collector()
         until_s = now.boot_s + self._config.join_timeout_s
         self._attempt = JoinAttempt(
             number, claim, until_s, received, tuple(contact.node for contact in contacts)
@@ -496,11 +515,12 @@ class AdmissionController:
             return []
         waits_to_join = link.hello is not None and link.hello.joining
         timeout_s = self._config.join_timeout_s if waits_to_join else self._config.greeting_timeout_s
-        if now.boot_s - link.opened_s >= timeout_s:
+        if now.boot_s - link.waiting_since_s >= timeout_s:
             return self._reject_link(peer, "silent", "The handshake timed out.")
         self._send_hello(peer, now, wants_reply=link.hello is None)
-        if link.hello is not None and not waits_to_join:
+        if link.hello is not None and not waits_to_join and not link.has_progressed:
             self._request_proof(peer, link)
+        link.has_progressed = False
         self._outbox.wake_in(self._config.greeting_repeat_s, HelloRetryDue(peer, serial), now)
         return []
 
@@ -515,7 +535,8 @@ class AdmissionController:
         attempt.current_peer = (
             None if attempt.current_peer not in attempt.candidates else attempt.current_peer
         )
-        self._request_join_from_next(now, resend=True)
+        self._request_join_from_next(now, resend=not attempt.has_progressed)
+        attempt.has_progressed = False
         self._outbox.wake_in(self._config.join_repeat_s, JoinRetryDue(number), now)
         return []
 
@@ -540,19 +561,19 @@ class AdmissionController:
         match message:
             case HandshakeHello():
                 return self._on_hello(peer, link, message, now)
-            case MembershipProofRequest():
-                self._send_proof(peer)
+            case MembershipProofRequest(page=page):
+                self._send_proof_page(peer, link, page, MembershipProof)
                 return []
-            case MembershipProof(records=records, last=last):
-                return self._on_proof(peer, link, records, last, now)
+            case MembershipProof():
+                return self._on_proof(peer, link, message, now)
             case HandshakeRejection(code=code, text=text):
                 return self._on_rejection(peer, code, text, now)
             case RemovalProof(records=records, last=last):
                 return self._on_removal_proof(link, records, last)
-            case JoinRequest(claim=claim):
-                return self._on_join_request(peer, link, claim, now)
-            case JoinAcceptance(records=records, last=last):
-                return self._on_join_acceptance(peer, link, records, last, now)
+            case JoinRequest(claim=claim, page=page):
+                return self._on_join_request(peer, link, claim, page, now)
+            case JoinAcceptance():
+                return self._on_join_acceptance(peer, link, message, now)
             case JoinRejection(code=code, text=text, contacts=contacts):
                 if self._attempt is not None:
                     self._dial_contacts(
@@ -603,20 +624,39 @@ class AdmissionController:
         return []
 
     def _on_proof(
-        self, peer: NodeId, link: HandshakeState, records: Sequence[SignedRecord], last: bool, now: Instant
+        self, peer: NodeId, link: HandshakeState, message: MembershipProof, now: Instant
     ) -> list[InternalEvent]:
-        if link.accepted or link.proof is None:
+        proof = link.proof
+        if link.accepted or proof is None or message.page != proof.pages:
             return []
-        error_code = link.proof.add(records)
-        if error_code:
-            return self._reject_link(peer, error_code, "The membership proof is invalid or too long.")
-        if not last:
-            return []
-        proof_records = link.proof.records
-        link.proof = None
-        if not self._store_if_valid((peer,), proof_records):
+        if error_code := proof.add(message.records):
+            return self._reject_link(peer, error_code, BAD_PROOF_TEXT)
+        may_suffice = message.last or message.page == 0
+        if may_suffice and self._store_if_valid((peer,), proof.records):
+            return [MembershipChanged(), *self._accept(peer, link), *self.on_membership_changed(now)]
+        if message.last:
             return self._reject_non_member(peer)
-        return [MembershipChanged(), *self._accept(peer, link), *self.on_membership_changed(now)]
+        events: list[InternalEvent] = []
+        if proof.held_bytes > self._config.proof_bytes_max:
+            if self._store_members_records(proof):
+                events = [MembershipChanged(), *self.on_membership_changed(now)]
+            if link.accepted:
+                return events
+            if proof.held_bytes > self._config.proof_bytes_max // 2:
+                return events + self._reject_link(peer, "proof_too_long", BAD_PROOF_TEXT)
+        self._extend_handshake(peer, link, now)
+        self._request_proof(peer, link)
+        return events
+
+    def _extend_handshake(self, peer: NodeId, link: HandshakeState, now: Instant) -> None:
+        """Give the peer time for the next page of its proof, unless too many others have been given time."""
+        link.has_progressed = True
+        extended = sum(other.is_extended and not other.accepted for other in self._links.values())
+        if link.is_extended or extended < self._config.long_proofs_max:
+            link.is_extended = True
+            link.waiting_since_s = now.boot_s
+            link.message_count = 0
+            self._outbox.put(ExtendHandshake(peer))
 
     def _on_rejection(self, peer: NodeId, code: str, text: str, now: Instant) -> list[InternalEvent]:
         self._links.pop(peer, None)
@@ -634,11 +674,14 @@ class AdmissionController:
         self, link: HandshakeState, records: Sequence[SignedRecord], last: bool
     ) -> list[InternalEvent]:
         """Collect a proof of this node's removal, and store the records only if they do prove it."""
-        link.removal_proof = link.removal_proof or ProofCollector(self._identity.group, self._config)
+        proof = link.removal_proof = link.removal_proof or self._make_collector()
         me = self._identity.node
-        if link.removal_proof.add(records) or not last or self._membership.node(me) is None:
+        if proof.add(records) or proof.held_bytes > self._config.proof_bytes_max:
+            link.removal_proof = None
             return []
-        proof_records = link.removal_proof.records
+        if not last or self._membership.node(me) is None:
+            return []
+        proof_records = proof.records
         if me in self._membership.resolve_with(proof_records).nodes:
             return []
         self._record_set.receive([record.signed for record in proof_records])
@@ -648,7 +691,7 @@ class AdmissionController:
     # Admitting other nodes.
 
     def _on_join_request(
-        self, peer: NodeId, link: HandshakeState, claim: JoinClaim, now: Instant
+        self, peer: NodeId, link: HandshakeState, claim: JoinClaim, page: int, now: Instant
     ) -> list[InternalEvent]:
         if link.hello is None or self._membership.node(self._identity.node) is None:
             return []
@@ -668,9 +711,7 @@ class AdmissionController:
                 return [MembershipChanged(), *self._reject_join(peer, waiting.code, waiting.text)]
             events.append(MembershipChanged())
             self._outbox.notify("node_joined", f"Node {short_id(peer)} joined the group.", node=peer)
-        chains = self._membership.membership_proof(self._identity.node, peer)
-        for page, last in paginate_proof(chains, self._config):
-            self._outbox.send(peer, JoinAcceptance(page, last))
+        self._send_proof_page(peer, link, page, JoinAcceptance)
         accepted = [] if link.accepted else self._accept(peer, link)
         return events + accepted + self.on_membership_changed(now)
 
@@ -732,10 +773,11 @@ class AdmissionController:
             return
         node = attempt.next_node()
         if node is not None:
+            if node != attempt.current_peer:
+                attempt.received = self._make_collector()
             attempt.current_peer = node
             attempt.requested_s = now.boot_s
-            attempt.received = ProofCollector(self._identity.group, self._config)
-            self._outbox.send(node, JoinRequest(attempt.claim))
+            self._outbox.send(node, JoinRequest(attempt.claim, attempt.received.pages))
 
     def _on_join_rejection(self, peer: NodeId, code: str, text: str, now: Instant) -> list[InternalEvent]:
         attempt = self._attempt
@@ -753,13 +795,14 @@ class AdmissionController:
         return []
 
     def _on_join_acceptance(
-        self, peer: NodeId, link: HandshakeState, records: Sequence[SignedRecord], last: bool, now: Instant
+        self, peer: NodeId, link: HandshakeState, message: JoinAcceptance, now: Instant
     ) -> list[InternalEvent]:
         attempt = self._attempt
-        if attempt is None or attempt.current_peer != peer:
+        if attempt is None or attempt.current_peer != peer or message.page != attempt.received.pages:
             return []
-        if not attempt.received.add(records):
-            if not last:
+        if not attempt.received.add(message.records):
+            if not message.last:
+                self._continue_join(peer, link, attempt, now)
                 return []
             if self._store_if_valid((self._identity.node, peer), attempt.received.records):
                 return self._complete_join(peer, link, now)
@@ -772,6 +815,19 @@ class AdmissionController:
         attempt.current_peer = None
         self._request_join_from_next(now)
         return self._reject_link(peer, UNPROVEN_GROUP, text)
+
+    def _continue_join(self, peer: NodeId, link: HandshakeState, attempt: JoinAttempt, now: Instant) -> None:
+        """Request the next page of the acceptance.
+
+        Records that no member wrote are kept without a limit of their own. This node chose its peer and has
+        no work to delay, and a removed member must not be able to end all joins by leaving such records.
+        """
+        if attempt.received.held_bytes > self._config.proof_bytes_max:
+            self._store_members_records(attempt.received)
+        attempt.has_progressed = True
+        attempt.until_s = now.boot_s + self._config.join_timeout_s
+        self._extend_handshake(peer, link, now)
+        self._outbox.send(peer, JoinRequest(attempt.claim, attempt.received.pages))
 
     def _complete_join(self, peer: NodeId, link: HandshakeState, now: Instant) -> list[InternalEvent]:
         self._attempt = None
@@ -818,8 +874,11 @@ class AdmissionController:
         """Reject a peer that is not a member. A former member also receives the proof of its removal."""
         former = self._membership.former_node(peer)
         if former is not None:
-            for page, last in paginate_proof(self._membership.removal_proof(peer), self._config):
-                self._outbox.send(peer, RemovalProof(page, last))
+            # The link ends here, so the peer cannot ask for more than it accepts from a stranger at once.
+            bytes_max = self._config.proof_bytes_max - self._config.proof_page_bytes_max
+            pages = paginate_proof(take_newest(self._membership.removal_proof(peer), bytes_max), self._config)
+            for number, page in enumerate(pages, start=1):
+                self._outbox.send(peer, RemovalProof(page, last=number == len(pages)))
             return self._reject_link(peer, former.code, former.text)
         return self._reject_link(
             peer, STRANGER, "This group does not know the node; it needs an invite to join."
@@ -832,14 +891,47 @@ class AdmissionController:
         return []
 
     def _request_proof(self, peer: NodeId, link: HandshakeState) -> None:
-        link.proof = ProofCollector(self._identity.group, self._config)
-        self._outbox.send(peer, MembershipProofRequest())
+        link.proof = link.proof or self._make_collector()
+        self._outbox.send(peer, MembershipProofRequest(link.proof.pages))
 
-    def _send_proof(self, peer: NodeId) -> None:
-        for page, last in paginate_proof(
-            self._membership.membership_proof(self._identity.node), self._config
-        ):
-            self._outbox.send(peer, MembershipProof(page, last))
+    def _make_collector(self) -> ProofCollector:
+        return ProofCollector(
+            self._identity.group,
+            self._config,
+            lambda signed: self._record_set.find_stored(signed) is not None,
+        )
+
+    def _send_proof_page(
+        self, peer: NodeId, link: HandshakeState, page: int, kind: type[MembershipProof | JoinAcceptance]
+    ) -> None:
+        """Send one page of a proof. All pages after the first come from the same proof as that one."""
+        fingerprint = self._membership.fingerprint()
+        if kind not in link.offered or (page == 0 and link.offered[kind].fingerprint != fingerprint):
+            link.offered[kind] = _OfferedProof(fingerprint, self._build_pages(peer, kind))
+        pages = link.offered[kind].pages
+        if page < len(pages):
+            self._outbox.send(peer, kind(pages[page], page == len(pages) - 1, page))
+
+    def _build_pages(self, peer: NodeId, kind: type[MembershipProof | JoinAcceptance]) -> list[ProofPage]:
+        me = self._identity.node
+        if kind is JoinAcceptance:
+            return paginate_proof(self._membership.membership_proof(me, peer), self._config)
+        records = self._membership.membership_proof(me)
+        pages = paginate_proof(records, self._config)
+        if len(pages) == 1:
+            return pages
+        newest = take_newest(
+            records[-self._config.proof_page_records_max :], self._config.proof_page_bytes_max
+        )
+        return [tuple(record.signed for record in newest), *pages]
+
+    def _store_members_records(self, proof: ProofCollector) -> bool:
+        """Store the records of an unfinished proof that members wrote. Return whether the roster changed."""
+        extended = self._membership.resolve_with(proof.records)
+        records = select_members_records(proof.records, self._membership.roster, extended)
+        self._record_set.receive([record.signed for record in records])
+        proof.drop_stored()
+        return self._membership.refresh()
 
     def _write(self, body: MembershipBody, now: Instant) -> bool:
         """Write and gossip a membership record. Return False if this node may not write yet."""
@@ -861,22 +953,32 @@ class AdmissionController:
         return True
 
 
+class _OfferedProof(NamedTuple):
+    """The pages of a proof that a peer is fetching, and the fingerprint of the records that it came from."""
+
+    fingerprint: bytes
+    pages: list[ProofPage]
+
+
 @dataclass(slots=True)
 class HandshakeState:
     """The progress of the handshake that checks whether the peer on one open link belongs to the group.
 
     Attributes:
         serial: A number that is unique to this link, by which timers of earlier links are recognized.
-        opened_s: When the link opened, in seconds of the monotonic clock. `hello_sent_s` uses the same clock.
+        waiting_since_s: When the link opened or the handshake was last extended, on the boot clock.
         hello: The peer's first handshake message, or None until a valid one has arrived.
         accepted: Whether the peer has passed the handshake.
         message_count: The number of messages received before acceptance, which is limited.
         proof: The records received so far, in pages, of the requested proof of the peer's membership.
         removal_proof: The records received so far, in pages, of a proof that this node was removed.
+        has_progressed: Whether a page of `proof` has arrived since the last retry timer.
+        is_extended: Whether the peer is one of those that get more time with each page.
+        offered: The proofs that the peer has asked for, by the type of their messages.
     """
 
     serial: int
-    opened_s: float
+    waiting_since_s: float
     hello_sent_s: float
     """When this node last sent `HandshakeHello`, in seconds of the boot clock."""
     hello: HandshakeHello | None = None
@@ -884,6 +986,9 @@ class HandshakeState:
     message_count: int = 0
     proof: ProofCollector | None = None
     removal_proof: ProofCollector | None = None
+    has_progressed: bool = False
+    is_extended: bool = False
+    offered: dict[type[PeerMessage], _OfferedProof] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -902,6 +1007,7 @@ class JoinAttempt:
             which their `HandshakeHello` arrived.
         rejected_by: The nodes that have said no since the last retry timer.
         last_error: The error code and text to report if the attempt times out.
+        has_progressed: Whether a page of the answer has arrived since the last retry timer.
     """
 
     number: int
@@ -915,6 +1021,7 @@ class JoinAttempt:
     candidates: dict[NodeId, None] = field(default_factory=dict)
     rejected_by: dict[NodeId, None] = field(default_factory=dict)
     last_error: tuple[str, str] = (NO_RESPONSE, NO_RESPONSE_TEXT)
+    has_progressed: bool = False
 
     def select_referrals(self, contacts: Sequence[JoinContact], addresses_max: int) -> list[JoinContact]:
         """Return which to dial of the `contacts` that a peer suggested when it refused the join.
@@ -1017,6 +1124,37 @@ def validate_join(
     return JoinDecision()
 
 
+def check_room_to_join(membership: Membership, me: NodeId, offer: JoinTokenBody, config: CoreConfig) -> None:
+    """Raise an error if a limit would keep a node from joining with the new invite `offer` of the node `me`.
+
+    Raises:
+        CollaError: `group_full`, `too_many_computers`, `quota_reached` or `history_too_long`.
+    """
+    limits = config.membership
+    if len(membership.nodes()) >= limits.members_max:
+        text = f"Nobody can join, because the group has reached its limit of {limits.members_max} nodes."
+        raise CollaError(GROUP_FULL, text, "Remove the nodes that are no longer used.")
+    nodes_max = limits.nodes_per_member_max
+    if offer.own_node and len(membership.nodes_of(offer.member or offer.inviter)) >= nodes_max:
+        text = f"The member has reached the limit of {nodes_max} nodes, including removed ones."
+        raise CollaError(TOO_MANY_NODES, text, "Invite the computer as a new member.")
+    roster = membership.roster
+    written = next((fact.number for fact in reversed(roster.facts) if fact.author == me), 0)
+    if written + 1 + offer.uses + REMOVAL_RESERVE_RECORDS > config.quotas.membership_records:
+        text = "This node has recorded nearly as many invites and membership changes as one node may."
+        raise CollaError("quota_reached", text, "Create the invite on another node.")
+    # The rest is left for the admitting node's own chain, and for changes while the invite is open.
+    bytes_max = limits.proof_total_bytes_max * 7 // 8
+    if sum(fact.record.size for fact in roster.facts) > bytes_max:
+        actions = [index for index, fact in enumerate(roster.facts) if fact.is_admin_action]
+        if sum(record.size for record in build_proof(roster, (me,), actions)) > bytes_max:
+            text = (
+                "Nobody can join, because the group's history of departures, removals and role changes is "
+                "longer than a new node accepts."
+            )
+            raise CollaError("history_too_long", text, "Create a new group, and move the services there.")
+
+
 class JoinDecision(msgspec.Struct, frozen=True):
     """The decision whether to admit a node that asks to join the group.
 
@@ -1041,7 +1179,7 @@ def _may_invite(membership: Membership, offer: JoinTokenBody) -> bool:
 class HandshakeRateLimiter:
     """Limits handshakes from unknown peers, both in total and per source address over a sliding window.
 
-    The limits exist because verifying a membership proof takes up to tens of milliseconds.
+    The limits exist because verifying a membership proof means resolving the whole membership.
     """
 
     def __init__(self, config: MembershipConfig) -> None:

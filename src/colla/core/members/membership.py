@@ -39,7 +39,7 @@ from colla.core.members.facts import (
     iter_indexes,
     parse_fact,
 )
-from colla.core.members.proofs import build_proof
+from colla.core.members.proofs import build_proof, list_in_proof_order
 from colla.core.members.resolution import Departure, JoinTokenStatus, Roster, resolve_membership
 from colla.core.records.record_set import NO_QUARANTINE, RecordQuarantine, RecordSet
 from colla.core.records.topic import NUMBER_MAX
@@ -459,7 +459,7 @@ class Membership:
         )
         if all((node in alone.nodes) == belong for node in nodes):
             return records
-        return tuple(fact.record for fact in self._roster.facts)
+        return list_in_proof_order(self._roster)
 
     def _parse_cached(self, record: Record) -> MembershipFact | None:
         if record.digest in self._facts:
@@ -822,16 +822,33 @@ class MembershipAdmin:
         return self._membership.heads()[:HEADS_MAX]
 
     def _positions_of(self, nodes: Sequence[NodeId]) -> LogPositions:
-        log_positions = [LogPosition(log, number) for log, number in self._log_positions(nodes) if number > 0]
-        return tuple(sorted(log_positions))[:LOGS_NAMED_MAX]
+        own = sorted(LogPosition(log, number) for log, number in self._log_positions(nodes) if number > 0)
+        admitting: dict[bytes, int] = {}
+        admissions = self._list_admissions(nodes)
+        if len(admissions) > PRESERVED_ADMISSIONS_MAX:
+            # Not all can be named. Those that other nodes wrote then stay valid by their place in a log.
+            preserved = set(self._admissions_to_preserve(nodes))
+            for fact in admissions:
+                if fact.author not in nodes and fact.record.digest not in preserved:
+                    admitting[fact.log] = max(fact.number, admitting.get(fact.log, 0))
+        others = sorted(LogPosition(log, number) for log, number in admitting.items())
+        return (*own, *others)[:LOGS_NAMED_MAX]
+
+    def _list_admissions(self, nodes: Sequence[NodeId]) -> list[MembershipFact]:
+        """Return the valid admissions that `nodes` wrote, or that used their join tokens."""
+        return [
+            fact
+            for author, _, status in self._membership.join_tokens()
+            for fact in status.admissions
+            if author in nodes or fact.author in nodes
+        ]
 
     def _admissions_to_preserve(self, nodes: Sequence[NodeId]) -> PreservedAdmissions:
         """Return the digests of the known admissions that `nodes` wrote, or that used their join tokens."""
         admissions = [
             (fact.body.claim, fact.record.digest)
-            for author, _, status in self._membership.join_tokens()
-            for fact in status.admissions
-            if isinstance(fact.body, AdmissionBody) and (author in nodes or fact.author in nodes)
+            for fact in self._list_admissions(nodes)
+            if isinstance(fact.body, AdmissionBody)
         ]
         if len(admissions) >= PRESERVED_ADMISSIONS_MAX:
             # Copies of one admission must not fill the list, because a full list lets backdated ones count.

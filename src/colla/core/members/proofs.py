@@ -1,14 +1,24 @@
-"""The chains of records that prove a membership. Nodes exchange them before they trust each other."""
+"""The chains of records that prove a membership. Nodes exchange them before they trust each other.
+
+A proof includes every role change and removal that its records follow, so it grows with the group's history.
+The receiver therefore requests it page by page. The records are ordered so that each prefix can be validated,
+and the receiver stores what members wrote before it asks for more. An untrusted peer thus cannot make it hold
+or resolve much more than `proof_bytes_max` of other records.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Sequence
+from typing import TypeAlias
 
 from colla.core.contract.config import MembershipConfig
 from colla.core.members.facts import ActionSet, iter_indexes, validate_membership_record
 from colla.core.members.resolution import NodeOwnership, Roster
+from colla.core.records.topic import log_name
 from colla.model.ids import GroupId, NodeId
 from colla.model.record import Record, SignedRecord, verify_record
+
+ProofPage: TypeAlias = tuple[SignedRecord, ...]
 
 
 def build_proof(
@@ -17,7 +27,8 @@ def build_proof(
     """Return the signed records that prove to a peer that `nodes` were admitted, like a certificate chain.
 
     They lead from the record that created the group through each invite and admission, and include the role
-    changes, removals and revocations that the authors knew. Nodes that were never admitted are skipped.
+    changes, removals and revocations that the authors knew. Nodes that were never admitted are skipped. Each
+    record comes after those that it depends on.
 
     Args:
         extra_actions: Indexes into `roster.facts` of further records to include together with the proof of
@@ -27,6 +38,7 @@ def build_proof(
     facts = roster.facts
     indexes = {fact.record.digest: index for index, fact in enumerate(facts)}
     reached: dict[NodeOwnership, None] = {}
+    found: dict[bytes, None] = {}
     admin_actions: ActionSet = 0
     to_visit = [roles.ownership_of(node) for node in nodes]
 
@@ -39,6 +51,7 @@ def build_proof(
         waiting |= with_past(index)
     while to_visit or waiting:
         for index in iter_indexes(waiting):
+            found[facts[index].record.digest] = None
             to_visit.append(roles.ownership_of(facts[index].author))
         admin_actions |= waiting
         waiting = 0
@@ -52,67 +65,118 @@ def build_proof(
             # This is an additional node, so another admission states its member's role.
             to_visit += roles.initial_ownership(ownership[1])
         for fact in evidence.facts:
-            waiting |= with_past(indexes[fact.record.digest]) & ~admin_actions
-    found: dict[bytes, Record] = {}
-    for ownership in sorted(
-        reached, key=lambda candidate: (roles.evidence_by_ownership[candidate].depth, candidate)
-    ):
-        for fact in roles.evidence_by_ownership[ownership].facts:
-            found.setdefault(fact.record.digest, fact.record)
-    for index in iter_indexes(admin_actions):
-        found.setdefault(facts[index].record.digest, facts[index].record)
-    return tuple(found.values())
+            if fact.record.digest not in found:
+                found[fact.record.digest] = None
+                waiting |= with_past(indexes[fact.record.digest]) & ~admin_actions
+    return tuple(record for record in list_in_proof_order(roster) if record.digest in found)
 
 
-def paginate_proof(
-    records: Sequence[Record], config: MembershipConfig
-) -> Iterator[tuple[tuple[SignedRecord, ...], bool]]:
-    """Split the records that prove a node's membership into pages that each fit in one message.
+def list_in_proof_order(roster: Roster) -> tuple[Record, ...]:
+    """Return all membership records, each after those that it depends on. Timestamps could be forged."""
+    return tuple(roster.facts[index].record for index in roster.decision_order)
 
-    Yields (signed records, whether this is the last page). Without records, it yields one empty page.
-    """
-    page: list[SignedRecord] = []
+
+def paginate_proof(records: Sequence[Record], config: MembershipConfig) -> list[ProofPage]:
+    """Split a proof into pages that each fit in one message. Without records, there is one empty page."""
+    pages: list[list[SignedRecord]] = [[]]
     size = 0
     for record in records:
-        full = len(page) >= config.proof_page_records_max
-        if page and (full or size + record.size > config.proof_page_bytes_max):
-            yield tuple(page), False
-            page = []
+        full = len(pages[-1]) >= config.proof_page_records_max
+        if pages[-1] and (full or size + record.size > config.proof_page_bytes_max):
+            pages.append([])
             size = 0
-        page.append(record.signed)
+        pages[-1].append(record.signed)
         size += record.size
-    yield tuple(page), True
+    return [tuple(page) for page in pages]
+
+
+def take_newest(records: Sequence[Record], bytes_max: int) -> Sequence[Record]:
+    """Return the end of a proof, up to `bytes_max`. It convinces a peer that knows the rest."""
+    size = 0
+    for index in reversed(range(len(records))):
+        size += records[index].size
+        if size > bytes_max:
+            return records[index + 1 :]
+    return records
+
+
+def select_members_records(records: Sequence[Record], stored: Roster, extended: Roster) -> list[Record]:
+    """Return those `records` of an unfinished proof that were written by a member, and so may be stored.
+
+    Args:
+        stored: The membership according to the stored records.
+        extended: The membership according to the stored records and `records`.
+    """
+    # A removed node can sign any number of new records under the sequence numbers that still count.
+    taken = {(fact.log, fact.number) for fact in stored.facts}
+    # A departure is valid although it lies beyond its own cutoff.
+    valid_actions = set(extended.valid_actions)
+    return [
+        record
+        for record in records
+        if (log_name(record.log), record.number) not in taken
+        and (record.digest in valid_actions or extended.writer(record) is not None)
+    ]
 
 
 class ProofCollector:
     """Collects the pages of the chain of signed records by which a peer proves a membership or a removal.
 
-    The peer is not trusted yet, so the total size is checked before any signature. The collector verifies
-    each record by itself; the caller decides whether `records` prove anything.
+    The peer is not trusted yet, so sizes are checked before any signature. The collector verifies each record
+    by itself; the caller decides whether `records` prove anything.
+
+    Attributes:
+        pages: How many pages were added, which is also the number of the next one.
     """
 
-    def __init__(self, group: GroupId, config: MembershipConfig) -> None:
+    def __init__(
+        self, group: GroupId, config: MembershipConfig, is_stored: Callable[[SignedRecord], bool]
+    ) -> None:
         self._group = group
         self._config = config
-        self._bytes = 0
-        self.records: list[Record] = []
+        self._is_stored = is_stored
+        self._received_bytes = 0
+        self._records: dict[bytes, Record] = {}
+        self.pages = 0
+
+    @property
+    def records(self) -> tuple[Record, ...]:
+        """The records that were received and are not stored."""
+        return tuple(self._records.values())
+
+    @property
+    def held_bytes(self) -> int:
+        """The total size of `records`."""
+        return sum(record.size for record in self._records.values())
 
     def add(self, page: Sequence[SignedRecord]) -> str:
-        """Verify the signed records of one page of a membership proof, and append them to `records`.
+        """Verify the signed records of one page of a proof, and add those that are not stored to `records`.
 
         Returns:
             "" on success, `proof_too_long` if the page or the proof so far exceeds its limit, or `bad_proof`
             at the first record that is malformed or wrongly signed.
         """
-        self._bytes += sum(len(signed.payload) + len(signed.signature) for signed in page)
-        too_many = len(page) > self._config.proof_page_records_max
-        if too_many or self._bytes > self._config.proof_bytes_max:
+        config = self._config
+        size = sum(len(signed.payload) + len(signed.signature) for signed in page)
+        # Small pages count as half full, so that a peer cannot send them without end.
+        self._received_bytes += max(size, config.proof_page_bytes_max // 2)
+        is_page_too_long = len(page) > config.proof_page_records_max or size > config.proof_bytes_max
+        if is_page_too_long or self._received_bytes > config.proof_total_bytes_max:
             return "proof_too_long"
         for signed in page:
+            if self._is_stored(signed):
+                continue
             try:
                 record = verify_record(self._group, signed)
                 validate_membership_record(record)
             except ValueError:
                 return "bad_proof"
-            self.records.append(record)
+            self._records[record.digest] = record
+        self.pages += 1
         return ""
+
+    def drop_stored(self) -> None:
+        """Remove the records that have been stored since they arrived."""
+        self._records = {
+            digest: record for digest, record in self._records.items() if not self._is_stored(record.signed)
+        }

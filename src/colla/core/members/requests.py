@@ -25,7 +25,7 @@ from colla.core.contract.events import (
 )
 from colla.core.contract.roles import Permission, Role
 from colla.core.contract.time import Instant
-from colla.core.members.admission import AdmissionController
+from colla.core.members.admission import AdmissionController, check_room_to_join
 from colla.core.members.facts import (
     HEADS_MAX,
     KEPT_FILES_MAX,
@@ -307,7 +307,8 @@ class MemberRequests:
         """Create a join token, write its record, and respond with its text.
 
         Raises:
-            CollaError: `bad_role`, or an error of `MembershipAdmin.check_may_invite` or `make_invitation`.
+            CollaError: `bad_role`, or an error of `MembershipAdmin.check_may_invite`, `make_invitation` or
+                `check_room_to_join`.
         """
         me = self._context.me
         presence = self._presence
@@ -326,6 +327,7 @@ class MemberRequests:
             request.uses,
             request.member,
         )
+        check_room_to_join(self._membership, me, invitation.body, self._context.config)
         self._write(request_id, invitation.body, lambda copies: JoinTokenIssued(invitation.text, copies), now)
 
     @handles(CreateRecoveryToken)

@@ -249,6 +249,10 @@ class Links(Protocol):
         """
         ...
 
+    def extend_handshake(self, peer: NodeId) -> None:
+        """Renew the time and the traffic that the link of a peer that is not accepted may use."""
+        ...
+
     def close_link(self, peer: NodeId, reason: str) -> None:
         """Close the link to `peer` after sending the queued frames, or cancel the dial in progress.
 

@@ -675,6 +675,12 @@ class IrohLinks:
             self._restrict_untrusted(peer_state, link)
             self._background.spawn(link.abort_streams())
 
+    def extend_handshake(self, peer: NodeId) -> None:
+        """Renew the time and the traffic that an unverified peer's link may use, but not its address's."""
+        peer_state = self._peers.get(peer)
+        if peer_state is not None and peer_state.link is not None and not peer_state.accepted:
+            self._restrict_untrusted(peer_state, peer_state.link)
+
     def close_link(self, peer: NodeId, reason: str) -> None:
         """Close the connection to `peer` in the background, after up to a second for queued messages.
 
