@@ -107,6 +107,7 @@ PARTS: dict[str, tuple[str, ...]] = {
         "tests/cluster/test_direct_egress.py",
     ),
     "sources": ("tests/cluster/test_deploy_sources.py", "tests/cluster/test_starter_apps.py"),
+    "spread": ("tests/cluster/test_spread.py",),
     "drive": ("tests/cluster/test_starter_drive.py",),
     "app-upgrades": (
         "tests/cluster/test_app_upgrade.py",

@@ -429,7 +429,7 @@ class Core:
         )
         self.executor.on_replicas_changed = self.release_phases.on_replicas_changed
         return (
-            ServiceRequests(context, self.catalog_editor, self.writes, self.keyring),
+            ServiceRequests(context, self.catalog_editor, self.writes, self.keyring, self.volumes),
             VariableKeyFetcher(context, self.keyring),
             ServiceReactivator(context, self.catalog_editor, self.writes),
             self.user,

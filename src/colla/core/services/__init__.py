@@ -5,6 +5,7 @@
 - `catalog`: every node derives the services from the records. `authority` decides whose records count, and
   `catalog_merge` merges them. `name_claims` decides who holds a contested name or domain, from the records
   that `confirmations` writes.
+- `first_primary`: the deploying node chooses where a new volume starts.
 - `audience`: who may use it, and who may read its variables, whose keys `variable_keys` fetches.
 - `mastership`: each dispatcher tracks the master of each active service.
 - `election`: dispatchers elect a master for a service that has none.

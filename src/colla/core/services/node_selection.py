@@ -164,6 +164,9 @@ class NodeSelector:
         since_s = mastership.short_since_s or now.boot_s
         fit = {verdict.node: verdict for verdict in verdicts if verdict.fit}
         data_nodes = [fit[node] for node in self._volumes.rank_nodes(service, now) or () if node in fit]
+        if data_nodes and self._is_first_primary(mastership, service, data_nodes[0].node, now):
+            # In a burst of deploys, a standby that is free sooner would undo the choice of `first_primary`.
+            return [verdict for verdict in data_nodes[:1] if verdict in available]
         if prepared := self._list_prepared(service, data_nodes):
             # The last host counts as prepared, so that an update or a crash does not move the service.
             data_nodes.sort(
@@ -194,6 +197,25 @@ class NodeSelector:
         if self._without_failed(mastership, hopeful, stalled_only=True) or (hopeful and not untried):
             return free[:1]
         return untried or available
+
+    def _is_first_primary(self, mastership: Mastership, service: Service, node: NodeId, now: Instant) -> bool:
+        """Return whether `node` has created the volume, is still its primary, and may soon start the program.
+
+        The result is False once this master has seen the service serve, has seen a start fail there, or has
+        waited for `launch_timeout_s`.
+        """
+        if mastership.last_host is not None or node != service.origin.bootstrap_node:
+            return False
+        since_s = mastership.short_since_s or now.boot_s
+        if mastership.failed_starts.failed_s(node, since_s) > -inf:
+            return False
+        if now.boot_s - since_s >= self._config.launch_timeout_s:
+            return False
+        if self._context.count_missing_links(service.id, node):
+            return False
+        status = self._volumes.get_status(service, now, ask=False)
+        is_primary = status is not None and status.primary == node
+        return is_primary and self.offer_blocker(mastership, node, now) in (None, "unheard", "busy")
 
     def _prefer_stable(
         self, mastership: Mastership, verdicts: list[PlacementVerdict]

@@ -29,9 +29,11 @@ from colla.core.services.catalog_records import (
     decode_secret,
     decode_spec,
 )
+from colla.core.services.first_primary import choose_first_primary
 from colla.core.services.messages import KeysResponse
 from colla.core.services.secrets import SecretKeyring, SecretWriter
 from colla.core.volumes import placement, quorum
+from colla.core.volumes.controller import VolumeSubsystem
 from colla.core.volumes.requests import ForceFailover
 from colla.model.authorship import list_parts
 from colla.model.base_url import choose_base_url, uses_base_url
@@ -64,6 +66,7 @@ class CreateService(WriteRequest, frozen=True):
     The core sets its owner and version. Response: `ServiceWritten`.
 
     `replicas` is the desired count, and `active` says whether to start the service at once.
+    `is_restore` says that this node is about to fill the volume, which then starts here if it can.
     """
 
     specification: SignedSpecification
@@ -71,6 +74,7 @@ class CreateService(WriteRequest, frozen=True):
     active: bool
     origins: SettingOrigins = SettingOrigins()
     release: ReleaseAction = "skip"
+    is_restore: bool = False
 
 
 class ModifyService(WriteRequest, frozen=True):
@@ -299,9 +303,15 @@ class ServiceRequests:
     """
 
     def __init__(
-        self, context: Context, editor: CatalogEditor, writes: RecordWriter, keyring: SecretKeyring
+        self,
+        context: Context,
+        editor: CatalogEditor,
+        writes: RecordWriter,
+        keyring: SecretKeyring,
+        volumes: VolumeSubsystem,
     ) -> None:
         self._context = context
+        self._volumes = volumes
         self._keyring = keyring
         self._catalog = editor.catalog
         self._editor = editor
@@ -320,7 +330,9 @@ class ServiceRequests:
         rng = self._context.rng
         origin = None
         if specification.volume is not None:
-            specification, origin = self._apply_volume_defaults(specification, None)
+            specification, origin = self._apply_volume_defaults(
+                specification, None, is_restore=request.is_restore
+            )
         release_id = self._choose_release_id(request.release) or 0
         service, items = self._editor.create(
             rng,
@@ -500,7 +512,7 @@ class ServiceRequests:
         return self._apply_volume_defaults(self._editor.sign_change(before, encrypted, restored), before)
 
     def _apply_volume_defaults(
-        self, specification: SignedSpecification, before: Service | None
+        self, specification: SignedSpecification, before: Service | None, *, is_restore: bool = False
     ) -> tuple[SignedSpecification, VolumeOrigin | None]:
         """Fill in a volume's consistency mode if unset, and choose a bootstrap node for a new volume."""
         volume = specification.volume
@@ -526,9 +538,12 @@ class ServiceRequests:
         if after.origin.epoch:
             return specification, None
         epoch = self._context.rng.randint(1, FIRST_EPOCH_MAX)
-        return specification, self._origin(
-            epoch, placement.choose_bootstrap_node(candidates, self._context.me)
-        )
+        if is_restore or after.pending_imports:
+            # The data is here, and this node cannot tell whether another one has room for it.
+            first = placement.choose_bootstrap_node(candidates, self._context.me)
+        else:
+            first = choose_first_primary(self._context, after, candidates, self._volumes, epoch)
+        return specification, self._origin(epoch, first)
 
     def _set_consistency(self, request: SetConsistency, author: MemberId, now: Instant) -> RecordItems:
         items = self._editor.set_consistency(request.service, request.mode, author)

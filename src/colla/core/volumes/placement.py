@@ -1,10 +1,10 @@
 """Pure functions that choose which nodes store a volume and which of them vote. The primary applies the plan.
 
 Stable nodes are preferred, then nodes at other sites, nodes that can run the program, nodes that already have
-a volume replica, and nodes of other members. A new node starts as a non-voter and gets a vote when it has
-caught up. With `min_replicas` 2, a voter keeps its vote until then, even if it is offline or wants to leave.
-With 1, it loses its vote at once, but keeps its data. A laptop never takes the vote of one of three or more
-voters that is stable and only switched off.
+a volume replica, one node of the service's owner, and nodes of other members. A new node starts as a
+non-voter and gets a vote when it has caught up. With `min_replicas` 2, a voter keeps its vote until then,
+even if it is offline or wants to leave. With 1, it loses its vote at once, but keeps its data. A laptop never
+takes the vote of one of three or more voters that is stable and only switched off.
 
 Invariants: once placement has settled on three or more sites, no site has half of the votes. A healthy copy
 moves only for the sake of its site, only while no other copy does, and only to a node that has stayed online.
@@ -51,6 +51,7 @@ class VolumeCandidate(msgspec.Struct, frozen=True):
         stores_as_voter: Whether it keeps storing new writes until it is replaced, as a draining node does.
         can_track: Whether it would mount the volume for the program.
         may_receive_move: Whether it has been online for long enough, and has room, to take a healthy copy.
+        is_owners: Whether it belongs to the service's owner, whose backups and recovery rely on such a copy.
     """
 
     node: NodeId
@@ -66,6 +67,7 @@ class VolumeCandidate(msgspec.Struct, frozen=True):
     stores_as_voter: bool = True
     can_track: bool = True
     may_receive_move: bool = True
+    is_owners: bool = False
 
 
 class VolumePlacementPlan(msgspec.Struct, frozen=True):
@@ -123,6 +125,7 @@ def describe_candidate(context: Context, service: Service, node: NodeId) -> Volu
         tie_break_hash=digest(service.id + node),
         stores_as_voter=stores and contribution.is_voting and not contribution.paused,
         can_track=can_track(context, service, node),
+        is_owners=member == service.owner,
     )
 
 
@@ -183,7 +186,7 @@ def online_candidates(context: Context, service: Service) -> list[VolumeCandidat
 
 
 def choose_bootstrap_node(candidates: Sequence[VolumeCandidate], me: NodeId) -> NodeId:
-    """Choose the node that creates a new volume and becomes its first primary.
+    """Choose the most suitable node to create a new volume, however many primaries it already has.
 
     In order, this prefers a node that accepts the data, can run the program, is nearly always online, can
     mount volumes, and is this node (`me`). Without any candidates, the result is `me`.
@@ -381,6 +384,7 @@ def _choose(
     def rank(candidate: VolumeCandidate) -> tuple[tuple[int, ...], bytes]:
         same_site = sum(other.site == candidate.site for other in chosen)
         is_remote = candidate.site != main_site and candidate.node != primary
+        is_first_of_owner = candidate.is_owners and not any(other.is_owners for other in chosen)
         return (
             not candidate.stable,
             same_site if spreads_over_sites else is_remote,
@@ -390,6 +394,7 @@ def _choose(
             candidate.node not in voters,
             candidate.node not in data_nodes,
             not candidate.caught_up,
+            not is_first_of_owner,
             sum(other.member == candidate.member for other in chosen),
             not candidate.can_track,
         ), candidate.tie_break_hash

@@ -755,7 +755,7 @@ async def create_restored_service(
 ) -> ServiceId:
     """Create the inactive service with its secrets and its volume. After a failure, remove it again."""
     written: ServiceWritten = await call.submit(
-        CreateService(specification, replicas, False, manifest.origins)
+        CreateService(specification, replicas, False, manifest.origins, is_restore=True)
     )
     service = Service(written.service, specification, False, 1)
     try:

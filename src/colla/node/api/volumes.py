@@ -739,7 +739,7 @@ async def create_clone(
     if volume := specification.volume:
         single = VolumeSpec(volume.paths, "available", 1, volume.exclude, volume.max_size_bytes, "owner")
         specification = replace(specification, volume=replace(single, names=volume.names))
-    written: ServiceWritten = await call.submit(CreateService(specification, 1, False))
+    written: ServiceWritten = await call.submit(CreateService(specification, 1, False, is_restore=True))
     clone = Service(written.service, specification, False, 1)
     try:
         await _set_secrets(call, clone, secrets, specification.authors)
