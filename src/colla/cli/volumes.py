@@ -423,8 +423,8 @@ async def fail_over(
         node_name = node_name or next((item.node for item in report.replicas if item.newest), "")
         if not node_name:
             hint = (
-                "Start a node that has it. Or pass --node NODE to start with an empty volume, and then run "
-                f"`colla restore {name}@WHEN`."
+                "Start a node that has it. Or pass --node NODE to start with an empty volume. That loses "
+                f"nothing if {name} has never run. Otherwise, run `colla restore {name}@WHEN` afterward."
             )
             raise CollaError("not_found", f"No online node has the volume of {name}.", hint)
         if report.error or not report.primary:
