@@ -563,7 +563,7 @@ class SupervisionConfig(msgspec.Struct, frozen=True):
     """How many recent events a master keeps per service for `colla why`."""
     why_lines_max: int = 64
     """The most nodes that `colla why` lists."""
-    detail_chars_max: int = 200
+    detail_chars_max: int = 300
     """The most characters in the status message of a replica."""
     preseed_interval_s: float = 10.0
     """How often, in seconds, a healthy service's object is prefetched to the most likely next executor."""
