@@ -133,6 +133,7 @@ PARTS: dict[str, tuple[str, ...]] = {
         "tests/cluster/test_removed_member.py",
         "tests/cluster/test_transfer_finality.py",
     ),
+    "succession": ("tests/cluster/test_succession.py",),
     "sites": ("tests/cluster/test_sites.py", "tests/scenarios/test_sites.py"),
     "kubernetes": ("tests/cluster/test_kubernetes.py", "tests/cluster/test_node_image.py"),
     "demo": ("tests/cluster/test_demo.py",),
