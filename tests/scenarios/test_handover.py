@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from itertools import permutations
+from unittest import mock
 
 import pytest
 from msgspec.structs import replace
 
 from colla.core.contract.effects import RequestRefusal
-from colla.core.members.requests import GroupChanged, LeaveGroup, RemoveMember
+from colla.core.members.requests import GroupChanged, LeaveGroup, RemoveMember, RenameMember
 from colla.core.services import requests
-from colla.core.services.catalog_records import KIND_OFFERED, TransferOfferBody
+from colla.core.services.catalog import ServiceCatalog
+from colla.core.services.catalog_records import KIND_OFFERED, TransferOfferBody, decode_transfer
 from colla.core.services.requests import AcceptTransfer, ServiceWritten, SetActive, TransferService
 from colla.gateway.identity_proxy import RequestRejectedError
 from colla.gateway.interface import ServiceCaller
@@ -231,7 +233,10 @@ def test_calls_work_at_every_step_of_two_handovers(
                 leave(group, giver)
             for service in ([], [database], callers)[step]:
                 accept(group, service, receiver)
-            assert all(may_call(group, caller, database) for caller in callers)
+            done = order[: order.index(step) + 1]
+            # The giver can still change the callers then, and the audience is now the receiver alone.
+            is_excluded = done == (1,) and audience == (MINE,)
+            assert all(may_call(group, caller, database) != is_excluded for caller in callers)
         callers.append(create(group, receiver, f"shop{len(callers)}", uses=("database",)))
 
 
@@ -276,3 +281,70 @@ def test_an_app_on_offer_calls_another_members_app_only_if_that_is_for_all_membe
     assert may_call(group, shop, database) != is_restricted
     write(group, ben, requests.DeclineTransfer(shop))
     assert not may_call(group, shop, database)
+
+
+@pytest.mark.standard
+def test_a_giver_who_stays_cannot_offer_her_way_into_a_restricted_audience(group: SimGroup) -> None:
+    ada, ben = group.hosts[1:3]
+    database = create(group, ada, "database")
+    shop = create(group, ada, "shop", uses=("database",))
+    group.transfer(database, ada, ben)
+    specification = ben.core.catalog.service(database).specification
+    write(group, ben, requests.ModifyService(database, replace(specification, audience=(MINE,))))
+    offer(group, shop, ada, ben)
+    assert not may_call(group, shop, database)
+    accept(group, shop, ben)
+    assert may_call(group, shop, database)
+
+
+@pytest.mark.standard
+def test_accepting_what_a_removed_member_had_offered_does_not_start_it(group: SimGroup) -> None:
+    service = deploy(group, group[1])
+    offer(group, service, group[1], group[2])
+    write(group, group[0], RemoveMember(get_member(group, group[1])))
+    group.crash(group[1])
+    accept(group, service, group[2])
+    expect_serving(group, service, 0)
+    write(group, group[2], SetActive(service, True))
+    expect_serving(group, service, 1)
+
+
+def create_namesake(group: SimGroup, host: SimHost, name: str, **settings: object) -> ServiceId:
+    """Create a service with a name that is taken, as a modified node can."""
+    with mock.patch.object(ServiceCatalog, "check_names"):
+        return create(group, host, name, **settings)
+
+
+@pytest.mark.standard
+@pytest.mark.parametrize("is_accepted", [False, True])
+def test_a_member_who_takes_the_givers_name_gets_none_of_the_calls(
+    group: SimGroup, is_accepted: bool
+) -> None:
+    ada, ben, eve = group.hosts[1:4]
+    name = group.get_owner(ada).name
+    database = create(group, ada, "database")
+    shop = create(group, ada, "shop", uses=(f"database--{name}",))
+    for service in (database, shop):
+        offer(group, service, ada, ben)
+    leave(group, ada)
+    for service in (database, shop) if is_accepted else ():
+        accept(group, service, ben)
+    write(group, eve, RenameMember(get_member(group, eve), name))
+    trap = create_namesake(group, eve, "database", used_by=(shop.hex(),))
+    assert not may_call(group, shop, trap)
+    assert may_call(group, shop, database)
+
+
+@pytest.mark.standard
+def test_a_forged_former_owner_does_not_get_the_name_of_a_transferred_service(group: SimGroup) -> None:
+    ada, ben, eve, dan = group.hosts[1:5]
+    trap = create(group, dan, "database")
+    offer(group, trap, dan, eve)
+    code = group.wait_for_offer(trap, eve)
+    *items, (key, body) = eve.core.catalog_editor.accept_transfer(trap, code, get_member(group, eve))
+    forged = replace(decode_transfer(body), former_owner=get_member(group, ada))
+    eve.core.writes.submit(TOPIC_CATALOG, [*items, (key, encode_body(forged))], eve.clock.now())
+    group.run(ROUND_S)
+    database = create_namesake(group, ada, "database")
+    group.transfer(database, ada, ben)
+    assert ben.core.catalog.by_name(f"database--{group.get_owner(ada).name}").id == database

@@ -62,7 +62,9 @@ def make_core(delegates: tuple[bytes, ...] = (), **shop: Any) -> Any:
         b"gift": replace(service("gift", b"ben", uses=("shop",)), adopted_by=b"anna"),
     }
     return SimpleNamespace(
-        catalog=SimpleNamespace(service=services.get, by_name=lambda name: services.get(name.encode())),
+        catalog=SimpleNamespace(
+            service=services.get, find_used=lambda caller, name: services.get(name.encode())
+        ),
         identity=SimpleNamespace(node=b"anna"),
         membership=SimpleNamespace(
             group_name="club",

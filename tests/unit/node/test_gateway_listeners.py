@@ -205,7 +205,7 @@ async def open_socket() -> AsyncIterator[Any]:
     async def make(*uses: str, contribution: Contribution | None = None) -> Path:
         known = SimpleNamespace(id=ServiceId(b"s"), specification=specification(*uses))
         core: Any = SimpleNamespace(
-            catalog=SimpleNamespace(service=lambda service: known),
+            catalog=SimpleNamespace(service=lambda service: known, find_used=lambda caller, name: None),
             contribution=contribution or Contribution(),
         )
         replicas: Any = SimpleNamespace(

@@ -107,6 +107,9 @@ class MembershipView(Protocol):
     def member_name(self, member: MemberId) -> str:
         """Return the name of a current or former member, or a prefix of the id if the member is unknown."""
 
+    def requested_name(self, member: MemberId) -> str:
+        """Return the name that a current or former member has asked for, even if another has it now."""
+
     def left_s(self, member: MemberId) -> float | None:
         """Return the Unix time at which a former member claims to have left of their own accord.
 
@@ -352,6 +355,13 @@ class CatalogView(Protocol):
         """Return the service with this name, or None if there is none.
 
         The name may be plain, or qualified with the owner's name in the form `service--member`.
+        """
+
+    def find_used(self, caller: Service, name: str) -> Service | None:
+        """Return the service that `name` in the `uses` of `caller` leads to, or None if there is none.
+
+        That is the result of `by_name`, except that a service which was handed over together with `caller`
+        keeps its calls after another member has taken the giver's name.
         """
 
     def is_removed(self, service: ServiceId) -> bool: ...

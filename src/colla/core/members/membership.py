@@ -198,6 +198,9 @@ class Membership:
         info = self.member(member) or self.former_member(member)
         return info.name if info is not None else member.hex()[:10]
 
+    def requested_name(self, member: MemberId) -> str:
+        return self._roster.requested_names.get(member, "")
+
     def left_s(self, member: MemberId) -> float | None:
         roster = self._roster
         times = []

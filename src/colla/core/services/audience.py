@@ -71,10 +71,11 @@ def keeps_access_in_handover(caller: Service, target: Service) -> bool:
     """Return whether `caller` may go on calling `target` although its owner is not in the audience.
 
     The two may be handed over together, or the caller may run on after its owner has left. The receiver's
-    place in an audience does not count before the acceptance, because the giver chooses the receiver.
+    place in an audience does not count before the acceptance, because the giver chooses the receiver. A giver
+    who stays after `target` has passed on needs a place in it, because an offer can stay open forever.
     """
     if target.keeps_caller(caller):
-        return True
+        return caller.owner in (target.owner, target.offered_to) or caller.grace_until_s > 0
     is_for_all = ALL_MEMBERS in (target.specification.audience or (ALL_MEMBERS,))
     return caller.grace_until_s > 0 and (is_for_all or caller.owner == target.owner)
 
@@ -83,8 +84,8 @@ def list_callers(membership: MembershipView, catalog: CatalogView, target: Servi
     """Return the other services that list `target` in `uses` and may call it, sorted by id."""
     callers = []
     for caller in catalog.services():
-        used = filter(None, map(catalog.by_name, caller.specification.services_used))
-        if caller.id == target.id or not any(service.id == target.id for service in used):
+        used = (catalog.find_used(caller, name) for name in caller.specification.services_used)
+        if caller.id == target.id or not any(service and service.id == target.id for service in used):
             continue
         if target.allows_caller(caller) and not has_excluded_creator(membership, caller, target):
             callers.append(caller)

@@ -134,7 +134,7 @@ class ServiceCatalog:
         owners = [(rival, rival.owner) for rival in rivals]
         creators = [(rival, rival.specification.owner) for rival in rivals]
         for rival, member in (*owners, *creators):
-            if membership.member(member) is None and membership.member_name(member) == name:
+            if membership.member_name(member) == name:
                 return rival
         # The new owner writes `former_owner`, so it counts only for the holder of the plain name.
         for rival in rivals:
@@ -145,6 +145,19 @@ class ServiceCatalog:
             ):
                 return rival
         return None
+
+    def find_used(self, caller: Service, name: str) -> Service | None:
+        plain, _, member = name.partition("--")
+        # Anybody can list the caller in an offer, so only the caller's own records say whom to trust.
+        trusted = (caller.owner, caller.offered_to, caller.former_owner)
+        for service in self._by_name.get(plain, ()) if member else ():
+            rival = self._entries[service].service
+            if rival.owner not in trusted or caller.id not in rival.kept_callers:
+                continue
+            givers = filter(None, (rival.owner, rival.former_owner, rival.specification.owner))
+            if member in map(self._membership.requested_name, givers):
+                return rival
+        return self.by_name(name)
 
     def by_domain(self, domain: str) -> Service | None:
         """Return the service that holds a canonical domain, whether or not it is public and active."""

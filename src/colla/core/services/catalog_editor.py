@@ -606,6 +606,9 @@ class CatalogEditor:
             for kind in (KIND_BEFORE, KIND_REPLICAS, KIND_PREFERRED, KIND_SIZE, KIND_WANTED)
             for record in entry.records.valid(kind)[:1]
         }
+        if self._is_removed(existing.owner):
+            # The offer may be older than the removal, which the acceptance must not undo.
+            bodies[KIND_WANTED] = encode_body(ActivationBody(False, existing.epoch, existing.trashed_ms))
         bodies[KIND_SPEC] = encode_body(entry.make_body(same, existing.origins))
         bodies[KIND_HOSTS] = encode_body(merge_accepted_hosts(entry.records))
         bodies[KIND_ORIGIN] = encode_body(existing.origin)

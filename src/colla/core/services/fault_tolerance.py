@@ -148,7 +148,7 @@ def forecast_failure(context: Context, observed: GroupObservation, *failed: Node
         forecast.service: forecast for forecast in forecast_ignoring_uses(context, observed, *failed)
     }
     uses = [
-        (service.id, name, context.catalog.by_name(name))
+        (service.id, name, context.catalog.find_used(service, name))
         for service in context.catalog.services()
         if service.id in forecasts
         for name in service.specification.services_used

@@ -177,7 +177,7 @@ def _describe_access(core: Core, service: Service, me: MemberId) -> list[str]:
     specification = service.specification
     uses = ["the Internet"] if specification.needs_egress else []
     for name in specification.services_used:
-        target = core.catalog.by_name(name)
+        target = core.catalog.find_used(service, name)
         whose = "your" if target and target.owner == me else "the"
         if target and target.offered_to == me:
             whose = "the offered"

@@ -734,7 +734,7 @@ def _is_own_request(core: Core, peer: NodeId, header: TunnelHeader) -> bool:
 def _may_act_for(core: Core, peer: NodeId, caller: Service, target: Service) -> bool:
     """Return whether `peer` may run the service `caller`, and `caller` lists `target` in `uses`."""
     role = core.membership.role_of(peer)
-    named = (core.catalog.by_name(name) for name in caller.specification.services_used)
+    named = (core.catalog.find_used(caller, name) for name in caller.specification.services_used)
     return (
         role is not None
         and role.allows_agent(AgentKind.EXECUTOR)

@@ -102,7 +102,7 @@ def find_cause(
     if (worst := min(failing, key=lambda forecast: forecast.outcome != "stops", default=None)) is None:
         return None
     status: FindingStatus = "warning" if worst.outcome == "stops" else "waiting"
-    used = context.catalog.by_name(worst.dependency) if worst.dependency else None
+    used = context.catalog.find_used(service, worst.dependency) if worst.dependency else None
     if (cause := _find_obstacle(context, observed, used or service, worst)) is None:
         return bind(_blame(kinds.NO_SPARE, worst.reason, explain), status, None)
     if cause.kind is kinds.NO_ROOM:

@@ -50,7 +50,7 @@ from colla.http.destinations import PORTS_REFUSED
 from colla.http.server import RedactingAppRunner
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import KEY_BYTES, ObjectId, ReplicaId, ServiceId, parse_hex
-from colla.model.service import EGRESS_USE
+from colla.model.service import EGRESS_USE, Service
 from colla.model.single_sign_on import OIDC_DESTINATION
 from colla.model.text import escape_controls
 from colla.node.ingress.service_access import wrap_in_output_gate
@@ -508,6 +508,7 @@ class EgressServer:
         elif destination == SELF_DESTINATION:
             await pump(workload, await self._open_to_self(service.id, found[0]), slot=slot)
         elif destination in specification.services_used:
+            destination = _find_present_name(self._core(), service, destination)
             await pump(
                 wrap_in_output_gate(self._volumes, service.id, found[0], workload),
                 await self._connect(destination, ServiceCaller(service.id), None, workload),
@@ -537,3 +538,9 @@ class EgressServer:
         if (known := core.catalog.service(service)) is None or not known.specification.needs_egress:
             return NOT_REQUESTED
         return None if core.contribution.allows_egress else NOT_ALLOWED
+
+
+def _find_present_name(core: Core, caller: Service, name: str) -> str:
+    """Return the name that now leads to the service which `caller` uses as `name`."""
+    used = core.catalog.find_used(caller, name)
+    return name if used is None or used == core.catalog.by_name(name) else core.display_name(used)

@@ -56,6 +56,9 @@ class FakeMembership:
     def member(self, member: MemberId) -> MemberInfo | None:
         return self._info(member) if member in self.names else None
 
+    def member_name(self, member: MemberId) -> str:
+        return self.names.get(member, "")
+
     def nodes(self) -> tuple[NodeInfo, ...]:
         return ()
 
