@@ -348,3 +348,25 @@ def test_a_forged_former_owner_does_not_get_the_name_of_a_transferred_service(gr
     database = create_namesake(group, ada, "database")
     group.transfer(database, ada, ben)
     assert ben.core.catalog.by_name(f"database--{group.get_owner(ada).name}").id == database
+
+
+@pytest.mark.standard
+@pytest.mark.parametrize("event", ["the period ends", "the giver is removed", "an administrator takes over"])
+def test_all_nodes_agree_after_an_acceptance_in_a_partition(group: SimGroup, event: str) -> None:
+    service = leave_with_offer(group)
+    administrator, giver, receiver = group.hosts[:3]
+    group.partition([receiver], [administrator, *group.hosts[3:]])
+    accept(group, service, receiver)
+    owner = receiver
+    if event == "the period ends":
+        skip_days(group, 31)
+    elif event == "the giver is removed":
+        write(group, administrator, RemoveMember(get_member(group, giver)))
+    else:
+        offer(group, service, administrator, administrator)
+        owner = administrator
+    group.heal()
+    group.run(ROUND_S)
+    owners = {host.core.catalog.service(service).owner for host in group.get_up_hosts()}
+    assert owners == {get_member(group, owner)}
+    expect_serving(group, service, 1)
