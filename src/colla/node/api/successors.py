@@ -227,7 +227,7 @@ def resolve_succession(core: Core, choice: SuccessorChoice) -> Succession:
     for name in names:
         if name not in owned:
             text = f"You own no app named {name!r}."
-            raise CollaError("not_found", text, "Run `colla service ls` to list the apps.")
+            raise CollaError("not_found", text, "Run `colla ls` to list the apps.")
     succession = Succession(successor.id, tuple(owned[name] for name in names), choice.appoints)
     succession.check(core)
     return succession
