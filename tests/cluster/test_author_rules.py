@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from dashboard_browser import needs_browser, open_dashboard
 from real_nodes import FAILURE, RealNode, get_replica_locations, make_group
 from waiting import eventually
 
@@ -151,4 +152,18 @@ async def test_the_advised_acceptance_with_trust_runs_the_program(nodes: list[Re
     advice = re.search(r"`colla (handover accept member-of-home3 shop --trust)", shown.text)
     assert advice
     await ben.run_colla(*advice[1].split(), "--yes")
+    await wait_for_hosts(ben, "shop", ben)
+
+
+@needs_browser
+async def test_the_dashboard_accepts_with_trust(nodes: list[RealNode]) -> None:
+    _, ben, eve = nodes
+    await deploy_program(eve, "shop")
+    await ben.run_colla("node", "contribute", "--min-isolation", "nothing-executed")
+    await wait_for_hosts(ben, "shop")
+    await eve.run_colla("service", "set", "shop", "--owner", "member-of-home2")
+    async with open_dashboard(ben) as browser:
+        await browser.tab.get_by_label("Run these apps like my own programs").check()
+        await browser.button("Accept shop").click()
+        await browser.wait_for_text("You have accepted shop.")
     await wait_for_hosts(ben, "shop", ben)

@@ -170,6 +170,29 @@ async def test_an_administrator_takes_the_apps_and_the_domain_with_one_click(nod
 
 
 @needs_browser
+async def test_an_administrator_who_accepted_early_is_asked_to_take_the_domain(nodes: list[RealNode]) -> None:
+    receiver, giver, _ = nodes
+    member = (await receiver.ask(Client.get_node)).member_name
+    for name in ("notes", "blog"):
+        await giver.ask(lambda client, name=name: client.transfer_service(name, member))
+    await receiver.accept_transfer("notes")
+    shown = giver.run_on_terminal("group", "leave", "--successor", member, keys="\nn\n", code=1)
+    assert f"club.example would belong to {member} once {member} accepts" in " ".join(shown.split())
+    await receiver.accept_transfer("blog")
+    left = await giver.run_colla("group", "leave", "--successor", member, "--yes")
+    assert "The administrators would be asked to take it over" in " ".join(left.text.split())
+    async with open_dashboard(receiver) as browser:
+        await browser.wait_for_text(f"The owner of club.example, {GIVER}, is no longer a member.")
+        await browser.confirm("Take it over")
+
+        async def is_taken() -> bool:
+            return (await receiver.ask(Client.list_domains))[0].owner == member
+
+        await eventually(is_taken, "the domain has a new owner")
+    assert (await receiver.ask(Client.list_domains))[0].hosts == {"blog.club.example": "blog"}
+
+
+@needs_browser
 async def test_the_dashboard_accepts_no_list_that_changed_while_it_was_open(nodes: list[RealNode]) -> None:
     _, giver, receiver = nodes
     await giver.run_colla("service", "set", "blog", "--owner", RECEIVER)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from dashboard_browser import open_dashboard
+from dashboard_browser import needs_browser, open_dashboard
 from real_nodes import FAILURE, RealNode, sees_nodes
 from small_nodes import PROGRAM, SmallGroup, hash_content, start_small_group
 from waiting import eventually
@@ -22,12 +22,14 @@ def unwrap(text: str) -> str:
     return " ".join(text.split())
 
 
-async def deploy_stateless(group: SmallGroup, base: Path, app: str, *options: str) -> None:
+async def deploy_stateless(group: SmallGroup, base: Path, app: str, *options: str, uses: str = "") -> None:
     directory = base / app
     directory.mkdir()
     (directory / "app.py").write_text(PROGRAM)
-    (directory / "colla.toml").write_text('command = "python3 app.py"\n')
-    await group.owner.run_colla("deploy", directory, *options)
+    manifest = 'command = "python3 app.py"\n' + (f'uses = ["{uses}"]\n' if uses else "")
+    (directory / "colla.toml").write_text(manifest)
+    grant = ("--grant", f"uses:{uses}") if uses else ()
+    await group.owner.run_colla("deploy", directory, *options, *grant)
 
 
 async def find_offers(node: RealNode) -> dict[str, str]:
@@ -48,8 +50,8 @@ async def test_the_founder_names_a_successor_on_a_terminal(tmp_path: Path) -> No
         attic, shed, _ = group.nodes
         await group.deploy("wiki")
         await group.upload("wiki", "page", b"minutes")
-        await deploy_stateless(group, tmp_path, "site", "--domain", f"www.{DOMAIN}")
         await deploy_stateless(group, tmp_path, "diary", "--audience", "mine")
+        await deploy_stateless(group, tmp_path, "site", "--domain", f"www.{DOMAIN}", uses="diary")
         await attic.run_colla("secret", "set", "site", "TOKEN", stdin="hush")
         await attic.ask(lambda client: client.add_domain(DomainAddRequest(DOMAIN, gateways=("attic",))))
         await wait_until_served(group, "site")
@@ -62,6 +64,7 @@ async def test_the_founder_names_a_successor_on_a_terminal(tmp_path: Path) -> No
         shown = unwrap(attic.run_on_terminal("uninstall", keys=f"{SUCCESSOR}\n\n\ny\n"))
         assert f"{SUCCESSOR} would be offered site, wiki." in shown
         assert "The app diary would stop" in shown
+        assert "site uses diary, which is not offered" in shown
         assert f"This computer is a gateway of {DOMAIN}. Nobody could reach" in shown
         group.owner = shed
         await eventually(lambda: sees_nodes(shed, 2), "attic has left")
@@ -73,6 +76,11 @@ async def test_the_founder_names_a_successor_on_a_terminal(tmp_path: Path) -> No
         (domain,) = await shed.ask(lambda client: client.list_domains())
         assert domain.owner == SUCCESSOR
         assert f"www.{DOMAIN}" in domain.hosts
+
+        await shed.run_colla("handover", "accept", "anna", "--yes")
+        (domain,) = await shed.ask(lambda client: client.list_domains())
+        assert f"www.{DOMAIN}" in domain.hosts
+        await wait_until_served(group, "wiki", "page", hash_content(b"minutes"))
 
 
 async def test_what_cannot_go_on_is_listed_and_can_be_saved(tmp_path: Path) -> None:
@@ -125,6 +133,7 @@ async def test_names_of_an_app_that_was_passed_on_earlier_outlive_its_creator(tm
         assert list(domain.hosts) == [f"www.{DOMAIN}"]
 
 
+@needs_browser
 async def test_the_dashboard_asks_who_takes_over(tmp_path: Path) -> None:
     async with start_small_group(tmp_path, node_count=2) as group:
         attic, shed = group.nodes
@@ -142,6 +151,7 @@ async def test_the_dashboard_asks_who_takes_over(tmp_path: Path) -> None:
         assert list(await find_offers(shed)) == ["site"]
 
 
+@needs_browser
 async def test_an_administrator_takes_over_the_apps_of_removed_members(tmp_path: Path) -> None:
     async with start_small_group(tmp_path) as group:
         attic, shed, barn = group.nodes

@@ -137,20 +137,34 @@ class Succession:
                 yield changed
 
     def describe(self, core: Core) -> Iterator[Loss]:
-        """Yield what becomes of the member's role and domains."""
+        """Yield what becomes of the member's role and domains, and which offered apps lose one they use."""
         me = core.context.require_member()
         successor = core.member_name(self.successor) if self.successor else ""
         if self.appoints:
             yield Loss("handover", successor, f"{successor} would become an administrator.")
         passed = [domain.name for domain in self.list_domain_changes(core) if domain.owner != me]
+        offered = [service for service in _list_own_services(core) if self.find_receiver(service)]
+        has_offers = any(self.find_receiver(service) == self.successor for service in offered)
         for domain in core.domains.list_all():
             if domain.owner != me:
                 continue
             if domain.name in passed:
                 yield Loss("handover", domain.name, f"The domain {domain.name} would belong to {successor}.")
+            elif self.successor and has_offers and may_change(core.membership, self.successor):
+                text = f"The domain {domain.name} would belong to {successor} once {successor} accepts."
+                yield Loss("handover", domain.name, text)
             else:
-                text = f"The domain {domain.name} would have no owner until an administrator names one."
+                text = (
+                    f"The domain {domain.name} would have no owner. The administrators would be asked to "
+                    "take it over."
+                )
                 yield Loss("domain", domain.name, text)
+        for service in offered:
+            for used in filter(None, map(core.catalog.by_name, service.specification.services_used)):
+                if used.owner == me and self.find_receiver(used) is None:
+                    name = core.display_name(service)
+                    text = f"{name} uses {core.display_name(used)}, which is not offered and would stop."
+                    yield Loss("services", name, text)
 
     async def carry_out(self, node: NodeComponents, *, force: bool) -> None:
         """Write the offers, the changes to domains and the role. A repetition writes only what is missing.
