@@ -8,9 +8,11 @@ by the payload, which binds the record to its group without carrying the id.
 from __future__ import annotations
 
 from functools import total_ordering
+from typing import Any
 
 import msgspec
 
+from colla.model.compatibility import drop_unknown
 from colla.model.errors import DECODE_ERRORS
 from colla.model.ids import GroupId, LogId, NodeId, digest
 from colla.model.keys import SIGNATURE_BYTES, SecretKey, verify
@@ -98,6 +100,7 @@ class RecordPayload(msgspec.Struct, frozen=True, array_like=True):
         stamp: The timestamp that picks the winner among concurrent records of the key.
         seen: A version vector of the key's records that the author knew.
         body: The encoded value, whose format the log's topic defines.
+        min_protocol: The lowest protocol that understands the whole body, or 0 (see `compatibility`).
     """
 
     log: LogName
@@ -106,6 +109,7 @@ class RecordPayload(msgspec.Struct, frozen=True, array_like=True):
     stamp: Stamp
     seen: tuple[SeenEntry, ...]
     body: bytes
+    min_protocol: int = 0
 
 
 class SignedRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -128,11 +132,14 @@ class Record(msgspec.Struct, frozen=True):
         signed: The original bytes and signature, which are what is stored and forwarded.
         content: The decoded payload.
         digest: The first 16 bytes of the payload's hash, which identify the record.
+        is_too_new: Whether it needs a newer protocol than this node's. `body` is then only the known part.
+            Any author can claim that, so a view must first decide whether the author may write the key.
     """
 
     signed: SignedRecord
     content: RecordPayload
     digest: bytes
+    is_too_new: bool = False
 
     @property
     def log(self) -> LogName:
@@ -157,6 +164,10 @@ class Record(msgspec.Struct, frozen=True):
     @property
     def body(self) -> bytes:
         return self.content.body
+
+    @property
+    def min_protocol(self) -> int:
+        return self.content.min_protocol
 
     @property
     def size(self) -> int:
@@ -201,6 +212,22 @@ def _parse(payload: bytes, signature: bytes) -> Record:
     if content.number < 1 or len(signature) != SIGNATURE_BYTES:
         raise ValueError("malformed record: invalid sequence number or signature length")
     return Record(SignedRecord(payload, signature), content, digest(payload)[:16])
+
+
+def read_known_part(record: Record, body_type: Any, protocol: int) -> Record:
+    """Return the record as a node that speaks `protocol` reads it. Its signed bytes stay the same.
+
+    Args:
+        body_type: The type of its body, or None if the body is not MessagePack or its kind is unknown.
+    Raises:
+        ValueError: The record is too new, and its body has no known part.
+    """
+    if record.min_protocol <= protocol:
+        return record
+    content = record.content
+    if body_type is not None and content.body:
+        content = msgspec.structs.replace(content, body=drop_unknown(content.body, body_type))
+    return Record(record.signed, content, record.digest, is_too_new=True)
 
 
 def verify_record(group: GroupId, signed: SignedRecord) -> Record:

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import msgspec
 
+from colla.model.formats import PEER_PROTOCOL_VERSION
+
 
 class IterationConfig(msgspec.Struct, frozen=True):
     """Settings for running all periodic tasks, such as failure detection, in fixed rounds called iterations.
@@ -60,6 +62,8 @@ class RecordConfig(msgspec.Struct, frozen=True):
     one node's numbered sequence of records in one category. Each field has its own description.
     """
 
+    protocol_version: int = PEER_PROTOCOL_VERSION
+    """The newest protocol that this node understands. Only a simulation of mixed versions sets another."""
     body_bytes_max: int = 48 * 1024
     """The largest record body, in bytes."""
     seen_entries_max: int = 64

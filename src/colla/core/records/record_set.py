@@ -8,6 +8,7 @@ Invariants:
 - Only verified records are stored, and no sequence number is signed twice.
 - All changes of one step are written in one atomic `Persist`, before any message that reports them.
 - No author's records are stored beyond its quotas.
+- A record that is too new is stored and forwarded whole. The views get its known part, marked as too new.
 - A record's key on disk is its hash, so corruption is detected at startup. The topic's frontiers are then
   reset, and anti-entropy restores the lost records.
 """
@@ -39,6 +40,7 @@ from colla.core.records.topic import (
     NO_QUOTA,
     NUMBER_MAX,
     UNLIMITED,
+    BodyTypes,
     InventoryPage,
     LogFrontier,
     LogSegment,
@@ -54,6 +56,7 @@ from colla.core.records.topic import (
     parse_and_check_bounds,
     undominated,
 )
+from colla.model.compatibility import too_new_error
 from colla.model.errors import CollaError, InvariantViolationError, disk_full_error
 from colla.model.ids import RANDOM_ID_BYTES, LogId, NodeId, digest, random_id, short_id
 from colla.model.keys import verify
@@ -114,6 +117,7 @@ class RecordSet:
         tombstone: str = "",
         retention: StreamRetention | None = None,
         quota: RecordQuota = NO_QUOTA,
+        body_types: BodyTypes | None = None,
     ) -> None:
         """Start storing the records of `topic`, a category of metadata, and load those that are on disk.
 
@@ -126,10 +130,12 @@ class RecordSet:
                 "".
             retention: If given, only each author's newest records are kept, within these limits.
             quota: The limits on each author's records.
+            body_types: Decides a record's minimum protocol, and the known part of one that is too new.
         """
         if topic in self._topics:
             raise InvariantViolationError(f"the topic {topic} is registered twice")
-        held = self._topics[topic] = TopicRecords(topic, validate, tombstone, self._config, retention, quota)
+        held = TopicRecords(topic, validate, body_types or {}, tombstone, self._config, retention, quota)
+        self._topics[topic] = held
         drops: list[DiskWrite] = []
         for (of_topic, slot), signed in self._durable.records.items():
             if of_topic == topic and not self._restore(held, slot, signed):
@@ -148,6 +154,13 @@ class RecordSet:
             record = parse_and_check_bounds(signed, self._config)
         except ValueError:
             return False
+        if record.min_protocol:
+            # It may have been too new when it arrived, and then only its known part was validated.
+            known = _try_read(topic, record)
+            if known is None:
+                topic.has_dropped = True
+                return True
+            record = known
         if topic.quota.earliest_logs or self._free_slot_for_log(topic, record.log, _PendingChanges()):
             topic.add(record)
             held = topic.get_or_create_log(record.log)
@@ -333,7 +346,7 @@ class RecordSet:
             The new records, and the id of their `Persist` effect.
         Raises:
             CollaError: `disk_full`, `not_ready` if the topic is not writable yet, `too_large` for an
-                oversized body, or `quota_reached`.
+                oversized body, `quota_reached`, or `format_too_new` if a record in `reissued` is too new.
         """
         if self._outbox.disk_full:
             raise disk_full_error()
@@ -343,6 +356,8 @@ class RecordSet:
                 "This node has just started and has not reached any other node yet.",
                 "Try again in a few seconds.",
             )
+        if any(record.is_too_new for record in reissued):
+            raise too_new_error("A record that this change must copy")
         bytes_max = min(self._config.body_bytes_max, self._topic(topic).quota.body_bytes_max)
         for key, body in items:
             if len(body) > bytes_max:
@@ -385,9 +400,12 @@ class RecordSet:
         return self._sign(RecordPayload(log, number, key, stamp, seen, body), merge)
 
     def _sign(self, payload: RecordPayload, merge: _PendingChanges) -> Record:
-        record = sign_record(self.identity.group, self.identity.secret, payload)
+        topic = self._topic(payload.log.topic)
         try:
-            self._topic(payload.log.topic).validate(record)
+            min_protocol = topic.find_min_protocol(payload.key, payload.body)
+            payload = msgspec.structs.replace(payload, min_protocol=min_protocol)
+            record = sign_record(self.identity.group, self.identity.secret, payload)
+            topic.validate(record)
         except ValueError as error:
             raise InvariantViolationError(
                 f"this node wrote a record that no node accepts: {error}"
@@ -504,9 +522,10 @@ class RecordSet:
             return None
         if self._is_known_or_superseded(record):
             return None
-        fault = self._rejection_reason(record, topics)
-        if fault is None:
-            return record
+        outcome = self._check_record(record, topics)
+        if isinstance(outcome, Record):
+            return outcome
+        fault: RecordFault = outcome
         if fault == "over_quota":
             # The author is at fault, not the node that forwarded the record.
             self._report_over_quota(record.log.node)
@@ -526,8 +545,8 @@ class RecordSet:
             return held is not None and record.digest in held
         return record.digest in held or (record.number <= held.frontier and held.is_superseded(record))
 
-    def _rejection_reason(self, record: Record, topics: Sequence[str] | None) -> RecordFault | None:
-        """Return why the record cannot be stored, or None if it can."""
+    def _check_record(self, record: Record, topics: Sequence[str] | None) -> Record | RecordFault:
+        """Return the record as the views will get it, or why it cannot be stored."""
         topic = self._topics.get(record.log.topic)
         node = record.log.node
         if topic is None or (topics is not None and record.log.topic not in topics):
@@ -538,17 +557,15 @@ class RecordSet:
             return "bad_signature"
         if record.number > topic.quota.numbers_max or len(record.body) > topic.quota.body_bytes_max:
             return "over_quota"
-        is_valid = self.quarantine.try_read(
-            "the record", record.digest, lambda: _is_valid(topic, record), False
-        )
-        if not is_valid:
+        known = self.quarantine.try_read("the record", record.digest, lambda: _try_read(topic, record), None)
+        if known is None:
             return "invalid_body"
         if topic.is_family_tombstone(record.log, record.key):
             self.recheck_quotas()
         elif not self._byte_quotas.has_capacity(node, record.size, topic):
             self._over_quota[node, topic.name] = None
             return "over_quota"
-        return None if self._byte_quotas.charge_unknown_author(record) else "unknown_author"
+        return known if self._byte_quotas.charge_unknown_author(record) else "unknown_author"
 
     def _reject(self, reason: str, merge: _PendingChanges) -> None:
         merge.rejected += 1
@@ -827,12 +844,11 @@ class _PendingChanges:
         self.frontiers.setdefault(held.log, (held, held.frontier))
 
 
-def _is_valid(topic: TopicRecords, record: Record) -> bool:
+def _try_read(topic: TopicRecords, record: Record) -> Record | None:
     try:
-        topic.validate(record)
+        return topic.read(record)
     except (ValueError, RecursionError):
-        return False
-    return True
+        return None
 
 
 def is_log_position_entry(entry_name: str) -> bool:

@@ -15,13 +15,24 @@ Among a key's undominated records, the later timestamp wins, and then the higher
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any
 
 import msgspec
 
 from colla.core.contract.config import QuotaConfig, RecordConfig
+from colla.model.compatibility import find_min_protocol
 from colla.model.ids import KEY_BYTES, RANDOM_ID_BYTES, LogId, NodeId, digest
-from colla.model.record import LogName, Record, RecordKey, SeenEntry, SignedRecord, Stamp, parse_record
+from colla.model.record import (
+    LogName,
+    Record,
+    RecordKey,
+    SeenEntry,
+    SignedRecord,
+    Stamp,
+    parse_record,
+    read_known_part,
+)
 
 NUMBER_MAX = 2**53
 WALL_MS_MAX = 2**48
@@ -42,6 +53,8 @@ UNLIMITED = NUMBER_MAX
 _encoder = msgspec.msgpack.Encoder()
 
 RecordValidator = Callable[[Record], None]
+BodyTypes = Mapping[str, Any]
+"""The type of the body of each kind of record in a topic, where that is MessagePack."""
 
 
 class TopicRecords:
@@ -61,6 +74,7 @@ class TopicRecords:
         self,
         name: str,
         validate: RecordValidator,
+        body_types: BodyTypes,
         tombstone: str,
         config: RecordConfig,
         retention: StreamRetention | None,
@@ -68,13 +82,14 @@ class TopicRecords:
     ) -> None:
         self.name = name
         self.validate = validate
+        self._body_types = body_types
         self.retention = retention
         self.quota = quota
         self.bytes_of: dict[NodeId, int] = {}
         """The bytes stored for each author."""
         self.bytes_held = 0
         self.has_dropped = False
-        """Whether any record was dropped as over quota."""
+        """Whether any record was dropped as over quota, or as invalid after an upgrade."""
         self._tombstone = tombstone
         self._config = config
         self._logs: dict[LogName, StoredLog] = {}
@@ -84,6 +99,24 @@ class TopicRecords:
         self._highest: dict[LogId, int] = {}
         self._logs_of: dict[NodeId, list[StoredLog]] = {}
         self._contents: bytes | None = None
+
+    def read(self, record: Record) -> Record:
+        """Return a record as the views of this node get it, which differs only if it is too new.
+
+        Raises:
+            ValueError: The body, or its known part, is invalid.
+        """
+        body_type = self._body_types.get(record.key.kind)
+        record = read_known_part(record, body_type, self._config.protocol_version)
+        self.validate(record)
+        return record
+
+    def find_min_protocol(self, key: RecordKey, body: bytes) -> int:
+        """Return the lowest protocol that understands `body`. Raises `ValueError` if that is malformed."""
+        body_type = self._body_types.get(key.kind)
+        if body_type is None or not body:
+            return 0
+        return find_min_protocol(msgspec.msgpack.decode(body, type=body_type))
 
     def find(self, log: LogName) -> StoredLog | None:
         """Return what this node stores of `log` (one node's sequence of records), or None if unknown."""
@@ -199,7 +232,7 @@ class TopicRecords:
             return None
         # Share one `Log` object among all its records to save memory, since a stream has many small ones.
         content = msgspec.structs.replace(record.content, log=held.log)
-        record = Record(record.signed, content, record.digest)
+        record = msgspec.structs.replace(record, content=content)
         replaced = held.add(record)
         self._by_key.setdefault(record.key, []).append(record)
         self._account_size(record, 1)
@@ -727,6 +760,8 @@ def parse_and_check_bounds(signed: SignedRecord, config: RecordConfig) -> Record
         raise ValueError("the sequence number is out of range")
     if not (0 <= content.stamp.wall_ms <= WALL_MS_MAX and 0 <= content.stamp.counter <= COUNTER_MAX):
         raise ValueError("the timestamp is out of range")
+    if not 0 <= content.min_protocol <= COUNTER_MAX:
+        raise ValueError("the minimum protocol is out of range")
     _check_seen(record, config.seen_entries_max)
     return record
 

@@ -49,6 +49,7 @@ from colla.core.services.release_records import (
     KIND_FALLBACK,
     KIND_RELEASE,
     ReleaseId,
+    ReleaseReportBody,
     decode_release_report,
 )
 from colla.model.domains import DOMAINS_MAX
@@ -302,6 +303,22 @@ class SecretBody(msgspec.Struct, frozen=True, array_like=True):
     coauthors: tuple[Author, ...] = ()
 
 
+_BODY_TYPES = {
+    KIND_SPEC: SpecificationBody,
+    KIND_BEFORE: SpecificationBody,
+    KIND_FALLBACK: FallbackBody,
+    KIND_RELEASE: ReleaseReportBody,
+    KIND_WANTED: ActivationBody,
+    KIND_REPLICAS: ReplicaCountBody,
+    KIND_OFFERED: TransferOfferBody,
+    KIND_ADOPTED: TransferBody,
+    KIND_DELEGATES: DelegatesBody,
+    KIND_RUNS_ON: AllowedNodesBody,
+    KIND_SIZE: DefaultSizeBody,
+    KIND_HOSTS: AcceptedHostsBody,
+    KIND_ORIGIN: VolumeOrigin,
+    KIND_SECRET: SecretBody,
+}
 _decode_specification = msgspec.msgpack.Decoder(SignedSpecification).decode
 decode_spec = msgspec.msgpack.Decoder(SpecificationBody).decode
 """Like the other decoders below, this raises `ValueError` for a malformed body."""
@@ -463,4 +480,6 @@ def register_catalog(record_set: RecordSet, quota: RecordQuota = NO_QUOTA) -> No
 
     The store then validates each such record, and applies `quota` to limit how much authors may write.
     """
-    record_set.register(TOPIC_CATALOG, check_record, tombstone=KIND_TOMBSTONE, quota=quota)
+    record_set.register(
+        TOPIC_CATALOG, check_record, tombstone=KIND_TOMBSTONE, quota=quota, body_types=_BODY_TYPES
+    )

@@ -1,0 +1,173 @@
+"""Lets a node recognize a value that a newer colla wrote, and read the part of it that it knows.
+
+A release marks each new field or value that an older node must not ignore with `Since`. A writer stores the
+resulting *minimum protocol* beside the value. A reader whose own protocol is lower finds the value *too new*.
+It may obey what the value restricts, but it must not grant anything by it, run it or write it again.
+docs/reference/compatibility.md has the rules for maintainers.
+
+Invariants:
+- A value that uses nothing new has the minimum protocol 0, whichever release wrote it.
+
+Source: the minimum reader version in Delta Lake's transaction protocol (Armbrust et al., 2020).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import cache
+from types import UnionType
+from typing import Annotated, Any, NamedTuple, Union, get_args, get_origin
+
+import msgspec
+from msgspec.structs import FieldInfo
+
+from colla.model.errors import DECODE_ERRORS, CollaError
+
+
+class Since(NamedTuple):
+    """Marks a field as one that nodes below `protocol` must not ignore: `Annotated[int, Since(20)]`.
+
+    The mark counts while the field differs from its default. With `values`, the field itself is old, and the
+    mark counts only while the field is or contains one of these.
+    """
+
+    protocol: int
+    values: tuple[object, ...] = ()
+
+
+def find_min_protocol(value: object) -> int:
+    """Return the lowest protocol that understands all of a value, or 0 if every one does."""
+    needed = [find_min_protocol(item) for item in _list_items(value)]
+    if isinstance(value, msgspec.Struct):
+        for field, mark in _list_marks(type(value)):
+            if _uses_mark(getattr(value, field.name), field, mark):
+                needed.append(mark.protocol)
+    return max(needed, default=0)
+
+
+def _list_items(value: object) -> tuple[object, ...]:
+    """Return the values directly within a struct or a collection."""
+    if isinstance(value, msgspec.Struct):
+        return msgspec.structs.astuple(value)
+    if isinstance(value, dict):
+        return (*value, *value.values())
+    return tuple(value) if isinstance(value, list | tuple) else ()
+
+
+def _uses_mark(value: object, field: FieldInfo, mark: Since) -> bool:
+    if mark.values:
+        return value in mark.values or any(item in mark.values for item in _list_items(value))
+    return value != _get_default(field)
+
+
+def _get_default(field: FieldInfo) -> object:
+    return field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
+
+
+@cache
+def _list_fields(kind: type[msgspec.Struct]) -> tuple[FieldInfo, ...]:
+    return msgspec.structs.fields(kind)
+
+
+@cache
+def _list_marks(kind: type[msgspec.Struct]) -> tuple[tuple[FieldInfo, Since], ...]:
+    return tuple((field, mark) for field in _list_fields(kind) for mark in _iter_marks(field.type))
+
+
+def _iter_marks(annotation: object) -> Iterator[Since]:
+    if isinstance(annotation, Since):
+        yield annotation
+    for argument in get_args(annotation):
+        yield from _iter_marks(argument)
+
+
+def drop_unknown(encoded: bytes, kind: Any) -> bytes:
+    """Return MessagePack that decodes as `kind`, with the default in each field that has an unknown value.
+
+    Use it only for a value that is too new. A default can permit more than the value that it replaces.
+
+    Raises:
+        ValueError: The bytes are malformed, or a field without a default has an unknown value.
+    """
+    try:
+        return msgspec.msgpack.encode(_keep_known(msgspec.msgpack.decode(encoded), kind))
+    except DECODE_ERRORS as error:
+        raise ValueError(f"not even its known part can be read: {error}") from None
+
+
+def _keep_known(raw: object, kind: Any) -> object:
+    """Return the part of an untyped value that fits `kind`. Raises `msgspec.ValidationError` if none does."""
+    try:
+        msgspec.convert(raw, kind, builtin_types=(bytes,))
+    except msgspec.ValidationError:
+        for alternative in _iter_alternatives(kind):
+            # The original error is raised below if no alternative fits.
+            with suppress(msgspec.ValidationError):
+                known = _keep_known_items(raw, alternative)
+                msgspec.convert(known, kind, builtin_types=(bytes,))
+                return known
+        raise
+    return raw
+
+
+def _iter_alternatives(kind: Any) -> Iterator[Any]:
+    """Yield the members of a union, or the type itself, without their annotations."""
+    if get_origin(kind) is Annotated:
+        yield from _iter_alternatives(get_args(kind)[0])
+    elif get_origin(kind) in (Union, UnionType):
+        for member in get_args(kind):
+            yield from _iter_alternatives(member)
+    else:
+        yield kind
+
+
+def _keep_known_items(raw: object, kind: Any) -> object:
+    """Apply `_keep_known` within a struct or a collection, and return any other value unchanged."""
+    origin = get_origin(kind)
+    arguments = get_args(kind)
+    if origin is dict and isinstance(raw, dict):
+        return {key: _keep_known(item, arguments[1]) for key, item in raw.items()}
+    is_sequence = origin is list or (origin is tuple and arguments[-1] is Ellipsis)
+    if is_sequence and isinstance(raw, list):
+        return [_keep_known(item, arguments[0]) for item in raw]
+    if origin is None and isinstance(kind, type) and issubclass(kind, msgspec.Struct):
+        return _keep_known_fields(raw, kind)
+    return raw
+
+
+def _keep_known_fields(raw: object, kind: type[msgspec.Struct]) -> object:
+    config = kind.__struct_config__
+    fields = _list_fields(kind)
+    if isinstance(raw, list):
+        tag = [] if config.tag is None else [config.tag]
+        if raw[: len(tag)] != tag:
+            return raw
+        known: list[object] = list(tag)
+        for field, item in zip(fields, raw[len(tag) :], strict=False):
+            try:
+                known.append(_keep_known(item, field.type))
+            except msgspec.ValidationError:
+                if field.required:
+                    raise
+                known.append(msgspec.to_builtins(_get_default(field), builtin_types=(bytes,)))
+        return known
+    if not isinstance(raw, dict) or (config.tag is not None and raw.get(config.tag_field) != config.tag):
+        return raw
+    table = dict(raw)
+    for field in fields:
+        if field.encode_name in table:
+            try:
+                table[field.encode_name] = _keep_known(table[field.encode_name], field.type)
+            except msgspec.ValidationError:
+                del table[field.encode_name]
+    return table
+
+
+def too_new_error(subject: str) -> CollaError:
+    """Return the error `format_too_new` for `subject`, which starts the message, as in "The service wiki"."""
+    return CollaError(
+        "format_too_new",
+        f"{subject} uses something that this version of colla does not know.",
+        "Upgrade colla on this node, or use a node that has a newer version. Nothing was changed.",
+    )
