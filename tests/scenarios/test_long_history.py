@@ -224,10 +224,10 @@ def test_members_stay_when_an_inviter_of_more_than_a_thousand_leaves() -> None:
     group = SimGroup(1)
     founder = group[0]
     history = continue_history(group)
-    doorkeeper = history.admit(history.founder)
-    history.promote(history.founder, doorkeeper)
+    contact = history.admit(history.founder)
+    history.promote(history.founder, contact)
     for _ in range(1100):
-        history.admit(history.founder, by=doorkeeper)
+        history.admit(history.founder, by=contact)
     restart_with(founder, history.records)
     core = founder.core
     departure = history.write(history.founder, core.administering.leave(founder.clock.now()))
