@@ -239,3 +239,22 @@ def test_secrets_outlive_the_nodes_of_whoever_set_them(is_stopped):
     group.crash(founder, runner)
     group.call(receiver, SetActive(service, True))
     group.run_until(lambda: all_have(group, service, 1, PASSWORD="one"), 60.0, "the new owner has the key")
+
+
+def test_the_owners_later_node_sends_the_keys_before_the_failed_runner_counts_as_offline():
+    group, service = shop(ElectionKind.HASHING, replicas=1)
+    founder = group[0]
+    set_secrets(group, service, PASSWORD="one")
+    group.run_until(lambda: all_have(group, service, 1, PASSWORD="one"), 20.0, "it starts with its secret")
+    (runner,) = group.get_serving_hosts(service)
+    later = group.join_own_host(founder)
+    later.contribute(msgspec.structs.replace(later.settings.contribution, paused=True))
+    group.run(10.0)
+    group.crash(founder)
+    group.run(20.0)
+
+    group.crash(runner)
+    group.run_until(lambda: all_have(group, service, 1, PASSWORD="one"), 60.0, "another node runs it")
+    history = why(group, service, later)
+    assert "accepted a spare replica" in history
+    assert "failed on" not in history

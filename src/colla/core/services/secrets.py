@@ -565,9 +565,10 @@ def relay_keys_query(context: Context, mastership: Mastership | None, peer: Node
     holders = [node for node in dict.fromkeys(possible_holders) if node != peer and present(node)]
     if not holders:
         context.outbox.send(peer, KeysResponse(query.service, b""))
-        # A node of the owner may have fetched the keys, or have them from a recovery file.
-        owned = [node.id for node in context.membership.nodes() if node.member == service.owner]
-        holders = [node for node in owned if node != peer and present(node)]
+    # A node of the owner may have fetched the keys, or have them from a recovery file. It is asked along with
+    # the others, because a holder that has just failed still counts as online.
+    owned = [node.id for node in context.membership.nodes() if node.member == service.owner]
+    holders += [node for node in owned if node != peer and node not in holders and present(node)]
     count = min(context.config.secrets.holders_asked_max, len(holders))
     first = (query.attempt - 1) * count
     order = KeyDeliveryOrder(query.service, query.secrets, peer)
