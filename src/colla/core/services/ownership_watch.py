@@ -29,7 +29,7 @@ from colla.core.services.catalog_records import (
     decode_transfer_offer,
 )
 from colla.model.errors import DECODE_ERRORS
-from colla.model.ids import MemberId, NodeId, ServiceId, short_id
+from colla.model.ids import MemberId, NodeId, ServiceId
 from colla.model.service import Service
 
 ENTRY_PREFIX: Final = "lost/"
@@ -160,7 +160,7 @@ class OwnershipWatch:
         node = transfer.log.node
         text = (
             f"{_describe_signer(self._context, node, author.member)} transferred {before.name} from "
-            f"{_name_member(self._context, before.owner)} to {_name_member(self._context, owner)}"
+            f"{membership.member_name(before.owner)} to {membership.member_name(owner)}"
         )
         self._context.outbox.notify("service_transferred", text, service=before.id, node=node)
 
@@ -222,9 +222,4 @@ def _has_given_away(records: ServiceRecords, member: MemberId, transfer_number: 
 
 def _describe_signer(context: Context, node: NodeId, member: MemberId) -> str:
     """Return "MEMBER on NODE"."""
-    return f"{_name_member(context, member)} on {context.node_name(node)}"
-
-
-def _name_member(context: Context, member: MemberId) -> str:
-    info = context.membership.member(member)
-    return info.name if info is not None else short_id(member)
+    return f"{context.membership.member_name(member)} on {context.node_name(node)}"
