@@ -469,20 +469,26 @@ def describe_invite(
 async def _revoke_invite(call: ApiCall[None]) -> GroupChangeResponse:
     """Revoke the invite whose id starts with the given prefix."""
     prefix = call.path["id"].lower()
-    found = [
-        (author, join_token)
-        for author, join_token, _ in call.core.membership.join_tokens()
+    found = {
+        (author, join_token): status
+        for author, join_token, status in call.core.membership.join_tokens()
         if join_token.hex().startswith(prefix)
-    ]
-    if len(prefix) < JOIN_TOKEN_ID_HEX_MIN or len(found) != 1:
+    }
+    ids = {join_token.hex()[:JOIN_TOKEN_ID_HEX] for _, join_token in found}
+    if len(prefix) < JOIN_TOKEN_ID_HEX_MIN or len(ids) != 1:
         text = "No invite has" if not found else "Several invites have"
         raise CollaError(
             "not_found", f"{text} an id that starts with {prefix!r}.", "Run `colla invite ls` to list them."
         )
     tokens = list_recovery_tokens(call.core.membership, time.time())
-    changed: GroupChanged = await call.submit(RevokeJoinToken(*found[0]))
-    ended = [token for token in tokens if (token.node, token.key) == found[0]]
-    return GroupChangeResponse(changed.copies, tuple(describe_ended_file(call.core, file) for file in ended))
+    # A modified node can record a token with the ID of another, which must not keep that from being revoked.
+    me = call.core.context.require_member()
+    unrevoked = [token_id for token_id, status in found.items() if not status.revoked]
+    own = [token_id for token_id in unrevoked if found[token_id].offer.inviter == me]
+    targets = own or unrevoked or list(found)
+    changes: list[GroupChanged] = [await call.submit(RevokeJoinToken(*target)) for target in targets]
+    ended = [describe_ended_file(call.core, token) for token in tokens if (token.node, token.key) in targets]
+    return GroupChangeResponse(min(changed.copies for changed in changes), tuple(ended))
 
 
 @routes.post(

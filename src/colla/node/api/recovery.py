@@ -117,8 +117,11 @@ async def _finish_recovery(call: ApiCall[RecoveryFileText]) -> list[Finding]:
     """Revoke the file that was used, and end the recovery. Return warnings about what is left to do."""
     recovery = call.node.recovery
     token = recovery.list_tokens().get(recovery.used_file)
-    if token and token.is_valid:
-        await call.submit(RevokeJoinToken(token.node, token.key))
+    # A modified node of the member may have recorded further tokens with the file's ID.
+    for copy in list_recovery_tokens(call.core.membership, time.time()) if token else ():
+        is_own = copy.member == call.core.context.require_member()
+        if is_own and copy.is_valid and format_file_id(copy.key) == recovery.used_file:
+            await call.submit(RevokeJoinToken(copy.node, copy.key))
     await recovery.finish()
     if token:
         return []

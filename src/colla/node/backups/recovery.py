@@ -180,7 +180,8 @@ class RecoveryService:
         """Return the tokens of the local member's recovery files, valid or not, by their IDs."""
         core = self._core()
         me = core.membership.owner_of(core.identity.node)
-        tokens = list_recovery_tokens(core.membership, time.time())
+        # A modified node can record a token with the ID of a valid file, which must not hide that file.
+        tokens = sorted(list_recovery_tokens(core.membership, time.time()), key=lambda token: token.is_valid)
         return {format_file_id(token.key): token for token in tokens if token.member == me}
 
     def list_valid_files(self) -> list[str]:
