@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -16,9 +17,20 @@ from colla.core.members.admission import (
     PROTOCOL_VERSIONS,
     HandshakeHello,
     MembershipProof,
+    RemovalProof,
     compute_group_proof,
 )
-from colla.core.members.facts import LogPosition, MembershipFact, RenameBody, parse_fact
+from colla.core.members.facts import (
+    AdmissionBody,
+    JoinTokenBody,
+    LogPosition,
+    MembershipFact,
+    NodeRemovalBody,
+    RenameBody,
+    add_node_signature,
+    parse_fact,
+    sign_claim,
+)
 from colla.core.members.proofs import paginate_proof
 from colla.core.members.requests import (
     CreateJoinToken,
@@ -29,7 +41,10 @@ from colla.core.members.requests import (
 )
 from colla.core.members.resolution import MembershipResolver
 from colla.core.records.record_set import storage_key
-from colla.model.record import TOPIC_MEMBERSHIP, Record
+from colla.core.records.topic import log_name
+from colla.model.ids import LogId
+from colla.model.keys import SecretKey
+from colla.model.record import TOPIC_MEMBERSHIP, LogName, Record
 from sim.group import SimGroup
 from sim.host import SimHost
 from sim.network import BROADBAND
@@ -218,6 +233,76 @@ def test_a_removed_node_cannot_pass_off_its_own_records_as_a_long_proof(is_backd
     present_proof(group, founder, accomplice, history.records)
     assert [effect.reason for _, effect in ears.get_host(CloseLink)] == ["proof_too_long"]
     assert founder.core.membership.fingerprint() == before
+
+
+def steal_key_after_departure(group: SimGroup, host: SimHost) -> LongHistory:
+    """Let `host` leave. Return a history that is written with its key, in a log that sorts first."""
+    owner = group.get_owner(host).id
+    group.run(2.0)
+    group.call(host, LeaveGroup())
+    group.run(5.0)
+    host.kill()
+    history = LongHistory(group.group, host.settings.identity.secret, owner, group[0].clock.now().wall_s)
+    history.founder.log = LogName(host.node, LogId(bytes(16)), TOPIC_MEMBERSHIP)
+    return history
+
+
+@pytest.mark.standard
+@pytest.mark.parametrize("route", ["long proof", "proof of removal"])
+def test_the_key_of_a_node_that_left_cannot_exclude_the_nodes_that_it_admitted(route: str) -> None:
+    group = start_sim_group(2)
+    founder, old = group.hosts
+    new = group.join_own_host(old)
+    history = steal_key_after_departure(group, old)
+    before = founder.core.membership.fingerprint()
+    padding = tuple(number.to_bytes(16) for number in range(1000))
+    for _ in range(20):
+        history.write(history.founder, NodeRemovalBody(old.node, "", 0.0, (), padding, ()))
+    if route == "long proof":
+        present_proof(group, founder, history.founder, history.records)
+    else:
+        new.post(LinkOpened(old.node, ("10.9.9.9:1",)))
+        group_proof = compute_group_proof(group.group, old.node, new.node)
+        inject_message(new, old.node, HandshakeHello(group_proof, PROTOCOL_VERSIONS, 1, b"other"))
+        inject_message(new, old.node, RemovalProof((history.records[0].signed,), True))
+    group.run(5.0)
+    assert founder.core.membership.node(new.node) is not None
+    assert founder.core.membership.fingerprint() == before
+
+
+@pytest.mark.standard
+def test_the_key_of_a_member_who_left_cannot_bring_that_member_back() -> None:
+    group = start_sim_group(2)
+    founder, old = group.hosts
+    history = steal_key_after_departure(group, old)
+    thief = history.founder
+    token = SecretKey(old.node)
+    ghost = history.make_person(SecretKey(founder.node), thief.member)
+    claim = sign_claim(group.group, token, old.node, ghost.node, "ghost", None, "")
+    history.write(thief, JoinTokenBody(token.public, thief.member, 1e12, True))
+    admission = history.write(thief, AdmissionBody(add_node_signature(group.group, claim, ghost.secret), 0.0))
+    seen = (LogPosition(log_name(thief.log), thief.number),)
+    history.write(thief, NodeRemovalBody(old.node, "", 0.0, seen, (admission.digest,), (), True))
+    present_proof(group, founder, ghost, history.records)
+    assert founder.core.membership.member(thief.member) is None
+
+
+def test_a_stranger_has_only_one_proof_of_removal_resolved_on_a_link(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each empty page of his own proof renews his allowance of messages."""
+    group = SimGroup(1)
+    host = group[0]
+    history = continue_history(group)
+    stranger = history.admit(history.founder).node
+    host.post(LinkOpened(stranger, ("10.9.9.9:1",)))
+    group_proof = compute_group_proof(group.group, stranger, host.node)
+    inject_message(host, stranger, HandshakeHello(group_proof, PROTOCOL_VERSIONS, 1, b"other"))
+    resolve_with = Mock(wraps=host.core.membership.resolve_with)
+    monkeypatch.setattr(host.core.membership, "resolve_with", resolve_with)
+    for page in range(10):
+        inject_message(host, stranger, MembershipProof((), False, page))
+        for _ in range(50):
+            inject_message(host, stranger, RemovalProof((), True))
+    assert resolve_with.call_count == 2
 
 
 def test_members_stay_when_an_inviter_of_more_than_a_thousand_leaves() -> None:

@@ -62,6 +62,7 @@ from colla.core.members.proofs import (
     ProofCollector,
     ProofPage,
     build_proof,
+    omit_records_after_departure,
     paginate_proof,
     select_members_records,
     take_newest,
@@ -632,13 +633,13 @@ class AdmissionController:
         if error_code := proof.add(message.records):
             return self._reject_link(peer, error_code, BAD_PROOF_TEXT)
         may_suffice = message.last or message.page == 0
-        if may_suffice and self._store_if_valid((peer,), proof.records):
+        if may_suffice and self._store_if_valid((peer,), self._list_credible(proof)):
             return [MembershipChanged(), *self._accept(peer, link), *self.on_membership_changed(now)]
         if message.last:
             return self._reject_non_member(peer)
         events: list[InternalEvent] = []
         if proof.held_bytes > self._config.proof_bytes_max:
-            if self._store_members_records(proof):
+            if self._store_members_records(proof, self._list_credible(proof)):
                 events = [MembershipChanged(), *self.on_membership_changed(now)]
             if link.accepted:
                 return events
@@ -674,14 +675,17 @@ class AdmissionController:
         self, link: HandshakeState, records: Sequence[SignedRecord], last: bool
     ) -> list[InternalEvent]:
         """Collect a proof of this node's removal, and store the records only if they do prove it."""
+        if link.has_checked_removal:
+            return []
         proof = link.removal_proof = link.removal_proof or self._make_collector()
         me = self._identity.node
         if proof.add(records) or proof.held_bytes > self._config.proof_bytes_max:
-            link.removal_proof = None
+            link.has_checked_removal = True
             return []
         if not last or self._membership.node(me) is None:
             return []
-        proof_records = proof.records
+        link.has_checked_removal = True
+        proof_records = self._list_credible(proof)
         if me in self._membership.resolve_with(proof_records).nodes:
             return []
         self._record_set.receive([record.signed for record in proof_records])
@@ -823,7 +827,7 @@ class AdmissionController:
         no work to delay, and a removed member must not be able to end all joins by leaving such records.
         """
         if attempt.received.held_bytes > self._config.proof_bytes_max:
-            self._store_members_records(attempt.received)
+            self._store_members_records(attempt.received, attempt.received.records)
         attempt.has_progressed = True
         attempt.until_s = now.boot_s + self._config.join_timeout_s
         self._extend_handshake(peer, link, now)
@@ -925,11 +929,15 @@ class AdmissionController:
         )
         return [tuple(record.signed for record in newest), *pages]
 
-    def _store_members_records(self, proof: ProofCollector) -> bool:
-        """Store the records of an unfinished proof that members wrote. Return whether the roster changed."""
-        extended = self._membership.resolve_with(proof.records)
-        records = select_members_records(proof.records, self._membership.roster, extended)
-        self._record_set.receive([record.signed for record in records])
+    def _list_credible(self, proof: ProofCollector) -> list[Record]:
+        """Return the records of a proof that a node of the group considers. A joining node takes them all."""
+        return omit_records_after_departure(proof.records, self._membership.roster)
+
+    def _store_members_records(self, proof: ProofCollector, records: Sequence[Record]) -> bool:
+        """Store those `records` of an unfinished proof that members wrote. Return if the roster changed."""
+        extended = self._membership.resolve_with(records)
+        selected = select_members_records(records, self._membership.roster, extended)
+        self._record_set.receive([record.signed for record in selected])
         proof.drop_stored()
         return self._membership.refresh()
 
@@ -972,6 +980,7 @@ class HandshakeState:
         message_count: The number of messages received before acceptance, which is limited.
         proof: The records received so far, in pages, of the requested proof of the peer's membership.
         removal_proof: The records received so far, in pages, of a proof that this node was removed.
+        has_checked_removal: Whether that proof has ended. A peer gets one try, because the check is costly.
         has_progressed: Whether a page of `proof` has arrived since the last retry timer.
         is_extended: Whether the peer is one of those that get more time with each page.
         offered: The proofs that the peer has asked for, by the type of their messages.
@@ -986,6 +995,7 @@ class HandshakeState:
     message_count: int = 0
     proof: ProofCollector | None = None
     removal_proof: ProofCollector | None = None
+    has_checked_removal: bool = False
     has_progressed: bool = False
     is_extended: bool = False
     offered: dict[type[PeerMessage], _OfferedProof] = field(default_factory=dict)

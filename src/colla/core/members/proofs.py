@@ -12,7 +12,13 @@ from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
 from colla.core.contract.config import MembershipConfig
-from colla.core.members.facts import ActionSet, iter_indexes, validate_membership_record
+from colla.core.members.facts import (
+    ActionSet,
+    MemberRemovalBody,
+    MembershipFact,
+    iter_indexes,
+    validate_membership_record,
+)
 from colla.core.members.resolution import NodeOwnership, Roster
 from colla.core.records.topic import log_name
 from colla.model.ids import GroupId, NodeId
@@ -98,6 +104,30 @@ def take_newest(records: Sequence[Record], bytes_max: int) -> Sequence[Record]:
         if size > bytes_max:
             return records[index + 1 :]
     return records
+
+
+def omit_records_after_departure(records: Sequence[Record], stored: Roster) -> list[Record]:
+    """Return `records` without those that a node signed after it had left the group by itself.
+
+    Only somebody who has the key of the former node writes such records. Nothing in a second departure shows
+    that it came later, so it could replace the first one, or void the admissions that the first one kept.
+    """
+    taken = {(fact.log, fact.number) for fact in stored.facts}
+    actions = (stored.facts[index] for index in iter_indexes(stored.roles.valid))
+    left = {fact.author for fact in actions if _is_departure(fact, stored)}
+    return [
+        record
+        for record in records
+        if record.log.node not in left
+        or (stored.writer(record) is not None and (log_name(record.log), record.number) not in taken)
+    ]
+
+
+def _is_departure(fact: MembershipFact, roster: Roster) -> bool:
+    """Return whether a record removes its own author. The member's other nodes may still contest it."""
+    if isinstance(fact.body, MemberRemovalBody):
+        return roster.roles.ownership_of(fact.author) == (fact.author, fact.body.member)
+    return fact.is_own_removal
 
 
 def select_members_records(records: Sequence[Record], stored: Roster, extended: Roster) -> list[Record]:
