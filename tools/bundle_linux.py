@@ -76,7 +76,7 @@ def build_linux_bundle(platform: str, version: str, directory: Path) -> bytes:
         check_glibc(find_binaries(directory))
     script = (ROOT / "tools" / "installer.sh").read_text("ascii")
     script = script.replace("@SYSTEM@", f"Linux {machine}").replace("@GLIBC@", glibc)
-    header = BundleHeader(version, platform, f"Linux {machine} with glibc {glibc} or newer")
+    header = BundleHeader(version, platform, f"Linux {machine} with glibc {glibc} or newer", python_version)
     return pack_shell_bundle(directory, script, header)
 
 

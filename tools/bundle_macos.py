@@ -37,7 +37,7 @@ def build_macos_bundle(platform: str, version: str, directory: Path) -> bytes:
     (programs / "colla").chmod(0o755)
     (directory / "pyvenv.cfg").write_text("include-system-site-packages = false\n", "ascii")
     script = (ROOT / "tools" / "installer.sh").read_text("ascii").replace("@SYSTEM@", "Darwin arm64")
-    header = BundleHeader(version, platform, "macOS 13 or newer on Apple silicon (untested)")
+    header = BundleHeader(version, platform, "macOS 13 or newer on Apple silicon (untested)", CONDA_PYTHON)
     return pack_shell_bundle(directory, script, header)
 
 

@@ -67,7 +67,8 @@ def build_windows_bundle(platform: str, version: str, directory: Path) -> bytes:
         f"-DOUTPUT={output}",
         ROOT / "tools" / "installer.nsi",
     )
-    return add_header(output.read_bytes(), BundleHeader(version, platform, "Windows 10 or newer on x86-64"))
+    header = BundleHeader(version, platform, "Windows 10 or newer on x86-64", CONDA_PYTHON)
+    return add_header(output.read_bytes(), header)
 
 
 def add_header(installer: bytes, header: BundleHeader) -> bytes:

@@ -506,6 +506,9 @@ WITHOUT_CASE = {
     "The problem needs a release. `test_upgrades.py` runs these commands.": (
         "upgrade", "upgrade --accept", "upgrade --policy",
     ),
+    "The problem needs a release with another Python. `test_python_upgrade.py` runs this command.": (
+        "upgrade --accept --force",
+    ),
     "The problem needs a download address. `test_release_download.py` runs these commands.": (
         "upgrade --fetch", "upgrade --no-daily-check",
     ),

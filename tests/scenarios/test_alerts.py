@@ -39,6 +39,7 @@ from colla.core.domains.registry import (
     SetDomain,
 )
 from colla.core.members.access_tokens import CreateAccessToken, RenewAccessToken, derive_token_key
+from colla.core.members.releases import PublishRelease, ReleaseBody, ReleaseFile
 from colla.core.members.requests import LeaveGroup
 from colla.core.objects.requests import PlaceObject
 from colla.core.records.topic import WALL_MS_MAX
@@ -50,6 +51,7 @@ from colla.model.domains import DomainSettings, GroupDomain
 from colla.model.errors import CollaError
 from colla.model.findings import Finding, Subject
 from colla.model.ids import ServiceId
+from colla.model.node_platform import NodePlatform
 from colla.model.record import TOPIC_ALERTS, RecordKey, encode_body
 from colla.model.service import AllowedNodes, JobSpec, SecretText, VolumeSpec
 from colla.model.volume import VolumeBlocker
@@ -274,6 +276,27 @@ def test_a_lost_file_is_reported_to_the_services_owner_and_a_failing_disk_to_the
     for host in group.hosts:
         host.post(NodeInspected(()))
     expect(group, Alert("files_damaged", "wiki on n1", "ok"), Alert("disk_failing", "n0", "ok"))
+
+
+def test_a_release_with_another_python_is_announced_only_to_the_owner_of_an_app() -> None:
+    group = start_group(2)
+    ada, bob = group.hosts
+    old, new = (NodePlatform("linux-x86_64", python) for python in ("3.11", "3.14"))
+    for host in group.hosts:
+        group.crash(host)
+        host.settings.platform = old
+        host.start()
+    group.run(10.0)
+    specification = replace(group.make_specification("wiki", bob), platforms=(old.python_entry,))
+    bob.put_object(specification.object, specification.object_bytes)
+    group.call(bob, PlaceObject(specification.object, specification.object_bytes))
+    group.call(bob, CreateService(specification, 2, True))
+    subscribe(group, bob)
+    subscribe(group, ada, f"{URL}-other")
+    bundle = ReleaseFile("colla", specification.object, specification.object_bytes, 10, "0" * 64)
+    group.call(ada, PublishRelease((ReleaseBody("9", new.name, bundle, ada.node, new.python),)))
+    expect(group, Alert("python_unprepared", "wiki"))
+    assert not list_alerts(group, f"{URL}-other")
 
 
 def test_the_end_of_a_token_is_announced_only_to_its_issuer_whose_node_is_off() -> None:

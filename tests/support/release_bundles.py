@@ -161,9 +161,9 @@ def write_wiki_index(directory: Path) -> None:
         page.write_text(f'<a href="/{wheel.name}#sha256={sha256}">{wheel.name}</a>')
 
 
-def write_failing_bundle(target: Path, version: str, platform: str = "") -> Path:
+def write_failing_bundle(target: Path, version: str, platform: str = "", python: str = "") -> Path:
     """Write a bundle of a few bytes whose program fails at once. Unpacking it creates `TARGET.ran`."""
-    header = format_bundle_header(BundleHeader(version, platform or get_local_platform(), "nothing"))
+    header = format_bundle_header(BundleHeader(version, platform or get_local_platform(), "nothing", python))
     program = r"#!/bin/sh\necho broken on purpose\nexit 7\n"
     target.write_text(
         f'#!/bin/sh\n{header}\ntouch {target}.ran\ncd "$2"\nmkdir bin\n'

@@ -53,6 +53,7 @@ class NodeSummary(msgspec.Struct, frozen=True):
         forwarder: The name of the node on which a `forwarded` path depends.
         platform: Its operating system and processor, such as `linux-aarch64`, or empty if it is unknown.
         python: The version of its Python, such as `3.11`, or empty if it is unknown.
+        release_python: The Python of the group's newest release for it, or empty if there is none.
         https: Whether its owner lets it be a gateway for the group's domains.
         incompatibility: Why its version cannot work with that of the local node, or empty.
         allows_exec: Whether a service's owner may run commands and terminals in its replicas there.
@@ -91,6 +92,7 @@ class NodeSummary(msgspec.Struct, frozen=True):
     site: str = ""
     usually_on: bool = True
     is_answer_overridden: bool = False
+    release_python: str = ""
 
 
 class GroupStatusResponse(msgspec.Struct, frozen=True):

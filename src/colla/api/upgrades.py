@@ -9,7 +9,9 @@ import msgspec
 UpgradePolicy = Literal["ask", "automatic", "never"]
 
 
-UpgradePhase = Literal["current", "offered", "declined", "downloading", "waiting", "draining", "failed"]
+UpgradePhase = Literal[
+    "current", "offered", "declined", "downloading", "blocked", "waiting", "draining", "failed"
+]
 
 
 class ReleaseSummary(msgspec.Struct, frozen=True):
@@ -43,11 +45,12 @@ class UpgradeStatus(msgspec.Struct, frozen=True):
     Attributes:
         policy: Whether the node waits for its owner's consent to a release, needs none, or never upgrades.
         phase: `current` if nothing is offered. An offer is `offered` until it is accepted, `declined` by the
-            policy, or `failed` after a rollback. The other phases are the steps of an upgrade.
+            policy, or `failed` after a rollback. The other phases are the steps of an upgrade. It is
+            `blocked` while services that need this node have no packages for the new version's Python.
         text: The same as sentences for the owner.
         offer: The ID with which the offer is accepted, or empty.
         release: The offered release, or null if the offered version is already installed on this computer.
-        is_stalled: Whether downloading or unpacking has failed. The node tries again later.
+        is_stalled: Whether it is `blocked`, or downloading or unpacking has failed. The node keeps trying.
         daily_check: The result of the daily check for the project's releases, or null if it is off.
     """
 
@@ -63,9 +66,13 @@ class UpgradeStatus(msgspec.Struct, frozen=True):
 
 
 class AcceptUpgradeRequest(msgspec.Struct, frozen=True):
-    """The owner's consent to the release that `UpgradeStatus.offer` identifies."""
+    """The owner's consent to the release that `UpgradeStatus.offer` identifies.
+
+    With `force`, the node upgrades even if services that need it have no packages for the release's Python.
+    """
 
     offer: str
+    force: bool = False
 
 
 class UpgradePolicyRequest(msgspec.Struct, frozen=True):

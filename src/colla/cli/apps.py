@@ -512,7 +512,7 @@ async def _find_upgrade(
             for secret in await client.list_secrets(service.name)
             if secret.is_set
         }
-        group = list_group_platforms(await client.list_nodes(), "container")
+        group = list_group_platforms(await client.list_nodes(), service.specification.environment)
     with context.out.show_progress(f"{service.name}: looking for a newer version") as progress:
         app = finder.fetch_app(origin)
         upgrade = compare_app(app, service, secrets, group, progress.update)

@@ -19,12 +19,13 @@ from colla.host.distribution import DOWNLOAD_URL
 from colla.host.installation import read_program_state
 from colla.host.release_download import download_program, fetch_latest_release
 from colla.model.errors import CollaError
+from colla.model.findings import Fix
 from colla.model.versions import is_newer
 from colla.platforms.process_identity import ProcessIdentity
 
 UPGRADE_TIMEOUT_S = 900.0
 POLL_INTERVAL_S = 0.5
-ACTIVE_PHASES = ("downloading", "waiting", "draining")
+ACTIVE_PHASES = ("downloading", "blocked", "waiting", "draining")
 AUTOMATIC_WARNING = (
     "With automatic upgrades, every present and future administrator of this group can run any code in your "
     "account on this computer, without asking you. That code can read and change all of your files, and act "
@@ -63,6 +64,9 @@ async def upgrade(
     accept: Annotated[
         bool, typer.Option("--accept", help="Install the offered release on this node.")
     ] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="With --accept: upgrade even if apps then lack a node or a spare.")
+    ] = False,
     policy: Annotated[
         UpgradePolicyName | None,
         typer.Option(
@@ -95,6 +99,8 @@ async def upgrade(
         raise typer.BadParameter(
             "give only one of FILE, --fetch, --daily-check, --accept, --policy and --withdraw"
         )
+    if force and not accept:
+        raise typer.BadParameter("it needs --accept", param_hint="--force")
     if daily_check is not None:
         await _set_daily_check(context, daily_check)
         return
@@ -113,7 +119,7 @@ async def upgrade(
     status = published.status if published else await _fetch_status(context)
     if accept and status.offer:
         async with context.open_client() as client:
-            status = await client.accept_upgrade(status.offer)
+            status = await client.accept_upgrade(status.offer, force=force)
     if is_change and wait and status.phase in ACTIVE_PHASES:
         status = await _wait_until_upgraded(context, status, timeout)
     elif not context.out.json:
@@ -258,6 +264,9 @@ async def _wait_until_upgraded(
     if status is None or not is_settled(status):
         hint = "It continues in the background. Run `colla upgrade` to see its state."
         raise CollaError("timeout", f"The upgrade has not finished within {timeout_s:.0f} s.", hint)
+    if status.phase == "blocked":
+        hint = f"It then upgrades by itself. {Fix('force_upgrade')}"
+        raise CollaError("upgrade_failed", status.text, hint)
     details = directory / (START_CHECK_LOG_NAME if status.phase == "failed" else LOG_NAME)
     hint = f"This node still runs colla {status.version}. See {details}"
     raise CollaError("upgrade_failed", status.text, hint)
@@ -276,6 +285,8 @@ def _show_status(context: CommandContext, status: UpgradeStatus, *, is_brief: bo
         out.note(
             "A release is a program that runs in your account. To install it, run `colla upgrade --accept`."
         )
+    elif status.phase == "blocked":
+        out.note(str(Fix("force_upgrade")))
     elif status.phase == "failed":
         out.note("To try it again, run `colla upgrade --accept`.")
     elif status.phase == "current" and DOWNLOAD_URL:

@@ -1035,9 +1035,12 @@ class Client:
         """Return this node's version, its upgrade policy, and the release that is offered to it."""
         return await self._call("GET", "upgrade", UpgradeStatus)
 
-    async def accept_upgrade(self, offer: str) -> UpgradeStatus:
-        """Accept the release with the ID from `get_upgrade`. The node upgrades and restarts afterward."""
-        return await self._call("POST", "upgrade/accept", UpgradeStatus, AcceptUpgradeRequest(offer))
+    async def accept_upgrade(self, offer: str, *, force: bool = False) -> UpgradeStatus:
+        """Accept the release with the ID from `get_upgrade`. The node upgrades and restarts afterward.
+
+        With `force`, it does not wait for services that have no packages for the release's Python.
+        """
+        return await self._call("POST", "upgrade/accept", UpgradeStatus, AcceptUpgradeRequest(offer, force))
 
     async def set_upgrade_policy(self, policy: UpgradePolicy) -> UpgradeStatus:
         """Set this node's policy. With `automatic`, administrators can run any code in this account."""

@@ -76,6 +76,7 @@ from colla.core.members.join_tokens import list_contacts
 from colla.core.members.membership import Membership, MembershipAdmin, NewMemberTracker
 from colla.core.members.new_nodes import NewNodeTracker
 from colla.core.members.public_relays import PublicRelayRegistry, register_public_relays
+from colla.core.members.python_changes import list_dependent_services
 from colla.core.members.recovery_uses import RecoveryUseTracker
 from colla.core.members.releases import ReleaseRegistry, register_releases
 from colla.core.members.requests import MemberRequests
@@ -295,7 +296,7 @@ class Core:
         outbox = self.outbox
         writes = self.writes
         self.releases = ReleaseRegistry(context, writes)
-        self.upgrade_lock = UpgradeLock(context)
+        self.upgrade_lock = UpgradeLock(context, list_dependent_services)
         released = self.releases.list_objects
         references = ObjectReferences(self.record_set, self.membership, self.catalog, self.names, released)
         self.holdings = holdings
@@ -390,6 +391,7 @@ class Core:
             self.ownership,
             self.access_tokens,
             self.set_aside,
+            self.releases,
         )
         self.alerts = AlertNotifier(
             self.context, self.subscriptions, conditions, self.dismissals, self.writes

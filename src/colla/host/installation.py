@@ -97,6 +97,11 @@ class Installation:
         """Return the Python interpreter of a version."""
         return self.program(version) / ("python.exe" if IS_WINDOWS else "bin/python")
 
+    def read_python_version(self, version: str) -> str:
+        """Return the Python of an installed version, such as "3.14". It is "" on Windows, or if unknown."""
+        names = [path.name for path in self.program(version).glob("lib/python3.*")]
+        return max(names, default="").removeprefix("python")
+
     def build_command(self, version: str) -> list[str]:
         """Return the command line that runs the `colla` of a version."""
         if IS_WINDOWS:

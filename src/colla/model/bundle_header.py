@@ -7,6 +7,7 @@ comment lines are the header:
     # needs: Linux x86_64 with glibc 2.28 or newer
     # colla-version: 0.2.0.20261226093434+3fa85f64c2d1
     # colla-platform: linux-x86_64
+    # colla-python: 3.14
 
 The Windows program has those lines in place of its DOS stub. The header only describes the file. It is
 authenticated by whatever covers the file's hash: an invite or a signed release.
@@ -31,7 +32,10 @@ HEADER_BYTES_MAX: Final = 512
 """The header lies within this many bytes from the start of the file."""
 _SYSTEMS: Final = {"win32": "windows", "darwin": "macos"}
 _MACHINES: Final = {"amd64": "x86_64", "arm64": "aarch64"}
-_FIELD: Final = re.compile(rb"^# (needs|colla-version|colla-platform): ([ -~]{1,200})\r?\n", re.MULTILINE)
+_FIELD: Final = re.compile(
+    rb"^# (needs|colla-(?:version|platform|python)): ([ -~]{1,200})\r?\n", re.MULTILINE
+)
+_PYTHON: Final = re.compile(r"\d{1,2}\.\d{1,3}")
 _INVITE_MARKER: Final = b"colla_join_token="
 _PLATFORM: Final = re.compile(r"[a-z0-9]{1,20}-[a-z0-9_]{1,20}")
 
@@ -43,11 +47,13 @@ class BundleHeader(msgspec.Struct, frozen=True):
         version: The version of colla in the bundle. It is safe to use as a file name.
         platform: One of `BUNDLE_PLATFORMS`, or a platform that a later version added.
         requirements: A phrase for people, such as "Linux x86_64 with glibc 2.28 or newer".
+        python: The version of the Python in the bundle, such as "3.14", or "" if it names none.
     """
 
     version: str
     platform: str
     requirements: str
+    python: str = ""
 
 
 def name_bundle_platform(system: str, machine: str) -> str:
@@ -68,8 +74,9 @@ def format_bundle_header(header: BundleHeader) -> str:
         "needs": header.requirements,
         "colla-version": header.version,
         "colla-platform": header.platform,
+        "colla-python": header.python,
     }
-    return "\n".join(f"# {name}: {value}" for name, value in fields.items())
+    return "\n".join(f"# {name}: {value}" for name, value in fields.items() if value)
 
 
 def parse_bundle_header(start: bytes) -> BundleHeader:
@@ -87,7 +94,10 @@ def parse_bundle_header(start: bytes) -> BundleHeader:
     platform = fields.get("colla-platform", "")
     if not (is_version(version) and _PLATFORM.fullmatch(platform)):
         raise ValueError("it does not start with a header that names a version and a platform")
-    return BundleHeader(version, platform, fields.get("needs", platform))
+    python = fields.get("colla-python", "")
+    if python and not _PYTHON.fullmatch(python):
+        raise ValueError("its header names an invalid version of Python")
+    return BundleHeader(version, platform, fields.get("needs", platform), python)
 
 
 def build_windows_invite(bundle: bytes, join_token: str) -> bytes:

@@ -363,6 +363,16 @@ SERVICE_PURGED: Final = AlertKind(
     grouping=None,
     panel="loss",
 )
+PYTHON_UNPREPARED: Final = AlertKind(
+    "python_unprepared",
+    title="{} is not ready for the new release of colla",
+    resolved_title="{} is ready for the new release of colla",
+    source="records",
+    scope="subject",
+    repaired_if="service_active",
+    dismissal=None,
+    grouping=None,
+)
 SINGLE_DISK: Final = AlertKind(
     "single_disk",
     title="The writes of {} are on only one disk",
@@ -703,6 +713,7 @@ INSTALLER_MISSING: Final = FindingKind("installer_missing", dismissal=None, grou
 INSTALLER_OUTDATED: Final = FindingKind("installer_outdated", dismissal=None, grouping=None)
 INSTALLER_PENDING: Final = FindingKind("installer_pending", dismissal=None, grouping=None)
 INSTALLER_UNPUBLISHED: Final = FindingKind("installer_unpublished", dismissal=None, grouping=None)
+PYTHON_UNSUPPORTED: Final = FindingKind("python_unsupported", dismissal=None, grouping=None)
 RELEASE_AVAILABLE: Final = FindingKind("release_available", dismissal=None, grouping=None)
 RELEASE_CHECK_FAILING: Final = FindingKind("release_check_failing", dismissal=None, grouping=None)
 RELEASE_NOT_IN_FORCE: Final = FindingKind("release_not_in_force", dismissal=None, grouping=None)

@@ -60,6 +60,11 @@ class NodePlatform(msgspec.Struct, frozen=True, array_like=True, order=True):
         """Return whether a service with these `platforms` may run here. An unknown platform may run all."""
         return not platforms or not self.name or self.is_listed(platforms)
 
+    def needs_other_python(self, platforms: Sequence[str]) -> bool:
+        """Return whether a service's `platforms` have wheels for this platform, but not for its Python."""
+        matches = filter(None, map(_PYTHON_ENTRY.fullmatch, platforms))
+        return not self.may_run(platforms) and any(found[2] == self.name for found in matches)
+
     def describe_mismatch(self, platforms: Sequence[str]) -> str:
         """Return a clause for users about `platforms` for which `may_run` is false."""
         own = self.describe(platforms)

@@ -1,4 +1,4 @@
-"""Finds out whether an installed app has a newer recipe, Compose file or image.
+"""Finds out whether an installed app has a newer recipe, Compose file or image, or lacks wheels for a Python.
 
 An upgrade is then an ordinary deploy of the app over its service, which keeps the user's flags and secrets.
 It never happens by itself, because the new definition receives those secrets and the app's data.
@@ -40,6 +40,7 @@ from colla.project.deployed_data import warn_about_hidden_data
 from colla.project.image_variants import list_image_platforms, refresh_first_variant
 from colla.project.limited_call import call_with_limits
 from colla.project.redeploy import recall_compose_inputs
+from colla.project.service_platforms import list_missing_pythons
 
 
 class AppUpgrade(msgspec.Struct, frozen=True):
@@ -143,7 +144,7 @@ def compare_app(
     Args:
         app: The result of `AppUpgradeFinder.fetch_app` for the service.
         secrets: The service's secrets, in which its variables and so its image tags may be stored.
-        group: The platforms of the nodes that run containers.
+        group: The result of `list_group_platforms` for the service's environment.
     Raises:
         CollaError: `image_not_pulled` if a registry cannot be asked, `not_supported` if the service has a
             newer recipe than `app`, or an error of `read_compose`.
@@ -159,6 +160,8 @@ def compare_app(
     if app.starter:
         if is_changed:
             changes.append(f"revision {current.revision} of its recipe")
+        for python in list_missing_pythons(group, service.specification.platforms):
+            changes.append(f"a version for Python {python}")
     else:
         with unpack_app(app, DeployOptions(name=service.name)) as (path, inputs):
             inputs = recall_compose_inputs(inputs, service, secrets)

@@ -83,7 +83,12 @@ from colla.project.php_router import (
 )
 from colla.project.required_runtimes import check_runtimes, find_required_runtimes
 from colla.project.review import HOSTING_CONFIGURATION, ProjectReview, review_project
-from colla.project.service_platforms import FilePlatforms, find_image_platforms, find_program_platforms
+from colla.project.service_platforms import (
+    FilePlatforms,
+    find_image_platforms,
+    find_program_platforms,
+    list_missing_pythons,
+)
 from colla.project.staging import open_staging_directory
 from colla.project.unmet_requests import list_unmet_requests
 from colla.project.volumes import (
@@ -296,6 +301,7 @@ def stage_plan(
         volumes = read_image_volumes(directory) if environment == CONTAINER else ()
         found = _read_platforms(plan, directory)
         warnings += _warn_about_native_file(found, group)
+        warnings += _warn_about_missing_pythons(plan, found, group)
         image = read_pinned_reference(directory) if environment == CONTAINER else ""
         yield StagedDirectory(
             directory, tuple(notes), tuple(warnings), volumes, found.entries, image, digests
@@ -318,6 +324,20 @@ def _warn_about_native_file(found: FilePlatforms, group: Sequence[NodePlatform])
             f"{format_platforms(found.entries)}. "
             f'If it does not need that file, write platforms = ["any"] in {SETTINGS_NAME}.'
         )
+
+
+def _warn_about_missing_pythons(
+    plan: DeployPlan, found: FilePlatforms, group: Sequence[NodePlatform]
+) -> Iterator[str]:
+    for python in list_missing_pythons(group, found.entries):
+        text = (
+            f"{plan.specification.name} has no packages for Python {python}, so nodes that have that Python, "
+            "or get it with the group's release, cannot run it."
+        )
+        chosen = plan.packages.settings.versions if plan.packages else ()
+        if chosen and python not in chosen:
+            text += f" Add {python} to `versions` under [python] in {SETTINGS_NAME}."
+        yield text
 
 
 def _fetch_images(

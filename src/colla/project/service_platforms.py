@@ -29,7 +29,7 @@ from colla.model.wheelhouse import DIRECTORY, LOCK_BYTES_MAX, WheelTarget, read_
 from colla.project.images import list_image_layers, read_image_architecture, read_layer_files
 
 GROUP_PLATFORMS_MAX: Final = 6
-"""The most platforms that a deploy prepares files for. Members choose what their nodes announce."""
+"""The most platforms that a deploy prepares files for, and again for a release. Nodes can announce any."""
 ELF_HEAD_BYTES: Final = 20
 ELF_PLATFORMS: Final = {62: LINUX_X86_64, 183: LINUX_AARCH64}
 """Platforms by the `e_machine` field of the ELF header."""
@@ -59,24 +59,30 @@ def list_group_platforms(nodes: Iterable[NodeSummary], environment: str) -> tupl
     """Return the platforms of the nodes, online or not, that offer an environment.
 
     This machine's platform comes first if it is among them, and then the most common one. A node that
-    announces no platform is assumed to be like this machine.
+    announces no platform is assumed to be like this machine. The platforms that the nodes will have with the
+    group's newest release come last.
     """
     local = get_node_platform()
-    counts = Counter(
-        NodePlatform(node.platform, node.python) if node.platform else local
-        for node in nodes
-        if "executor" in node.agents and environment in node.environments
-    )
+    executors = [node for node in nodes if "executor" in node.agents and environment in node.environments]
+    current = [NodePlatform(node.platform, node.python) if node.platform else local for node in executors]
+    upgraded = [NodePlatform(node.platform, node.release_python) for node in executors]
+    return tuple(dict.fromkeys((*_rank_platforms(current, local), *_rank_platforms(upgraded, local))))
+
+
+def _rank_platforms(platforms: Iterable[NodePlatform], local: NodePlatform) -> list[NodePlatform]:
+    counts = Counter(platforms)
     known = [
         platform
         for platform in counts
         if platform.name in IMAGE_ARCHITECTURES and re.fullmatch(r"3\.\d\d", platform.python)
     ]
-    return tuple(
-        sorted(known, key=lambda platform: (platform != local, -counts[platform], platform))[
-            :GROUP_PLATFORMS_MAX
-        ]
-    )
+    known.sort(key=lambda platform: (platform != local, -counts[platform], platform))
+    return known[:GROUP_PLATFORMS_MAX]
+
+
+def list_missing_pythons(group: Iterable[NodePlatform], platforms: Sequence[str]) -> list[str]:
+    """Return the sorted Python versions in `group` for which a service's `platforms` lack wheels."""
+    return sorted({platform.python for platform in group if platform.needs_other_python(platforms)})
 
 
 def find_program_platforms(directory: Path) -> FilePlatforms:

@@ -65,7 +65,9 @@ def test_platforms_are_read_from_the_files(
 
 def test_group_platforms_are_those_of_the_nodes_that_offer_the_environment() -> None:
     def node(name: str, python: str = "3.99", environments: tuple[str, ...] = ("process",)) -> Any:
-        return SimpleNamespace(platform=name, python=python, agents=("executor",), environments=environments)
+        return SimpleNamespace(
+            platform=name, python=python, release_python="", agents=("executor",), environments=environments
+        )
 
     nodes = [node(PI.name), node("", ""), node(PC.name, environments=("static",)), node("windows-x86_64")]
     assert list_group_platforms(nodes, "process") == (get_node_platform(), NodePlatform(PI.name, "3.99"))
@@ -106,6 +108,34 @@ def test_a_platform_without_wheels_is_left_out(index: Path, group: tuple[NodePla
     assert "No packages were bundled for Python 3.12 on linux-aarch64" in note
     with pytest.raises(CollaError, match="linux-aarch64"):
         stage_wheels(index, PI)
+
+
+def list_platforms_with_release(python: str) -> tuple[NodePlatform, ...]:
+    node: Any = SimpleNamespace(
+        platform=PC.name,
+        python=PC.python,
+        release_python=python,
+        agents=("executor",),
+        environments=("process",),
+    )
+    return list_group_platforms([node], "process")
+
+
+@pytest.mark.extended
+def test_wheels_are_bundled_for_the_python_of_a_release(index: Path) -> None:
+    (index.with_name("app") / "requirements.txt").write_text("compiled==1.0\n")
+    make_wheel(index, "compiled", {}, tag="cp312-cp312-manylinux_2_28_x86_64")
+    group = list_platforms_with_release("3.14")
+    with stage_plan(plan_deploy(index.with_name("app"), PROGRAM), group=group) as ready:
+        assert ready.platforms == (PC.python_entry,)
+        assert "compiled==1.0" in ready.notes[-1].partition("No packages were bundled for Python 3.14")[2]
+        assert any("it has no packages for Python 3.14" in text for text in ready.warnings)
+    make_wheel(index, "compiled", {}, tag="cp314-cp314-manylinux_2_28_x86_64")
+    assert stage_wheels(index, *group)[:2] == ((PC.python_entry, "python3.14-linux-x86_64"), 2)
+    assert list_platforms_with_release(PC.python) == (PC,)
+    (index.with_name("app") / "colla.toml").write_text('python.versions = ["3.12"]')
+    with stage_plan(plan_deploy(index.with_name("app"), PROGRAM), group=group) as ready:
+        assert any("Add 3.14 to `versions`" in text for text in ready.warnings)
 
 
 def test_another_platform_does_not_get_an_older_release(index: Path) -> None:

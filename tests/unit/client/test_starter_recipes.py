@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from colla.api.services import ServiceInfo
 from colla.model.errors import CollaError
+from colla.model.node_platform import NodePlatform
 from colla.model.service import AppOrigin
 from colla.project import app_catalog, starter_apps
 from colla.project.app_catalog import AppCatalogStore, CatalogApp, find_app, list_starter_apps
@@ -111,6 +112,22 @@ def test_only_a_newer_recipe_is_an_upgrade(tmp_path: Path, monkeypatch: pytest.M
     from_the_future = replace(service, origins=replace(service.origins, app=AppOrigin("files", revision=999)))
     with pytest.raises(CollaError, match="newer recipe than this version"):
         compare_app(app, from_the_future, {}, (), print)
+
+
+@pytest.mark.parametrize(
+    ("platforms", "changes"),
+    [
+        (("python3.11-linux-x86_64",), ("a version for Python 3.14",)),
+        (("python3.11-linux-x86_64", "python3.14-linux-x86_64"), ()),
+        (("any",), ()),
+    ],
+)
+def test_a_missing_python_is_an_upgrade(platforms: tuple[str, ...], changes: tuple[str, ...]) -> None:
+    app = find_app(list_starter_apps(), "wiki")
+    service = install(app)
+    service = replace(service, specification=replace(service.specification, platforms=platforms))
+    group = [NodePlatform("linux-x86_64", python) for python in ("3.11", "3.14")]
+    assert compare_app(app, service, {}, group, print).changes == changes
 
 
 def test_only_the_owner_upgrades_an_active_app() -> None:

@@ -24,6 +24,8 @@ from colla.core.contract.time import NEVER, Instant
 from colla.core.contract.views import PresenceChange
 from colla.core.domains.registry import DomainRegistry, IssuedCertificate
 from colla.core.members.access_tokens import AccessTokens
+from colla.core.members.python_changes import list_unprepared_services
+from colla.core.members.releases import ReleaseRegistry
 from colla.core.services.discovery import UserAgent
 from colla.core.services.outages import has_majority
 from colla.core.services.ownership_watch import OwnershipWatch
@@ -108,7 +110,9 @@ class ConditionEvaluator:
         ownership: OwnershipWatch,
         tokens: AccessTokens,
         set_aside: SetAsideRegistry,
+        releases: ReleaseRegistry,
     ) -> None:
+        self._releases = releases
         self._set_aside = set_aside
         self._tokens = tokens
         self._ownership = ownership
@@ -179,6 +183,8 @@ class ConditionEvaluator:
         findings += (
             replace(warning, hold_s=config.slow_hold_s) for warning in list_handover_warnings(context)
         )
+        for unprepared in list_unprepared_services(context, self._releases.list_valid()):
+            findings.append(replace(unprepared, hold_s=config.hold_s))
         # The outage that has caused a loss is resolved sooner than this, so the loss is the last message.
         for loss in self._set_aside.list_alerts():
             findings.append(file_under(kinds.WRITES_SET_ASIDE, replace(loss, hold_s=config.slow_hold_s)))

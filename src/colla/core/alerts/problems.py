@@ -52,8 +52,8 @@ KIND_PROBLEM = "problem"
 KIND_BACKUP_DEADLINE = "deadline"
 ALERT_KEY_BYTES = 16
 NAME_CHARS_MAX = 253
-DISK_TEXT_CHARS_MAX = 1600
-"""The text about a disk may be longer than the others, because it ends with its advice."""
+ADVICE_CHARS_MAX = 1600
+"""The text about a disk or an upgrade may be longer than the others, because it ends with its advice."""
 PROBLEMS_PER_NODE_MAX = 32
 """The most open problems of one author that count, so that no member can crowd out other alerts."""
 UNWRITTEN_MAX = 256
@@ -76,7 +76,7 @@ class ProblemBody(msgspec.Struct, frozen=True):
     code: Annotated[AlertCode, Meta(max_length=kinds.ALERT_CODE_CHARS_MAX)]
     subject: Annotated[bytes, Meta(max_length=KEY_BYTES)]
     name: Annotated[str, Meta(max_length=NAME_CHARS_MAX)] = ""
-    text: Annotated[str, Meta(max_length=DISK_TEXT_CHARS_MAX)] = ""
+    text: Annotated[str, Meta(max_length=ADVICE_CHARS_MAX)] = ""
     is_missed: bool = False
 
     @property
@@ -257,7 +257,8 @@ class ProblemRegistry:
 
     def _publish(self, problems: Sequence[ProblemBody], now: Instant) -> None:
         for problem in problems:
-            chars_max = DISK_TEXT_CHARS_MAX if problem.kind is kinds.NODE_NEARLY_FULL else REASON_CHARS_MAX
+            has_advice = problem.kind in (kinds.NODE_NEARLY_FULL, kinds.UPGRADE_OFFERED)
+            chars_max = ADVICE_CHARS_MAX if has_advice else REASON_CHARS_MAX
             body = msgspec.structs.replace(
                 problem, name=problem.name[:NAME_CHARS_MAX], text=problem.text[:chars_max]
             )

@@ -70,12 +70,14 @@ class ReleaseBody(msgspec.Struct, frozen=True):
         bundle: The file that installs colla.
         node: The node that signs the record. The owner's consent is a copy of this body, and outlasts the
             record.
+        python: The version of the Python in the bundle, such as "3.14", or "" if the bundle names none.
     """
 
     version: str
     platform: Annotated[str, Meta(pattern=r"\A[a-z0-9]{1,20}-[a-z0-9_]{1,20}\Z")]
     bundle: ReleaseFile
     node: NodeId
+    python: Annotated[str, Meta(pattern=r"\A([0-9]{1,2}\.[0-9]{1,3})?\Z")] = ""
 
 
 class PublishedRelease(msgspec.Struct, frozen=True):

@@ -7,10 +7,15 @@ higher id clears it again.
 The lock protects availability only, so it prefers progress to exclusion: each side of a partition has its own
 lock, and no node is waited for beyond a limit.
 
+A node does not claim the lock while its new Python would leave a service without a node or a spare. It checks
+that again once it holds the lock, so two nodes cannot both upgrade because each has counted on the other.
+
 Source: the one-bit algorithm of Burns (1981) and Lamport (1986), with a delay in place of shared memory.
 """
 
 from __future__ import annotations
+
+from collections.abc import Callable, Sequence
 
 from colla.core.contract.codec import Timer
 from colla.core.contract.context import Context
@@ -20,15 +25,21 @@ from colla.core.contract.events import ContributionChanged, CoreRequest, Interna
 from colla.core.contract.roles import Permission
 from colla.core.contract.time import Instant
 from colla.model.ids import NodeId
+from colla.model.service import Service
 
 
 class WantUpgradeLock(CoreRequest, frozen=True):
     """Request to start waiting for the upgrade lock, or with `wanted=False` to release it.
 
-    Repeating it changes nothing. The response, which comes at once, is whether this node holds the lock.
+    The response, which comes at once, is whether this node holds the lock. Repeat the request until it does.
+
+    Attributes:
+        python: The Python that this node would have after the upgrade. While `list_dependent_services` finds
+            a service for it, the request releases the lock instead. With "", the services do not matter.
     """
 
     wanted: bool = True
+    python: str = ""
 
 
 class UpgradeLockDue(Timer, frozen=True):
@@ -40,11 +51,16 @@ class UpgradeLockDue(Timer, frozen=True):
 class UpgradeLock:
     """This node's side of the upgrade lock.
 
+    Args:
+        list_dependents: `list_dependent_services`, which belongs to a higher layer.
     Attributes:
         waiting_for: The nodes that kept this one from taking the lock at the last attempt.
     """
 
-    def __init__(self, context: Context) -> None:
+    def __init__(
+        self, context: Context, list_dependents: Callable[[Context, str, bool], Sequence[Service]]
+    ) -> None:
+        self._list_dependents = list_dependents
         self._context = context
         self._config = context.config.upgrades
         self._is_wanted = self._is_held = False
@@ -61,13 +77,15 @@ class UpgradeLock:
     @handles(WantUpgradeLock)
     def on_request(self, request_id: int, request: WantUpgradeLock, now: Instant) -> list[InternalEvent]:
         events: list[InternalEvent] = []
-        if request.wanted != self._is_wanted:
-            self._is_wanted = request.wanted
+        dependent = self._list_dependents(self._context, request.python, self._is_held)
+        is_wanted = request.wanted and not dependent
+        if is_wanted != self._is_wanted:
+            self._is_wanted = is_wanted
             self._is_held = False
             self._serial += 1
             self._delays_s = {}
             self.waiting_for = ()
-            events = self._advance(now) if request.wanted else self._set_bit(False)
+            events = self._advance(now) if is_wanted else self._set_bit(False)
         self._context.outbox.put(Respond(request_id, self._is_held))
         return events
 

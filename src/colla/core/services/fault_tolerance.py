@@ -310,13 +310,17 @@ def _list_offers(context: Context, service: Service) -> list[NodeAnnouncement]:
 def find_refusal(context: Context, service: Service, node: NodeId) -> PolicyRefusal | None:
     """Return why what the node last announced rules out the service, or None if it does not or is unknown."""
     entry = context.presence.entry(node)
-    member = context.membership.owner_of(node)
-    if entry is None or member is None:
+    return None if entry is None else find_offer_refusal(context, service, entry.announcement)
+
+
+def find_offer_refusal(context: Context, service: Service, offer: NodeAnnouncement) -> PolicyRefusal | None:
+    """Like `find_refusal`, but for an announcement that the node need not have made."""
+    member = context.membership.owner_of(offer.node)
+    if member is None:
         return None
-    offer = entry.announcement
     owner = context.membership.member(service.owner)
     candidate = PlacementCandidate(
-        node, member, offer.contribution, offer.environments, None, True, 0, platform=offer.platform
+        offer.node, member, offer.contribution, offer.environments, None, True, 0, platform=offer.platform
     )
     return unfit_reason(candidate, service.specification, owner.name if owner else "")
 

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable
 
 from colla.core.contract.effects import LocalEvent
 from colla.core.members.administrators import find_irreplaceable_node
+from colla.core.members.python_changes import check_own_python
 from colla.core.node import Core
 from colla.core.presence.anomalies import CLOCK_HINT
 from colla.environments.protocol import EnvironmentInfo
@@ -63,8 +64,8 @@ def diagnose_core(core: Core) -> list[Finding]:
     """Return the problems that the node's state machine (`core`) knows of, for `colla doctor`.
 
     They are full disks on this or another online node, two computers that use the same node key, clocks that
-    are wrong, stored objects of which no copy can be found, and an administrator who could not be replaced.
-    The list is empty if all is well.
+    are wrong, stored objects of which no copy can be found, services that lack wheels for this node's Python,
+    and an administrator who could not be replaced. The list is empty if all is well.
     """
     checks = [DISK_FULL] if core.own.disk_full else []
     for name in map(core.node_name, filter(core.context.disk_full, core.context.online_peers())):
@@ -84,7 +85,7 @@ def diagnose_core(core: Core) -> list[Finding]:
         loss = core.repository.loss_error(lost)
         fixes = (Fix("redeploy" if core.repository.is_program(lost) else "upload_object"),)
         checks.append(Finding("problem", kinds.LOST.code, loss.message, loss.hint, fixes))
-    return checks + check_administrators(core)
+    return checks + check_own_python(core.context) + check_administrators(core)
 
 
 def omit_explained_disks(

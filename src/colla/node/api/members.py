@@ -34,6 +34,8 @@ from colla.core.members.join_tokens import (
     join_token_state,
     list_unconfirmed,
 )
+from colla.core.members.python_changes import find_node_release
+from colla.core.members.releases import PublishedRelease
 from colla.core.members.requests import (
     ConfirmNode,
     CreateJoinToken,
@@ -277,7 +279,8 @@ async def _list_nodes(call: ApiCall[None]) -> tuple[NodeSummary, ...]:
 
 def list_nodes(node: NodeComponents) -> tuple[NodeSummary, ...]:
     """Describe all nodes of the group, sorted by name."""
-    reports = [_describe_node(node, info) for info in node.core.membership.nodes()]
+    releases = node.core.releases.list_valid()
+    reports = [_describe_node(node, info, releases) for info in node.core.membership.nodes()]
     return tuple(sorted(reports, key=lambda report: report.name))
 
 
@@ -289,7 +292,7 @@ def _describe_path(path: PathInfo | None) -> str:
     return "forwarded" if path.forwarded else "relayed"
 
 
-def _describe_node(node: NodeComponents, info: NodeInfo) -> NodeSummary:
+def _describe_node(node: NodeComponents, info: NodeInfo, releases: list[PublishedRelease]) -> NodeSummary:
     core = node.core
     entry = core.presence.entry(info.id)
     owner = core.membership.member(info.member)
@@ -302,6 +305,7 @@ def _describe_node(node: NodeComponents, info: NodeInfo) -> NodeSummary:
     if entry is not None and entry.may_be_stale and not core.presence.is_present(info.id):
         since_s = 0.0
     usually_on = not core.context.is_often_off(info.id)
+    release = find_node_release(core.context, releases, info.id)
     return NodeSummary(
         node=info.id.hex(),
         name=info.name,
@@ -328,6 +332,7 @@ def _describe_node(node: NodeComponents, info: NodeInfo) -> NodeSummary:
         rtt_ms=float(path.rtt_ms) if path is not None else 0.0,
         platform=entry.announcement.platform.name if entry is not None else "",
         python=entry.announcement.platform.python if entry is not None else "",
+        release_python=release.python if release is not None else "",
         version=escape_controls(entry.announcement.version[:VERSION_CHARS_MAX]) if entry is not None else "",
         incompatibility=describe_incompatibility(core, info.id),
         recovered_by=core.member_name(recoverer) if recoverer else "",

@@ -44,7 +44,7 @@ async def _accept_upgrade(call: ApiCall[AcceptUpgradeRequest]) -> UpgradeStatus:
     if offer is None or offer.id != call.body.offer:
         hint = "Run `colla upgrade` to see what is offered now."
         raise CollaError("not_found", "That release is no longer offered to this node.", hint)
-    call.node.upgrader.accept(offer)
+    call.node.upgrader.accept(offer, force=call.body.force)
     return describe_upgrade(call.node)
 
 

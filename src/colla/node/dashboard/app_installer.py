@@ -276,7 +276,7 @@ class AppInstaller:
                 app = await asyncio.to_thread(AppUpgradeFinder(self._app_catalog).fetch_app, origin)
             existing = self._find_own_service(name, replacing=True)
             secrets = self._read_secrets(existing) if existing else {}
-            group = list_group_platforms(list_nodes(self._node), "container")
+            group = list_group_platforms(list_nodes(self._node), service.specification.environment)
             return await asyncio.to_thread(
                 compare_app, app, service, secrets, group, partial(self._report, name)
             )

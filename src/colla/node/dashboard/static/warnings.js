@@ -252,6 +252,7 @@ const BUTTONS = {
     delegate(CLOCK_COMMANDS[node.platform.split('-')[0]] || CLOCK_COMMANDS.linux),
   upgrade_node: ({ node, status }) => html`<${AskToUpgrade} ...${{ node, status }} />`,
   accept_upgrade: ({ delegate }) => delegate('colla upgrade --accept'),
+  force_upgrade: ({ delegate }) => delegate('colla upgrade --accept --force'),
   fetch_release: ({ delegate }) => delegate('colla upgrade --fetch'),
   build_bundle: ({ delegate }) => delegate('make bundle'),
   allow_https: allow('https', 'colla node contribute --https'),

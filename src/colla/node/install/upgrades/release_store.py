@@ -69,12 +69,16 @@ class ReleaseStore:
 
         Raises:
             CollaError: `fetch_failed`, `object_lost`, a disk error, or `bad_release` if the file is not the
-                version, platform and content that the release names.
+                version, platform, Python and content that the release names.
         """
         name = BUNDLE_FILE_NAME + (".exe" if release.platform.startswith("windows") else ".sh")
         path = await self._fetch(release, release.bundle, name)
         header = read_bundle_header(path)
-        if (header.version, header.platform) != (release.version, release.platform):
+        if (header.version, header.platform, header.python) != (
+            release.version,
+            release.platform,
+            release.python,
+        ):
             raise _mismatch_error(release)
         return path
 
@@ -139,7 +143,7 @@ class ReleaseStore:
                 BUNDLE_FILE_NAME, stored.object, stored.size, stored.content_bytes, hashes[path]
             )
             copies.append(max(1, put.placed.copies))
-            bodies.append(ReleaseBody(version, platform, bundle, me))
+            bodies.append(ReleaseBody(version, platform, bundle, me, read_bundle_header(path).python))
         await self._submit(PublishRelease(tuple(bodies)))
         return [release for release in self._core().releases.list_valid() if release.body in bodies], min(
             copies

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from colla.api.upgrades import ReleaseSummary, UpgradeStatus
+from colla.core.members.python_changes import describe_remedies, list_unprepared_services
 from colla.core.members.releases import PublishedRelease, ReleaseBody
 from colla.core.node import Core
 from colla.host.bundle import get_local_platform
@@ -76,12 +77,18 @@ def describe_upgrade(node: UpgradingNode) -> UpgradeStatus:
         "waiting": f"This computer upgrades to colla {offer.version} {when}.",
         "draining": f"This computer hands its apps over, and restarts with colla {offer.version}.",
     }
+    if phase == "blocked":
+        texts["blocked"] = (
+            f"This computer waits to upgrade to colla {offer.version}, because apps that need it have no "
+            f"packages for Python {upgrader.next_python}. "
+            f"{describe_remedies(core.context, upgrader.list_blocking_services())}"
+        )
     if core.own.leaving and any(
         controller.is_sending_last_writes(now()) for controller in core.volumes.controllers.values()
     ):
         sent_mib = (node.volumes.sent_bytes - upgrader.sent_before_bytes) / 2**20
         texts["draining"] += f" It is sending the last writes of its programs: {sent_mib:.1f} MiB so far."
-    is_stalled = phase == "downloading" and bool(upgrader.error)
+    is_stalled = phase == "blocked" or (phase == "downloading" and bool(upgrader.error))
     return UpgradeStatus(
         build_version(), policy, phase, texts[phase], offer.version, offer.id, release, is_stalled, checked
     )
@@ -97,6 +104,10 @@ def list_upgrade_warnings(core: Core, status: UpgradeStatus) -> list[Finding]:
             warnings.append(
                 Finding("warning", kinds.INCOMPATIBLE_VERSION.code, text, fixes=(fix,), node=name)
             )
+    member = core.membership.owner_of(core.identity.node)
+    for unprepared in list_unprepared_services(core.context, core.releases.list_valid()):
+        if member in unprepared.subject.members:
+            warnings.append(unprepared)
     return warnings + check_upgrade(status)
 
 
@@ -127,9 +138,8 @@ def check_accepted_releases(node: UpgradingNode) -> list[Finding]:
 def check_upgrade(status: UpgradeStatus, node: str = "") -> list[Finding]:
     """Return a warning if the upgrade needs the node's owner. `node` is for a reader elsewhere."""
     if status.is_stalled:
-        return [
-            Finding("warning", kinds.UPGRADE_STALLED.code, status.text, fixes=(Fix("run_doctor", node=node),))
-        ]
+        fix = Fix("force_upgrade" if status.phase == "blocked" else "run_doctor", node=node)
+        return [Finding("warning", kinds.UPGRADE_STALLED.code, status.text, fixes=(fix,))]
     if status.phase in ("failed", "offered"):
         fix = Fix("accept_upgrade", node=node)
         kind = kinds.UPGRADE_FAILED if status.phase == "failed" else kinds.UPGRADE_OFFERED

@@ -7,6 +7,8 @@ it is, keeps the lock until its volume replicas have caught up.
 Invariants:
 - No code of a release runs before the owner has accepted that content, or has chosen `automatic`.
 - The release is still valid, accepted and newer than this program at the moment when the node stops.
+- The node does not stop for a Python that leaves a service without a node or a spare, unless its owner
+  forces that release.
 - A release that failed its start check is tried again only if the owner accepts it again.
 """
 
@@ -26,6 +28,7 @@ from msgspec.structs import replace
 
 from colla.api.upgrades import UpgradePhase, UpgradePolicy
 from colla.core.contract.effects import LocalEvent
+from colla.core.members.python_changes import list_dependent_services
 from colla.core.members.releases import ReleaseBody
 from colla.core.node import Core, SetContribution
 from colla.core.presence.upgrade_lock import WantUpgradeLock
@@ -43,6 +46,7 @@ from colla.host.installation import (
 from colla.model.errors import CollaError
 from colla.model.ids import digest
 from colla.model.record import TOPIC_CATALOG, encode_body
+from colla.model.service import Service
 from colla.model.versions import is_newer
 from colla.model.volume import VolumeStatus
 from colla.node.install.upgrades.program_switch import read_last_line
@@ -109,6 +113,7 @@ class NodeUpgrader:
     Attributes:
         wants_restart: Whether the node is stopping in order to upgrade. A request to stop must clear it.
         error: Why the last attempt could not be prepared, or "".
+        next_python: The Python of the program that is ready to be switched to, or "" if it is unknown.
     """
 
     def __init__(self, node: UpgradableNode) -> None:
@@ -121,6 +126,8 @@ class NodeUpgrader:
         """How much volume data the node had sent when it began to wait for its programs' last writes."""
         self._step: UpgradePhase = "downloading"
         self._accepted_installed = ""
+        self.next_python = ""
+        self._forced: UpgradeOffer | None = None
         self._has_lock = False
         self._changed = asyncio.Event()
 
@@ -145,16 +152,26 @@ class NodeUpgrader:
     def get_phase(self) -> tuple[UpgradePhase, UpgradeOffer | None]:
         """Return what the upgrader is doing, and the program that this concerns."""
         if (target := self._find_target()) is not None:
-            return self._step, target
+            is_blocked = self._step == "waiting" and self.list_blocking_services()
+            return "blocked" if is_blocked else self._step, target
         if (offer := self.find_offer()) is None:
             return "current", None
         if self._consent.current.policy == "never":
             return "declined", offer
         return "failed" if offer.version == self.state.failed else "offered", offer
 
-    def accept(self, offer: UpgradeOffer) -> None:
+    def list_blocking_services(self) -> list[Service]:
+        """Return the services that need this node and have no wheels for `next_python`, unless forced."""
+        return list_dependent_services(self._node.core.context, self._get_checked_python())
+
+    def _get_checked_python(self) -> str:
+        return "" if self._forced and self._forced == self._find_target() else self.next_python
+
+    def accept(self, offer: UpgradeOffer, *, force: bool = False) -> None:
         """Record the owner's consent, and start the upgrade. It also retries a program that has failed.
 
+        Args:
+            force: Whether no service may block this offer. That lasts until the node restarts.
         Raises:
             CollaError: `upgrades_disabled` if the policy is `never`, or a disk error.
         """
@@ -165,6 +182,7 @@ class NodeUpgrader:
             self._consent.accept(offer.release, build_version())
         else:
             self._accepted_installed = offer.version
+        self._forced = offer if force else None
         if self.state.failed:
             self._update_state(failed="", failure="")
         self._changed.set()
@@ -177,6 +195,7 @@ class NodeUpgrader:
                 release for release in accepted if not is_newer(release.version, build_version())
             )
             self._accepted_installed = ""
+            self._forced = None
         self._consent.update(policy=policy, accepted=accepted)
         self._changed.set()
 
@@ -265,18 +284,20 @@ class NodeUpgrader:
                     f"An earlier release installed colla {target.version} here with different content.",
                     "Ask an administrator to publish a newer release.",
                 )
+            self.next_python = release.python if release else installation.read_python_version(target.version)
         self.error = ""
         self._step = "waiting"
         try:
             while is_wanted():
-                if await node.core_client.submit(WantUpgradeLock()):
+                if await self._request_lock():
                     break
-                await asyncio.sleep(LOCK_POLL_S)
+                await asyncio.sleep(time_until_tick(POLL_S) if self.list_blocking_services() else LOCK_POLL_S)
             if is_wanted():
                 self._step = "draining"
                 node.node_events.publish(LocalEvent("upgrading", f"Upgrading to colla {target.version}."))
                 await self._drain()
-            if is_wanted():
+            # A service may have been deployed, or another node may have failed, during the drain.
+            if is_wanted() and await self._request_lock() and is_wanted():
                 if target.release is not None:
                     self._consent.accept(target.release, build_version())
                 self.wants_restart = True
@@ -287,6 +308,10 @@ class NodeUpgrader:
                 if self._step == "draining":
                     await node.core_client.submit(SetContribution(node.settings.current.contribution))
                     await node.core_client.submit(HandOverVolumes(leaving=False))
+
+    async def _request_lock(self) -> bool:
+        """Return whether this node holds the upgrade lock. It gives the lock up while a service blocks it."""
+        return bool(await self._node.core_client.submit(WantUpgradeLock(python=self._get_checked_python())))
 
     async def _drain(self) -> None:
         """Move the replicas away. The drain is not saved, so it ends with the restart, even after a crash."""
