@@ -437,7 +437,7 @@ WITHOUT_CASE = {
         "node environment add", "node environment add --check",
         "group create", "join", "invite create",
         "invite create --file", "invite create --my-node", "node contribute", "object put", "deploy",
-        "deploy --inactive", "deploy --audience", "service set --audience",
+        "deploy --name", "deploy --inactive", "deploy --audience", "service set --audience",
         "deploy --secrets", "exec", "restore --clone", "snapshot create",
         "metrics --enable", "token create", "token create --dashboard", "up --verbose",
     ),

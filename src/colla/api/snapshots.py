@@ -155,12 +155,15 @@ class SnapshotRestoreRequest(msgspec.Struct, frozen=True):
             and nothing but data changes. Otherwise the request fails with `choose_node`.
         clone: Whether to run the state as a second, private service without outbound access.
         name: The name of a new service. The default is the original's, with `-old` if that is taken.
+        keep_program: Whether to run the service's current program if no node can run the snapshot's.
+            Otherwise such a restore leaves the service stopped. See `RestorePlan.current_program`.
     """
 
     service_id: str
     node: str = ""
     clone: bool = False
     name: str = ""
+    keep_program: bool = False
 
 
 class RestorePlan(msgspec.Struct, frozen=True):
@@ -173,6 +176,8 @@ class RestorePlan(msgspec.Struct, frozen=True):
         is_own_node: Whether that is one of the caller's nodes.
         changes: What else than data changes in place, as phrases such as "the secret TOKEN".
         findings: What will not be restored.
+        current_program: If no node can run the snapshot's program but one can run the current one, sentences
+            that say so and name who deployed it. Show them before asking for `keep_program`.
     """
 
     service: str
@@ -181,6 +186,7 @@ class RestorePlan(msgspec.Struct, frozen=True):
     is_own_node: bool
     changes: tuple[str, ...] = ()
     findings: tuple[Finding, ...] = ()
+    current_program: str = ""
 
 
 class SnapshotExportRequest(msgspec.Struct, frozen=True):

@@ -123,6 +123,12 @@ async def _restore_snapshot(
 ) -> None:
     out = context.out
     plan = await client.plan_restore(snapshot, node=node, clone=clone, name=clone_name)
+    keep = False
+    if plan.current_program and out.can_ask and not yes:
+        out.note(plan.current_program)
+        keep = out.ask_yes_no("Keep the current program? Otherwise the service stays stopped.", default=False)
+    if keep:
+        plan = await client.plan_restore(snapshot, node=node, clone=clone, name=clone_name, keep_program=True)
     out.note(_describe_plan(snapshot, plan))
     others = await _list_restorable(client, snapshot.service, snapshot.service_id)
     size_bytes = snapshot.size_bytes if snapshot.has_volume else 0
@@ -133,7 +139,9 @@ async def _restore_snapshot(
     context.confirm("Restore it?", yes or clone)
     before = await client.get_service(plan.service) if plan.action == "in_place" else None
     with out.show_progress(f"{plan.service}: restoring"):
-        outcome = await client.restore_snapshot(snapshot, node=node, clone=clone, name=clone_name)
+        outcome = await client.restore_snapshot(
+            snapshot, node=node, clone=clone, name=clone_name, keep_program=keep
+        )
         after = await client.get_service(outcome.service)
         is_replaced = before is not None and (snapshot.has_volume or after.version != before.version)
         await wait_until_serving(context, client, before or after, require_new=is_replaced)

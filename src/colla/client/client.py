@@ -1257,15 +1257,27 @@ class Client:
         return await self._call("POST", path, SnapshotCreatedResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
 
     async def plan_restore(
-        self, snapshot: SnapshotInfo, *, node: str = "", clone: bool = False, name: str = ""
+        self,
+        snapshot: SnapshotInfo,
+        *,
+        node: str = "",
+        clone: bool = False,
+        name: str = "",
+        keep_program: bool = False,
     ) -> RestorePlan:
         """Return what `restore_snapshot` would do with these arguments, or raise its refusal."""
         path = f"snapshots/{_quote_segment(snapshot.id)}/restore-plan"
-        body = SnapshotRestoreRequest(snapshot.service_id, node, clone, name)
+        body = SnapshotRestoreRequest(snapshot.service_id, node, clone, name, keep_program)
         return await self._call("POST", path, RestorePlan, body, timeout_s=TRANSFER_TIMEOUT_S)
 
     async def restore_snapshot(
-        self, snapshot: SnapshotInfo, *, node: str = "", clone: bool = False, name: str = ""
+        self,
+        snapshot: SnapshotInfo,
+        *,
+        node: str = "",
+        clone: bool = False,
+        name: str = "",
+        keep_program: bool = False,
     ) -> VolumeRestoreResponse:
         """Bring back a service's data, program, secrets and keys. See `SnapshotRestoreRequest`.
 
@@ -1273,7 +1285,7 @@ class Client:
             CollaError: `choose_node`, `not_owner`, `name_taken` or `no_primary`, among others.
         """
         path = f"snapshots/{_quote_segment(snapshot.id)}/restore"
-        body = SnapshotRestoreRequest(snapshot.service_id, node, clone, name)
+        body = SnapshotRestoreRequest(snapshot.service_id, node, clone, name, keep_program)
         return await self._call("POST", path, VolumeRestoreResponse, body, timeout_s=TRANSFER_TIMEOUT_S)
 
     async def list_snapshot_files(

@@ -790,6 +790,7 @@ LAPTOP_FULL: Final = FindingKind(
 NO_LAN_GATEWAY: Final = FindingKind("no_lan_gateway", dismissal=None, grouping=None)
 PASSWORD_UNENCRYPTED: Final = FindingKind("password_unencrypted", dismissal=None, grouping=None)
 PROGRAM_KEPT: Final = FindingKind("program_kept", dismissal=None, grouping=None)
+PROGRAM_UNRUNNABLE: Final = FindingKind("program_unrunnable", dismissal=None, grouping=None)
 PROJECT: Final = FindingKind("project", dismissal=None, grouping=None)
 RELAY_NEEDED: Final = FindingKind(
     "relay_needed",

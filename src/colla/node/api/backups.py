@@ -61,6 +61,7 @@ from colla.model.volume import VolumeStatus
 from colla.node.api.audience import MEMBER_PREFIX
 from colla.node.api.deploy_settings import NODE_PREFIX
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
+from colla.node.api.unrunnable import describe_unrunnable, is_unrunnable, warn_about_unrunnable
 from colla.node.backups.backup_tree import (
     MANIFEST,
     BackupManifest,
@@ -650,7 +651,11 @@ async def _restore_backup(call: ApiCall[BackupRestoreRequest]) -> BackupRestoreR
         specification = replace(specification, authors=_list_restored_authors(call, specification))
         async with _setting_aside(call, taken) as moved:
             service = await create_restored_service(call, specification, manifest, tree, stored_bytes)
-    written: ServiceWritten = await call.submit(SetActive(service, True))
+    can_start = not is_unrunnable(call.core, specification)
+    written: ServiceWritten = await call.submit(SetActive(service, can_start))
+    if not can_start:
+        cause = describe_unrunnable(f"backup {backup.id[:8]}", specification)
+        warnings.append(warn_about_unrunnable(name, cause, manifest.origins))
     if specification.volume and not size_bytes:
         warnings.append(_warn_about_empty_backup(backup, list(backups)))
     response = BackupRestoreResponse(

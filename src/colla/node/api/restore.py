@@ -34,6 +34,12 @@ from colla.node.api.audience import warn_about_site_files
 from colla.node.api.backups import adapt_specification, create_restored_service
 from colla.node.api.routes import ApiCall, ApiContext, RouteTable
 from colla.node.api.snapshots import find_restorable_service, find_row, find_storing_nodes, resolve_holder
+from colla.node.api.unrunnable import (
+    describe_current_program,
+    describe_unrunnable,
+    is_unrunnable,
+    warn_about_unrunnable,
+)
 from colla.node.api.volumes import (
     RESTORE_ERRORS,
     VolumeSource,
@@ -69,6 +75,8 @@ class PreparedRestore:
         service: The existing service, or None if it is lost.
         secrets: The values of the snapshot's secrets that this node can decrypt.
         program_problem: Why the snapshot's program cannot be restored, as a sentence, or empty.
+        stop_cause: Why the restored service stays stopped, as a sentence, or empty.
+        current_program: See `RestorePlan`.
     """
 
     row: TimelineRow
@@ -77,6 +85,8 @@ class PreparedRestore:
     definition: ServiceDefinition
     secrets: dict[str, str]
     program_problem: str = ""
+    stop_cause: str = ""
+    current_program: str = ""
 
     @property
     def size_bytes(self) -> int:
@@ -139,9 +149,30 @@ async def _prepare(call: ApiCall[SnapshotRestoreRequest]) -> PreparedRestore:
         service is None or holder.node not in storing or _list_changes(core, prepared, service)
     ):
         raise row.make_choice_error()
+    _check_runnable(call, prepared)
     if service is None or _build_update(core, prepared, service):
         await _fetch_program(call, prepared)
     return prepared
+
+
+def _check_runnable(call: ApiCall[SnapshotRestoreRequest], prepared: PreparedRestore) -> None:
+    """Note what happens if no node can run the program. The current one may be an attacker's."""
+    service = prepared.service
+    program = prepared.definition.specification
+    if service is not None:
+        program = with_program(service.specification, program)
+    if not is_unrunnable(call.core, program):
+        return
+    cause = describe_unrunnable(f"snapshot {prepared.row.short_id}", program)
+    if service is not None and not is_unrunnable(call.core, service.specification):
+        prepared.current_program = (
+            f"{cause} {describe_current_program(call.core, service)} "
+            "Keep it only if you trust that version, because it gets the restored data and secrets."
+        )
+    if prepared.current_program and call.body.keep_program:
+        prepared.program_problem = cause
+    else:
+        prepared.stop_cause = cause
 
 
 async def _fetch_program(call: ApiContext, prepared: PreparedRestore) -> None:
@@ -179,17 +210,24 @@ def _make_plan(call: ApiCall[SnapshotRestoreRequest], prepared: PreparedRestore)
     if prepared.program_problem:
         text = f"{prepared.program_problem} Its data are restored under the current program."
         findings.append(warn_about_service(name, kinds.PROGRAM_KEPT, text))
+    action: Literal["in_place", "clone", "recreate"]
     if service is not None and not (call.body.clone or call.body.name):
-        findings += _warn_about_kept_settings(name, service, prepared.definition)
+        action = "in_place"
+        findings += _warn_about_kept_settings(name, service, prepared)
         findings += _warn_about_secrets(name, service, prepared)
         changes = _list_changes(core, prepared, service)
-        return RestorePlan(name, "in_place", holder.name, holder.is_own, changes, tuple(findings))
-    if core.catalog.by_name(name) is not None:
-        name = choose_clone_name(core, service.name if service else name)
-    name = call.body.name or name
-    check_name("service", name)
-    action: Literal["clone", "recreate"] = "clone" if service or call.body.clone else "recreate"
-    return RestorePlan(name, action, holder.name, holder.is_own, findings=tuple(findings))
+    else:
+        action = "clone" if service or call.body.clone else "recreate"
+        changes = ()
+        if core.catalog.by_name(name) is not None:
+            name = choose_clone_name(core, service.name if service else name)
+        name = call.body.name or name
+        check_name("service", name)
+    if prepared.stop_cause:
+        findings.append(warn_about_unrunnable(name, prepared.stop_cause, prepared.definition.origins))
+    return RestorePlan(
+        name, action, holder.name, holder.is_own, changes, tuple(findings), prepared.current_program
+    )
 
 
 def _list_changes(core: Core, prepared: PreparedRestore, service: Service) -> tuple[str, ...]:
@@ -272,6 +310,8 @@ async def _restore_in_place(
     authors = prepared.definition.specification.authors
 
     async def update(texts: tuple[tuple[str, SecretText], ...] = ()) -> None:
+        if prepared.stop_cause:
+            await call.submit(SetActive(service.id, False))
         latest = core.catalog.service(service.id) or service  # It may have been restricted meanwhile.
         if settings := _build_update(core, prepared, latest):
             await call.submit(
@@ -294,16 +334,20 @@ async def _restore_in_place(
         source = await check_restore_room(
             call, service, source, prepared.size_bytes, is_chosen=bool(call.body.node)
         )
+        has_update = planned or prepared.stop_cause
         outcome = await restore_from(
-            call, service, source, prepared.size_bytes, secrets, update if planned else None, authors
+            call, service, source, prepared.size_bytes, secrets, update if has_update else None, authors
         )
     key_count, findings = await _restore_key_values(call, prepared, service.id, name)
     if planned:
         findings += warn_about_site_files(name, planned.specification)
         if planned.specification.own_login != service.specification.own_login:
             findings += (warn_about_setup(name),)
-    if service.trashed_ms:
+    # Only an activation ends a removal. It must not start a current program that nobody has agreed to.
+    if service.trashed_ms and not (prepared.stop_cause and prepared.program_problem):
         await call.submit(SetActive(service.id, True))
+        if prepared.stop_cause:
+            await call.submit(SetActive(service.id, False))
     return replace(outcome, findings=(*outcome.findings, *findings), key_count=key_count)
 
 
@@ -341,7 +385,8 @@ async def _clone(
     specification = replace(specification, name=name, authors=tuple(authors))
     clone = (await create_clone(call, specification, secrets, tree, prepared.size_bytes)).service
     key_count, findings = await _restore_key_values(call, prepared, clone, name)
-    await call.submit(SetActive(clone, True))
+    if not prepared.stop_cause:
+        await call.submit(SetActive(clone, True))
     return VolumeRestoreResponse(name, "", tuple(sorted(secrets)), tuple(findings), key_count)
 
 
@@ -368,7 +413,8 @@ async def _recreate(
         call, specification, manifest, tree, prepared.size_bytes, definition.replicas
     )
     key_count, key_findings = await _restore_key_values(call, prepared, service, name)
-    await call.submit(SetActive(service, True))
+    if not prepared.stop_cause:
+        await call.submit(SetActive(service, True))
     return VolumeRestoreResponse(name, "", tuple(sorted(secrets)), (*findings, *key_findings), key_count)
 
 
@@ -434,8 +480,9 @@ def _format_keys(keys: list[str]) -> str:
     return listed if len(keys) <= LISTED_KEYS_MAX else f"{listed} and {len(keys) - LISTED_KEYS_MAX} more"
 
 
-def _warn_about_kept_settings(name: str, service: Service, definition: ServiceDefinition) -> list[Finding]:
+def _warn_about_kept_settings(name: str, service: Service, prepared: PreparedRestore) -> list[Finding]:
     """Return warnings about what an attacker may have changed, and a restore in place leaves as it is."""
+    definition = prepared.definition
     current = service.specification
     earlier = definition.specification
     settings = (AUDIENCE, *ACCESS_SETTINGS, "runs_on", "domains")
@@ -449,7 +496,7 @@ def _warn_about_kept_settings(name: str, service: Service, definition: ServiceDe
         text = f"These settings were changed after the snapshot, and stay so: {', '.join(changed)}."
         hint = f"Check them with `colla inspect {name}`."
         findings.append(warn_about_service(name, kinds.SETTINGS_KEPT, text, hint=hint))
-    if not service.active and not service.trashed_ms:
+    if not (service.active or service.trashed_ms or prepared.stop_cause):
         hint = f"Run `colla start {name}`."
         findings.append(warn_about_service(name, kinds.STILL_STOPPED, f"{name} is still stopped.", hint=hint))
     return findings

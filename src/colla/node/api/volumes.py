@@ -63,6 +63,7 @@ from colla.node.api.deploy_settings import describe_changes, is_update_unstarted
 from colla.node.api.exclusion import warn_about_allowed_nodes
 from colla.node.api.objects import parse_absolute_path
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, ApiContext, RouteTable
+from colla.node.api.unrunnable import describe_unrunnable, is_unrunnable
 from colla.node.monitoring.dismissible import DismissalFilter
 from colla.node.volumes.capture_report import check_capture, check_setup, fetch_capture_report
 from colla.node.volumes.fault_report import check_disks
@@ -557,9 +558,13 @@ async def _find_rollback_snapshot(
 def _refuse_futile_rollback(
     call: ApiCall[RollbackRequest], service: Service, before: SignedSpecification
 ) -> None:
-    """Raise `CollaError` (`no_version`) if a failed update has already been undone as far as requested."""
+    """Raise `CollaError` (`no_version`) if no node can run `before`, or if the update is already undone."""
     name = call.core.display_name(service)
     version = before.version
+    if is_unrunnable(call.core, replace(before, runs_on=service.specification.runs_on)):
+        text = describe_unrunnable(f"version {version} of {name}", before)
+        hint = f"Deploy that version again. For its data, choose a snapshot from `colla snapshot ls {name}`."
+        raise CollaError("no_version", text, hint)
     with_volume = call.body.restore_volume
     is_empty = call.core.catalog.rollback_settings(service.id) == ServiceSettings.from_service(service)
     hint = "No older version is kept. Deploy the version that you want."

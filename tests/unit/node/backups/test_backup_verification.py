@@ -38,8 +38,10 @@ from colla.api.backups import (
 from colla.capture.fallback.inventory import VolumeInventory
 from colla.capture.protocol import FILE, FileChange, FileEntry, PageWrite
 from colla.cli import backup as cli
+from colla.core.services.requests import SetActive
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ObjectId, ServiceId
+from colla.model.node_platform import NodePlatform
 from colla.model.service import Service, SignedSpecification, VolumeSpec
 from colla.node.api import backups as api
 from colla.node.backups import recovery, restic, schedule, sources
@@ -483,3 +485,23 @@ async def test_a_backup_that_restic_skips_is_named_by_a_search_and_a_restore(
     call.body = BackupRestoreRequest(BackupListRequest("wiki", source))
     restored = await api._restore_backup(call)
     assert restored.backup.id.startswith(older.id) and newer.id[:8] in join_findings(restored.findings)
+
+
+async def test_a_backup_whose_program_no_node_can_run_is_restored_and_stays_stopped(
+    node: BackupNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    service = node.enable()
+    await node.backups.back_up_now(service)
+    call = Mock(core=node.core, node=Mock(backups=node.backups, recovery=Mock(started_s=0.0)))
+    node.core.catalog.by_name.return_value = None
+    node.core.membership.nodes.return_value = [Mock()]
+    node.core.presence.entry.return_value.announcement.platform = NodePlatform("linux-x86_64", "3.14")
+    call.submit = call.node.files.put = AsyncMock()
+    call.operation.wait_unless_canceled = lambda work: work
+    program = replace(service.specification, platforms=("python3.11-linux-x86_64",))
+    monkeypatch.setattr(api, "adapt_specification", Mock(return_value=(program, [])))
+    monkeypatch.setattr(api, "create_restored_service", create := AsyncMock())
+    call.body = BackupRestoreRequest(BackupListRequest("wiki", BackupRepository(node.target.repository, KEY)))
+    restored = await api._restore_backup(call)
+    assert "`colla deploy DIRECTORY --name wiki`" in str(restored.findings[0])
+    call.submit.assert_awaited_with(SetActive(create.return_value, False))

@@ -54,6 +54,8 @@ const labels = {
   fuller: snapshot =>
     `The earlier snapshot from ${formatTime(snapshot.at_s, true)} has more: ${labels.contents(snapshot)}.`,
   restored: (name, time) => `Restored ${name} to ${time}. It may need a moment to start.`,
+  stopped: (name, time) => `Restored the data of ${name} from ${time}.`,
+  keepProgram: 'Keep the current program',
   cloned: name => `The copy runs as ${name}. Remove it when you are done.`,
   broughtBack: snapshot => `This brought back ${labels.contents(snapshot)}.`,
   more: 'More',
@@ -213,15 +215,16 @@ export function UndoButton({ snapshot, actions }) {
 /** Shows what the restore from `node` would do, and asks for confirmation. */
 function RestorePrompt({ snapshot, node, clone = false, fuller, actions, close }) {
   const [loaded, setLoaded] = useState({})
+  const [keep, setKeep] = useState(false)
   const opener = useRef(null)
   const post = route => request('POST', `snapshots/${encode(snapshot.id)}/${route}`,
-    { service_id: snapshot.service_id, node, clone })
+    { service_id: snapshot.service_id, node, clone, keep_program: keep })
   useLayoutEffect(() => { opener.current = document.activeElement }, [])
   useEffect(() => {
     let stopped = false
-    post('restore-plan').catch(error => error).then(plan => stopped || setLoaded({ node, plan }))
+    post('restore-plan').catch(error => error).then(plan => stopped || setLoaded({ node, keep, plan }))
     return () => { stopped = true }
-  }, [node])
+  }, [node, keep])
   const { plan } = loaded
   if (loaded.node !== node) return html`<${Loading} />`
   if (plan instanceof Error) return html`<${SnapshotError} error=${plan} />`
@@ -229,7 +232,9 @@ function RestorePrompt({ snapshot, node, clone = false, fuller, actions, close }
   const advice = fuller && labels.fuller(fuller)
   const restore = async () => {
     const response = await post('restore')
-    const message = (clone ? labels.cloned : labels.restored)(response.service, time)
+    const isStopped = response.findings.some(({ code }) => code === 'program_unrunnable')
+    const describeRunning = clone ? labels.cloned : labels.restored
+    const message = (isStopped ? labels.stopped : describeRunning)(response.service, time)
     const detail = joinSentences(labels.broughtBack({ ...snapshot, key_count: response.key_count }), advice)
     return { ...response, message, detail, isPartial: !!advice }
   }
@@ -243,7 +248,12 @@ function RestorePrompt({ snapshot, node, clone = false, fuller, actions, close }
   return html`<div class="confirm" role="group" aria-label=${question}>
     <b role="status">${question}</b>
     ${notes.filter(Boolean).map(note => html`<p>${joinSentences(note)}</p>`)}
-    <button type="button" class=${plan.action === 'in_place' ? 'danger' : 'primary'} disabled=${actions.busy}
+    ${plan.current_program && html`<p>${plan.current_program}</p>
+      <p><label class="choice">
+        <input type="checkbox" checked=${keep} onChange=${() => setKeep(!keep)} />${labels.keepProgram}
+      </label></p>`}
+    <button type="button" class=${plan.action === 'in_place' ? 'danger' : 'primary'}
+      disabled=${actions.busy || loaded.keep !== keep}
       onClick=${() => { close(); actions.run(restore) }}>${clone ? labels.clone : labels.restore}</button>
     <button type="button" onClick=${() => { close(); opener.current.focus() }}>${texts.cancel}</button>
   </div>`
