@@ -30,7 +30,6 @@ from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 from urllib.parse import parse_qs, urlencode
 
-import msgspec
 from aiohttp import web
 
 from colla.fair_pool import MEMBERS
@@ -71,6 +70,7 @@ from colla.gateway.token_auth import (
     wants_page,
 )
 from colla.gateway.token_sessions import create_session, decode_cookie, encode_cookie, read_session
+from colla.model.compatibility import encode_canonical
 from colla.model.ids import KEY_BYTES, ServiceId, digest
 
 SIGN_IN_PATH = "/.colla/login"
@@ -458,7 +458,7 @@ def _format_session_cookie(origin: _HttpsOrigin, browser_key: bytes, session: by
 
 def _derive_key(browser_key: bytes, host: str, challenge: bytes = b"") -> bytes:
     """Return the key that encrypts a session in a host's cookie, or with `challenge` on its way there."""
-    return digest(b"colla session cookie 1" + msgspec.msgpack.encode((browser_key, host, challenge)))
+    return digest(b"colla session cookie 1" + encode_canonical((browser_key, host, challenge)))
 
 
 def _list_browser_keys(request: web.BaseRequest, origin: _HttpsOrigin) -> list[bytes]:

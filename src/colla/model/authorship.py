@@ -17,9 +17,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
+from colla.model.compatibility import encode_canonical
 from colla.model.ids import MemberId, NodeId, ServiceId, digest
 from colla.model.keys import SecretKey, verify
 from colla.model.service import (
@@ -69,24 +69,7 @@ def list_parts(specification: SignedSpecification, secrets: Sequence[EncryptedSe
 
 
 def _hash_part(path: str, value: object) -> bytes:
-    encoded = msgspec.msgpack.encode((path, _to_canonical(value)), order="deterministic")
-    return digest(encoded)[:PART_DIGEST_BYTES]
-
-
-def _to_canonical(value: object) -> object:
-    """Return a value in a form that a record's encoding does not change, without fields at their defaults."""
-    if isinstance(value, msgspec.Struct):
-        names = value.__struct_fields__
-        defaults = dict(zip(reversed(names), reversed(value.__struct_defaults__), strict=False))
-        # The default of a table is a factory, and never equal to a value.
-        fields = {name: item for name in names if (item := getattr(value, name)) != {}}
-        value = {name: item for name, item in fields.items() if item != defaults.get(name, msgspec.NODEFAULT)}
-    if isinstance(value, dict):
-        return {key: _to_canonical(item) for key, item in value.items()}
-    if isinstance(value, list | tuple):
-        return [_to_canonical(item) for item in value]
-    is_whole = isinstance(value, float) and value.is_integer() and abs(value) < 2**53
-    return int(value) if isinstance(value, float) and is_whole else value
+    return digest(encode_canonical((path, value)))[:PART_DIGEST_BYTES]
 
 
 def sign_parts(
@@ -103,7 +86,7 @@ def sign_parts(
 
 
 def _encode_statement(service: ServiceId, signature: PartSignature) -> bytes:
-    return b"colla authorship 1" + service + msgspec.msgpack.encode(replace(signature, signature=b""))
+    return b"colla authorship 1" + service + encode_canonical(replace(signature, signature=b""))
 
 
 def find_signatures(signatures: Sequence[PartSignature], parts: Parts) -> dict[str, PartSignature]:

@@ -82,6 +82,39 @@ def _iter_marks(annotation: object) -> Iterator[Since]:
         yield from _iter_marks(argument)
 
 
+def encode_canonical(value: object) -> bytes:
+    """Return the MessagePack to hash or sign for a value that is not kept as its writer's bytes.
+
+    Structs become sorted maps without the fields that are at their defaults. So a release that adds a field
+    gets the same bytes for every value that does not use it.
+    """
+    return msgspec.msgpack.encode(_to_canonical(value), order="deterministic")
+
+
+def _to_canonical(value: object) -> object:
+    if isinstance(value, bytes | str | int):
+        return value
+    if isinstance(value, msgspec.Struct):
+        return {
+            name: _to_canonical(item)
+            for name, default in _list_defaults(type(value))
+            if (item := getattr(value, name)) != default
+        }
+    if isinstance(value, dict):
+        return {key: _to_canonical(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_to_canonical(item) for item in value]
+    # A writer may have had an integer where its readers decode a float.
+    if isinstance(value, float) and value.is_integer() and abs(value) < 2**53:
+        return int(value)
+    return value
+
+
+@cache
+def _list_defaults(kind: type[msgspec.Struct]) -> tuple[tuple[str, object], ...]:
+    return tuple((field.name, _get_default(field)) for field in _list_fields(kind))
+
+
 def drop_unknown(encoded: bytes, kind: Any) -> bytes:
     """Return MessagePack that decodes as `kind`, with the default in each field that has an unknown value.
 

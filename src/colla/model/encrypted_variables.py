@@ -22,9 +22,9 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from colla.model.compatibility import encode_canonical
 from colla.model.errors import DECODE_ERRORS
 from colla.model.ids import GroupId, NodeId, ServiceId, digest
-from colla.model.record import encode_body
 from colla.model.secret_encryption import encrypt_value
 from colla.model.service import (
     SECRET_PLACEHOLDER,
@@ -60,7 +60,7 @@ class SaltedValue(NamedTuple):
     @property
     def tag(self) -> str:
         """The text that identifies the value in its placeholder."""
-        return base64.urlsafe_b64encode(digest(msgspec.msgpack.encode(self))[:TAG_BYTES]).decode()
+        return base64.urlsafe_b64encode(digest(encode_canonical((self.salt, self.text)))[:TAG_BYTES]).decode()
 
 
 def map_values(specification: SpecificationT, change: Callable[[str], str]) -> SpecificationT:
@@ -114,7 +114,7 @@ def mask_values(text: str, specification: Specification, secrets: Sequence[str])
 
 def as_secret(variables: EncryptedVariables) -> EncryptedSecret:
     """Return the values as the secret whose key nodes unwrap and pass on."""
-    secret_id = digest(encode_body(variables))[:16]
+    secret_id = digest(encode_canonical(variables))[:16]
     return EncryptedSecret(
         SECRET_NAME, secret_id, variables.keys, variables.ciphertext, 0, NodeId(b""), access=variables.access
     )

@@ -40,6 +40,7 @@ from colla.core.contract.views import RecordChange
 from colla.core.records.gossip import RecordWriter
 from colla.core.records.topic import undominated
 from colla.model import finding_kinds as kinds
+from colla.model.compatibility import encode_canonical
 from colla.model.errors import CollaError
 from colla.model.finding_kinds import AlertCode, AlertKind
 from colla.model.findings import AlertFinding
@@ -63,7 +64,7 @@ CLOCK_SKEW_S = 3600
 
 def make_alert_key(code: str, subject: bytes, name: str = "") -> bytes:
     """Return the id of one alert. `subject` is the `Subject.id` of its finding."""
-    return digest(msgspec.msgpack.encode((code, subject, name)))[:ALERT_KEY_BYTES]
+    return digest(encode_canonical((code, subject, name)))[:ALERT_KEY_BYTES]
 
 
 class ProblemBody(msgspec.Struct, frozen=True):

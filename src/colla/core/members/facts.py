@@ -18,6 +18,7 @@ from msgspec import Meta
 from colla.core.contract.roles import Role
 from colla.core.contract.views import ElectionKind
 from colla.core.records.topic import NUMBER_MAX, log_name
+from colla.model.compatibility import encode_canonical
 from colla.model.errors import DECODE_ERRORS
 from colla.model.ids import KEY, RANDOM_ID, GroupId, MemberId, NodeId, digest, is_valid_name
 from colla.model.keys import SIGNATURE_BYTES, SecretKey, verify
@@ -447,8 +448,11 @@ def verify_claim(group: GroupId, claim: JoinClaim) -> bool:
 
 
 def _bootstrap_statement(bootstrap: BootstrapBody) -> bytes:
-    unsigned = msgspec.structs.replace(bootstrap, certificate=bytes(SIGNATURE_BYTES))
-    return b"colla founding 1" + encode_body(unsigned)
+    # A later field needs no place here, because the group's ID and the record's signature cover it.
+    group = (kind_of(bootstrap), bootstrap.group_name, bootstrap.election)
+    founder = (bootstrap.member, bootstrap.member_name, bootstrap.node, bootstrap.node_name)
+    fields = (*group, *founder, bootstrap.random, bytes(SIGNATURE_BYTES))
+    return b"colla founding 1" + encode_canonical(fields)
 
 
 def _certificate_statement(group: GroupId, node: NodeId) -> bytes:
@@ -461,7 +465,7 @@ def _consent_statement(group: GroupId, claim: JoinClaim) -> bytes:
 
 def _claim_statement(group: GroupId, claim: JoinClaim) -> bytes:
     fields = (claim.author, claim.node, claim.member, claim.member_name, claim.node_name, claim.certificate)
-    return b"colla join 1" + group + msgspec.msgpack.encode(fields)
+    return b"colla join 1" + group + encode_canonical(fields)
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,7 +21,7 @@ from typing import Any
 import msgspec
 
 from colla.core.contract.config import QuotaConfig, RecordConfig
-from colla.model.compatibility import find_min_protocol
+from colla.model.compatibility import encode_canonical, find_min_protocol
 from colla.model.ids import KEY_BYTES, RANDOM_ID_BYTES, LogId, NodeId, digest
 from colla.model.record import (
     LogName,
@@ -50,7 +50,6 @@ ENTRY_BYTES = NUMBER_BYTES + DIGEST_BYTES
 UNLIMITED = NUMBER_MAX
 """A value for a limit that means no limit."""
 
-_encoder = msgspec.msgpack.Encoder()
 
 RecordValidator = Callable[[Record], None]
 BodyTypes = Mapping[str, Any]
@@ -788,7 +787,7 @@ def log_name(log: LogName) -> bytes:
 
     It is computed from the node id, the log's random id and the topic.
     """
-    return digest(_encoder.encode(log))[:NAME_BYTES]
+    return digest(encode_canonical((log.node, log.id, log.topic)))[:NAME_BYTES]
 
 
 class LogFrontier(msgspec.Struct, frozen=True, array_like=True):

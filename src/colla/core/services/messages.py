@@ -13,6 +13,7 @@ from msgspec import Meta
 
 from colla.core.contract.codec import PeerMessage
 from colla.core.contract.constraints import ExecutorCapacity
+from colla.model.compatibility import encode_canonical
 from colla.model.contribution import AgentKind
 from colla.model.ids import RANDOM_ID_BYTES, NodeId, ReplicaId, ServiceId, digest
 from colla.model.location import Ballot, Replica, ReplicaLocation
@@ -453,7 +454,7 @@ def digest_of(entries: Iterable[MastershipEntry] | Iterable[SupervisionEntry]) -
 
     Nodes exchange this hash instead of the list to check that they agree.
     """
-    return digest(msgspec.msgpack.encode(sorted(entries)))[:DIGEST_BYTES]
+    return digest(encode_canonical(sorted(entries)))[:DIGEST_BYTES]
 
 
 def digest_of_reports(entries: Iterable[ReportEntry]) -> bytes:
@@ -462,7 +463,7 @@ def digest_of_reports(entries: Iterable[ReportEntry]) -> bytes:
     A scheduler and a node compare this hash, so that unchanged states need not be sent.
     """
     ordered = sorted(entries, key=lambda entry: (entry.replica.service, entry.replica.id))
-    return digest(msgspec.msgpack.encode(ordered))[:DIGEST_BYTES]
+    return digest(encode_canonical(ordered))[:DIGEST_BYTES]
 
 
 # Queries from user agents about where replicas run, and why.

@@ -17,12 +17,12 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from urllib.parse import urlsplit
 
 import aiohttp
-import msgspec
 from msgspec.structs import replace
 
 import colla
 from colla.http.destinations import DestinationGuard
 from colla.http.trusted_roots import load_trusted_roots
+from colla.model.compatibility import encode_canonical
 from colla.model.domains import DYNDNS2, RFC2136, DnsProvider, canonicalize_domain, list_parent_names
 from colla.model.encryption import EPHEMERAL_BYTES, DecryptionError, DecryptionKey, wrap_key
 from colla.model.errors import CollaError
@@ -76,7 +76,7 @@ def _is_https_url(text: str) -> bool:
 
 
 def _make_info(domain: str, provider: DnsProvider) -> bytes:
-    return b"colla dns secret 1" + msgspec.msgpack.encode((domain, replace(provider, secrets=())))
+    return b"colla dns secret 1" + encode_canonical((domain, replace(provider, secrets=())))
 
 
 def encrypt_secret(domain: str, provider: DnsProvider, secret: str, nodes: Iterable[NodeId]) -> DnsProvider:

@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import assert_never
 
-import msgspec
 from msgspec.structs import replace
 
 from colla.api.services import FaultToleranceInfo
 from colla.core.members.administrators import find_irreplaceable_node
 from colla.core.node import Core
 from colla.model import finding_kinds as kinds
+from colla.model.compatibility import encode_canonical
 from colla.model.findings import Finding, Fix, Subject
 from colla.model.ids import digest
 from colla.model.volume import VolumeStatus
@@ -40,7 +40,7 @@ def identify_risk(core: Core, finding: Finding) -> Finding | None:
             return finding
         case "event":
             event = (finding.code, finding.service, finding.node, finding.at_s)
-            return identify(Subject(digest(msgspec.msgpack.encode(event))))
+            return identify(Subject(digest(encode_canonical(event))))
         case "relays":
             return identify(Subject(), 1 if finding.kind is kinds.RELAY_NEEDED else 0)
         case "tool":

@@ -43,9 +43,10 @@ from colla.host.installation import (
     read_program_state,
     write_program_state,
 )
+from colla.model.compatibility import encode_canonical
 from colla.model.errors import CollaError
 from colla.model.ids import digest
-from colla.model.record import TOPIC_CATALOG, encode_body
+from colla.model.record import TOPIC_CATALOG
 from colla.model.service import Service
 from colla.model.versions import is_newer
 from colla.model.volume import VolumeStatus
@@ -104,7 +105,7 @@ class UpgradeOffer(NamedTuple):
     @property
     def id(self) -> str:
         """A hash of the content, so that consent never applies to something that replaced it meanwhile."""
-        return digest(encode_body(self.release) if self.release else self.version.encode())[:16].hex()
+        return digest(encode_canonical(self.release) if self.release else self.version.encode())[:16].hex()
 
 
 class NodeUpgrader:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from functools import cached_property
 
 import msgspec
-from msgspec.structs import replace
 
 from colla.api.snapshots import SnapshotReason
 from colla.core.objects.names import ObjectNameBody
+from colla.model.compatibility import encode_canonical
 from colla.model.encrypted_variables import as_secret
 from colla.model.ids import MemberId, ServiceId, digest
 from colla.model.service import EncryptedSecret, SettingOrigins, SignedSpecification
@@ -58,8 +58,12 @@ class ServiceDefinition(msgspec.Struct, frozen=True, array_like=True, dict=True)
 
     @cached_property
     def fingerprint(self) -> bytes:
-        """A 32-byte hash that is the same on every node, because it leaves out `keys`."""
-        return digest(msgspec.msgpack.encode(replace(self, keys={}), order="deterministic"))
+        """A 32-byte hash that is the same on every node and in every release. It leaves out `keys`."""
+        # An object's ID stands for the rest of its entry, and a secret's ID for the rest of the secret.
+        values = [(entry.path, entry.object) for entry in self.key_values.entries]
+        secrets = [secret.id for secret in self.secrets]
+        settings = (self.specification, self.origins, self.owner, self.replicas, self.delegates)
+        return digest(encode_canonical((settings, secrets, values, self.key_values.omitted_count)))
 
     @cached_property
     def encoded_bytes(self) -> int:
@@ -134,4 +138,4 @@ def compute_snapshot_id(
     A later primary can repeat the digest and the position's number with other data, but not its ballot.
     """
     state = (service, position, content_digest, fingerprint)
-    return digest(msgspec.msgpack.encode(state)).hex()
+    return digest(encode_canonical(state)).hex()
