@@ -222,6 +222,7 @@ class Core:
             self.own,
             self.presence,
         )
+        self.catalog.is_protocol_unused = self.context.is_protocol_unused
         self._flush_meter = FlushMeter(self.context)
         self._build_agents(LocalObjects(held, partial_objects))
         self._handlers = build_dispatch_table(self.subsystems)
@@ -284,6 +285,7 @@ class Core:
             durable.local_entries,
             version,
             IterationSchedule(config.iterations, config.iterations.presence_at_s, rng),
+            config.records.protocol_version,
         )
         self.introductions = HolePunchCoordinator(
             identity.node, config.presence, outbox, self.membership, self.presence, self.admission

@@ -193,6 +193,15 @@ HOST_FOREIGN = GatewayErrorPage(
     "Open http://APP.localhost at the gateway's port, or see its front page at http://localhost.",
 )
 
+UPGRADE_NEEDED = GatewayErrorPage(
+    503,
+    "format_too_new",
+    "This computer needs an upgrade",
+    "The app has a setting that colla on this computer does not know, so it cannot tell who may use the app.",
+    "Open the app through another computer, or have the owner of this one run `colla upgrade`.",
+    is_undelivered=True,
+)
+
 BUSY_RETRY_AFTER_S = 5
 _REFUSALS: dict[RefusalReason, tuple[int, str, str]] = {
     "rate_limited": (429, "Too many requests", "Your address has sent too many requests in a short time."),

@@ -168,6 +168,8 @@ class ResolvedService(msgspec.Struct, frozen=True):
     base_url: str | None = None
     ports: tuple[ContainerPort, ...] = ()
     """The ports of the service's containers."""
+    is_too_new: bool = False
+    """Whether this node does not know all of its settings, and so cannot tell who may use it."""
     port: int | None = None
     request_timeout_s: float = 0.0
     """How long a replica may take to start a response, in seconds, or 0 for the gateway's default."""

@@ -753,6 +753,10 @@ class Service(msgspec.Struct, frozen=True):
     """The services that could call it when it was last offered. See `keeps_caller`."""
     grace_until_s: float = 0.0
     """Until when it may run although its owner has left, because the offer is open (Unix time), or 0."""
+    min_protocol: int = 0
+    """The lowest protocol that understands all of its records in effect (see `model.compatibility`)."""
+    is_too_new: bool = False
+    """Whether that is above this node's. The other fields are then only the known part, and grant nothing."""
 
     @property
     def pending_imports(self) -> list[str]:

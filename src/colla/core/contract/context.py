@@ -208,19 +208,42 @@ class Context:
         """Return the online nodes that run an executor, the agent that runs replicas, sorted by id."""
         return self.presence.nodes_with_agent(AgentKind.EXECUTOR)
 
-    def is_allowed_node(self, service: ServiceId, node: NodeId) -> bool:
-        """Return whether the service's `runs_on` lets the node schedule it, run it and get its secrets.
+    def speaks(self, node: NodeId, protocol: int) -> bool:
+        """Return False if the node has last announced a protocol below `protocol`, and otherwise True."""
+        if node == self.me:
+            return self.config.records.protocol_version >= protocol
+        entry = self.presence.entry(node) if protocol else None
+        return entry is None or entry.announcement.protocol_version >= protocol
 
-        Returns True if the service is not known here yet; callers check again when it becomes known.
-        """
+    def is_protocol_unused(self, protocol: int) -> bool:
+        """Return whether all nodes of the group are online, and none speaks `protocol`."""
+        return all(
+            self.presence.is_present(node.id) and not self.speaks(node.id, protocol)
+            for node in self.membership.nodes()
+        )
+
+    def is_too_old(self, service: ServiceId, node: NodeId) -> bool:
+        """Return whether the node is known not to understand all of the service's settings."""
+        known = self.catalog.service(service)
+        return known is not None and not self.speaks(node, known.min_protocol)
+
+    def is_in_runs_on(self, service: ServiceId, node: NodeId) -> bool:
+        """Return whether the service's `runs_on` admits the node, or the service is not known here yet."""
         known = self.catalog.service(service)
         return known is None or known.allows_node(node, self.membership.owner_of(node))
+
+    def is_allowed_node(self, service: ServiceId, node: NodeId) -> bool:
+        """Return whether the node may schedule the service, run it and get its secrets.
+
+        The service's `runs_on` must admit the node, and the node must not be too old for it. Returns True if
+        the service is not known here yet; callers check again when it becomes known.
+        """
+        return self.is_in_runs_on(service, node) and not self.is_too_old(service, node)
 
     def may_master(self, service: ServiceId, node: NodeId) -> bool:
         """Return whether the node, online or not, may be the service's master (its scheduler).
 
-        The node's owner must be a member and not a guest, and the service's `runs_on` setting must allow the
-        node.
+        The node's owner must be a member and not a guest, and `is_allowed_node` must hold.
         """
         role = self.membership.role_of(node)
         role_allows = role is not None and role.allows_agent(AgentKind.DISPATCHER)
@@ -233,7 +256,7 @@ class Context:
     def dispatchers_for(self, service: ServiceId) -> tuple[NodeId, ...]:
         """Return the online nodes that could schedule the service's replicas, sorted by id.
 
-        These run a dispatcher (a scheduler) and are allowed by the service's `runs_on` setting. If the
+        These run a dispatcher (a scheduler) and pass `is_allowed_node`. If the
         service is unknown, all dispatchers are returned.
         """
         return self._filter_allowed(self.dispatchers(), service)
@@ -241,16 +264,15 @@ class Context:
     def executors_for(self, service: ServiceId) -> tuple[NodeId, ...]:
         """Return the online nodes that could run the service's replicas, sorted by id.
 
-        These offer to run services and are allowed by the service's `runs_on` setting. If the service is
-        unknown, that setting is not checked.
+        These offer to run services and pass `is_allowed_node`.
         """
         return self._filter_allowed(self.executors(), service)
 
     def _filter_allowed(self, nodes: tuple[NodeId, ...], service: ServiceId) -> tuple[NodeId, ...]:
         known = self.catalog.service(service)
-        if known is None or known.specification.runs_on.allows_any:
+        if known is None or (known.specification.runs_on.allows_any and not known.min_protocol):
             return nodes
-        return tuple(node for node in nodes if known.allows_node(node, self.membership.owner_of(node)))
+        return tuple(node for node in nodes if self.is_allowed_node(service, node))
 
     def may_run(self, node: NodeId, service: ServiceId | None = None, *, stranded: bool = False) -> bool:
         """Return whether the node is online and is permitted to run replicas.

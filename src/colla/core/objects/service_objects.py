@@ -40,6 +40,7 @@ from colla.core.objects.names import (
 )
 from colla.core.records.gossip import RecordWriter
 from colla.core.records.record_set import RecordSet
+from colla.model.compatibility import too_new_error
 from colla.model.encryption import (
     CONTENT_KEY_BYTES,
     EPHEMERAL_BYTES,
@@ -88,8 +89,8 @@ class ServiceObjects:
 
         Raises:
             CollaError: `not_found` if the service does not exist, `not_allowed` if this node may not run it,
-                or `quota_reached` if a new name would exceed the limit of the service or of the member who
-                created it.
+                `format_too_new`, or `quota_reached` if a new name would exceed the limit of the service or of
+                the member who created it.
         """
         context = self._context
         known = context.catalog.service(service)
@@ -97,6 +98,8 @@ class ServiceObjects:
             raise CollaError(
                 "not_found", f"{path!r} does not belong to an existing service.", "Choose another name."
             )
+        if known.is_too_new:
+            raise too_new_error(f"The service {known.name}")
         if not self._may_run(known, context.me):
             text = f"Only nodes that are allowed to run {known.name} can write its keys."
             raise CollaError("not_allowed", text, "Use a node of the service's owner.")
@@ -297,6 +300,8 @@ class ServiceObjects:
     def _share_keys(self, service: ServiceId, now: Instant) -> None:
         known = self._context.catalog.service(service)
         assert known is not None
+        if known.is_too_new:
+            return  # Its unknown settings may exclude any node.
         readers = self._allowed_nodes(known)
         items = []
         for key_id in self._names.keys_used(service):

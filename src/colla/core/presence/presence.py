@@ -113,6 +113,7 @@ class Presence:
         local_entries: Mapping[str, bytes],
         version: str,
         rhythm: IterationSchedule,
+        protocol_version: int,
     ) -> None:
         """Create the subsystem.
 
@@ -127,6 +128,7 @@ class Presence:
         self._membership = membership
         self._own = own
         self._version = version
+        self._protocol_version = protocol_version
         self._own_version = (outbox.start_number, -1)
         """The start number and revision of this node's latest announcement."""
         self._addresses: tuple[str, ...] = ()
@@ -474,6 +476,7 @@ class Presence:
             unreachable=self._reachability.unreachable,
             upgrading=self._own.upgrading,
             platform=self._own.platform,
+            protocol_version=self._protocol_version,
             untracked=self._own.untracked,
             primaries=self._own.primaries,
             slow_flush_ms=self._own.slow_flush_ms,

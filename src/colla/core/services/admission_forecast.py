@@ -39,6 +39,8 @@ def forecast_admission(context: Context, service: Service) -> dict[NodeId, Polic
         member = context.membership.owner_of(node)
         if entry is None or member is None or not service.allows_node(node, member):
             continue
+        if not context.speaks(node, service.min_protocol):
+            continue
         announced = entry.announcement
         contribution = replace(announced.contribution, paused=False, draining=False)  # Those will end.
         candidate = PlacementCandidate(

@@ -302,6 +302,7 @@ class ServiceRecords:
             for kind in copied_kinds
             for record in self.valid(kind)[:1]
             if not self._is_by_administrator(record) and not self.written_by(self.owner, [record])
+            if not record.is_too_new
         ]
         transfers = self.versions(KIND_ADOPTED)
         replaced = [

@@ -12,7 +12,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import msgspec
 
@@ -53,6 +53,7 @@ from colla.core.services.name_claims import (
     is_domain,
 )
 from colla.model.authorship import list_parts, mark_unsigned
+from colla.model.compatibility import too_new_error
 from colla.model.domains import list_valid_domains
 from colla.model.errors import CollaError
 from colla.model.ids import RANDOM_ID_BYTES, MemberId, ServiceId
@@ -98,6 +99,8 @@ class ServiceCatalog:
         self._gone: dict[ServiceId, None] = {}
         self._sorted: tuple[Service, ...] | None = None
         self._now_s = 0.0
+        self.is_protocol_unused: Callable[[int], bool] = lambda protocol: False
+        """Returns whether it is certain that no node of the group speaks a protocol. The core sets it."""
         self._refresh(self.list_known_ids())
 
     def start(self, now: Instant) -> None:
@@ -222,12 +225,17 @@ class ServiceCatalog:
         bodies = [self.find_previous(service)]
         if entry.service.release.state in ("pending", "starting"):
             if bodies[0] and bodies[0].earlier:
-                bodies.append(decode_spec(bodies[0].earlier))
+                bodies.append(bodies[0].earlier)
             bodies.append(entry.find_last_passed())
         return [body.specification for body in bodies if body]
 
     def rollback_settings(self, service: ServiceId, *, with_volume: bool = False) -> ServiceSettings | None:
-        """Return the settings that restore `previous_specification`, or None if no update was saved."""
+        """Return the settings that restore `previous_specification`, or None if no update was saved.
+
+        Raises:
+            CollaError: `format_too_new`.
+        """
+        self.check_previous_known(service)
         body = self.find_previous(service, with_volume)
         if body is None:
             return None
@@ -246,6 +254,15 @@ class ServiceCatalog:
         before = ServiceSettings(earlier, body.replicas, body.origins)
         return revert_update(current, before, body.outcome, self._entries[service].service.owner)
 
+    def is_previous_too_new(self, service: ServiceId) -> bool:
+        """Return whether this node can read only a part of what `find_previous` returns."""
+        return any(record.is_too_new for record in self._entries[service].records.valid(KIND_BEFORE)[:1])
+
+    def check_previous_known(self, service: ServiceId) -> None:
+        """Raise `CollaError` (`format_too_new`) if a rollback on this node would drop settings."""
+        if self.is_previous_too_new(service):
+            raise too_new_error(f"The earlier version of {self._entries[service].service.name}")
+
     def find_previous(self, service: ServiceId, with_volume: bool = False) -> SpecificationBody | None:
         """Return the saved body that holds `previous_specification`."""
         entry = self._entries[service]
@@ -254,7 +271,7 @@ class ServiceCatalog:
         if body is None or not body.earlier or (with_volume and not body.release_id):
             return body
         is_undone = has_same_program(body.specification, entry.service.specification)
-        return decode_spec(body.earlier) if is_undone else body
+        return body.earlier if is_undone else body
 
     def fingerprint(self) -> bytes:
         return self._records.content_hash(TOPIC_CATALOG)
@@ -266,16 +283,26 @@ class ServiceCatalog:
         return self._entries[service]
 
     def list_unconfirmed_transfers(self) -> list[ServiceId]:
-        """Return the services whose latest transfer no administrator's node has confirmed."""
+        """Return the services whose latest transfer no administrator's node has confirmed.
+
+        A service that is too new is left to a newer node, because a confirmation copies records.
+        """
         return [
-            service for service, entry in self._entries.items() if entry.records.has_unconfirmed_transfer()
+            service
+            for service, entry in self._entries.items()
+            if entry.records.has_unconfirmed_transfer() and not entry.service.is_too_new
         ]
 
-    def require_changeable(self, service: ServiceId, author: MemberId) -> Service:
-        """Return the service after checking that `author` may change it.
+    def require_changeable(
+        self, service: ServiceId, author: MemberId, *, only_restricts: bool = False
+    ) -> Service:
+        """Return the service after checking that `author` may change it on this node.
 
+        Args:
+            only_restricts: Whether the change only stops something or takes rights away. Such a change is
+                permitted even if the service is too new.
         Raises:
-            CollaError: `not_found`, `guest` or `not_owner`.
+            CollaError: `not_found`, `guest`, `not_owner` or `format_too_new`.
         """
         entry = self._entries.get(service)
         if entry is None:
@@ -285,7 +312,21 @@ class ServiceCatalog:
         if not may_change(self._membership, author, owner, *entry.service.delegates):
             message = f"The service {entry.service.name!r} belongs to another member."
             raise CollaError("not_owner", message, "Ask its owner or an administrator.")
+        if not only_restricts:
+            self.check_known(entry.service, author)
         return entry.service
+
+    def check_known(self, service: Service, author: MemberId) -> None:
+        """Raise `CollaError` (`format_too_new`) if a change by `author` on this node could drop settings.
+
+        Any editor can claim a protocol that does not exist. So if no node could ever run the service, its
+        owner and the administrators may replace its records.
+        """
+        if not service.is_too_new:
+            return
+        is_stuck = self.is_protocol_unused(service.min_protocol)
+        if not (is_stuck and may_change(self._membership, author, service.owner)):
+            raise too_new_error(f"The service {service.name}")
 
     def check_names(self, specification: SignedSpecification, service: ServiceId | None) -> None:
         """Check that no other service claims a name or domain that `specification` adds to `service`.

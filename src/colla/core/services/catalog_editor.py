@@ -29,6 +29,7 @@ from colla.core.services.catalog_merge import (
     merge_accepted_hosts,
 )
 from colla.core.services.catalog_records import (
+    COPIED_KINDS,
     DELEGATES_MAX,
     KEPT_CALLERS_MAX,
     KIND_ADOPTED,
@@ -67,6 +68,7 @@ from colla.core.services.catalog_records import (
 from colla.core.services.release_records import (
     KIND_FALLBACK,
 )
+from colla.model.compatibility import too_new_error
 from colla.model.domains import check_domains
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, ServiceId
@@ -313,8 +315,9 @@ class CatalogEditor:
         replace = msgspec.structs.replace
         saved = replace(saved, release_id=release_id)
         earlier = self.catalog.find_previous(service)
-        if earlier and not has_same_program(saved.specification, after):
-            body = encode_body(replace(saved, earlier=encode_body(replace(earlier, earlier=b""))))
+        is_known = not self.catalog.is_previous_too_new(service)
+        if earlier and is_known and not has_same_program(saved.specification, after):
+            body = encode_body(replace(saved, earlier=replace(earlier, earlier=None)))
             if len(body) <= RecordConfig().body_bytes_max:
                 return key, body
         return key, encode_body(saved)
@@ -502,7 +505,7 @@ class CatalogEditor:
         Raises:
             CollaError: `not_found` or `not_owner`.
         """
-        existing = self._require_changeable_entry(service, author).service
+        existing = self.catalog.require_changeable(service, author, only_restricts=True)
         wanted = ActivationBody(False, existing.epoch, existing.trashed_ms or trashed_ms)
         return [(RecordKey(KIND_WANTED, service), encode_body(wanted))]
 
@@ -543,6 +546,8 @@ class CatalogEditor:
                 f"Ask an administrator to run `colla member role {info.name} member`{ELSEWHERE}on their "
                 "node.",
             )
+        if owner != existing.owner:
+            self.catalog.check_known(existing, author)
         items = self.deactivate(service, author) if self._is_removed(existing.owner) else []
         if owner == author != existing.owner:
             return items + self._list_ownership_items(entry, owner, None)
@@ -589,6 +594,8 @@ class CatalogEditor:
             message = "No offer to you has that code. It may be withdrawn, or the service may have changed."
             raise CollaError("not_found", message, "Run `colla status` to see the current offers.")
         existing = entry.service
+        if existing.is_too_new:
+            raise too_new_error(f"The service {existing.name}")
         # The fallback of another phase counts too, because a restart can begin that phase.
         if not existing.release.is_proven and entry.records.authorized(KIND_FALLBACK):
             message = f"{existing.name} is being updated, and could still return to another version."
@@ -605,6 +612,7 @@ class CatalogEditor:
             kind: record.body
             for kind in (KIND_BEFORE, KIND_REPLICAS, KIND_PREFERRED, KIND_SIZE, KIND_WANTED)
             for record in entry.records.valid(kind)[:1]
+            if not record.is_too_new
         }
         if self._is_removed(existing.owner):
             # The offer may be older than the removal, which the acceptance must not undo.
@@ -650,7 +658,12 @@ class CatalogEditor:
         Raises:
             CollaError: `not_found`, `not_owner`, `guest` or `too_many_delegates`.
         """
-        existing = self._require_changeable_entry(service, author).service
+        existing = self.catalog.require_changeable(service, author, only_restricts=True)
+        stored = self.catalog.entry(service).records.valid(KIND_DELEGATES)
+        # A record that is too new may limit its members in a way that this node would drop.
+        may_stay = () if any(record.is_too_new for record in stored) else existing.delegates
+        if any(member not in may_stay for member in delegates):
+            self.catalog.check_known(existing, author)
         if not may_change(self._membership, author, existing.owner):
             message = f"Only the owner of {existing.name} or an administrator can choose its delegates."
             raise CollaError("not_owner", message, f"Run `colla inspect {existing.name}` to see whom to ask.")
@@ -674,6 +687,9 @@ class CatalogEditor:
         """Return the record that keeps a change of the delegates to `delegates` from admitting anyone.
 
         A former delegate's records stop counting, which brings back an earlier specification.
+
+        Raises:
+            CollaError: `format_too_new`.
         """
         entry = self.catalog.entry(service)
         writers = filter(None, map(self._membership.author_of, entry.records.valid(KIND_SPEC)))
@@ -696,6 +712,8 @@ class CatalogEditor:
             restricted = replace(restricted, own_login="setup")  # Only the delegate has opened it.
         if restricted == earlier:
             return []
+        if remaining[0].is_too_new:
+            raise too_new_error(f"The version of {entry.service.name} that would return")
         paths = (AUDIENCE, *ACCESS_SETTINGS)
         changed = [path for path in paths if getattr(restricted, path) != getattr(earlier, path)]
         flags = {
@@ -716,13 +734,27 @@ class CatalogEditor:
         Raises:
             CollaError: `not_found`, `not_owner` or `busy`.
         """
-        entry = self._require_changeable_entry(service, author)
+        self.catalog.require_changeable(service, author, only_restricts=True)
+        entry = self.catalog.entry(service)
         _require_final_transfer(entry)  # The tombstone would delete the acceptance that authorizes it.
         items: RecordItems = [(RecordKey(KIND_TOMBSTONE, service), b"")]
         for secret in entry.service.secrets:
             removed = SecretBody(entry.records.next_secret_revision(secret.name))
             items.append((secret_key(service, secret.name), encode_body(removed)))
         return items
+
+    def replace_unknown(self, service: ServiceId, items: RecordItems) -> RecordItems:
+        """Return `items` with the known part of each too new record in effect that they do not overwrite.
+
+        This completes a deploy that `ServiceCatalog.check_known` has permitted. A secret is left to its own
+        command, because a copy would make this member its author.
+        """
+        written = {key for key, _ in items}
+        return items + [
+            (record.key, record.body)
+            for record in self.catalog.entry(service).in_effect
+            if record.is_too_new and record.key not in written and record.key.kind in COPIED_KINDS
+        ]
 
     def _require_changeable_entry(self, service: ServiceId, author: MemberId) -> MergedService:
         return self.catalog.entry(self.catalog.require_changeable(service, author).id)

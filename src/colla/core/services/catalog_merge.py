@@ -6,6 +6,8 @@ Invariants:
 - A concurrent change never opens an app that waits for its set-up, although the later specification wins.
 - A service's version is the specification's version plus the revisions of its secrets and accepted hosts, so
   it grows whenever the program must restart. Only a failed release phase takes it back, to the one before.
+- A service needs the highest protocol that any of its records in effect needs. A record that does not count,
+  has lost to a concurrent one, or only serves a rollback adds nothing to that.
 """
 
 from __future__ import annotations
@@ -21,11 +23,13 @@ from colla.core.records.topic import (
 from colla.core.services.authority import ServiceRecords
 from colla.core.services.authorship import SecretAuthors, verify_authors
 from colla.core.services.catalog_records import (
+    KIND_DELEGATES,
     KIND_HOSTS,
     KIND_ORIGIN,
     KIND_PREFERRED,
     KIND_REPLICAS,
     KIND_RUNS_ON,
+    KIND_SECRET,
     KIND_SIZE,
     KIND_SPEC,
     KIND_WANTED,
@@ -85,6 +89,11 @@ from colla.model.service_settings import (
 )
 
 ACCEPTANCE_CODE_BYTES = 16
+_EDITED_KINDS = (
+    *(KIND_SPEC, KIND_WANTED, KIND_REPLICAS, KIND_DELEGATES),
+    *(KIND_HOSTS, KIND_ORIGIN, KIND_PREFERRED, KIND_SIZE),
+)
+"""The kinds of which the winning record of any editor is always in effect."""
 _OUTSIDE_RELEASE = (
     "version",
     "runs_on",
@@ -103,7 +112,8 @@ _OUTSIDE_RELEASE = (
 class MergedService(msgspec.Struct, frozen=True):
     """A merged service and the data needed to change it. `version` excludes the revisions of secrets.
 
-    `record` holds its specification, and `names` are its short name and its canonical domains.
+    `record` holds its specification, and `names` are its short name and its canonical domains. `in_effect`
+    are the records that decide its state.
     """
 
     service: Service
@@ -115,6 +125,7 @@ class MergedService(msgspec.Struct, frozen=True):
     record: Record
     names: tuple[str, ...]
     secret_authors: SecretAuthors
+    in_effect: tuple[Record, ...]
 
     def make_body(self, specification: SignedSpecification, origins: SettingOrigins) -> SpecificationBody:
         """Return the body of a new `spec` record that keeps the release phase.
@@ -169,12 +180,12 @@ class MergedService(msgspec.Struct, frozen=True):
         offer = self.records.offer
         if offer is None or decode_transfer_offer(offer.body).receiver != member:
             return ""
-        secrets = [secret.id for secret in self.service.secrets]
-        specification = self.service.specification
-        # An author's name changes when that member leaves, which a giver does while the offer is open.
-        authors = tuple(msgspec.structs.replace(author, name="") for author in specification.authors)
-        specification = msgspec.structs.replace(specification, authors=authors)
-        content = msgspec.msgpack.encode((offer.digest, specification, secrets))
+        service = self.service
+        kinds = (KIND_SPEC, KIND_RUNS_ON, KIND_SECRET, *([KIND_FALLBACK] if service.release.reverted else []))
+        # Encoding the specification again would give another code in a release that has added a field.
+        digests = [record.digest for record in self.in_effect if record.key.kind in kinds]
+        merged = (service.specification.version, service.specification.own_login)
+        content = msgspec.msgpack.encode((offer.digest, digests, merged))
         return digest(content)[:ACCEPTANCE_CODE_BYTES].hex()
 
     def choose_next_version(self) -> int:
@@ -249,11 +260,45 @@ def merge_service(
         ),
         release=msgspec.structs.replace(release, version=release.version + (revisions if release.id else 0)),
     )
-    merged = _apply_ownership(merged, records, now_s)
+    in_effect = _list_in_effect(records, release, secret_keys)
+    merged = _apply_protocol(_apply_ownership(merged, records, now_s), in_effect)
     names = (merged.name, *list_valid_domains(body.specification.domains))
     claimed = body.claimed or valid[0].stamp
     return MergedService(
-        merged, claimed, body.nonce, version, allowed_nodes, records, valid[0], names, secret_authors
+        merged,
+        claimed,
+        body.nonce,
+        version,
+        allowed_nodes,
+        records,
+        valid[0],
+        names,
+        secret_authors,
+        in_effect,
+    )
+
+
+def _list_in_effect(
+    records: ServiceRecords, release: ReleasePhase, secret_keys: Sequence[RecordKey]
+) -> tuple[Record, ...]:
+    """Return the winning record of each of the service's keys, except those that only a rollback needs."""
+    candidates = [records.valid(kind) for kind in _EDITED_KINDS]
+    candidates += [records.filter_current(records.authorized_at(key)) for key in secret_keys]
+    candidates.append(undominated(records.written_by(records.owner, records.versions(KIND_RUNS_ON))))
+    if release.id:
+        reports = records.valid(KIND_RELEASE)
+        candidates.append([item for item in reports if decode_release_report(item.body).id == release.id])
+    if release.id and release.state != "passed":
+        candidates.append(_list_fallbacks(records, release.id))
+    winners = [found[0] for found in candidates if found]
+    return (*winners, *filter(None, (records.transfer, records.offer)))
+
+
+def _apply_protocol(service: Service, in_effect: Sequence[Record]) -> Service:
+    return msgspec.structs.replace(
+        service,
+        min_protocol=max(record.min_protocol for record in in_effect),
+        is_too_new=any(record.is_too_new for record in in_effect),
     )
 
 
@@ -358,10 +403,14 @@ def _is_by_allowed_node(
 
 def _find_fallback(records: ServiceRecords, release_id: int) -> SpecificationBody | None:
     """Return the version that is in effect if the phase `release_id` fails, or None if none was saved."""
+    saved = _list_fallbacks(records, release_id)
+    return decode_fallback(saved[0].body).previous if saved else None
+
+
+def _list_fallbacks(records: ServiceRecords, release_id: int) -> list[Record]:
     # Another node may have revised it, so the records that nothing supersedes come first.
     saved = (*records.valid(KIND_FALLBACK), *records.authorized(KIND_FALLBACK))
-    bodies = (decode_fallback(record.body) for record in saved)
-    return next((fallback.previous for fallback in bodies if fallback.release_id == release_id), None)
+    return [record for record in saved if decode_fallback(record.body).release_id == release_id]
 
 
 def _merge_origin(records: ServiceRecords) -> VolumeOrigin:

@@ -148,7 +148,7 @@ class SpecificationBody(msgspec.Struct, frozen=True, array_like=True):
         release_id: The ID of the release phase that this version must pass, or 0 if it has none. In a
             `before` record, it is that of the update, if that was guarded.
         is_released: Whether that phase had passed when the record was written.
-        earlier: In a `before` record, the encoded body that it replaced, or nothing. That body is the target
+        earlier: In a `before` record, the body that it replaced, or None. That body is the target
             of a rollback if the update fails and `specification` is in effect again.
         is_guarded: See `ReleasePhase.is_guarded`.
     """
@@ -161,7 +161,7 @@ class SpecificationBody(msgspec.Struct, frozen=True, array_like=True):
     outcome: UpdateOutcome | None = None
     release_id: ReleaseId = 0
     is_released: bool = False
-    earlier: bytes = b""
+    earlier: SpecificationBody | None = None
     is_guarded: bool = True
 
 
@@ -381,9 +381,7 @@ def check_record(record: Record) -> None:
     if len(subject) != RANDOM_ID_BYTES:
         raise ValueError("the subject is not a valid service ID")
     if kind in (KIND_SPEC, KIND_BEFORE):
-        _check_spec(stored := decode_spec(body), ServiceId(subject))
-        if stored.earlier:
-            _check_spec(decode_spec(stored.earlier), ServiceId(subject))
+        _check_spec(decode_spec(body), ServiceId(subject))
     elif kind == KIND_FALLBACK:
         _check_spec(decode_fallback(body).previous, ServiceId(subject))
     elif kind == KIND_RELEASE:
@@ -463,6 +461,10 @@ def _check_spec(body: SpecificationBody, service: ServiceId) -> None:
         check_specification(body.specification)
     except CollaError as error:
         raise ValueError(str(error)) from None
+    if body.earlier is not None:
+        if body.earlier.earlier is not None:
+            raise ValueError("it saves more than one earlier version")
+        _check_spec(body.earlier, service)
 
 
 def check_secret(record: Record) -> None:

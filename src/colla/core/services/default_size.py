@@ -122,6 +122,7 @@ class DefaultSizeWatch:
             (service, volume)
             for service in self._context.catalog.services()
             if (volume := service.specification.volume) and has_default_size(service.origins)
+            if not service.is_too_new
             if me and not service.trashed_ms and may_change(membership, me, service.owner, *service.delegates)
         ]
 

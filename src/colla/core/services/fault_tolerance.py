@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from colla.core.contract.constraints import PlacementCandidate, unfit_reason
 from colla.core.contract.context import Context
 from colla.core.contract.views import NodeAnnouncement
+from colla.core.services.messages import NODE_TOO_OLD
 from colla.core.services.readiness import PUBLIC_RELAY, ReadinessReport, ServiceReadiness
 from colla.core.services.secrets import list_needed_secrets
 from colla.core.volumes import quorum
@@ -318,6 +319,8 @@ def find_offer_refusal(context: Context, service: Service, offer: NodeAnnounceme
     member = context.membership.owner_of(offer.node)
     if member is None:
         return None
+    if offer.protocol_version < service.min_protocol:
+        return PolicyRefusal("too_old", NODE_TOO_OLD)
     owner = context.membership.member(service.owner)
     candidate = PlacementCandidate(
         offer.node, member, offer.contribution, offer.environments, None, True, 0, platform=offer.platform

@@ -27,6 +27,7 @@ FAILURES_MAX = 8
 MOVE_REASON_CHARS_MAX = 300
 SERVICES_REPORTED_MAX = 512
 NODE_NOT_ALLOWED = "the service's owner does not allow this node to run it"
+NODE_TOO_OLD = "its version of colla is too old for the service's settings"
 SecretIds = Annotated[tuple[bytes, ...], Meta(max_length=SECRETS_MAX + ENCRYPTED_SETS_MAX)]
 
 

@@ -27,6 +27,7 @@ from colla.core.services.mastership import (
 )
 from colla.core.services.messages import (
     NODE_NOT_ALLOWED,
+    NODE_TOO_OLD,
 )
 from colla.core.services.outages import describe_shortage, find_blocking_failure
 from colla.core.services.placement import PlacementVerdict, best_spread, choose_executor, rank_candidates
@@ -96,11 +97,12 @@ class NodeSelector:
         ranked += [
             PlacementVerdict(n, False, 0.0, no_link) for n in allowed if not self._context.can_reach(n)
         ]
-        return ranked + [
-            PlacementVerdict(node, False, 0.0, NODE_NOT_ALLOWED, code="node_not_allowed")
-            for node in executors
-            if node not in allowed
-        ]
+        return ranked + [self._explain_exclusion(service, node) for node in executors if node not in allowed]
+
+    def _explain_exclusion(self, service: Service, node: NodeId) -> PlacementVerdict:
+        if self._context.is_in_runs_on(service.id, node):
+            return PlacementVerdict(node, False, 0.0, NODE_TOO_OLD, code="too_old")
+        return PlacementVerdict(node, False, 0.0, NODE_NOT_ALLOWED, code="node_not_allowed")
 
     def _candidate(
         self,

@@ -34,6 +34,7 @@ from colla.core.services.messages import KeysQuery
 from colla.core.services.release_records import KIND_RELEASE, ReleaseReportBody
 from colla.core.services.replicas import AdmissionRefusal, LocalReplica, ReplicaChanges
 from colla.core.services.secrets import LocalSecrets
+from colla.model.compatibility import too_new_error
 from colla.model.errors import CollaError
 from colla.model.failures import FailureCode
 from colla.model.ids import NodeId, ServiceId
@@ -170,7 +171,8 @@ class ReleasePhaseCoordinator:
         """Write a report, unless the phase is over or has been replaced.
 
         Raises:
-            CollaError: `not_owner` if this node may neither run nor change the service.
+            CollaError: `not_owner` if this node may neither run nor change the service, or
+                `format_too_new`.
         """
         context = self._context
         service = context.catalog.service(request.service)
@@ -180,6 +182,8 @@ class ReleasePhaseCoordinator:
         if not (self._is_editor(service) or context.is_allowed_node(service.id, context.me)):
             message = f"The service {service.name!r} belongs to another member."
             raise CollaError("not_owner", message, "Ask its owner or an administrator.")
+        if service.is_too_new:
+            raise too_new_error(f"The service {service.name}")
         phase = service.release
         is_canceled = request.state == "failed" and phase.is_cancelable
         if phase.state == "passed" or not (
@@ -272,10 +276,11 @@ class ReleasePhaseCoordinator:
         return member is not None and may_change(membership, member, service.owner, *service.delegates)
 
     def _should_settle(self, service: Service) -> bool:
-        return service.release.state != "pending" and not service.release.settled and self._is_editor(service)
+        is_unsettled = service.release.state != "pending" and not service.release.settled
+        return is_unsettled and not service.is_too_new and self._is_editor(service)
 
     def _try_write(self, service: Service, body: ReleaseReportBody, now: Instant) -> bool:
-        if self._context.outbox.disk_full:
+        if self._context.outbox.disk_full or service.is_too_new:
             return False
         try:
             self._writes.submit(
@@ -299,6 +304,8 @@ def _choose_watch_s(service: Service) -> float:
 
 
 def _awaits_command(service: Service) -> bool:
+    if service.is_too_new:
+        return False
     is_stateless = service.specification.volume is None
     return (
         service.release.state == "pending" and is_stateless and service.active and not service.unset_secrets

@@ -83,7 +83,7 @@ from colla.core.contract.events import (
 from colla.core.contract.outbox import DeadlineTimer, OutcomeCallback
 from colla.core.contract.time import TIMER_SLACK_S, Instant
 from colla.core.contract.views import ProgramPhase
-from colla.core.services.messages import NODE_NOT_ALLOWED, PrefetchHint
+from colla.core.services.messages import NODE_NOT_ALLOWED, NODE_TOO_OLD, PrefetchHint
 from colla.core.services.secrets import LocalSecrets
 from colla.model.authorship import follow_authors, with_secret_authors
 from colla.model.contribution import (
@@ -498,6 +498,8 @@ class ReplicaLifecycle:
         self, service: ServiceId, specification: SignedSpecification, now: Instant
     ) -> AdmissionRefusal | None:
         """Return why this node cannot start a replica of the service now, or None if it can."""
+        if self._context.is_too_old(service, self._context.me):
+            return AdmissionRefusal("too_old", NODE_TOO_OLD)
         if not self._context.is_allowed_node(service, self._context.me):
             return AdmissionRefusal("node_not_allowed", NODE_NOT_ALLOWED)
         if not self.surveyed:
@@ -830,6 +832,9 @@ class ReplicaLifecycle:
                 local.intent = "deactivation"
                 why = "the service was removed" if service is None else "the service is not active"
                 self.stop(local, 0.0, why, now)
+            elif service.is_too_new:
+                # An earlier version could serve nobody, because this node cannot tell who may reach it.
+                self.stop(local, 0.0, NODE_TOO_OLD, now)
             elif not self._context.is_allowed_node(local.service, self._context.me):
                 self.stop(local, 0.0, NODE_NOT_ALLOWED, now)
             elif refusal is not None:
@@ -1197,7 +1202,8 @@ class ReplicaLifecycle:
     def _launch(self, local: LocalReplica) -> None:
         self._mark_changed(local.service)
         service = self._context.catalog.service(local.service)
-        if self._secrets.missing_secrets(local.service) or (service and self._review_authors(local, service)):
+        is_refused = service is not None and (service.is_too_new or self._review_authors(local, service))
+        if self._secrets.missing_secrets(local.service) or is_refused:
             # A secret changed while the replica waited, and it must not start with incomplete secrets. If the
             # rules refuse their author, `enforce` stops it.
             local.stage = ReplicaStage.AWAITING_KEYS

@@ -24,19 +24,21 @@ from colla.core.services.catalog_records import (
     KIND_PREFERRED,
     KIND_SECRET,
     KIND_SPEC,
+    KIND_WANTED,
     RecordItems,
     SpecificationBody,
     decode_secret,
     decode_spec,
 )
 from colla.core.services.first_primary import choose_first_primary
-from colla.core.services.messages import KeysResponse
+from colla.core.services.messages import NODE_TOO_OLD, KeysResponse
 from colla.core.services.secrets import SecretKeyring, SecretWriter
 from colla.core.volumes import placement, quorum
 from colla.core.volumes.controller import VolumeSubsystem
 from colla.core.volumes.requests import ForceFailover
 from colla.model.authorship import list_parts
 from colla.model.base_url import choose_base_url, uses_base_url
+from colla.model.compatibility import find_min_protocol
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ServiceId
 from colla.model.record import TOPIC_CATALOG, RecordKey, encode_body
@@ -374,7 +376,20 @@ class ServiceRequests:
             after = msgspec.structs.replace(known, specification=bodies[0].specification)
             if self._must_learn_base_url(known, after):
                 items = self._editor.add_restart(known.id, items)
+        if known and known.active and bodies:
+            items += self._list_reelection_items(known, find_min_protocol(bodies[0]), items)
         self._write(request_id, request.service, items, now)
+
+    def _list_reelection_items(self, service: Service, protocol: int, items: RecordItems) -> RecordItems:
+        """Return the records that force an election if the master may be too old for the next version.
+
+        Otherwise the other nodes would wait for it to time out.
+        """
+        context = self._context
+        is_affected = not all(context.speaks(node, protocol) for node in context.dispatchers_for(service.id))
+        if not is_affected or any(key.kind == KIND_WANTED for key, _ in items):
+            return []
+        return self._editor.activate(service.id, context.require_member())
 
     def _must_learn_base_url(self, before: Service, after: Service) -> bool:
         """Return whether the base URL changes, and the program has it or may have it in its settings."""
@@ -490,7 +505,7 @@ class ServiceRequests:
                 request.restored,
             )
             items = secrets + items
-        return _origin_items(service, origin) + items
+        return self._editor.replace_unknown(service, _origin_items(service, origin) + items)
 
     def _choose_release_id(self, action: ReleaseAction) -> int | None:
         if action in ("run", "watch"):
@@ -526,6 +541,7 @@ class ServiceRequests:
                 before,
                 specification=replace(specification, owner=before.specification.owner, runs_on=runs_on),
             )
+        after = replace(after, min_protocol=find_min_protocol(specification))
         candidates = placement.online_candidates(self._context, after)
         default_consistency = (
             before.consistency
@@ -564,6 +580,9 @@ class ServiceRequests:
                 message,
                 f"Run `colla volume inspect {service.name}` to see which nodes have its volume.",
             )
+        if not self._context.speaks(node, service.min_protocol):
+            message = f"{self._context.node_name(node)} cannot run {service.name}, because {NODE_TOO_OLD}."
+            raise CollaError("format_too_new", message, "Upgrade colla there, or choose another node.")
         # Derive the epoch from the clock, so that the later of two concurrent forced failovers wins.
         epoch = min(max(service.origin.epoch + 1, now.wall_ms), EPOCH_MAX)
         return _origin_items(service.id, self._origin(epoch, node))

@@ -246,7 +246,10 @@ class SecretKeyring:
         `wanted` holds the ids of the secrets. Keys that this node lacks are left out, and the result is None
         if it has none of them. The caller must check that `node` may receive them. That check is outdated
         if a value was set after a change of access that this node lacks, so its key is then left out too.
+        If the service is too new, this node cannot make that check, and exports keys only to itself.
         """
+        if service.is_too_new and node != self._identity.node:
+            return None
         known = self._catalog.count_access_revisions(service.id)
         keys: dict[bytes, bytes] = {}
         for secret in (*service.secrets, *self._list_variables(service.id)):

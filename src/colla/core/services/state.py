@@ -238,6 +238,8 @@ class OutageDiagnosis:
         if not context.presence.is_present(lost.node):
             event = _describe_withdrawal(context, lost.node)
             return causes.NodeWithdrawing(event) if event else causes.ReplicaLost(f"{name} went offline")
+        if context.is_too_old(lost.service, lost.node):
+            return causes.NodeWithdrawing(f"colla on {name} is too old for its settings")
         if not context.is_allowed_node(lost.service, lost.node):
             return causes.NodeWithdrawing(f"{name} is no longer allowed to run it")
         if replica is not None and replica.phase in SERVING:
@@ -328,6 +330,9 @@ def find_masterless_cause(context: Context, service: Service) -> StateCause | No
         return None
     if any(context.may_run(node, service.id, stranded=True) for node in context.presence.present()):
         return None  # A node with a full disk announces no agents, but its replicas keep serving.
+    allowed = [node for node in context.executors() if context.is_in_runs_on(service.id, node)]
+    if allowed:
+        return causes.NodesTooOld(tuple(sorted(map(context.node_name, allowed))))
     return causes.NoEligibleNode()
 
 

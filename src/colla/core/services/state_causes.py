@@ -226,6 +226,21 @@ class NoEligibleNode(StateCause, frozen=True):
         return "no node that may run it was online"
 
 
+class NodesTooOld(StateCause, frozen=True):
+    """The only online nodes that may run the service do not understand all of its settings."""
+
+    reason = "nodes_too_old"
+    nodes: tuple[str, ...]
+
+    @property
+    def message(self) -> str:
+        return f"colla on {', '.join(self.nodes)} is too old for its settings"
+
+    @property
+    def advice(self) -> str:
+        return "Upgrade colla there, or start a node that has a newer version."
+
+
 class NoReplicaKnown(StateCause, frozen=True):
     """This node reaches no replica, and no master has told it why."""
 

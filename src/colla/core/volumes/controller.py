@@ -754,7 +754,7 @@ class VolumeController:
         voter = self.voter
         me = self._context.me
         program = self._program
-        if self._is_stop_overdue(service, now):
+        if service.is_too_new or self._is_stop_overdue(service, now):
             return None
         if self._context.own.leaving or voter.recent_failure(now) or program is ProgramPhase.UNKNOWN:
             return None
@@ -900,7 +900,7 @@ class VolumeController:
                 # Without a blocker, this launches the program.
                 blocker = SUSPENDED if is_suspended(role, now) else closed
                 self._programs.update_primary_wait(self.service, blocker, now)
-            self._plan_handover(role, now)
+            self._plan_handover(service, role, now)
             if isinstance(self.role, HandingOver):
                 self._advance_handover(self.role, now)
 
@@ -978,7 +978,7 @@ class VolumeController:
         candidates = (placement.describe_candidate(self._context, service, node) for node in unlinked)
         return any(candidate is not None and candidate.can_run for candidate in candidates)
 
-    def _plan_handover(self, role: PrimaryRole, now: Instant) -> None:
+    def _plan_handover(self, service: Service, role: PrimaryRole, now: Instant) -> None:
         """Stop the program for a successor that has caught up, and begin or cancel the handover."""
         state = role.state
         if state.successor is not None and (
@@ -987,7 +987,8 @@ class VolumeController:
             or not self._is_willing_to_hand_over(state.successor, now)
         ):
             state.successor = None
-        if self._program is ProgramPhase.NONE and (state.successor or self._context.own.leaving):
+        must_go = self._context.own.leaving or service.is_too_new
+        if self._program is ProgramPhase.NONE and (state.successor or must_go):
             if not isinstance(role, HandingOver):
                 suspended_until_s = role.suspended_until_s if isinstance(role, Suspended) else NEVER
                 self._change_role(RoleTrigger.READY_TO_HAND_OVER, HandingOver(state, suspended_until_s))

@@ -110,6 +110,7 @@ def describe_candidate(context: Context, service: Service, node: NodeId) -> Volu
     )
     runs = contribution.has_agent(AgentKind.EXECUTOR)
     able = runs and not unfit_reason(candidate, service.specification, owner_name)
+    able = able and context.speaks(node, service.min_protocol)
     staying = not (contribution.paused or contribution.draining or announcement.disk_full)
     staying = staying and contribution.is_voting
     stores = (runs or contribution.has_agent(AgentKind.REPOSITORY)) and contribution.disk_bytes > 0

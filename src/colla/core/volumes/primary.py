@@ -566,6 +566,8 @@ class PrimaryState:
         if not self.is_configuration_committed:
             return
         self.needs_replan = False
+        if service.is_too_new:
+            return  # The known part may ask for another mode or fewer copies than the owner has chosen.
         updated = placement.update_min_replicas(
             configuration, service, self.list_stored_transactions(), self.confirmed
         )

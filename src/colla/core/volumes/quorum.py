@@ -30,9 +30,7 @@ def is_eligible_voter(context: Context, service: ServiceId, node: NodeId) -> boo
     """
     role = context.membership.role_of(node)
     return (
-        role is not None
-        and role.allows_agent(AgentKind.REPOSITORY)
-        and context.is_allowed_node(service, node)
+        role is not None and role.allows_agent(AgentKind.REPOSITORY) and context.is_in_runs_on(service, node)
     )
 
 

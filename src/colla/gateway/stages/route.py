@@ -22,6 +22,7 @@ from aiohttp import web
 from colla.fair_pool import MEMBERS
 from colla.gateway.browser_state import BrowserStateCleaner, OriginHistory
 from colla.gateway.error_pages import (
+    UPGRADE_NEEDED,
     GatewayErrorPage,
     GatewayRejectionError,
     inactive_service_page,
@@ -159,6 +160,8 @@ class RequestRouter:
                 return make_denial_response(incoming, denial)
             suggestions = self._resolver.list_services() if is_member else []
             raise GatewayRejectionError(unknown_service_page(host, suggestions))
+        if located.is_too_new:
+            raise GatewayRejectionError(UPGRADE_NEEDED)
         if is_member and (refusal := self._resolver.find_denial(located.service, located.port)):
             raise GatewayRejectionError(
                 GatewayErrorPage(403, "not_allowed", "Access denied", str(refusal), "")
@@ -181,6 +184,8 @@ class RequestRouter:
         self, incoming: IncomingRequest, grant: TokenGrant
     ) -> ServiceDestination | web.Response:
         located = grant.located
+        if located.is_too_new:
+            raise GatewayRejectionError(UPGRADE_NEEDED)
         if not located.active:
             raise GatewayRejectionError(inactive_service_page(located, show_details=False))
         headers = (

@@ -38,7 +38,7 @@ async def _render_qr_code(call: ApiCall[QrCodeRequest]) -> QrCodeResponse:
     return QrCodeResponse(len(rows), path)
 
 
-@routes.get("services/{name}/rollback", "not_found", dashboard="read")
+@routes.get("services/{name}/rollback", "not_found", "format_too_new", dashboard="read")
 async def _preview_rollback(call: ApiCall[None]) -> RollbackPreview:
     """Get the version that a rollback would restore, and the settings that it would change."""
     catalog = call.core.catalog

@@ -45,7 +45,7 @@ from colla.core.services.catalog import may_change
 from colla.core.services.default_size import compute_default_size
 from colla.core.services.discovery import ExplainService, LocateService
 from colla.core.services.mastership import SERVING
-from colla.core.services.messages import PlacementExplanation
+from colla.core.services.messages import NODE_TOO_OLD, PlacementExplanation
 from colla.core.services.requests import (
     CreateService,
     ModifyService,
@@ -65,6 +65,7 @@ from colla.core.volumes.requests import DescribeVolume
 from colla.gateway.local_auth import trusts_user_ids
 from colla.model import finding_kinds as kinds
 from colla.model.base_url import choose_base_url
+from colla.model.compatibility import find_min_protocol
 from colla.model.contribution import PolicyRefusal
 from colla.model.domains import canonicalize_domain, check_domains
 from colla.model.errors import CollaError
@@ -156,7 +157,7 @@ EXECUTOR_POLL_S = 0.25
 """How often the placement check looks for an executor while it waits."""
 
 routes = RouteTable()
-_SERVICE_WRITE_ERRORS = ("not_found", "not_owner", "no_effect", *WRITE_ERRORS)
+_SERVICE_WRITE_ERRORS = ("not_found", "not_owner", "no_effect", "format_too_new", *WRITE_ERRORS)
 _SECRET_WRITE_ERRORS = (*_SERVICE_WRITE_ERRORS, "guest", "not_allowed")
 
 
@@ -573,6 +574,8 @@ async def find_refusal(
     )
     if (entry := context.presence.entry(node)) is None:
         return PolicyRefusal("no_answer", "it has just gone offline")
+    if not context.speaks(node, find_min_protocol(wanted)):
+        return PolicyRefusal("too_old", NODE_TOO_OLD)
     contributed = entry.announcement.contribution
     member = core.membership.owner_of(node) or me
     runs_replica = any(location.node == node for location in core.user.locations(service))
@@ -864,7 +867,7 @@ async def _update_service(
     if existing.specification.volume and is_new_version and release != "run":
         findings += (await snapshot_before_change(call, existing, "update"))[1]
     findings += await warn_about_allowed_nodes(call, existing, settings.specification.runs_on)
-    if has_changes or values or removed or release != "keep":
+    if has_changes or values or removed or release != "keep" or existing.is_too_new:
         _check_access_unchanged(call, existing)
         _check_mounts_unchanged(body, core.catalog.service(existing.id), settings.specification)
         # The secrets are part of the same write, or the new version could start with the old ones and fail.

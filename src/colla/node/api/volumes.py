@@ -612,6 +612,7 @@ async def _rollback(call: ApiCall[RollbackRequest]) -> RollbackResponse:
     has_not_started = await is_update_unstarted(call, call.resolve_service())
     service = resolve_owned_service(call) if with_volume else call.resolve_service()
     core.catalog.require_changeable(service.id, core.context.require_member())
+    core.catalog.check_previous_known(service.id)
     name = core.display_name(service)
     before = core.catalog.previous_specification(service.id, with_volume=with_volume)
     if before is None:

@@ -76,6 +76,7 @@ from colla.gateway.tunnels import (
     serve_tunnel,
 )
 from colla.model.base_url import choose_base_url
+from colla.model.compatibility import too_new_error
 from colla.model.contribution import AgentKind, Contribution, check_trusted_proxy, check_vpn_address
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ReplicaId, ServiceId
@@ -285,6 +286,7 @@ class NodeResolver:
             stateful=service.specification.volume is not None,
             state=core.user.get_state(service, now(), ask=not locations),
             admits_own_clients=may_forward_own_clients(core.membership, service, core.identity.node),
+            is_too_new=service.is_too_new,
         )
 
     def _estimate_rtt_s(self, node: NodeId) -> float:
@@ -344,6 +346,8 @@ class NodeTunnels:
         Raises:
             TunnelError: The node or replica cannot be reached, or the caller is refused.
         """
+        if (known := self._core().catalog.service(service)) is not None and known.is_too_new:
+            raise TunnelError("refused", _describe_too_new(known))
         header = TunnelHeader(service, replica, caller, port, delivery_reports)
         if node == self._core().identity.node:
             return await self._accept_tunnel(node, header)
@@ -613,6 +617,8 @@ def build_identity_headers(
     member = core.membership.owner_of(peer)
     if target is None or member is None:
         raise _refuse(MEMBERS_ONLY)
+    if target.is_too_new:
+        raise RequestRejectedError(503, "format_too_new", _describe_too_new(target))
     group = _format_header("Group", core.membership.group_name)
     specification = target.specification
     if port is not None and port in list_public_ports(specification) and specification.own_login != "setup":
@@ -716,6 +722,10 @@ def _require_calling_service(
             f"{target.name}. Its owner can restrict it with `colla service runs-on {caller.name} mine`."
         )
     return caller
+
+
+def _describe_too_new(service: Service) -> str:
+    return f"{too_new_error(f'The service {service.name}').message} Upgrade colla on this node."
 
 
 def _refuse(reason: str) -> RequestRejectedError:
