@@ -105,7 +105,7 @@ def type_text(kind: Any) -> str:
     else:
         text = str(kind)
     text = re.sub(rf"\b_({'|'.join(BOUNDED)})\b", lambda found: BOUNDED[found[1]], text)
-    text = re.sub(r"\bAnnotated\[(.+?), [\w.]*Meta\(.*?\)\]", r"\1", text)
+    text = re.sub(r"\bAnnotated\[(.+?), (?:[\w.]*Meta|fallback)\(.*?\)\]", r"\1", text)
     return re.sub(r"\b[\w.]+\.(?=\w)", "", text).removesuffix(" | UnsetType")
 
 

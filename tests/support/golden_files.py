@@ -29,6 +29,7 @@ from colla.core.messaging.group_events import ApplicationEventBody, AuditRecord,
 from colla.core.messaging.mailbox import MessageContent, MessageEnvelope, MessageReceipt
 from colla.core.node import Core
 from colla.core.objects import names
+from colla.core.presence.last_seen import StoredUptime
 from colla.core.records.record_set import OwnLogState
 from colla.core.services import catalog_records, name_claims
 from colla.core.services.manual_snapshots import ManualSnapshotsBody
@@ -36,10 +37,12 @@ from colla.core.services.ownership_watch import ServiceLoss
 from colla.core.services.release_records import ReleaseReportBody
 from colla.core.services.replicas import StoredReplica
 from colla.core.volumes.voter import StoredVoterState
+from colla.gateway.reverse_tunnel import TunnelProbeReply
 from colla.gateway.tunnels import TunnelHeader
 from colla.host.installation import ProgramState
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.domains import DomainSettings
+from colla.model.findings import Finding
 from colla.model.ids import GroupId
 from colla.model.job_history import JobHistory
 from colla.model.keys import SecretKey
@@ -53,6 +56,9 @@ from colla.node.backups.backup_tree import BackupManifest
 from colla.node.backups.coordination import KEEP_INITIAL_KEY
 from colla.node.backups.recovery import KeyEscrow, RecoveryState
 from colla.node.backups.schedule import BackupPlan, BackupRunStatus
+from colla.node.domains.challenges import SHARE_CHALLENGE
+from colla.node.domains.checks import CHECK_GATEWAY
+from colla.node.domains.witnesses import PROBE_PORT
 from colla.node.ingress.forward_file import StoredForwards
 from colla.node.ingress.lan_offers import READ_LAN_OFFER
 from colla.node.ingress.origin_file import StoredOrigins
@@ -68,7 +74,10 @@ from colla.node.replicas.release_output import StoredReleaseOutput
 from colla.node.volumes.replica import snapshot_entries
 from colla.node.volumes.replication import wire
 from colla.node.volumes.snapshots import rpc
+from colla.node.volumes.snapshots.stateless import HistoryFile
 from colla.node.volumes.storage import diff, store
+from colla.node.volumes.storage.sync_mark import SyncMark
+from colla.node.volumes.storage.write_log import LogRecord, LogSector
 from colla.node.volumes.transfer import import_service
 from colla.project.app_catalog import AppCatalog
 
@@ -129,10 +138,15 @@ _TYPES: dict[str, Any] = {
     "local-entry/service-loss": ServiceLoss,
     "local-entry/replica": StoredReplica,
     "local-entry/audit-event": AuditRecord,
+    "local-entry/uptime": StoredUptime,
     "object/encrypted-index": materializer.EncryptedObjectIndex,
     "object/materialization-marker": materializer._TargetMarker,
     "volume/metadata": store.StoreMetadata,
     "volume/snapshots": snapshot_entries.HistoryRecord,
+    "volume/stateless-snapshots": HistoryFile,
+    "volume/sync-mark": SyncMark,
+    "volume/log-record": LogRecord,
+    "volume/log-sector": LogSector,
     "stream/replication-span": diff.PageSpan,
     "stream/tunnel": TunnelHeader,
     "rpc/volume-request": rpc.VolumeRequest,
@@ -155,6 +169,12 @@ _TYPES: dict[str, Any] = {
     "rpc/initial-backup-key": KEEP_INITIAL_KEY.request,
     "rpc/lan-offer-query": READ_LAN_OFFER.request,
     "rpc/lan-offer": READ_LAN_OFFER.response,
+    "rpc/import-opening": import_service.ImportOpening,
+    "rpc/challenge": SHARE_CHALLENGE.request,
+    "rpc/gateway-check": CHECK_GATEWAY.request,
+    "rpc/finding": Finding,
+    "rpc/probe-request": PROBE_PORT.request,
+    "rpc/probe-result": PROBE_PORT.response,
     "rpc/frame": RpcFrame,
     "rpc/error": ApiError,
     "rpc/installer-query": InstallerQuery,
@@ -181,6 +201,7 @@ _TYPES: dict[str, Any] = {
     "rpc/usage-query": usage.NodeUsageQuery,
     "rpc/usage-report": usage.NodeUsageReport,
     "json/metrics-endpoint": MetricsEndpointSettings,
+    "json/tunnel-probe-reply": TunnelProbeReply,
     "json/app-catalog": AppCatalog,
     "json/backup-plan": BackupPlan,
     "json/backup-manifest": BackupManifest,

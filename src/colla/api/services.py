@@ -7,6 +7,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
+from colla.model.codes import fallback
 from colla.model.failures import FailureCode
 from colla.model.findings import Finding
 from colla.model.service import SECRETS_MAX, OwnLogin, SettingOrigins, Specification
@@ -138,7 +139,7 @@ class ReplicaFailureInfo(msgspec.Struct, frozen=True):
     hint: str
     log_lines: tuple[str, ...] = ()
     node_specific: bool = False
-    code: FailureCode = "failed"
+    code: Annotated[FailureCode, fallback("failed")] = "failed"
 
 
 class PlacementCheckRequest(msgspec.Struct, frozen=True):

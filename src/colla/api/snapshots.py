@@ -24,10 +24,12 @@ SnapshotReason = Literal[
     "emptied",
     "removal",
     "diverged",
+    "other",
 ]
 """Why a node took a snapshot: its schedule, a person's request, or the event that was about to change the
 service. A `diverged` snapshot has writes that a failover set aside. An `emptied` one is from just before the
 commit that deleted nine tenths of what was left, so it lacks what earlier commits of that deletion removed.
+`other` stands for a reason that only a newer colla knows.
 """
 SnapshotTrust = Literal["own", "confirmed", "unconfirmed"]
 """Who vouches for a snapshot: one of the caller's nodes; the nodes of two other members, a named node, or the

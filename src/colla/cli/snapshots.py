@@ -43,6 +43,7 @@ REASONS: Final[dict[SnapshotReason, str]] = {
     "emptied": "during a deletion",
     "removal": "before its removal",
     "diverged": "writes set aside",
+    "other": "other",
 }
 NAME_WIDTH_MAX: Final = 17
 """A terminal shows this much of a snapshot's name, so that each row fits 80 columns."""

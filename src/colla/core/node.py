@@ -221,6 +221,7 @@ class Core:
             self.catalog,
             self.own,
             self.presence,
+            self.admission.find_peer_protocol,
         )
         self.catalog.is_protocol_unused = self.context.is_protocol_unused
         self._flush_meter = FlushMeter(self.context)
@@ -273,6 +274,7 @@ class Core:
             self.writes,
             lambda: self.own.contribution.has_agent(AgentKind.GROUP) and not self.own.disk_full,
             lambda: list_contacts(identity.node, self.membership, self.presence),
+            config.records.protocol_version,
         )
         self.presence = Presence(
             identity,

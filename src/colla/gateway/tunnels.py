@@ -31,6 +31,7 @@ from colla.gateway.interface import (
     TunnelErrorCode,
     has_delivery_reports,
 )
+from colla.model.codes import is_unknown_value
 from colla.model.errors import DECODE_ERRORS
 from colla.model.ids import ReplicaId, ServiceId
 from colla.platforms import IS_WINDOWS
@@ -324,7 +325,8 @@ async def read_header(stream: ByteStream) -> TunnelHeader:
     try:
         return _decode(await _read_exactly(stream, length))
     except DECODE_ERRORS as error:
-        raise TunnelError("malformed", str(error)) from error
+        advice = "upgrade colla on this node: " if is_unknown_value(error) else ""
+        raise TunnelError("malformed", f"{advice}{error}") from error
 
 
 async def connect_replica(find_endpoint: EndpointLookup, header: TunnelHeader) -> ByteStream:

@@ -14,6 +14,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta
 
+from colla.model.codes import fallback
 from colla.model.errors import CollaError
 from colla.model.ids import KEY_BYTES, MemberId
 from colla.model.kubernetes import KUBERNETES
@@ -108,7 +109,7 @@ class Contribution(msgspec.Struct, frozen=True):
     the address on which the node serves the group's services to clients that run no node, or "" for none.
     """
 
-    agents: tuple[AgentKind, ...] = (AgentKind.USER,)
+    agents: tuple[Annotated[AgentKind, fallback(None)], ...] = (AgentKind.USER,)
     cpus: Annotated[float, Meta(ge=0.0, le=CPUS_MAX)] = 0.0
     memory_bytes: Annotated[int, Meta(ge=0, le=BYTES_MAX)] = 0
     disk_bytes: Annotated[int, Meta(ge=0, le=BYTES_MAX)] = 0

@@ -9,11 +9,12 @@ Invariant: a program decides only from a finding's `status`, `code`, subject and
 
 from __future__ import annotations
 
-from typing import Final, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 
 from colla.model import finding_kinds as kinds
+from colla.model.codes import fallback
 from colla.model.finding_kinds import AlertCode, AlertKind, FindingCode, FindingKind
 from colla.model.ids import MemberId, NodeId, ServiceId
 from colla.model.text import ELSEWHERE
@@ -209,7 +210,7 @@ class Fix(msgspec.Struct, frozen=True):
         value: The action's argument, such as a host name, a port or a number of replicas.
     """
 
-    action: FixAction
+    action: Annotated[FixAction, fallback("run_doctor")]
     service: str = ""
     node: str = ""
     member: str = ""
@@ -257,7 +258,7 @@ class Finding(msgspec.Struct, frozen=True):
         level: Grows with the danger. A dismissal ends once this exceeds the level that was accepted.
     """
 
-    status: FindingStatus
+    status: Annotated[FindingStatus, fallback("warning")]
     code: FindingCode
     text: str
     hint: str = ""

@@ -17,6 +17,7 @@ import msgspec
 from msgspec import Meta
 from msgspec.structs import replace
 
+from colla.model.codes import fallback
 from colla.model.ids import KEY, NodeId
 from colla.model.volume import COUNT_MAX, Count
 
@@ -50,7 +51,7 @@ class JobRun(msgspec.Struct, frozen=True, array_like=True):
     scheduled_s: ScheduleTime
     node: Annotated[NodeId, KEY]
     started_ms: _Milliseconds
-    state: JobRunState = "running"
+    state: Annotated[JobRunState, fallback("lost")] = "running"
     number: Count = 0
     finished_ms: _Milliseconds = 0
     exit_code: Annotated[int, Meta(ge=-255, le=255)] | None = None

@@ -11,6 +11,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
+from colla.model.codes import fallback
 from colla.model.failures import FailureCode
 from colla.model.ids import NodeId, ReplicaId, ServiceId
 from colla.model.pod_health import PodHealth
@@ -103,8 +104,8 @@ class Replica(msgspec.Struct, frozen=True, array_like=True):
     phase: ReplicaPhase
     detail: str = ""
     progress: int = 0
-    failure: FailureCode | None = None
-    intent: ReplicaIntent = ""
+    failure: Annotated[FailureCode, fallback("failed")] | None = None
+    intent: Annotated[ReplicaIntent, fallback("")] = ""
     pod: PodHealth | None = None
 
 

@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 
+from colla.model.codes import apply_fallbacks
 from colla.model.compatibility import drop_unknown
 from colla.model.errors import DECODE_ERRORS
 from colla.model.ids import GroupId, LogId, NodeId, digest
@@ -217,17 +218,24 @@ def _parse(payload: bytes, signature: bytes) -> Record:
 def read_known_part(record: Record, body_type: Any, protocol: int) -> Record:
     """Return the record as a node that speaks `protocol` reads it. Its signed bytes stay the same.
 
+    Each unknown code becomes its fallback, even if the record is not too new.
+
     Args:
         body_type: The type of its body, or None if the body is not MessagePack or its kind is unknown.
     Raises:
         ValueError: The record is too new, and its body has no known part.
     """
-    if record.min_protocol <= protocol:
+    is_too_new = record.min_protocol > protocol
+    body = record.body
+    if body_type is not None and body:
+        body = apply_fallbacks(body, body_type)
+        if is_too_new:
+            body = drop_unknown(body, body_type)
+    if body is record.body and not is_too_new:
         return record
-    content = record.content
-    if body_type is not None and content.body:
-        content = msgspec.structs.replace(content, body=drop_unknown(content.body, body_type))
-    return Record(record.signed, content, record.digest, is_too_new=True)
+    return Record(
+        record.signed, msgspec.structs.replace(record.content, body=body), record.digest, is_too_new
+    )
 
 
 def verify_record(group: GroupId, signed: SignedRecord) -> Record:

@@ -13,13 +13,14 @@ import msgspec
 from msgspec import Meta
 
 from colla.model import finding_kinds as kinds
+from colla.model.codes import fallback
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.pod_health import ContainerWarnings
 
 STATE_TEXT_CHARS_MAX: Final = 1200
 
 ServicePhase = Literal[
-    "running", "starting", "restarting", "updating", "moving", "restoring", "down", "stopped"
+    "running", "starting", "restarting", "updating", "moving", "restoring", "changing", "down", "stopped"
 ]
 
 
@@ -29,6 +30,7 @@ class ServiceState(msgspec.Struct, frozen=True):
     Attributes:
         phase: `running`, `down`, `stopped`, or a change that is under way: `starting`, `restarting`,
             `updating`, `moving` or `restoring`. A change that is blocked or takes too long becomes `down`.
+            `changing` stands for a phase that only a newer colla knows.
         reason: A stable name for the cause, such as `catching_up`. Later versions may add names.
         message: The cause, as a clause for people. It is empty if the phase says it all.
         advice: Sentences that say what to do, or "".
@@ -39,7 +41,7 @@ class ServiceState(msgspec.Struct, frozen=True):
         container_warnings: Sentences about its containers that are in trouble, even if it serves.
     """
 
-    phase: ServicePhase = "running"
+    phase: Annotated[ServicePhase, fallback("changing")] = "running"
     reason: Annotated[str, Meta(max_length=64)] = "serving"
     message: Annotated[str, Meta(max_length=STATE_TEXT_CHARS_MAX)] = ""
     advice: Annotated[str, Meta(max_length=STATE_TEXT_CHARS_MAX)] = ""

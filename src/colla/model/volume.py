@@ -12,6 +12,7 @@ import msgspec
 from msgspec import Meta
 
 from colla.model import finding_kinds as kinds
+from colla.model.codes import fallback
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import NodeId, ServiceId
 
@@ -288,6 +289,8 @@ BlockerCode = Literal[
     "disk_stalled",
     "storage_failed",
     "halted",
+    # Only a newer colla knows the reason.
+    "unknown",
 ]
 _BLOCKER_TEXTS: dict[BlockerCode, str] = {
     "not_primary": "this node is not the primary",
@@ -316,6 +319,7 @@ _BLOCKER_TEXTS: dict[BlockerCode, str] = {
     "disk_stalled": "its disk has stalled",
     "storage_failed": "the operation failed",
     "halted": "its volume replica was stopped by an internal error",
+    "unknown": "it gives a reason that this version of colla does not know",
 }
 
 
@@ -325,7 +329,7 @@ class VolumeBlocker(msgspec.Struct, frozen=True, array_like=True):
     `detail` replaces the usual words for `code`, for example to name nodes. No decision may depend on it.
     """
 
-    code: BlockerCode
+    code: Annotated[BlockerCode, fallback("unknown")]
     detail: ReasonText = ""
 
     def describe(self) -> str:

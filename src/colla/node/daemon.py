@@ -944,7 +944,8 @@ class NodeDaemon:
     def on_frame_received(self, peer: NodeId, frame: bytes) -> None:
         """Decode a message from `peer` and pass it to the core (the node's state machine).
 
-        A malformed message closes the connection. A message of an unknown type is logged and ignored.
+        A malformed message closes the connection. One of an unknown type, or with an unknown value, is logged
+        and ignored.
         """
         try:
             message, proof = self.core.codec.decode_frame(frame)

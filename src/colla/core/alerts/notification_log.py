@@ -17,6 +17,7 @@ from msgspec import Meta
 from colla.core.alerts.problems import ALERT_KEY_BYTES
 from colla.core.records.topic import WALL_MS_MAX
 from colla.model import finding_kinds as kinds
+from colla.model.codes import fallback
 from colla.model.finding_kinds import AlertKind
 from colla.model.ids import KEY_BYTES, RANDOM_ID_BYTES, NodeId, ServiceId
 from colla.model.text import escape_controls
@@ -54,7 +55,7 @@ class NotificationEntry(msgspec.Struct, frozen=True, array_like=True):
     code: Annotated[str, Meta(pattern=r"\A[a-z0-9_]{1,20}\Z")]
     service: Annotated[ServiceId, Meta(max_length=RANDOM_ID_BYTES)]
     label: Annotated[str, Meta(pattern=r"\A[ -~]{0,80}\Z")]
-    state: Literal["firing", "ok", "ended", "exempt"]
+    state: Annotated[Literal["firing", "ok", "ended", "exempt"], fallback("exempt")]
     at_ms: Annotated[int, Meta(ge=0, le=WALL_MS_MAX)]
     node: Annotated[NodeId, Meta(max_length=KEY_BYTES)]
     queued_ms: Annotated[int, Meta(ge=0, le=WALL_MS_MAX)] = 0

@@ -14,6 +14,7 @@ from typing import Union
 
 import msgspec
 
+from colla.model.codes import decode_with_fallbacks, is_unknown_value
 from colla.model.errors import DECODE_ERRORS
 
 
@@ -49,7 +50,7 @@ _ENVELOPE = struct.Struct(">HH")
 
 
 class UnknownMessageError(ValueError):
-    """A well-formed message has a type that this version does not know.
+    """A well-formed message has a type or a value that this version does not know.
 
     The sender is newer; ignore the message.
     """
@@ -58,8 +59,8 @@ class UnknownMessageError(ValueError):
 class MessageCodec:
     """Converts messages of the given types to and from bytes, checking lengths before decoding.
 
-    `decode` and `decode_frame` raise `UnknownMessageError` for an unknown message type, and `ValueError` for
-    input that is too long or malformed.
+    `decode` and `decode_frame` raise `UnknownMessageError` for an unknown type or value, and `ValueError`
+    for input that is too long or malformed.
     """
 
     def __init__(self, types: Sequence[type[PeerMessage]], frame_bytes_max: int) -> None:
@@ -69,7 +70,6 @@ class MessageCodec:
             Union[tuple(types)]  # noqa: UP007 (built at run time)
         )
         self._frame_bytes_max = frame_bytes_max
-        self._kinds = frozenset(str(kind.__struct_config__.tag) for kind in types)
 
     def frame(self, message: PeerMessage, proof: LivenessProof) -> bytes:
         """Return the bytes to send over a link: a header with the nonces in `proof`, then the message.
@@ -112,22 +112,15 @@ class MessageCodec:
         """Decode a message that has no frame header. This is the inverse of `encode`.
 
         Raises:
-            UnknownMessageError: The message is well-formed, but this version does not know its type.
+            UnknownMessageError: The message is well-formed, but this version does not know its type,
+                or a value that has no fallback.
             ValueError: The frame is malformed or too long.
         """
         if len(frame) > self._frame_bytes_max:
             raise ValueError(f"a frame of {len(frame)} bytes is too long")
         try:
-            return self._decoder.decode(frame)
+            return decode_with_fallbacks(self._decoder, frame)
         except DECODE_ERRORS as error:
-            if self._is_unknown(frame):
-                raise UnknownMessageError(f"unknown message type: {error}") from None
+            if is_unknown_value(error):
+                raise UnknownMessageError(f"unknown message type or value: {error}") from None
             raise ValueError(f"malformed frame: {error}") from None
-
-    def _is_unknown(self, frame: bytes) -> bool:
-        try:
-            fields = msgspec.msgpack.decode(frame, type=list[msgspec.Raw])
-            kind = msgspec.msgpack.decode(fields[0], type=str)
-        except (*DECODE_ERRORS, IndexError):
-            return False
-        return kind not in self._kinds

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from random import Random
 from typing import Protocol
@@ -25,6 +25,7 @@ from colla.model.contribution import (
     Contribution,
 )
 from colla.model.errors import CollaError
+from colla.model.formats import OLDEST_PEER_PROTOCOL_VERSION
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
 from colla.model.rendezvous import rank_nodes_by_hash, spread_nodes
@@ -173,6 +174,7 @@ class Context:
         catalog: The group's services.
         own: What this node offers to the group, and its owner's role.
         partners: Requests heartbeats with specific nodes.
+        find_peer_protocol: Returns the newest protocol in a node's handshake, or None without a link to it.
     """
 
     identity: NodeIdentity
@@ -186,6 +188,7 @@ class Context:
     catalog: CatalogView
     own: LocalNodeState
     partners: HeartbeatPartners
+    find_peer_protocol: Callable[[NodeId], int | None] = lambda node: None
 
     @property
     def me(self) -> NodeId:
@@ -199,6 +202,20 @@ class Context:
     def can_reach(self, node: NodeId) -> bool:
         """Return whether the node is online and is not known to lack a link to this node."""
         return self.presence.is_present(node) and self.presence.has_link(self.me, node)
+
+    def find_shared_protocol(self, node: NodeId) -> int:
+        """Return the newest protocol that both this node and `node` speak, for messages, RPCs and streams.
+
+        Without a link, the node's last announcement counts. An unknown node has the oldest protocol.
+        """
+        own = self.config.records.protocol_version
+        if node == self.me:
+            return own
+        theirs = self.find_peer_protocol(node)
+        if theirs is None:
+            entry = self.presence.entry(node)
+            theirs = entry.announcement.protocol_version if entry else OLDEST_PEER_PROTOCOL_VERSION
+        return min(own, theirs)
 
     def dispatchers(self) -> tuple[NodeId, ...]:
         """Return the online nodes that run a task dispatcher, the scheduler of services, sorted by id."""

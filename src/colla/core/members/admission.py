@@ -76,7 +76,7 @@ from colla.core.members.resolution import (
 from colla.core.records.gossip import RecordWriter
 from colla.core.records.record_set import RecordSet
 from colla.model.errors import CollaError
-from colla.model.formats import PEER_PROTOCOL_VERSION
+from colla.model.formats import OLDEST_PEER_PROTOCOL_VERSION, PEER_PROTOCOL_VERSION
 from colla.model.ids import GroupId, NodeId, digest, short_id
 from colla.model.record import TOPIC_MEMBERSHIP, Record, SignedRecord, encode_body
 
@@ -150,7 +150,7 @@ class ProtocolVersionRange(msgspec.Struct, frozen=True, array_like=True):
         return self.oldest <= other.newest and other.oldest <= self.newest
 
 
-PROTOCOL_VERSIONS = ProtocolVersionRange(PEER_PROTOCOL_VERSION, PEER_PROTOCOL_VERSION)
+PROTOCOL_VERSIONS = ProtocolVersionRange(OLDEST_PEER_PROTOCOL_VERSION, PEER_PROTOCOL_VERSION)
 FORMER_MEMBER_CODES = (
     "removed",
     "retired",
@@ -314,6 +314,7 @@ class AdmissionController:
         writes: RecordWriter,
         can_admit: Callable[[], bool],
         admitting_contacts: Callable[[], Sequence[JoinContact]],
+        protocol: int = PEER_PROTOCOL_VERSION,
     ) -> None:
         """Create the controller.
 
@@ -321,7 +322,9 @@ class AdmissionController:
             can_admit: Returns whether this node currently runs a group agent, which admitting others
                 requires.
             admitting_contacts: Returns other nodes that can admit joining nodes.
+            protocol: The newest protocol that this node speaks.
         """
+        self._versions = msgspec.structs.replace(PROTOCOL_VERSIONS, newest=protocol)
         self._identity = identity
         self._config = config
         self._outbox = outbox
@@ -348,6 +351,11 @@ class AdmissionController:
     def is_accepted(self, peer: NodeId) -> bool:
         """Return whether `peer` passed the handshake and may send any message. True for this node itself."""
         return peer == self._identity.node or (peer in self._links and self._links[peer].accepted)
+
+    def find_peer_protocol(self, peer: NodeId) -> int | None:
+        """Return the newest protocol in the handshake of `peer`, or None if there is no link to it."""
+        link = self._links.get(peer)
+        return link.hello.versions.newest if link and link.hello else None
 
     def accepted_peers(self) -> tuple[NodeId, ...]:
         """Return the peers that passed the handshake, sorted."""
@@ -594,7 +602,7 @@ class AdmissionController:
     ) -> list[InternalEvent]:
         if hello.group_proof != compute_group_proof(self._identity.group, peer, self._identity.node):
             return self._reject_link(peer, "other_group", "This node belongs to another group.")
-        mine = PROTOCOL_VERSIONS
+        mine = self._versions
         self.incompatible.pop(peer, None)
         if not hello.versions.overlaps(mine):
             is_newer = hello.versions.oldest > mine.newest
@@ -856,7 +864,7 @@ class AdmissionController:
         link.hello_sent_s = now.boot_s
         hello = HandshakeHello(
             compute_group_proof(self._identity.group, self._identity.node, peer),
-            PROTOCOL_VERSIONS,
+            self._versions,
             self._outbox.start_number,
             self._membership.fingerprint() if self._knows_group(peer, link) else b"",
             joining=self._attempt is not None,

@@ -13,6 +13,7 @@ from msgspec import Meta
 from colla.core.contract.codec import PeerMessage, Timer
 from colla.core.contract.events import CoreRequest
 from colla.core.contract.views import NodeAnnouncement, NodeIdentity, PresencePhase
+from colla.model.codes import decode_with_fallbacks
 from colla.model.errors import DECODE_ERRORS
 from colla.model.ids import KEY, KEY_BYTES, GroupId, NodeId
 from colla.model.keys import SIGNATURE_BYTES, verify
@@ -246,7 +247,7 @@ def decode_announcement(signed: SignedAnnouncement, addresses_max: int) -> NodeA
 def _decode_cached(payload: bytes, addresses_max: int) -> NodeAnnouncement:
     try:
         limits = _limits_decoder.decode(payload)
-        announcement = _decoder.decode(payload)
+        announcement = decode_with_fallbacks(_decoder, payload)
     except DECODE_ERRORS as error:
         raise ValueError(f"malformed announcement: {error}") from None
     if len(limits.addresses) > addresses_max:

@@ -161,6 +161,8 @@ class RecordSet:
                 topic.has_dropped = True
                 return True
             record = known
+        else:
+            record = topic.read_unvalidated(record)
         if topic.quota.earliest_logs or self._free_slot_for_log(topic, record.log, _PendingChanges()):
             topic.add(record)
             held = topic.get_or_create_log(record.log)

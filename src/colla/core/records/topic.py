@@ -54,6 +54,8 @@ UNLIMITED = NUMBER_MAX
 RecordValidator = Callable[[Record], None]
 BodyTypes = Mapping[str, Any]
 """The type of the body of each kind of record in a topic, where that is MessagePack."""
+ANY_KIND = ""
+"""The key in `BodyTypes` for all kinds that are not listed."""
 
 
 class TopicRecords:
@@ -100,19 +102,25 @@ class TopicRecords:
         self._contents: bytes | None = None
 
     def read(self, record: Record) -> Record:
-        """Return a record as the views of this node get it, which differs only if it is too new.
+        """Return a record as the views of this node get it, which differs only if a newer colla wrote it.
 
         Raises:
             ValueError: The body, or its known part, is invalid.
         """
-        body_type = self._body_types.get(record.key.kind)
-        record = read_known_part(record, body_type, self._config.protocol_version)
+        record = self.read_unvalidated(record)
         self.validate(record)
         return record
 
+    def read_unvalidated(self, record: Record) -> Record:
+        """Like `read`, for a record that was validated before. Raises `ValueError` only if it is too new."""
+        return read_known_part(record, self._find_body_type(record.key), self._config.protocol_version)
+
+    def _find_body_type(self, key: RecordKey) -> Any:
+        return self._body_types.get(key.kind, self._body_types.get(ANY_KIND))
+
     def find_min_protocol(self, key: RecordKey, body: bytes) -> int:
         """Return the lowest protocol that understands `body`. Raises `ValueError` if that is malformed."""
-        body_type = self._body_types.get(key.kind)
+        body_type = self._find_body_type(key)
         if body_type is None or not body:
             return 0
         return find_min_protocol(msgspec.msgpack.decode(body, type=body_type))

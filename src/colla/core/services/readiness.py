@@ -12,6 +12,7 @@ from msgspec import Meta
 
 from colla.core.contract.constraints import ExecutorCapacity
 from colla.core.services.messages import SERVICES_REPORTED_MAX
+from colla.model.codes import fallback
 from colla.model.ids import NodeId, ServiceId
 
 INDIRECT_LINKS_MAX = 256
@@ -69,4 +70,4 @@ class ReadinessReport(msgspec.Struct, frozen=True):
     platform: Annotated[str, Meta(max_length=64)] = ""
     indirect_links: Annotated[tuple[tuple[NodeId, NodeId], ...], Meta(max_length=INDIRECT_LINKS_MAX)] = ()
     has_public_relay: bool = False
-    obstacle: NetworkObstacle = ""
+    obstacle: Annotated[NetworkObstacle, fallback("")] = ""

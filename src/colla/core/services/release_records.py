@@ -17,6 +17,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
+from colla.model.codes import fallback
 from colla.model.failures import FailureCode
 from colla.model.ids import KEY_BYTES, NodeId
 from colla.model.release_phase import RELEASE_ID_MAX, ReleasePhase, ReleaseState
@@ -41,7 +42,7 @@ class ReleaseReportBody(msgspec.Struct, frozen=True, array_like=True):
     node: Annotated[NodeId, Meta(max_length=KEY_BYTES)]
     reason: ReasonText = ""
     crashes: Count = 0
-    failure: FailureCode = "failed"
+    failure: Annotated[FailureCode, fallback("failed")] = "failed"
     is_declined: bool = False
 
 

@@ -11,6 +11,7 @@ import msgspec
 from msgspec import Meta
 
 from colla.core.contract.codec import PeerMessage
+from colla.model.codes import fallback
 from colla.model.ids import KEY, NodeId, ServiceId
 from colla.model.service import VOLUME_REPLICAS_MAX
 from colla.model.volume import (
@@ -389,7 +390,7 @@ class VolumeStatusReply(PeerMessage, frozen=True, tag="vst!"):
     """Whether the sender stores new writes, as the primary or as a standby."""
     is_single_disk: bool = False
     """Whether the sender is the primary and acknowledges writes that no standby has stored."""
-    switch_fix: SwitchFix | None = None
+    switch_fix: Annotated[SwitchFix, fallback(None)] | None = None
     """What would remove `switch_blocker`, or None if it ends by itself."""
     former_replicas: Annotated[tuple[_Node, ...], Meta(max_length=FORMER_REPLICAS_MAX)] = ()
     """The nodes that the sender has seen in `available` configurations."""

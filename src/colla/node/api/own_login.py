@@ -32,6 +32,7 @@ OBSTACLES: Final[dict[LanOfferState, str]] = {
     "port_taken": "cannot open the app's port",
     "no_name": "cannot answer for the name, because multicast DNS is off or blocked",
     "no_answer": "did not respond",
+    "unknown": "gives a reason that this version of colla does not know",
 }
 
 routes = RouteTable()

@@ -11,12 +11,13 @@ import asyncio
 import errno
 import ssl
 from collections.abc import Iterable, Mapping
-from typing import Literal
+from typing import Annotated, Literal
 
 import aiohttp
 import msgspec
 
 from colla.http.destinations import are_external, is_external_address
+from colla.model.codes import fallback
 from colla.node.links.addresses import format_address
 
 PROBE_HOST = "colla-probe.invalid"
@@ -41,7 +42,7 @@ class ProbeResult(msgspec.Struct, frozen=True):
         error_code: The `X-Colla-Error` header.
     """
 
-    outcome: ProbeOutcome
+    outcome: Annotated[ProbeOutcome, fallback("no_route")]
     status: int = 0
     body: str = ""
     error_code: str = ""

@@ -6,12 +6,13 @@ Only a gateway knows whether it could open the app's port and answer for its nam
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 
 from colla.core.node import Core
 from colla.core.services.audience import may_use
+from colla.model.codes import fallback
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId
 from colla.model.own_login import admits_own_clients
@@ -23,8 +24,9 @@ GATEWAYS_MAX: Final = 32
 TIMEOUT_S: Final = 5.0
 
 LanOfferState = Literal[
-    "offered", "not_ready", "outside_audience", "often_off", "no_lan", "port_taken", "no_name", "no_answer"
-]
+    "offered", "not_ready", "outside_audience", "often_off", "no_lan", "port_taken", "no_name", "no_answer",
+    "unknown",
+]  # fmt: skip
 
 
 class LanOfferQuery(msgspec.Struct, frozen=True):
@@ -36,7 +38,7 @@ class LanOfferQuery(msgspec.Struct, frozen=True):
 class LanOffer(msgspec.Struct, frozen=True):
     """Whether a gateway serves an app at the app's LAN name, or else why not."""
 
-    state: LanOfferState
+    state: Annotated[LanOfferState, fallback("unknown")]
 
 
 READ_LAN_OFFER: Final = RpcMethod("lan-offer", LanOfferQuery, LanOffer, concurrent_max=16)

@@ -11,6 +11,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from colla.model.codes import decode_with_fallbacks, is_unknown_value
 from colla.model.errors import DECODE_ERRORS
 from colla.node.links import LinkStream
 
@@ -26,6 +27,20 @@ class FrameError(Exception):
 
 class TruncatedStreamError(FrameError):
     """The stream ended although more bytes were expected."""
+
+
+class UnknownValueError(FrameError):
+    """The peer sent a value that has no fallback, and that only a newer colla can know."""
+
+
+def decode_frame_body(decoder: msgspec.msgpack.Decoder[T], body: bytes | msgspec.Raw) -> T:
+    """Decode what a peer has sent. Raises `UnknownValueError`, or `FrameError` if it is malformed."""
+    try:
+        return decode_with_fallbacks(decoder, body)
+    except DECODE_ERRORS as error:
+        if is_unknown_value(error):
+            raise UnknownValueError(f"upgrade colla on this node to read a frame ({error})") from None
+        raise FrameError(f"a frame cannot be decoded: {error}") from None
 
 
 def encode_frame(message: msgspec.Struct) -> bytes:
@@ -65,11 +80,7 @@ class FrameReader:
         length = int.from_bytes(await self.read_exactly(LENGTH_BYTES))
         if length > bytes_max:
             raise FrameError(f"a frame of {length} bytes exceeds the limit of {bytes_max} bytes")
-        body = await self.read_exactly(length)
-        try:
-            return decoder.decode(body)
-        except DECODE_ERRORS as error:
-            raise FrameError(f"a frame cannot be decoded: {error}") from None
+        return decode_frame_body(decoder, await self.read_exactly(length))
 
     async def read_exactly(self, count: int) -> bytes:
         """Read the next `count` bytes.

@@ -31,10 +31,16 @@ import msgspec
 from colla.api.protocol import ApiError
 from colla.core.node import Core
 from colla.fair_pool import FairPool
-from colla.model.errors import DECODE_ERRORS, CollaError
+from colla.model.errors import CollaError
 from colla.model.ids import NodeId
 from colla.node.links import LinkError, Links, LinkStream
-from colla.node.links.framing import FrameError, FrameReader, encode_frame
+from colla.node.links.framing import (
+    FrameError,
+    FrameReader,
+    UnknownValueError,
+    decode_frame_body,
+    encode_frame,
+)
 from colla.tasks import TaskScope
 
 RPC_STREAM_PREFIX: Final = "rpc/"
@@ -174,7 +180,8 @@ class PeerRpc:
 
         Raises:
             CollaError: `unreachable` if the call times out, breaks off or gets a malformed response, `busy`
-                if the method's limit is reached, or the error of the authorization function or the handler.
+                if the method's limit is reached, `not_supported` or `format_too_new` if the server or the
+                caller is too old, or the error of the authorization function or the handler.
         """
         waiting: asyncio.Timeout | None = None
 
@@ -245,8 +252,7 @@ class PeerRpc:
             with contextlib.suppress(LinkError, FrameError, TimeoutError):
                 try:
                     if handler is None:
-                        hint = "Upgrade it to this node's version."
-                        raise CollaError("not_supported", "The node does not know this request.", hint)
+                        raise _unknown_request_error()
                     await self._answer(peer, handler, channel)
                 except CollaError as error:
                     await channel.finish(
@@ -268,7 +274,7 @@ class PeerRpc:
         async with self._interruptible() as interrupt:
             with self._hold_slot(self._pending, peer, interrupt):
                 async with asyncio.timeout(REQUEST_TIMEOUT_S):
-                    request = _decode_data(await channel.receive(method.request_bytes_max), method.request)
+                    request = await channel.receive_request(method)
                 await handler.authorize(peer, request)
             with self._hold_slot(self._get_pool(method, peer), peer, interrupt):
                 await channel.send("accepted")
@@ -321,6 +327,11 @@ class PeerRpc:
     def _translate_errors(self, peer: NodeId, method: RpcMethod[Any, Any]) -> Iterator[None]:
         try:
             yield
+        except UnknownValueError:
+            subject = f"A message from {self._core().node_name(peer)}"
+            hint = f"Upgrade colla on {self._core().node_name(self._core().identity.node)}."
+            text = f"{subject} uses something that only a newer colla knows."
+            raise CollaError("format_too_new", text, hint) from None
         except (LinkError, FrameError, TimeoutError) as error:
             raise self.unreachable_error(peer, method, str(error) or "it does not respond") from None
 
@@ -379,6 +390,13 @@ class _RpcChannel:
             raise CollaError(error.code, error.message, error.hint, error.details)
         return frame
 
+    async def receive_request(self, method: RpcMethod[Any, Any]) -> Any:
+        """Return the request of a call. Raises `CollaError` if it has an unknown value."""
+        try:
+            return _decode_data(await self.receive(method.request_bytes_max), method.request)
+        except UnknownValueError:
+            raise _unknown_request_error() from None
+
     async def receive_all(self, body_type: Any, bytes_max: int) -> AsyncIterator[Any]:
         while (frame := await self.receive(bytes_max)).kind != "end":
             yield _decode_data(frame, body_type)
@@ -398,6 +416,11 @@ class _RpcChannel:
                 pass
 
 
+def _unknown_request_error() -> CollaError:
+    hint = "Upgrade it to this node's version."
+    return CollaError("not_supported", "The node does not know this request.", hint)
+
+
 def _require_kind(frame: RpcFrame, kind: str) -> None:
     if frame.kind != kind:
         raise FrameError(f"it sent `{frame.kind}` in place of `{kind}`")
@@ -409,10 +432,7 @@ def _decode_data(frame: RpcFrame, body_type: Any) -> Any:
 
 
 def _decode_body(frame: RpcFrame, body_type: Any) -> Any:
-    try:
-        body = msgspec.msgpack.decode(frame.body, type=body_type)
-    except DECODE_ERRORS as error:
-        raise FrameError(f"a frame cannot be decoded: {error}") from None
+    body = decode_frame_body(msgspec.msgpack.Decoder(body_type), frame.body)
     if not _is_finite(msgspec.to_builtins(body, builtin_types=(bytes,))):
         raise FrameError("a number is not finite")
     return body

@@ -16,6 +16,7 @@ from msgspec import Meta
 
 from colla.api.snapshots import PROTECTION_DAYS
 from colla.model import finding_kinds as kinds
+from colla.model.codes import fallback
 from colla.model.findings import Finding, Fix
 from colla.model.ids import RANDOM_ID_BYTES, ServiceId
 from colla.model.text import format_size, format_size_argument
@@ -54,7 +55,7 @@ ATTACK_WARNING: Final = (
 
 SpaceAction = Literal[
     "contribute", "raise_share", "free_disk", "delete_data", "purge", "delete_diverged", "delete_protected",
-    "add_disk",
+    "add_disk", "unknown",
 ]  # fmt: skip
 
 
@@ -151,7 +152,7 @@ class SpaceAdvice(msgspec.Struct, frozen=True):
         snapshots: The short IDs of the snapshots to delete (`choose_snapshots`).
     """
 
-    action: SpaceAction
+    action: Annotated[SpaceAction, fallback("unknown")]
     amount_bytes: Count = 0
     setting: Count = 0
     volume: VolumeCharge | None = None
@@ -400,5 +401,7 @@ def _describe_advice(node: str, advice: SpaceAdvice) -> tuple[str, Iterable[Fix]
                 f"delete data, whose space returns within {2 * PROTECTION_DAYS} days."
             )
             return hint, [Fix("invite")]
+        case "unknown":
+            return f"Run `colla status` on {node}, whose newer colla has advice.", []
         case _:
             assert_never(advice.action)

@@ -7,7 +7,7 @@ import math
 from collections.abc import AsyncGenerator, AsyncIterator
 from dataclasses import replace
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 import pytest
@@ -268,3 +268,19 @@ async def test_the_timeout_starts_again_with_each_input(
     method = replace(ECHO, name="count", idle_timeout_s=None)
     group.server.register(method, count, authorize=group.server.require_member)
     assert await group.nodes[ANNA].call(SERVER, method, 0, 1000, upload_slowly()) == b"xxx"
+
+
+async def test_an_unknown_value_says_which_node_to_upgrade() -> None:
+    group = Group()
+    old = RpcMethod("paint", Literal["red"], Literal["red"], concurrent_max=1)
+    new = RpcMethod("paint", str, str, concurrent_max=1)
+
+    async def paint(caller: NodeId, request: str) -> str:
+        return "green"
+
+    group.server.register(old, paint, authorize=group.server.require_member)
+    with pytest.raises(CollaError, match="Upgrade it to this node's version"):
+        await group.nodes[ANNA].call(SERVER, new, "green", 5.0)
+    with pytest.raises(CollaError, match="Upgrade colla on anna"):
+        await group.nodes[ANNA].call(SERVER, old, "red", 5.0)
+    await group.wait_until_idle()

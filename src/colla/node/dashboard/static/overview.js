@@ -17,6 +17,7 @@ const ROW_TILES = 6
 /** The phases of an app with their CSS classes, in the order in which they claim the headline. */
 const PHASES = {
   down: 'bad', restoring: 'busy', moving: 'busy', updating: 'busy', restarting: 'busy', starting: 'busy',
+  changing: 'busy',
   running: 'good', stopped: '',
 }
 /** The same for the safety of a running app: its `SafetyLevel`, or `checking` until the node reports one. */

@@ -16,6 +16,7 @@ const labels = {
     update: 'Before an update',
     transfer: 'Before a change of owner',
     restore: 'Before a restore',
+    other: 'Other',
     emptied: 'During a large deletion',
     removal: 'Before its removal',
     diverged: 'Changes that were set aside',

@@ -17,6 +17,7 @@ from colla.capture import protocol
 from colla.capture.protocol import FileChange
 from colla.core.node import Core
 from colla.core.services.manual_snapshots import SnapshotId, SnapshotName
+from colla.model.codes import fallback
 from colla.model.errors import CollaError
 from colla.model.ids import KEY, NAME_PATTERN, MemberId, NodeId, ServiceId
 from colla.model.service import SECRETS_MAX, SetupMarker
@@ -65,7 +66,7 @@ class SnapshotSummary(msgspec.Struct, frozen=True):
     service: _ServiceId
     service_name: Annotated[str, Meta(max_length=63, pattern=rf"\A{NAME_PATTERN.pattern}\Z")]
     owner: Annotated[MemberId, KEY]
-    reason: SnapshotReason
+    reason: Annotated[SnapshotReason, fallback("other")]
     at_s: _UnixTime
     written_at_s: _UnixTime
     protected_for_s: _UnixTime
