@@ -71,23 +71,34 @@ def _find_repair(kind: Any) -> _Repair | None:
     return _build_repair(inspect.type_info(kind))
 
 
-def _build_repair(info: inspect.Type) -> _Repair | None:
-    """Return the repair for values of a type, or None if the type has no open enumeration."""
+def _build_repair(info: inspect.Type, outer: tuple[type, ...] = ()) -> _Repair | None:
+    """Return the repair for values of a type, or None if the type has no open enumeration.
+
+    Args:
+        outer: The structs that contain the type. One of them can contain itself.
+    """
     match info:
         case inspect.Metadata(extra=extra) if extra and FALLBACK_KEY in extra:
             return _build_code_repair(info.type, extra[FALLBACK_KEY])
         case inspect.Metadata():
-            return _build_repair(info.type)
+            return _build_repair(info.type, outer)
+        case inspect.StructType() if info.cls in outer:
+            return partial(_repair_nested, info.cls)
         case inspect.StructType():
-            return _build_struct_repair(info)
+            return _build_struct_repair(info, outer)
         case inspect.UnionType():
-            return _chain([repair for member in info.types if (repair := _build_repair(member))])
-        case inspect.VarTupleType() | inspect.ListType() if repair := _build_repair(info.item_type):
+            return _chain([repair for member in info.types if (repair := _build_repair(member, outer))])
+        case inspect.VarTupleType() | inspect.ListType() if repair := _build_repair(info.item_type, outer):
             return partial(_repair_items, repair)
-        case inspect.DictType() if repair := _build_repair(info.value_type):
+        case inspect.DictType() if repair := _build_repair(info.value_type, outer):
             return partial(_repair_values, repair)
         case _:
             return None
+
+
+def _repair_nested(kind: type, raw: Any) -> Any:
+    repair = _find_repair(kind)
+    return repair(raw) if repair else raw
 
 
 def _build_code_repair(info: inspect.Type, code: str | None) -> _Repair:
@@ -96,12 +107,12 @@ def _build_code_repair(info: inspect.Type, code: str | None) -> _Repair:
     return lambda raw: code if isinstance(raw, str) and raw not in known else raw
 
 
-def _build_struct_repair(info: inspect.StructType) -> _Repair | None:
+def _build_struct_repair(info: inspect.StructType, outer: tuple[type, ...]) -> _Repair | None:
     tag = [] if info.tag is None else [info.tag]
     repairs = {
         position if info.array_like else field.encode_name: repair
         for position, field in enumerate(info.fields, start=len(tag))
-        if (repair := _build_repair(field.type))
+        if (repair := _build_repair(field.type, (*outer, info.cls)))
     }
 
     def repair_struct(raw: Any) -> Any:
