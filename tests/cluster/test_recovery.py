@@ -20,6 +20,7 @@ from waiting import eventually
 
 from colla.api.backups import BackupListRequest
 from colla.api.invites import InviteRequest
+from colla.api.members import RemovalRequest
 from colla.core.members.administrators import format_file_id
 from colla.node.backups.recovery import ESCROW_FILE
 from demo import wiki
@@ -257,3 +258,101 @@ async def test_a_member_who_was_alone_recovers_from_the_repository(
     await wait_until_closed(new, disk)
     assert "no_recovery_file" in await list_codes(laptop)
     assert "warning" not in (await laptop.run_colla("backup", "run", "wiki")).output
+
+
+async def retire_desk(nodes: dict[str, RealNode], file: Path, disk: Path) -> str:
+    """Save a file and a backup on `desk`, and replace it with `attic`. Return the ID of the file."""
+    desk, _, attic = nodes.values()
+    exported = await desk.run_colla("group", "recovery", "export", file, "--json")
+    await deploy_wiki(desk, "wiki")
+    await eventually(lambda: request_rows(desk, "wiki", "the-minutes"))
+    await back_up(desk, "wiki", str(disk))
+    invite = await desk.ask(lambda client: client.create_invite(InviteRequest(own_node=True)))
+    attic.prepare_to_join(invite.join_token, PROGRAMS)
+    await attic.up()
+    await eventually(lambda: has_backup_plan(attic))
+    await desk.run_colla("group", "leave", "--yes", "--force")
+    await eventually(lambda: request_rows(attic, "wiki"))
+    # Enabling backups updates the repository's keys at once, so a wrong removal cannot come later.
+    await attic.run_colla("backup", "enable", "wiki", "--to", disk)
+    assert await opens_with_restic(file, disk)
+    return json.loads(exported.stdout)["id"]
+
+
+async def has_backup_plan(node: RealNode) -> bool:
+    schedules = await node.ask(lambda client: client.list_backup_schedules())
+    return any(schedule.interval_s and schedule.repository for schedule in schedules)
+
+
+@pytest.mark.parametrize("end", ["revoked", "stolen"])
+async def test_the_file_of_a_retired_node_opens_later_backups_until_it_is_ended(
+    nodes: dict[str, RealNode], tmp_path: Path, end: str
+) -> None:
+    attic = nodes["attic"]
+    file = tmp_path / "old.recovery"
+    later = tmp_path / "later"
+    file_id = await retire_desk(nodes, file, tmp_path / "disk")
+    await attic.run_colla("backup", "enable", "wiki", "--to", later)
+    assert await opens_with_restic(file, later)
+    if end == "revoked":
+        await attic.run_colla("invite", "revoke", file_id)
+    else:
+        asked = await attic.run_colla("node", "rm", "desk", code=FAILURE)
+        assert "The recovery file from desk can no longer add a computer" in asked.text
+        await attic.run_colla("node", "rm", "desk", "--yes")
+    await wait_until_closed(file, later)
+
+
+async def test_the_file_of_a_retired_node_restores_a_backup_and_ends_with_the_recovery(
+    nodes: dict[str, RealNode], tmp_path: Path
+) -> None:
+    _, laptop, attic = nodes.values()
+    old = tmp_path / "old.recovery"
+    new = tmp_path / "new.recovery"
+    disk = tmp_path / "disk"
+    file_id = await retire_desk(nodes, old, disk)
+    invite = await attic.ask(lambda client: client.create_invite(InviteRequest()))
+    laptop.directory = laptop.home / "club"
+    options = ("--with-invite", "--contribute", "all", "--environments", "process")
+    await laptop.run_colla(*RESTORE, old, *options, stdin=invite.join_token)
+    await eventually(lambda: has_backup_plan(laptop))
+    await laptop.run_colla("backup", "restore", "wiki", "--name", "copy")
+    assert await eventually(lambda: request_rows(laptop, "copy")) == ["the-minutes"]
+
+    async with open_dashboard(laptop) as browser:
+        await browser.tab.get_by_role("link", name="Continue the recovery").click()
+        await browser.wait_for_text("That revokes the file that you used")
+        await browser.check_accessibility("recovery-revokes")
+    asked = await laptop.run_colla("group", "recovery", "export", new, code=FAILURE)
+    assert f"revokes the file {file_id}" in asked.text and not new.exists()
+    await laptop.run_colla("group", "recovery", "export", new, "--yes")
+    status = await laptop.ask(lambda client: client.get_recovery())
+    assert status.progress is None
+    assert [file.id for file in status.files] == [json.loads(new.read_text())["id"]]
+    await wait_until_closed(old, disk)
+    assert await opens_with_restic(new, disk)
+
+
+async def test_a_file_opens_the_backups_after_the_membership_has_ended(
+    nodes: dict[str, RealNode], tmp_path: Path
+) -> None:
+    _, laptop, attic = nodes.values()
+    file = tmp_path / "old.recovery"
+    disk = tmp_path / "disk"
+    await retire_desk(nodes, file, disk)
+    invite = await attic.ask(lambda client: client.create_invite(InviteRequest(role="administrator")))
+    laptop.prepare_to_join(invite.join_token, PROGRAMS, "ben")
+    await laptop.up()
+    member = (await attic.ask(lambda client: client.get_node())).member_name
+
+    async def is_announced() -> bool:
+        plan = await laptop.ask(lambda client: client.plan_member_removal(member, RemovalRequest()))
+        return any("still opens their backups" in finding.text for finding in plan.findings)
+
+    await eventually(lambda: sees_nodes(laptop, 2))
+    await eventually(is_announced)
+    left = await attic.run_colla("group", "leave", "--yes", "--force")
+    assert "Your recovery file would no longer add a computer" in left.text
+    await laptop.run_colla("join", file)
+    await laptop.run_colla("backup", "restore", disk, "--name", "copy")
+    assert await eventually(lambda: request_rows(laptop, "copy")) == ["the-minutes"]
