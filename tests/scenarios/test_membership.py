@@ -7,7 +7,7 @@ import pytest
 from colla.core.contract.effects import RequestRefusal
 from colla.core.contract.roles import Role
 from colla.core.members.requests import GroupChanged, RemoveMember, RemoveNode, SetMemberRole
-from colla.core.services.requests import CreateService
+from colla.core.services.requests import CreateService, SetActive
 
 CUT_OFF_S = 2.0
 
@@ -40,6 +40,9 @@ def test_removed_member_is_disconnected_and_services_await_transfer(new_scenario
     assert "moved away" in removed.core.admission.exclusion_reason()
     group.transfer(his, group[0], group[1])
     removed.power_off()
+    group.run(20.0)
+    assert group.count_serving(his) == 0, "a removed member's service stays stopped until it is started"
+    group.call(group[1], SetActive(his, True))
     group.run_until(lambda: group.count_serving(his) == 2, 20.0, "its new owner lets it run")
     scenario.settle(60.0)
 
