@@ -354,5 +354,6 @@ async def test_a_file_opens_the_backups_after_the_membership_has_ended(
     left = await attic.run_colla("group", "leave", "--yes", "--force")
     assert "Your recovery file would no longer add a computer" in left.text
     await laptop.run_colla("join", file)
-    await laptop.run_colla("backup", "restore", disk, "--name", "copy")
+    restore = ("backup", "restore", "--from", disk, "--name", "copy")
+    await asyncio.to_thread(laptop.run_on_terminal, *restore, keys="y\n")
     assert await eventually(lambda: request_rows(laptop, "copy")) == ["the-minutes"]
