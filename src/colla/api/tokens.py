@@ -37,9 +37,9 @@ class AccessTokenInfo(msgspec.Struct, frozen=True):
         name: A label for the token's holder.
         member: The member who created the token.
         services: The services that the token may access. Empty means what it does in `TokenCreateRequest`.
-        status: `valid`, `expired`, `revoked`, `suspended` or `void`. A token is suspended if the node that
-            created or last renewed it was removed. It is void if its member was, or if two nodes claim to
-            have created it.
+        status: `valid`, `expired`, `revoked`, `suspended`, `void` or `too_new`. A token is suspended if the
+            node that created or last renewed it was removed. It is void if its member was, or if two nodes
+            claim to have created it. One that is too new works only on nodes with a newer colla.
         user: The user name with which single sign-on presents the holder to services.
         operator_domain: The domain at which the token may make changes in the dashboard, or empty.
         dashboard: Whether the token opens the dashboard.

@@ -183,7 +183,7 @@ async def list_tokens(
     """
     async with context.open_client() as client:
         tokens = await client.list_tokens()
-    found = [item for item in tokens if include_all or item.status in ("valid", "suspended")]
+    found = [item for item in tokens if include_all or item.status in ("valid", "suspended", "too_new")]
     context.out.print_rows(
         found,
         ("TOKEN", "NAME", "STATUS", "SERVICES", "LAST USED", "EXPIRES", "CREATED BY", "USER"),

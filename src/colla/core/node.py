@@ -23,6 +23,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import astuple, replace
 
+from colla.core.alerts import dismissals, notification_log, problems, set_aside
 from colla.core.alerts.conditions import ConditionEvaluator
 from colla.core.alerts.dismissals import DismissalRegistry
 from colla.core.alerts.notifier import AlertNotifier
@@ -71,6 +72,7 @@ from colla.core.contract.views import NodeIdentity
 from colla.core.domains.registry import DomainRegistry, register_domains
 from colla.core.members.access_tokens import AccessTokens, register_access_tokens
 from colla.core.members.admission import ADMISSION_MESSAGES, AdmissionController
+from colla.core.members.facts import BODY_TYPES as MEMBERSHIP_BODY_TYPES
 from colla.core.members.facts import validate_membership_record
 from colla.core.members.join_tokens import list_contacts
 from colla.core.members.membership import Membership, MembershipAdmin, NewMemberTracker
@@ -238,7 +240,9 @@ class Core:
         self.record_set = record_set = register_topics(
             RecordSet(identity, config.records, rng, outbox, durable), config
         )
-        self.membership = Membership(identity.group, record_set, record_set.quarantine)
+        self.membership = Membership(
+            identity.group, record_set, record_set.quarantine, config.records.protocol_version
+        )
         per_member_max = config.membership.nodes_per_member_max
         record_set.limit_unknown_authors(
             lambda author: self.membership.is_within_node_limit(author, per_member_max)
@@ -761,7 +765,9 @@ def register_topics(record_set: RecordSet, config: CoreConfig) -> RecordSet:
     """
     quotas = config.quotas
     membership = RecordQuota(numbers_max=quotas.membership_records, earliest_logs=True)
-    record_set.register(TOPIC_MEMBERSHIP, validate_membership_record, quota=membership)
+    record_set.register(
+        TOPIC_MEMBERSHIP, validate_membership_record, quota=membership, body_types=MEMBERSHIP_BODY_TYPES
+    )
     register_catalog(record_set, subjects_quota(quotas, quotas.services))
     register_access_tokens(record_set, quotas)
     register_domains(record_set, quotas)
@@ -774,7 +780,16 @@ def register_topics(record_set: RecordSet, config: CoreConfig) -> RecordSet:
     register_events(record_set, config.group_events, quotas)
     register_releases(record_set)
     register_public_relays(record_set)
-    register_alerts(record_set)
+    register_alerts(
+        record_set,
+        {
+            notification_log.KIND_LOG: notification_log.NotificationLogBody,
+            problems.KIND_PROBLEM: problems.ProblemBody,
+            problems.KIND_BACKUP_DEADLINE: problems.BackupDeadlineBody,
+            set_aside.KIND_SET_ASIDE: set_aside.SetAsideBody,
+            dismissals.KIND_DISMISSAL: dismissals.DismissalBody,
+        },
+    )
     register_manual_snapshots(record_set, quotas)
     register_job_runs(record_set, quotas)
     return record_set

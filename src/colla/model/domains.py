@@ -152,11 +152,15 @@ class DomainSettings(msgspec.Struct, frozen=True):
 
 
 class GroupDomain(msgspec.Struct, frozen=True):
-    """A domain that an administrator has added to the group. It includes all names below `name`."""
+    """A domain that an administrator has added to the group. It includes all names below `name`.
+
+    If it `is_too_new`, a newer colla has set it up, and `settings` are only the part that this node knows.
+    """
 
     name: str
     owner: MemberId
     settings: DomainSettings
+    is_too_new: bool = False
 
     @property
     def is_tunneled(self) -> bool:

@@ -24,6 +24,7 @@ from colla.core.members.membership import Membership
 from colla.core.records.gossip import RecordWriter
 from colla.core.records.topic import undominated
 from colla.model import finding_kinds as kinds
+from colla.model.compatibility import too_new_error
 from colla.model.errors import CollaError
 from colla.model.findings import Finding
 from colla.model.ids import MemberId
@@ -117,12 +118,20 @@ class DismissalRegistry:
         node = self._context.membership.node(record.log.node)
         return node is not None and node.member == member
 
-    def _read(self, name: str, member: MemberId) -> dict[bytes, Extent]:
+    def _list_current(self, name: str, member: MemberId) -> list[Record]:
         records = self._context.records.versions(TOPIC_ALERTS, self._make_key(name, member))
-        valid = [record for record in records if self._is_authorized(record, name, member)]
-        bodies = decode_bodies(undominated(valid), DismissalBody)
+        return undominated([record for record in records if self._is_authorized(record, name, member)])
+
+    def _read(self, name: str, member: MemberId) -> dict[bytes, Extent]:
+        current = self._list_current(name, member)
+        if any(record.is_too_new for record in current):
+            return {}
+        bodies = decode_bodies(current, DismissalBody)
         return dict(bodies[0].accepted) if bodies else {}
 
     def _write(self, request_id: int, name: str, body: DismissalBody, now: Instant) -> None:
-        item = self._make_key(name, self._context.require_member()), encode_body(body)
+        member = self._context.require_member()
+        if body.accepted and any(record.is_too_new for record in self._list_current(name, member)):
+            raise too_new_error("An earlier dismissal of this warning")
+        item = self._make_key(name, member), encode_body(body)
         self._writes.submit_for_request(request_id, TOPIC_ALERTS, [item], int, now)

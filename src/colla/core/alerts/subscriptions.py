@@ -28,7 +28,7 @@ from colla.core.contract.time import Instant
 from colla.core.contract.views import RecordChange
 from colla.core.records.gossip import RecordWriter
 from colla.core.records.record_set import RecordSet
-from colla.core.records.topic import RecordQuota, undominated
+from colla.core.records.topic import BodyTypes, RecordQuota, undominated
 from colla.model.encryption import (
     CONTENT_KEY_BYTES,
     EPHEMERAL_BYTES,
@@ -119,6 +119,7 @@ class AlertSubscription(msgspec.Struct, frozen=True):
 
     Attributes:
         allowed: The nodes that may use the URL, at most `SENDERS_MAX`, with the subscriber's first.
+            There are none if the subscription is too new.
         statuses: What those nodes have published about themselves.
     """
 
@@ -157,10 +158,19 @@ class RemoveSubscription(WriteRequest, frozen=True):
     name: str
 
 
-def register_alerts(record_set: RecordSet) -> None:
-    """Make this node store and replicate the records about alerts. Call it once at startup."""
+def register_alerts(record_set: RecordSet, other_types: BodyTypes) -> None:
+    """Make this node store and replicate the records about alerts. Call it once at startup.
+
+    `other_types` are the bodies of the kinds that other modules define.
+    """
     quota = RecordQuota(subjects_max=SUBJECTS_MAX, subject_records_max=12)
-    record_set.register(TOPIC_ALERTS, lambda record: None, quota=quota)
+    body_types = {
+        KIND_SUBSCRIPTION: SubscriptionBody,
+        KIND_KEYS: SubscriptionKeysBody,
+        KIND_STATUS: SenderStatusBody,
+        **other_types,
+    }
+    record_set.register(TOPIC_ALERTS, lambda record: None, quota=quota, body_types=body_types)
 
 
 def decode_bodies(records: Sequence[Record], kind: type[B]) -> list[B]:
@@ -234,9 +244,12 @@ class SubscriptionRegistry:
 
         if self._membership.member(member) is None or list_by_subscriber(KIND_REMOVAL):
             return None
-        bodies = decode_bodies(undominated(list_by_subscriber(KIND_SUBSCRIPTION)), SubscriptionBody)
+        current = undominated(list_by_subscriber(KIND_SUBSCRIPTION))
+        bodies = decode_bodies(current, SubscriptionBody)
         if not bodies or not is_valid_name(bodies[0].options.name):
             return None
+        if any(record.is_too_new for record in current):
+            return AlertSubscription(subject, bodies[0], (), {})
         allowed = self._list_allowed(member, bodies[0].options)
         records = self._context.records.versions(TOPIC_ALERTS, RecordKey(KIND_STATUS, subject))
         statuses = {

@@ -11,6 +11,7 @@ Invariants:
 - A name in a domain leads to a service only if the domain's owner or an administrator bound it to that
   service or created the service. `login.DOMAIN` leads to none.
 - A malformed record counts as absent. It is not rejected, so that a later version can extend the bodies.
+- A domain whose owner or settings are too new leads to no service here, and can only be removed.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ from colla.core.records.record_set import RecordSet
 from colla.core.records.topic import RecordQuota, undominated
 from colla.core.services.catalog import ServiceCatalog, may_change
 from colla.core.services.name_claims import hash_name
+from colla.model.compatibility import too_new_error
 from colla.model.domains import (
     DOMAIN_CHARACTERS_MAX,
     FORMER_GATEWAYS_MAX,
@@ -194,7 +196,13 @@ def register_domains(record_set: RecordSet, quotas: QuotaConfig) -> None:
         subject_records_max=quotas.subject_records,
         body_bytes_max=BODY_BYTES_MAX,
     )
-    record_set.register(TOPIC_DOMAINS, lambda record: None, quota=quota)
+    body_types = {
+        KIND_OWNER: DomainOwnerBody,
+        KIND_SETTINGS: DomainSettings,
+        KIND_GATEWAY: GatewayBody,
+        KIND_CERTIFICATE: CertificateBody,
+    }
+    record_set.register(TOPIC_DOMAINS, lambda record: None, quota=quota, body_types=body_types)
 
 
 def _decode(records: Sequence[Record], kind: type[B]) -> B | None:
@@ -245,7 +253,7 @@ class DomainRegistry:
         holder = self._catalog.by_domain(host)
         if domain is None:
             return holder
-        if host == domain.login_host:
+        if host == domain.login_host or domain.is_too_new:
             return None
         if (bound := self._find_bound(domain, host)) is not None:
             return bound
@@ -307,7 +315,8 @@ class DomainRegistry:
         return self._cached_domains
 
     def _read(self, subject: bytes) -> GroupDomain | None:
-        body = _decode(self._list_authorized(RecordKey(KIND_OWNER, subject), None), DomainOwnerBody)
+        owner_records = self._list_authorized(RecordKey(KIND_OWNER, subject), None)
+        body = _decode(owner_records, DomainOwnerBody)
         if body is None or not body.owner or canonicalize_domain(body.name) != body.name:
             return None
         if hash_name(body.name) != subject:
@@ -316,7 +325,10 @@ class DomainRegistry:
         hosts = tuple(
             binding for binding in settings.hosts if canonicalize_domain(binding.host) == binding.host
         )
-        return GroupDomain(body.name, body.owner, replace(settings, hosts=hosts))
+        settings_records = self._list_authorized(RecordKey(KIND_SETTINGS, subject), body.owner)
+        current = (*undominated(owner_records)[:1], *undominated(settings_records)[:1])
+        is_too_new = any(record.is_too_new for record in current)
+        return GroupDomain(body.name, body.owner, replace(settings, hosts=hosts), is_too_new)
 
     def _read_settings(self, subject: bytes, owner: MemberId | None) -> DomainSettings:
         records = self._list_authorized(RecordKey(KIND_SETTINGS, subject), owner)
@@ -352,7 +364,8 @@ class DomainRegistry:
         return [domain for domain in self._list_here() if domain.is_tunneled]
 
     def _list_here(self) -> list[GroupDomain]:
-        return [domain for domain in self.list_all() if self.is_gateway(domain, self._context.me)]
+        understood = [domain for domain in self.list_all() if not domain.is_too_new]
+        return [domain for domain in understood if self.is_gateway(domain, self._context.me)]
 
     def list_gateways(self, domain: GroupDomain) -> list[GatewayState]:
         """Return the state of each of the domain's gateways, online or not."""
@@ -430,7 +443,7 @@ class DomainRegistry:
         """Write the records that add or change a domain.
 
         Raises:
-            CollaError: `bad_domain`, `not_allowed` or `not_a_member`.
+            CollaError: `bad_domain`, `not_allowed`, `format_too_new` or `not_a_member`.
         """
         domain = request.domain
         before = self._by_name().get(request.domain.name)
@@ -444,6 +457,8 @@ class DomainRegistry:
         elif not may_change(self._membership, self._context.require_member(), before.owner):
             message = f"Only the owner of {domain.name} and administrators can change it."
             raise CollaError("not_allowed", message, "Run `colla domain ls` to see its owner.")
+        if before is not None and before.is_too_new:
+            raise too_new_error(f"The domain {domain.name}")
         old = before.settings if before else self._read_settings(subject, None)
         dropped = dict.fromkeys((*old.former_gateways, *old.gateways))
         former = tuple(node for node in dropped if node not in domain.settings.gateways)

@@ -42,6 +42,7 @@ from colla.core.records.record_set import RecordSet
 from colla.core.records.topic import RecordQuota, undominated
 from colla.core.services.state_causes import format_period
 from colla.model import finding_kinds as kinds
+from colla.model.compatibility import too_new_error
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.findings import AlertFinding, Fix, Subject
 from colla.model.ids import KEY_BYTES, GroupId, MemberId, NodeId, ServiceId, digest
@@ -70,7 +71,7 @@ PASSWORD_CHARS = 20
 """Base32 characters, which make 100 bits. Every member can test guesses offline."""
 PROOF_CACHE_SIZE = 256
 
-AccessTokenState = Literal["valid", "expired", "revoked", "suspended", "void"]
+AccessTokenState = Literal["valid", "expired", "revoked", "suspended", "void", "too_new"]
 UnixSeconds = Annotated[int, Meta(ge=0, le=EXPIRES_S_MAX)]
 
 
@@ -136,7 +137,8 @@ class AccessToken(msgspec.Struct, frozen=True):
         grant: The token's name, its services and its expiry.
         member: The member who issued it.
         state: A token is `suspended` if one of its `nodes` has left the group without being retired. It is
-            `void` if its member has left, or if two nodes issued it.
+            `void` if its member has left, or if two nodes issued it. It is `too_new` if only a newer colla
+            can verify it.
         record: The record that issued it.
         revocation: The record that revoked it, or None.
         renewal: The record that last renewed it, or None.
@@ -300,7 +302,8 @@ def register_access_tokens(record_set: RecordSet, quotas: QuotaConfig) -> None:
         subject_records_max=quotas.subject_records,
         body_bytes_max=BODY_BYTES_MAX,
     )
-    record_set.register(TOPIC_ACCESS_TOKENS, _validate_record, quota=quota)
+    body_types = {KIND_ISSUED: AccessTokenBody, KIND_RENEWED: TokenRenewalBody, KIND_USED: TokenUseBody}
+    record_set.register(TOPIC_ACCESS_TOKENS, _validate_record, quota=quota, body_types=body_types)
 
 
 def _validate_record(record: Record) -> None:
@@ -393,10 +396,8 @@ class AccessTokens:
 
     def _find_by_id(self, token_id: bytes, now: Instant) -> list[AccessToken]:
         """Return one token for each node that claims to have issued this key."""
-        records = {
-            record.log.node: record
-            for record in self._records.versions(TOPIC_ACCESS_TOKENS, RecordKey(KIND_ISSUED, token_id))
-        }
+        issued = self._records.versions(TOPIC_ACCESS_TOKENS, RecordKey(KIND_ISSUED, token_id))
+        records = {record.log.node: record for record in sorted(issued, key=lambda record: record.is_too_new)}
         revocations = self._records.versions(TOPIC_ACCESS_TOKENS, RecordKey(KIND_REVOKED, token_id))
         found = []
         for record in records.values():
@@ -422,6 +423,8 @@ class AccessTokens:
                 state = "revoked"
             elif len(records) > 1 or self._membership.member(writer.member) is None:
                 state = "void"
+            elif record.is_too_new or (renewal is not None and renewal.is_too_new):
+                state = "too_new"
             elif now.wall_s >= expires_s:
                 state = "expired"
             elif self._list_removed(_list_vouching_nodes(record, renewal), writer.member):
@@ -452,7 +455,7 @@ class AccessTokens:
         times_s = [
             _decode_use(record.body).used_s
             for record in self._records.versions(TOPIC_ACCESS_TOKENS, make_use_key(token_id))
-            if self._membership.author_of(record)
+            if self._membership.author_of(record) and not record.is_too_new
         ]
         # A gateway whose clock is further ahead would have refused the token, so such a time is forged.
         return max((used_s for used_s in times_s if used_s <= now.wall_s + IDLE_LIFETIME_S), default=0)
@@ -534,7 +537,7 @@ class AccessTokens:
 
         Raises:
             CollaError: `not_allowed` unless the member is the issuer, `bad_token` if the token is revoked or
-                void, or `not_a_member`.
+                void, `format_too_new`, or `not_a_member`.
         """
         member = self._context.require_member()
         token = next((token for token in self._find_by_id(request.id, now) if token.member == member), None)
@@ -545,6 +548,8 @@ class AccessTokens:
         if token.state in ("revoked", "void"):
             text = f"The access token cannot be renewed, because it is {token.state}."
             raise CollaError("bad_token", text, "Create a new one with `colla token create NAME`.")
+        if token.state == "too_new":
+            raise too_new_error("The access token")
         after_removal = bool(self._list_removed((token.record.log.node,), member))
         expires_s = int(now.wall_s) + token.lifetime_s
         body = encode_body(TokenRenewalBody(token.record.digest, expires_s, after_removal))

@@ -4,6 +4,9 @@ Facts are immutable and content-addressed. A record's key contains the digest of
 replace a record that others depend on. The record set enforces this with `validate_membership_record` before
 it merges. Kinds that this version does not know follow the same rule, and are stored, forwarded and ignored.
 `resolution` decides which facts are valid.
+
+Of the facts that are too new, only those that take rights away count (see `parse_fact`). Nodes of two
+versions agree again once the older one is upgraded, because the membership is a function of the records.
 """
 
 from __future__ import annotations
@@ -14,16 +17,27 @@ from typing import Annotated, TypeAlias
 
 import msgspec
 from msgspec import Meta
+from msgspec.structs import replace
 
 from colla.core.contract.roles import Role
 from colla.core.contract.views import ElectionKind
 from colla.core.records.topic import NUMBER_MAX, log_name
-from colla.model.compatibility import encode_canonical
+from colla.model.codes import fallback
+from colla.model.compatibility import encode_canonical, find_min_protocol
 from colla.model.errors import DECODE_ERRORS
+from colla.model.formats import PEER_PROTOCOL_VERSION
 from colla.model.ids import KEY, RANDOM_ID, GroupId, MemberId, NodeId, digest, is_valid_name
 from colla.model.keys import SIGNATURE_BYTES, SecretKey, verify
 from colla.model.memoize import memoized
-from colla.model.record import TOPIC_MEMBERSHIP, Record, RecordKey, Stamp, encode_body
+from colla.model.record import (
+    TOPIC_MEMBERSHIP,
+    Record,
+    RecordKey,
+    Stamp,
+    encode_body,
+    parse_record,
+    read_known_part,
+)
 
 SUBJECT_BYTES = 16
 DIGEST_BYTES = 16
@@ -41,6 +55,7 @@ KEPT_FILES_MAX = 64
 _SIGNATURE = Meta(min_length=SIGNATURE_BYTES, max_length=SIGNATURE_BYTES)
 _Name = Annotated[str, Meta(min_length=1, max_length=NAME_CHARS_MAX)]
 _Digest = Annotated[bytes, Meta(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES)]
+_StoredRole = Annotated[Role, fallback(Role.GUEST.value)]
 JoinTokenKey: TypeAlias = Annotated[bytes, KEY]
 """The 32-byte public key derived from a join token's seed. It identifies the token in records."""
 CausalHeads: TypeAlias = Annotated[tuple[_Digest, ...], Meta(max_length=HEADS_MAX)]
@@ -91,7 +106,7 @@ class JoinTokenBody(msgspec.Struct, frozen=True, array_like=True, tag="invite"):
     inviter: Annotated[MemberId, KEY]
     expires_s: float
     own_node: bool
-    role: Role = Role.MEMBER
+    role: _StoredRole = Role.MEMBER
     uses: Annotated[int, Meta(ge=1, le=USES_MAX)] = 1
     member: Annotated[MemberId, Meta(max_length=32)] = MemberId(b"")
     past: CausalHeads = ()
@@ -205,7 +220,7 @@ class RoleChangeBody(msgspec.Struct, frozen=True, array_like=True, tag="appointe
     """
 
     member: Annotated[MemberId, KEY]
-    role: Role
+    role: _StoredRole
     log_positions: LogPositions
     preserved_admissions: PreservedAdmissions
     past: CausalHeads
@@ -319,6 +334,8 @@ KINDS: tuple[str, ...] = (
     "renamed",
 )
 
+BODY_TYPES = dict.fromkeys(KINDS, MembershipBody)
+
 _decoder: msgspec.msgpack.Decoder[MembershipBody] = msgspec.msgpack.Decoder(MembershipBody)
 
 
@@ -344,7 +361,14 @@ def membership_key(body: MembershipBody) -> RecordKey:
 
     Different bodies thus have different keys, so no membership record can overwrite another.
     """
-    return RecordKey(kind_of(body), digest(encode_body(body))[:SUBJECT_BYTES])
+    return RecordKey(kind_of(body), _hash_body(encode_body(body), find_min_protocol(body)))
+
+
+def _hash_body(body: bytes, min_protocol: int) -> bytes:
+    # Otherwise an author could retract an admission, by replacing it with a copy that claims to be too new.
+    suffix = b"needs protocol %d" % min_protocol if min_protocol else b""
+    hashed = digest(body)
+    return (digest(hashed + suffix) if suffix else hashed)[:SUBJECT_BYTES]
 
 
 def validate_membership_record(record: Record) -> None:
@@ -355,7 +379,7 @@ def validate_membership_record(record: Record) -> None:
     """
     if record.log.topic != TOPIC_MEMBERSHIP:
         raise ValueError("not a membership record")
-    if record.key.subject != digest(record.body)[:SUBJECT_BYTES]:
+    if record.key.subject != _hash_body(parse_record(record.signed).body, record.min_protocol):
         raise ValueError("the key of a membership record must contain the digest of its body")
 
 
@@ -526,13 +550,24 @@ class MembershipFact:
         return (self.record.stamp, self.log, self.number, self.record.digest)
 
 
-def parse_fact(group: GroupId, record: Record) -> MembershipFact | None:
+def parse_fact(
+    group: GroupId, record: Record, protocol: int = PEER_PROTOCOL_VERSION
+) -> MembershipFact | None:
     """Decode a membership record, and verify the signatures and names inside its body.
 
     Returns None if the body is malformed, wrongly signed or of an unknown type, or if it creates a different
     group. Whether the author was allowed to make the change is not checked here.
+
+    A record that needs more than `protocol` yields only what it takes away, or None.
     """
+    try:
+        # The records of a proof have not passed through the record set.
+        record = read_known_part(record, BODY_TYPES.get(record.key.kind), protocol)
+    except ValueError:
+        return None
     body = decode_body(record.key.kind, record.body)
+    if record.is_too_new:
+        body = _keep_restrictions(body)
     match body:
         case None:
             return None
@@ -546,6 +581,19 @@ def parse_fact(group: GroupId, record: Record) -> MembershipFact | None:
             return None
         case _:
             return MembershipFact(record, body, log_name(record.log))
+
+
+def _keep_restrictions(body: MembershipBody | None) -> MembershipBody | None:
+    """Return the strictest reading of a body that is only partly known, or None if it can only grant."""
+    match body:
+        case RoleChangeBody():
+            return replace(body, role=Role.GUEST)
+        case NodeRemovalBody():
+            return replace(body, retire=False, kept_files=())
+        case MemberRemovalBody() | TokenRevocationBody():
+            return body
+        case _:
+            return None
 
 
 def sort_facts(facts: Iterable[MembershipFact]) -> tuple[MembershipFact, ...]:

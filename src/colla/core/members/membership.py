@@ -44,6 +44,7 @@ from colla.core.members.resolution import Departure, JoinTokenStatus, Roster, re
 from colla.core.records.record_set import NO_QUARANTINE, RecordQuarantine, RecordSet
 from colla.core.records.topic import NUMBER_MAX
 from colla.model.errors import CollaError
+from colla.model.formats import PEER_PROTOCOL_VERSION
 from colla.model.ids import GroupId, MemberId, NodeId, check_name, digest, short_id
 from colla.model.record import TOPIC_MEMBERSHIP, LogName, Record
 
@@ -66,9 +67,14 @@ class Membership:
     """
 
     def __init__(
-        self, group: GroupId, records: RecordSource, quarantine: RecordQuarantine = NO_QUARANTINE
+        self,
+        group: GroupId,
+        records: RecordSource,
+        quarantine: RecordQuarantine = NO_QUARANTINE,
+        protocol: int = PEER_PROTOCOL_VERSION,
     ) -> None:
         self.group = group
+        self._protocol = protocol
         self._quarantine = quarantine
         self._records = records
         self._facts: dict[bytes, MembershipFact | None] = {}
@@ -438,7 +444,11 @@ class Membership:
         return resolve_membership(fact for fact in facts.values() if fact is not None)
 
     def _resolve(self, facts: dict[bytes, MembershipFact | None]) -> Roster:
-        key = digest(b"".join(sorted(facts))) if self.roster_cache is not None else b""
+        key = (
+            digest(b"%d " % self._protocol + b"".join(sorted(facts)))
+            if self.roster_cache is not None
+            else b""
+        )
         if self.roster_cache is None or key not in self.roster_cache:
             roster = resolve_membership(fact for fact in facts.values() if fact is not None)
             if self.roster_cache is None:
@@ -468,7 +478,7 @@ class Membership:
         if record.digest in self._facts:
             return self._facts[record.digest]
         return self._quarantine.try_read(
-            "the membership fact", record.digest, lambda: parse_fact(self.group, record), None
+            "the membership fact", record.digest, lambda: parse_fact(self.group, record, self._protocol), None
         )
 
 

@@ -25,6 +25,7 @@ from colla.core.contract.time import Instant
 from colla.core.records.gossip import RecordWriter
 from colla.core.records.record_set import RecordSet
 from colla.core.records.topic import RecordQuota, undominated
+from colla.model.compatibility import too_new_error
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.record import TOPIC_SETTINGS, Record, RecordKey, Stamp, encode_body
 
@@ -62,7 +63,9 @@ class SetPublicRelays(WriteRequest, frozen=True):
 def register_public_relays(record_set: RecordSet) -> None:
     """Make this node store and replicate the group's list. Call it once at startup."""
     quota = RecordQuota(subjects_max=16, subject_records_max=16, body_bytes_max=BODY_BYTES_MAX)
-    record_set.register(TOPIC_SETTINGS, _validate_record, quota=quota)
+    record_set.register(
+        TOPIC_SETTINGS, _validate_record, quota=quota, body_types={RELAYS_KEY.kind: PublicRelaysBody}
+    )
 
 
 def _validate_record(record: Record) -> None:
@@ -91,9 +94,14 @@ class PublicRelayRegistry:
         return current[0] if current else None
 
     def find_relays(self) -> tuple[str, ...] | None:
-        """Return the group's list, or None if this node has received no valid record."""
+        """Return the group's list, or None if this node has received no valid record.
+
+        A list that is too new counts as empty.
+        """
         record = self.find_record()
-        return None if record is None else _decode_relays(record.body)
+        if record is None:
+            return None
+        return () if record.is_too_new else _decode_relays(record.body)
 
     def may_change(self) -> bool:
         """Return whether this node belongs to an administrator."""
@@ -114,6 +122,9 @@ class PublicRelayRegistry:
                 "Only an administrator can change the group's public relays.",
                 "Ask one, or run `colla group relays --refuse` to keep this node from using them.",
             )
+        current = self.find_record()
+        if current is not None and current.is_too_new and request.relays:
+            raise too_new_error("The group's list of public relays")
         body = encode_body(PublicRelaysBody(request.relays))
         try:
             _decode_relays(body)

@@ -112,7 +112,7 @@ def register_releases(record_set: RecordSet) -> None:
         subject_records_max=2,
         body_bytes_max=BODY_BYTES_MAX,
     )
-    record_set.register(TOPIC_RELEASES, _validate_record, quota=quota)
+    record_set.register(TOPIC_RELEASES, _validate_record, quota=quota, body_types={KIND_RELEASE: ReleaseBody})
 
 
 def _validate_record(record: Record) -> None:
@@ -144,7 +144,8 @@ class ReleaseRegistry:
     def list_valid(self) -> list[PublishedRelease]:
         """Return the releases of the newest `VERSIONS_KEPT` versions, newest first, one per platform.
 
-        If several nodes published the same version and platform, the latest record wins.
+        If several nodes published the same version and platform, the latest record wins. If that is too new,
+        the release is left out.
         """
         found: dict[tuple[str, str], PublishedRelease] = {}
         records = self._context.records.all_records(TOPIC_RELEASES)
@@ -152,6 +153,7 @@ class ReleaseRegistry:
             publisher = self._find_administrator(record) if record.key.kind == KIND_RELEASE else None
             if publisher and self.is_in_force(body := _decode_release(record.body)):
                 found[body.version, body.platform] = PublishedRelease(body, publisher, record)
+        found = {key: release for key, release in found.items() if not release.record.is_too_new}
         keys = sorted(found, key=lambda key: (version_key(key[0]), key), reverse=True)
         kept = list(dict.fromkeys(version for version, _ in keys))[:VERSIONS_KEPT]
         return [found[key] for key in keys if key[0] in kept]

@@ -1077,12 +1077,14 @@ def register_events(record_set: RecordSet, config: GroupEventsConfig, quotas: Qu
         check_group_event,
         retention=StreamRetention(config.group_kept, config.group_bytes),
         quota=RecordQuota(body_bytes_max=quotas.group_events_body_bytes),
+        body_types={KIND_GROUP_EVENT: GroupEvent},
     )
     record_set.register(
         TOPIC_EVENTS,
         check_application_event,
         retention=StreamRetention(config.events_kept, config.events_bytes),
         quota=RecordQuota(body_bytes_max=quotas.events_body_bytes),
+        body_types={KIND_PUBLISHED: ApplicationEventBody},
     )
 
 

@@ -754,9 +754,12 @@ def register_messages(record_set: RecordSet, config: MessagingConfig, quotas: Qu
     """
     envelopes = StreamRetention(config.messages_kept, config.messages_bytes)
     receipts = StreamRetention(config.receipts_kept, config.receipts_bytes)
-    record_set.register(TOPIC_MESSAGES, check_message, retention=envelopes)
+    record_set.register(
+        TOPIC_MESSAGES, check_message, retention=envelopes, body_types={KIND_ENVELOPE: MessageEnvelope}
+    )
     small = RecordQuota(body_bytes_max=quotas.receipts_body_bytes)
-    record_set.register(TOPIC_RECEIPTS, check_receipt, retention=receipts, quota=small)
+    body_types = dict.fromkeys((KIND_DELIVERED, KIND_READ), MessageReceipt)
+    record_set.register(TOPIC_RECEIPTS, check_receipt, retention=receipts, quota=small, body_types=body_types)
 
 
 def check_message(record: Record) -> None:

@@ -39,6 +39,7 @@ from colla.core.contract.views import CatalogView, MembershipView, RecordChange,
 from colla.core.records.record_set import NO_QUARANTINE, RecordQuarantine, RecordSet
 from colla.core.records.topic import NO_QUOTA, RecordQuota, log_name, undominated
 from colla.core.services.catalog_records import FRONTIERS_MAX, Frontiers
+from colla.model.compatibility import too_new_error
 from colla.model.encryption import CONTENT_KEY_BYTES, TAG_BYTES
 from colla.model.errors import CollaError
 from colla.model.ids import KEY, RANDOM_ID_BYTES, MemberId, NodeId, ObjectId, ServiceId, digest
@@ -369,9 +370,12 @@ class ObjectNames:
 
         Raises:
             CollaError: `bad_name`, `not_allowed` for a guest, `changed_meanwhile` if `expected` does not
-                match, or `name_taken` if another member wrote the name.
+                match, `name_taken` if another member wrote the name, or `format_too_new`.
         """
         path = self.check_write(binding.path, author, expected, replace=replace)
+        entry = self.find(path)
+        if entry is not None and entry.current.binding is not None and entry.current.is_too_new:
+            raise too_new_error(f"The object {path!r}")
         return [(name_key(path), encode_body(msgspec.structs.replace(binding, path=path)))]
 
     def remove(
@@ -519,7 +523,9 @@ class ObjectNames:
         writer = self._membership.author_of(record)
         member = writer.member if writer is not None else MemberId(b"")
         binding = body if isinstance(body, ObjectNameBody) else None
-        return ObjectNameVersion(binding, member, record.log.node, record.stamp.wall_ms / 1000)
+        return ObjectNameVersion(
+            binding, member, record.log.node, record.stamp.wall_ms / 1000, record.is_too_new
+        )
 
 
 class ObjectNameEntry(msgspec.Struct, frozen=True):
@@ -547,12 +553,14 @@ class ObjectNameVersion(msgspec.Struct, frozen=True):
         member: The member who wrote it.
         node: The node on which it was written.
         written_s: When it was written, as Unix time by that node's clock.
+        is_too_new: Whether `binding` is only the part that this node knows. Its object is still kept.
     """
 
     binding: ObjectNameBody | None
     member: MemberId
     node: NodeId
     written_s: float
+    is_too_new: bool = False
 
     @property
     def object(self) -> ObjectId:
@@ -631,9 +639,16 @@ def register_names(
     Names that members write and names that services write are separate categories (topics), limited by
     `quota` and `service_quota` respectively.
     """
-    record_set.register(TOPIC_OBJECTS, check_name_record, quota=quota)
+    record_set.register(TOPIC_OBJECTS, check_name_record, quota=quota, body_types={KIND_NAME: NameRecordBody})
     service_quota = msgspec.structs.replace(service_quota, family_bytes=RANDOM_ID_BYTES)
-    record_set.register(TOPIC_PROGRAMS, _check_service_record, tombstone=KIND_ENDED, quota=service_quota)
+    body_types = {KIND_NAME: NameRecordBody, KIND_KEY: ServiceKeyGrant, KIND_CLOSED: FrontierClosureBody}
+    record_set.register(
+        TOPIC_PROGRAMS,
+        _check_service_record,
+        tombstone=KIND_ENDED,
+        quota=service_quota,
+        body_types=body_types,
+    )
 
 
 def _check_service_record(record: Record) -> None:

@@ -306,6 +306,8 @@ class ServiceObjects:
         items = []
         for key_id in self._names.keys_used(service):
             record_key = RecordKey(KIND_KEY, service + key_id)
+            if self._has_newer_grant(known, record_key):
+                continue
             mine, key_holders = self._key_grants(known, record_key)
             lacking = [node for node in readers if node not in key_holders][: RECIPIENTS_MAX - len(mine.keys)]
             if lacking and (key := self._unwrap_key(service, record_key)) is not None:
@@ -329,6 +331,11 @@ class ServiceObjects:
         found = [node for node in self._context.membership.nodes() if self._may_run(service, node.id)]
         found.sort(key=lambda node: (node.id != self._context.me, node.member != service.owner))
         return [node.id for node in found]
+
+    def _has_newer_grant(self, service: Service, record_key: RecordKey) -> bool:
+        """Return whether an allowed node has granted a key on terms that this node does not know."""
+        records = self._record_set.versions(TOPIC_PROGRAMS, record_key)
+        return any(record.is_too_new and self._may_run(service, record.log.node) for record in records)
 
     def _key_grants(
         self, service: Service, record_key: RecordKey

@@ -22,6 +22,7 @@ import msgspec
 
 from colla.core.contract.config import QuotaConfig, RecordConfig
 from colla.model.compatibility import encode_canonical, find_min_protocol
+from colla.model.errors import DECODE_ERRORS
 from colla.model.ids import KEY_BYTES, RANDOM_ID_BYTES, LogId, NodeId, digest
 from colla.model.record import (
     LogName,
@@ -119,11 +120,14 @@ class TopicRecords:
         return self._body_types.get(key.kind, self._body_types.get(ANY_KIND))
 
     def find_min_protocol(self, key: RecordKey, body: bytes) -> int:
-        """Return the lowest protocol that understands `body`. Raises `ValueError` if that is malformed."""
+        """Return the lowest protocol that understands `body`."""
         body_type = self._find_body_type(key)
         if body_type is None or not body:
             return 0
-        return find_min_protocol(msgspec.msgpack.decode(body, type=body_type))
+        try:
+            return find_min_protocol(msgspec.msgpack.decode(body, type=body_type))
+        except DECODE_ERRORS:
+            return 0  # Whether a topic accepts a malformed body is up to `validate`.
 
     def find(self, log: LogName) -> StoredLog | None:
         """Return what this node stores of `log` (one node's sequence of records), or None if unknown."""

@@ -29,7 +29,7 @@ from colla.core.contract.time import Instant
 from colla.core.records.anti_entropy import AntiEntropySessions
 from colla.core.records.gossip import RecordWriter
 from colla.core.records.record_set import RecordSet
-from colla.core.records.topic import RecordQuota
+from colla.core.records.topic import ANY_KIND, RecordQuota
 from colla.core.services.catalog import ServiceCatalog
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId
@@ -70,7 +70,9 @@ def register_job_runs(record_set: RecordSet, quotas: QuotaConfig) -> None:
     """Make this node store and replicate the histories of jobs. Call it once at startup."""
     # Removed jobs are remembered too, so that adding one again cannot repeat a run.
     quota = RecordQuota(subjects_max=quotas.services, subject_records_max=2 * JOBS_MAX)
-    record_set.register(TOPIC_JOBS, _check_record, tombstone=KIND_REMOVED, quota=quota)
+    record_set.register(
+        TOPIC_JOBS, _check_record, tombstone=KIND_REMOVED, quota=quota, body_types={ANY_KIND: JobHistory}
+    )
 
 
 def _check_record(record: Record) -> None:

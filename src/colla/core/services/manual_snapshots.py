@@ -22,11 +22,13 @@ from colla.core.contract.events import WriteRequest
 from colla.core.contract.time import Instant
 from colla.core.records.gossip import RecordWriter
 from colla.core.records.record_set import RecordSet
-from colla.core.records.topic import WALL_MS_MAX, RecordQuota, undominated
+from colla.core.records.topic import ANY_KIND, WALL_MS_MAX, RecordQuota, undominated
 from colla.core.services.catalog import ServiceCatalog, may_change
+from colla.model.compatibility import too_new_error
 from colla.model.errors import CollaError
 from colla.model.ids import KEY, NAME_PATTERN, NodeId, ServiceId
 from colla.model.record import TOPIC_SNAPSHOTS, Record, RecordKey, encode_body
+from colla.model.service import Service
 from colla.model.volume import Count
 
 KIND_MANUAL: Final = "manual"
@@ -95,7 +97,9 @@ class SetManualSnapshot(WriteRequest, frozen=True):
 def register_manual_snapshots(record_set: RecordSet, quotas: QuotaConfig) -> None:
     """Make this node store and replicate the lists of manual snapshots. Call it once at startup."""
     quota = RecordQuota(subjects_max=quotas.services, subject_records_max=1)
-    record_set.register(TOPIC_SNAPSHOTS, _check_record, quota=quota)
+    record_set.register(
+        TOPIC_SNAPSHOTS, _check_record, quota=quota, body_types={ANY_KIND: ManualSnapshotsBody}
+    )
 
 
 def make_deletion_error(service_name: str) -> CollaError:
@@ -125,15 +129,7 @@ class ManualSnapshotRegistry:
         service = self._catalog.service(service_id)
         if service is None:
             return ManualSnapshotsBody()
-        membership = self._context.membership
-        records = []
-        owner_records = []
-        for record in self._context.records.versions(TOPIC_SNAPSHOTS, RecordKey(KIND_MANUAL, service_id)):
-            author = membership.author_of(record)
-            if author and may_change(membership, author.member, service.owner, *service.delegates):
-                records.append(record)
-                if author.member == service.owner:
-                    owner_records.append(record)
+        records, owner_records = self._list_authorized(service)
         bodies = [_decode(record) for record in undominated(owner_records)]
         deleted = sorted(dict.fromkeys(deletion for body in bodies for deletion in body.deleted))
         if not only_owner:
@@ -145,12 +141,34 @@ class ManualSnapshotRegistry:
         listed.sort(key=lambda snapshot: snapshot.at_ms)
         return ManualSnapshotsBody(tuple(listed), tuple(deleted[-DELETED_MAX:]))
 
+    def _list_authorized(self, service: Service) -> tuple[list[Record], list[Record]]:
+        """Return the records of all who may change the service, and those of its owner."""
+        membership = self._context.membership
+        records = []
+        owner_records = []
+        for record in self._context.records.versions(TOPIC_SNAPSHOTS, RecordKey(KIND_MANUAL, service.id)):
+            author = membership.author_of(record)
+            if author and may_change(membership, author.member, service.owner, *service.delegates):
+                records.append(record)
+                if author.member == service.owner:
+                    owner_records.append(record)
+        return records, owner_records
+
+    def _check_understood(self, service: Service) -> None:
+        """Raise `format_too_new` if a write would erase part of a list."""
+        for records in self._list_authorized(service):
+            for record in undominated(records):
+                # Removing the node is the way out if it has only claimed the number.
+                if record.is_too_new and self._context.membership.node(record.log.node) is not None:
+                    raise too_new_error(f"The list of snapshots of {service.name}")
+
     @handles(SetManualSnapshot)
     def on_set(self, request_id: int, request: SetManualSnapshot, now: Instant) -> None:
-        """Write the changed list. Raises `CollaError` if the member may not, or the list is full."""
+        """Write the changed list. Raises `CollaError` if the member may not, or it is full or too new."""
         service = self._catalog.require_changeable(request.service, self._context.require_member())
         if request.snapshot is None and self._context.require_member() != service.owner:
             raise make_deletion_error(service.name)
+        self._check_understood(service)
         before = self.read(service.id)
         listed = tuple(snapshot for snapshot in before.listed if snapshot.id != request.id)
         removed_ms = [

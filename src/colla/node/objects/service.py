@@ -49,6 +49,7 @@ from colla.core.objects.requests import (
     RemoveName,
 )
 from colla.files.source_files import ExcludeFilter
+from colla.model.compatibility import too_new_error
 from colla.model.encryption import EPHEMERAL_BYTES, DecryptionError, DecryptionKey, wrap_key
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId
@@ -608,12 +609,14 @@ class ObjectService:
 
         Raises:
             CollaError: `not_found` if there is no such version, or if the current one was requested and the
-                name has been removed.
+                name has been removed. `format_too_new` if only a newer colla can read it.
         """
         entry = self.get_entry(name)
         versions = (entry.current, *entry.conflicts, *entry.earlier)
         for version in versions if object_id else (entry.current,):
             if version.binding is not None and object_id in (version.object, b""):
+                if version.is_too_new:
+                    raise too_new_error(f"The object {name!r}")
                 return version
         raise object_not_found_error(name)
 
@@ -726,7 +729,7 @@ class ObjectService:
             return 0
         done = 0
         for entry in list(core.names.entries()):
-            binding = entry.current.binding
+            binding = None if entry.current.is_too_new else entry.current.binding
             if binding is None or binding.encryption is None or entry.current.member != me or entry.conflicts:
                 continue
             key = self._keys.unwrap(binding.encryption, binding.object)
