@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import combinations
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, patch
 
 import msgspec
 import pytest
@@ -32,7 +34,12 @@ from colla.model.record import TOPIC_CATALOG, RecordKey, sign_record
 from colla.model.service import AllowedNodes, SecretText, Service, SignedSpecification, VolumeSpec
 from colla.model.service_settings import ServiceSettings
 from colla.model.volume import Consistency
+from colla.node.api.old_nodes import check_old_nodes, check_own_version, warn_about_old_nodes
 from colla.node.ingress.service_access import build_identity_headers
+from colla.node.monitoring.causes import group_by_cause, list_causes
+from colla.node.monitoring.fault_tolerance import describe_fault_tolerance
+from sim.consistency import watch_active_services
+from sim.fault_tolerance import observe_group
 from sim.group import SimGroup
 from sim.host import SimHost
 
@@ -378,3 +385,48 @@ def test_the_acceptance_code_does_not_depend_on_the_fields_that_a_release_has() 
     extended = NextSpecification(**msgspec.structs.asdict(entry.service.specification))
     in_next_release = replace(entry, service=replace(entry.service, specification=extended))
     assert in_next_release.find_acceptance_code(receiver) == entry.find_acceptance_code(receiver) != ""
+
+
+def test_a_deploy_asks_before_it_costs_the_last_node_or_the_spare() -> None:
+    club = Club()
+
+    def check() -> None:
+        existing = club.read(club.owner)
+        check_old_nodes(club.owner.core.context, existing, replace(existing.specification, **NEW_SETTING))
+
+    upgrade(club.group, club.owner)
+    with pytest.raises(CollaError, match=r"n0 and n2 is too old .* shop would have no spare"):
+        check()
+    club.owner.contribute(replace(club.owner.settings.contribution, paused=True))
+    club.group.run(3.0)
+    with pytest.raises(CollaError, match="no online node could run shop"):
+        check()
+    upgrade(club.group, club.administrator, club.other)
+    check()
+
+
+def test_the_owners_of_the_service_and_of_the_old_node_are_told() -> None:
+    club = Club()
+    assert not check_own_version(club.other.core.context)
+    club.use_new_setting(club.owner, club.administrator)
+    (warning,) = warn_about_old_nodes(club.owner.core.context, club.id)
+    assert warning.text == "The version of colla on n2 is too old for the settings of shop."
+    (advice,) = check_own_version(club.other.core.context)
+    assert "shop" in advice.text and "Upgrade colla" in advice.hint
+    assert not check_own_version(club.owner.core.context)
+
+
+@pytest.mark.parametrize("volume", [None, VolumeSpec(("/data",))], ids=["stateless", "stateful"])
+async def test_an_old_node_is_no_spare_and_status_says_why(volume: VolumeSpec | None) -> None:
+    club = Club(volume=volume)
+    club.write(club.owner, requests.SetReplicas(club.id, 1))
+    club.use_new_setting(club.owner)
+    core = club.owner.core
+    for _ in range(3):
+        watch_active_services(club.group, renew=True)
+        club.group.run(10.0)
+    observed = observe_group(club.group, club.owner)
+    with patch("colla.node.monitoring.fault_tolerance._check_volume", AsyncMock(return_value=[])):
+        reports = await describe_fault_tolerance(SimpleNamespace(core=core, snapshot_service=None), observed)
+    (cause,) = group_by_cause(core.context, observed, list_causes(core, observed, reports).values())
+    assert "n0 needs an upgrade of colla" in cause.text and "shop has no spare" in cause.text

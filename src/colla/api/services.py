@@ -14,6 +14,9 @@ from colla.model.service import SECRETS_MAX, OwnLogin, SettingOrigins, Specifica
 from colla.model.service_settings import SettingChange
 from colla.model.service_state import ServiceState
 
+OLD_NODES_GRANT = "old-nodes"
+"""The value of `--grant` that sets `DeployRequest.excludes_old_nodes`."""
+
 
 class ReplicaLocationInfo(msgspec.Struct, frozen=True):
     """The ID of a running replica, and the ID and name of the node that runs it."""
@@ -412,6 +415,10 @@ class DeployRequest(msgspec.Struct, frozen=True):
     expected_mounts: str = ""
     """The `hash_mounts` of the version that the caller has checked for hidden data, or "" for any. If the
     service now has neither those mounts nor the requested ones, the request fails with `busy`.
+    """
+    excludes_old_nodes: bool = False
+    """Whether to go ahead if nodes are too old for the settings, and the service is then left without a node
+    or a spare. Otherwise the request fails with `old_nodes`.
     """
 
     def __repr__(self) -> str:

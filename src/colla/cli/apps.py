@@ -293,10 +293,10 @@ async def _install_app(
 
 def _parse_grants(names: list[str] | None) -> tuple[str, ...]:
     """Return the values of `--grant`. A catalog's app gets no access to this computer."""
-    from colla.project.grants import HIDE_PREFIX
+    from colla.project.grants import is_confirmation
 
-    if not all(name.startswith(HIDE_PREFIX) for name in names or ()):
-        raise typer.BadParameter("an app can only be granted hide:PATH", param_hint="--grant")
+    if not all(map(is_confirmation, names or ())):
+        raise typer.BadParameter("an app can only be granted hide:PATH or old-nodes", param_hint="--grant")
     return tuple(names or ())
 
 

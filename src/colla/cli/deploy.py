@@ -435,9 +435,9 @@ async def _deploy_project(
     watch_s: float = WATCH_S,
 ) -> None:
     from colla.cli.contribution_prompt import deploy_with_increases
-    from colla.cli.grant_prompt import confirm_hiding
+    from colla.cli.grant_prompt import confirm_risk
     from colla.project.deploy_plan import DeployPlan
-    from colla.project.grants import HiddenDataError
+    from colla.project.grants import CONFIRMABLE_ERRORS
 
     plan = project if isinstance(project, DeployPlan) else project.plan
 
@@ -446,10 +446,15 @@ async def _deploy_project(
         attempt = partial(_attempt_deploy, context, client, whole, wait_s, secrets, watch_s)
         await deploy_with_increases(context.out, client, plan.specification.name, attempt)
 
-    try:
-        await deploy_plan(plan)
-    except HiddenDataError as error:
-        await deploy_plan(msgspec.structs.replace(plan, options=confirm_hiding(context, error, plan.options)))
+    unconfirmed = list(CONFIRMABLE_ERRORS)
+    while True:
+        try:
+            return await deploy_plan(plan)
+        except CollaError as error:
+            if error.code not in unconfirmed:
+                raise
+            unconfirmed.remove(error.code)
+            plan = msgspec.structs.replace(plan, options=confirm_risk(context, error, plan.options))
 
 
 async def _attempt_deploy(

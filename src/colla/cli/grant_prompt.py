@@ -21,7 +21,7 @@ from colla.model.errors import CollaError
 from colla.model.ids import digest
 from colla.project.deploy_plan import DeployOptions
 from colla.project.deploy_source import TEMPORARY_PREFIX
-from colla.project.grants import GrantRequiredError, HiddenDataError, is_local, list_new_requests
+from colla.project.grants import GrantRequiredError, is_local, list_new_requests
 
 GRANTS_DIRECTORY: Final = "grants"
 """Holds one file per project and `--name`: the service's ID and the grants, separated by NUL characters."""
@@ -66,10 +66,10 @@ def _has_terminal() -> bool:
     return sys.stdin.isatty()
 
 
-def confirm_hiding(context: CommandContext, error: HiddenDataError, options: DeployOptions) -> DeployOptions:
+def confirm_risk(context: CommandContext, error: CollaError, options: DeployOptions) -> DeployOptions:
     """Return `options` with the grants that `error` asks for. Raise it unless the user agrees."""
     _confirm(context, error, "Deploy it anyway?")
-    return replace(options, grants=(*options.grants, *(request.name for request in error.requests)))
+    return replace(options, grants=(*options.grants, *(detail.name for detail in error.details)))
 
 
 def _confirm(context: CommandContext, error: CollaError, question: str) -> None:

@@ -14,6 +14,7 @@ grant's name is what `colla deploy --grant` takes:
 | `read:HOST` | fetching packages from that server in the deploying machine's network |
 | `copy:PATH`, `copy:VOLUME` | copying that directory or engine's volume into the service's volume |
 | `hide:PATH` | a version that no longer sees its data there (see `HiddenDataError`) |
+| `old-nodes` | settings for which so many nodes are too old that the service has no node or no spare |
 | `build` | running the project's code on the deploying machine |
 
 Invariant: the functions that plan and stage a deploy refuse by default. A caller that catches
@@ -28,11 +29,13 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from colla.api.services import ServiceInfo
+from colla.api.services import OLD_NODES_GRANT, ServiceInfo
 from colla.model.errors import CollaError, ErrorDetail
 
 BUILD: Final = "build"
 HIDE_PREFIX: Final = "hide:"
+CONFIRMABLE_ERRORS: Final = ("hides_data", "old_nodes")
+"""The codes of the errors that the user can overrule, by granting the names of their `details`."""
 ServiceFinder = Callable[[str], Awaitable[ServiceInfo | None]]
 """Returns the service of the given name, or None if there is none."""
 
@@ -81,6 +84,11 @@ class HiddenDataError(CollaError):
             f"Nothing was deployed. If you intend that, repeat the command with {flags}",
             [ErrorDetail(*request) for request in self.requests],
         )
+
+
+def is_confirmation(name: str) -> bool:
+    """Return whether a grant only accepts a risk, and so gives a catalog's app no privilege."""
+    return name.startswith(HIDE_PREFIX) or name == OLD_NODES_GRANT
 
 
 def is_local(name: str) -> bool:

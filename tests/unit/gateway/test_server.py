@@ -315,6 +315,13 @@ async def test_inactive_service_returns_503(access, group):
         )
 
 
+async def test_service_that_is_too_new_is_refused_with_advice_to_upgrade(access, group):
+    group.locate_only(is_too_new=True)
+    async with access.ask(headers={"Accept": "text/html"}) as answer:
+        assert answer.status == 503 and answer.headers["X-Colla-Error"] == "format_too_new"
+        assert "colla upgrade" in await answer.text()
+
+
 # -- other listeners --
 
 

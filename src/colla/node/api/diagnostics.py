@@ -25,6 +25,7 @@ from colla.model.findings import Finding, Fix, FixAction, warn_about_service
 from colla.model.ids import ObjectId, ServiceId, short_id
 from colla.model.service import Service
 from colla.model.text import escape_controls
+from colla.node.api.old_nodes import check_own_version
 from colla.node.domains.proposals import may_accept_hosts, propose_base_url
 from colla.node.objects import ChunkCorruption, ObjectStore
 from colla.node.replicas.manager import HOST_TOOL_KINDS, ReplicaManager
@@ -85,6 +86,7 @@ def diagnose_core(core: Core) -> list[Finding]:
         loss = core.repository.loss_error(lost)
         fixes = (Fix("redeploy" if core.repository.is_program(lost) else "upload_object"),)
         checks.append(Finding("problem", kinds.LOST.code, loss.message, loss.hint, fixes))
+    checks += check_own_version(core.context)
     return checks + check_own_python(core.context) + check_administrators(core)
 
 

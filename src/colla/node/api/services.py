@@ -45,7 +45,7 @@ from colla.core.services.catalog import may_change
 from colla.core.services.default_size import compute_default_size
 from colla.core.services.discovery import ExplainService, LocateService
 from colla.core.services.mastership import SERVING
-from colla.core.services.messages import NODE_TOO_OLD, PlacementExplanation
+from colla.core.services.messages import PlacementExplanation
 from colla.core.services.requests import (
     CreateService,
     ModifyService,
@@ -65,7 +65,6 @@ from colla.core.volumes.requests import DescribeVolume
 from colla.gateway.local_auth import trusts_user_ids
 from colla.model import finding_kinds as kinds
 from colla.model.base_url import choose_base_url
-from colla.model.compatibility import find_min_protocol
 from colla.model.contribution import PolicyRefusal
 from colla.model.domains import canonicalize_domain, check_domains
 from colla.model.errors import CollaError
@@ -118,6 +117,7 @@ from colla.node.api.deploy_settings import (
 )
 from colla.node.api.diagnostics import list_name_conflicts
 from colla.node.api.exclusion import warn_about_allowed_nodes
+from colla.node.api.old_nodes import check_old_nodes, warn_about_old_nodes
 from colla.node.api.release_phase import plan_release_phase
 from colla.node.api.routes import (
     WRITE_ERRORS,
@@ -574,8 +574,6 @@ async def find_refusal(
     )
     if (entry := context.presence.entry(node)) is None:
         return PolicyRefusal("no_answer", "it has just gone offline")
-    if not context.speaks(node, find_min_protocol(wanted)):
-        return PolicyRefusal("too_old", NODE_TOO_OLD)
     contributed = entry.announcement.contribution
     member = core.membership.owner_of(node) or me
     runs_replica = any(location.node == node for location in core.user.locations(service))
@@ -685,6 +683,7 @@ async def _get_stats(call: ApiCall[None]) -> tuple[ReplicaStatsInfo, ...]:
     "bad_domain",
     "domain_taken",
     "service_removed",
+    "old_nodes",
     "not_supported",
     "canceled",
     *_SERVICE_WRITE_ERRORS,
@@ -747,6 +746,8 @@ async def _create_or_update_service(call: ApiContext, body: DeployRequest) -> Se
         settings = msgspec.structs.replace(settings, specification=signed)
     with_url = add_default_url(call, existing, settings.specification)
     settings = msgspec.structs.replace(settings, specification=with_url)
+    if not body.excludes_old_nodes:
+        check_old_nodes(core.context, existing, settings.specification)
     values = await _add_single_sign_on_secrets(body, settings, existing)
     release = plan_release_phase(call, body, settings, existing)
     if existing is not None:
@@ -762,7 +763,7 @@ async def _create_or_update_service(call: ApiContext, body: DeployRequest) -> Se
         written = await call.submit(SetActive(written.service, True))
     response = _build_change_response(call, written, created=True)
     findings = (*list_name_conflicts(core, written.service), *_check_audience(call, written.service))
-    findings += _check_size(call, written.service, None)
+    findings += _check_size(call, written.service, None) + response.findings
     return msgspec.structs.replace(
         response, findings=findings, release=_get_release_id(call, written, release)
     )
@@ -884,6 +885,7 @@ async def _update_service(
         written = await call.submit(SetActive(existing.id, True))
         changes.append(SettingChange("active", values="no -> yes"))
     findings += list_name_conflicts(core, existing.id)
+    findings += warn_about_old_nodes(core.context, existing.id)
     if (existing.specification.own_login, settings.specification.own_login) == ("ready", "setup"):
         findings.append(warn_about_setup(core.display_name(existing)))
     findings += _check_size(call, existing.id, existing.specification.volume)
@@ -1094,7 +1096,8 @@ def _build_change_response(
     core = call.core
     service = core.catalog.service(written.service)
     name = core.display_name(service) if service is not None else ""
-    return ServiceChangeResponse(written.service.hex(), name, written.copies, created)
+    findings = warn_about_old_nodes(core.context, written.service)
+    return ServiceChangeResponse(written.service.hex(), name, written.copies, created, findings=findings)
 
 
 def _build_specification(body: DeployRequest) -> SignedSpecification:

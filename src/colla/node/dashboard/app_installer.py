@@ -46,7 +46,7 @@ from colla.project.compose.context import ComposeInputs
 from colla.project.compose.project import ComposeProject, find_max_container_memory, read_compose
 from colla.project.deploy_pipeline import DeployDestination, deploy_project
 from colla.project.deploy_plan import DeployOptions, DeployPlan, to_dns_label
-from colla.project.grants import HIDE_PREFIX, HiddenDataError
+from colla.project.grants import CONFIRMABLE_ERRORS, is_confirmation
 from colla.project.limited_call import call_with_limits
 from colla.project.redeploy import recall_compose_inputs
 from colla.project.service_platforms import list_group_platforms
@@ -80,7 +80,7 @@ class AppUpgradeRequest(msgspec.Struct, frozen=True):
 
     Attributes:
         definition: The `AppUpgrade.definition` that the user was shown.
-        grants: The requests of a `hides_data` error that the user has confirmed.
+        grants: The requests of a `hides_data` or `old_nodes` error that the user has confirmed.
     """
 
     definition: str
@@ -150,7 +150,9 @@ async def deploy_from_dashboard(
                 lambda staged: remarks.extend((*staged.warnings, *staged.notes)),
                 in_node=True,
             )
-        except HiddenDataError as error:
+        except CollaError as error:
+            if error.code not in CONFIRMABLE_ERRORS:
+                raise
             hint = "Nothing was deployed. If you intend that, confirm it below."
             raise CollaError(error.code, error.message, hint, error.details) from None
     return published.change, tuple(remarks)
@@ -288,7 +290,7 @@ class AppInstaller:
         if (current.catalog, current.definition) != (origin.catalog, body.definition):
             text = f"{name} was not upgraded, because its catalog has changed since the check."
             raise CollaError("bad_request", text, "Check for an upgrade again.")
-        grants = tuple(grant for grant in body.grants if grant.startswith(HIDE_PREFIX))
+        grants = tuple(filter(is_confirmation, body.grants))
         return await self._install_app(app, DeployOptions(name, grants=grants, upgrade=True), replacing=True)
 
     async def install(

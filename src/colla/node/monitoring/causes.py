@@ -46,6 +46,7 @@ REMEDIES: Final = ("make_available", "start_from_copy", "accept_damage", "force_
 ASLEEP_CLAUSE: Final = "Laptops are off or asleep"
 REFUSAL_FIXES: Final[dict[str, tuple[str, Fix]]] = {
     "paused": ("is paused", Fix("resume_node")),
+    "too_old": ("needs an upgrade of colla", Fix("upgrade_node")),
     "no_egress": ("does not allow Internet access", Fix("allow_egress")),
     "port_25": ("does not allow port 25", Fix("allow_port_25")),
     "environment_not_given": ("does not offer the environment {environment}", Fix("allow_environment")),
@@ -200,8 +201,8 @@ def _find_refusing_node(context: Context, service: Service) -> Finding | None:
     """Return the online node that is easiest to make fit for the service, if any is unfit."""
     causes = [
         _describe_refusal(context, service, node, refusal)
-        for node in sorted(context.executors_for(service.id), key=context.node_name)
-        if (refusal := find_refusal(context, service, node))
+        for node in sorted(context.executors(), key=context.node_name)
+        if context.is_in_runs_on(service.id, node) and (refusal := find_refusal(context, service, node))
     ]
     return min(causes, key=lambda cause: cause.kind is kinds.NODE_UNFIT, default=None)
 

@@ -110,18 +110,20 @@ const InternetField = () => html`
 
 export const InstallOptions = () => html`<${MemoryField} /><${InternetField} />`
 
-/** If a deploy was refused because it hides data, a button that calls `confirm(grants, form)`. */
-export const HideDataButton = ({ error, confirm }) => error?.code === 'hides_data' && html`
+const CONFIRMATIONS = { hides_data: texts.deploy.hideData, old_nodes: texts.deploy.excludeOldNodes }
+
+/** If a deploy was refused for a risk that one can accept, a button that calls `confirm(grants, form)`. */
+export const AcceptRiskButton = ({ error, confirm }) => CONFIRMATIONS[error?.code] && html`
   <button type="button" class="danger"
     onClick=${event => confirm(error.details.map(({ name }) => name), event.target.form)}
-  >${texts.deploy.hideData}</button>`
+  >${CONFIRMATIONS[error.code]}</button>`
 
 /** The submit button. If the name is taken, a second button calls `submit(form, true)` to replace it. */
 export const SubmitButtons = ({ label, name, error, submit, children }) => html`<div class="buttons">
   <button class="primary">${label}</button>
   ${error?.code === 'name_taken' && html`<button type="button"
     onClick=${event => submit(event.target.form, true)}>${texts.deploy.replace(slugify(name))}</button>`}
-  <${HideDataButton} error=${error} confirm=${(grants, form) => submit(form, true, grants)} />
+  <${AcceptRiskButton} error=${error} confirm=${(grants, form) => submit(form, true, grants)} />
   ${children}
 </div>`
 

@@ -1,7 +1,7 @@
 // The card of a service that was installed as an app: looks for a newer version, and installs it.
 
 import { encode, request, servicePath } from './api.js'
-import { HideDataButton } from './app-catalog.js'
+import { AcceptRiskButton } from './app-catalog.js'
 import { ActionButton, Card, ErrorNotice, serviceHref, useAction, usePoll, Warning } from './components.js'
 import { capitalize } from './texts.js'
 import { html } from './vendor/preact-htm.js'
@@ -50,7 +50,7 @@ export function AppUpgrade({ service, status, refresh }) {
       ${found?.changes.length > 0 && !result
         && html`<button type="button" class="primary" aria-disabled=${busy}
         onClick=${() => busy || upgrade(found)}>${labels.upgrade}</button>`}
-      <${HideDataButton} error=${upgradeError} confirm=${grants => busy || upgrade(found, grants)} />
+      <${AcceptRiskButton} error=${upgradeError} confirm=${grants => busy || upgrade(found, grants)} />
       <button type="button" aria-disabled=${busy} onClick=${() => busy || check()}>${labels.check}</button>
     </p>`}
   <//>`

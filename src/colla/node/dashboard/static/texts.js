@@ -435,6 +435,7 @@ export const texts = {
     files: (files, size) => `${count(files, 'file')}, ${size}`,
     noEmptyDirectories: 'Browsers leave out empty directories here. To include them, drop the directory.',
     hideData: 'Continue without this data',
+    excludeOldNodes: 'Continue without these computers',
     grant: (name, description) => `Grant ${name}: ${description}`,
     name: 'Service name',
     url: 'URL:',
