@@ -112,8 +112,7 @@ _OUTSIDE_RELEASE = (
 class MergedService(msgspec.Struct, frozen=True):
     """A merged service and the data needed to change it. `version` excludes the revisions of secrets.
 
-    `record` holds its specification, and `names` are its short name and its canonical domains. `in_effect`
-    are the records that decide its state.
+    `names` are its short name and its canonical domains. `in_effect` are the records that decide its state.
     """
 
     service: Service
@@ -122,10 +121,14 @@ class MergedService(msgspec.Struct, frozen=True):
     version: int
     allowed_nodes: AllowedNodesBody
     records: ServiceRecords
-    record: Record
     names: tuple[str, ...]
     secret_authors: SecretAuthors
     in_effect: tuple[Record, ...]
+
+    @property
+    def record(self) -> Record:
+        """The record that holds its specification."""
+        return next(record for record in self.in_effect if record.key.kind == KIND_SPEC)
 
     def make_body(self, specification: SignedSpecification, origins: SettingOrigins) -> SpecificationBody:
         """Return the body of a new `spec` record that keeps the release phase.
@@ -265,16 +268,7 @@ def merge_service(
     names = (merged.name, *list_valid_domains(body.specification.domains))
     claimed = body.claimed or valid[0].stamp
     return MergedService(
-        merged,
-        claimed,
-        body.nonce,
-        version,
-        allowed_nodes,
-        records,
-        valid[0],
-        names,
-        secret_authors,
-        in_effect,
+        merged, claimed, body.nonce, version, allowed_nodes, records, names, secret_authors, in_effect
     )
 
 

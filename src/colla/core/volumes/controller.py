@@ -753,14 +753,13 @@ class VolumeController:
         """Return why this node should begin or continue an election, or None if it should not."""
         voter = self.voter
         me = self._context.me
-        program = self._program
         if service.is_too_new or self._is_stop_overdue(service, now):
             return None
-        if self._context.own.leaving or voter.recent_failure(now) or program is ProgramPhase.UNKNOWN:
+        if self._context.own.leaving or voter.recent_failure(now) or self._program is ProgramPhase.UNKNOWN:
             return None
         if isinstance(self.role, Elected):
             return RoleTrigger.ELECTION_WON
-        if program in (ProgramPhase.WAITING, ProgramPhase.RUNNING):
+        if self._program in (ProgramPhase.WAITING, ProgramPhase.RUNNING):
             return RoleTrigger.PROGRAM_NEEDS_PRIMARY
         configuration = voter.state.configuration
         if quorum.may_bootstrap(service.origin, me) and (

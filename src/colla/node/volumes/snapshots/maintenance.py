@@ -98,7 +98,9 @@ class SnapshotMaintenance:
             try:
                 await self._report_losses(service)
                 await self._apply_deletions(service)
-                if 0 < purge_at_s(service) <= wall_s and await self._may_purge(service):
+                # A setting that this node does not know may keep the service in the trash for longer.
+                is_due = 0 < purge_at_s(service) <= wall_s and not service.is_too_new
+                if is_due and await self._may_purge(service):
                     self._overdue_s[service.id] = overdue_s.get(service.id, awake_s)
                     if awake_s - self._overdue_s[service.id] >= PURGE_GRACE_S:
                         await self._submit(RemoveService(service.id))
