@@ -11,7 +11,9 @@ from colla.model.bundle_header import (
     parse_bundle_header,
 )
 
-HEADER = BundleHeader("0.1.0.20261226093434+3fa85f64c2d1", "linux-aarch64", "Linux aarch64 with glibc 2.28")
+HEADER = BundleHeader(
+    "0.1.0.20261226093434+3fa85f64c2d1", "linux-aarch64", "Linux aarch64 with glibc 2.28", "3.14"
+)
 
 
 def test_header_round_trips() -> None:
@@ -27,6 +29,7 @@ def test_header_round_trips() -> None:
         "# colla-version: ../../x\n# colla-platform: linux-x86_64\n",
         "# colla-version: 0.2.0\n# colla-platform: $(reboot)-x\n",
         "# colla-version: 0.2.0\n# colla-platform: linux-x8",
+        "# colla-version: 0.2.0\n# colla-platform: linux-x86_64\n# colla-python: ../3\n",
         f"colla_join_token=colla3a\n{format_bundle_header(HEADER)}\n",
         "\n" * 512 + f"{format_bundle_header(HEADER)}\n",
     ],

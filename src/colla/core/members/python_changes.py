@@ -22,6 +22,7 @@ from colla.model.findings import AlertFinding, Finding, Subject
 from colla.model.ids import NodeId
 from colla.model.node_platform import NodePlatform
 from colla.model.service import Service
+from colla.model.text import ELSEWHERE
 from colla.model.versions import is_newer
 
 OTHER_NODES_MIN: Final = 2
@@ -166,6 +167,8 @@ def _name_service(context: Context, service: Service) -> str:
 
 
 def _name_command(context: Context, service: Service) -> str:
+    is_own = service.owner == context.membership.owner_of(context.me)
+    where = "" if is_own else f"{ELSEWHERE}on their own computer"
     if service.origins.app is None:
-        return "`colla deploy` in its directory"
-    return f"`colla app upgrade {_name_service(context, service)}`"
+        return f"`colla deploy`{where} in its directory"
+    return f"`colla app upgrade {_name_service(context, service)}`{where}"
