@@ -14,9 +14,11 @@ from colla.core.members.python_changes import (
 from colla.core.members.releases import PublishRelease, ReleaseBody, ReleaseFile, WithdrawRelease
 from colla.core.node import SetContribution
 from colla.core.presence.upgrade_lock import WantUpgradeLock
-from colla.core.services.requests import CreateService
+from colla.core.services.requests import CreateService, UpdateService
 from colla.model.ids import NodeId, ObjectId
 from colla.model.node_platform import NodePlatform
+from colla.model.service_settings import ServiceSettings
+from sim.environment import EXITS_AT_ONCE, WELL_BEHAVED
 from sim.group import SimGroup
 from sim.host import SimHost
 
@@ -104,6 +106,20 @@ def test_the_holder_of_the_lock_gives_up_if_it_cannot_count_on_a_node(change: st
     group.run(30.0)
     assert not group.call(ada, WantUpgradeLock(python=NEW.python))
     assert not ada.core.own.upgrading
+
+
+@pytest.mark.parametrize("succeeds", [True, False])
+def test_the_wait_lasts_until_the_update_with_the_wheels_has_succeeded(succeeds: bool) -> None:
+    group = start_group(1, OLD.python_entry)
+    (ada,) = group.hosts
+    (service,) = ada.core.catalog.services()
+    wanted = replace(service.specification, platforms=(OLD.python_entry, NEW.python_entry))
+    settings = replace(ServiceSettings.from_service(service), specification=wanted)
+    ada.environment.behavior = WELL_BEHAVED if succeeds else EXITS_AT_ONCE
+    group.call(ada, UpdateService(service.id, settings, release="watch"))
+    (updated,) = list_dependent_services(ada.core.context, NEW.python)
+    assert updated.specification.platforms == wanted.platforms
+    assert upgrade_all(group) == (1 if succeeds else 0)
 
 
 def test_a_node_that_was_upgraded_by_hand_names_the_service_and_the_command() -> None:

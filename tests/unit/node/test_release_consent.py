@@ -15,7 +15,7 @@ from waiting import eventually
 from colla.api.upgrades import UpgradePolicy
 from colla.client.client import Client
 from colla.core.members.releases import PublishRelease
-from colla.host.installation import FROM_RELEASE_NAME, find_user_installation
+from colla.host.installation import FROM_RELEASE_NAME, Installation, find_user_installation
 from colla.model.bundle_header import BundleHeader, format_bundle_header
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.errors import CollaError
@@ -167,6 +167,13 @@ async def test_status_names_the_node_that_is_too_old(node: NodeDaemon) -> None:
     node.core.admission.incompatible |= {node.identity.node: False, NodeId(bytes(32)): True}
     (warning,) = list_upgrade_warnings(node.core, describe_upgrade(node))
     assert warning.text.startswith("attic runs an older version of colla that is incompatible")
+
+
+def test_the_python_of_a_program_that_was_installed_by_hand_is_known(tmp_path: Path) -> None:
+    installation = Installation(tmp_path)
+    (installation.program("9.1") / "lib" / "python3.14").mkdir(parents=True)
+    assert installation.read_python_version("9.1") == "3.14"
+    assert installation.read_python_version("9.2") == ""
 
 
 def test_an_unreadable_file_grants_nothing(tmp_path: Path) -> None:

@@ -44,13 +44,21 @@ def list_dependent_services(context: Context, python: str, holds_lock: bool = Fa
     upgraded = replace(current, python=python)
     dependent = []
     for service in context.catalog.services():
-        is_lost = service.active and not upgraded.may_run(service.specification.platforms)
-        if not (is_lost and _is_suitable(context, service, context.me, current)):
+        platforms = service.specification.platforms
+        # If the deploy that adds the wheels fails, the version without them returns.
+        is_unconfirmed = current.python_entry in platforms and _may_be_reverted(service)
+        is_lost = is_unconfirmed or not upgraded.may_run(platforms)
+        if not (service.active and is_lost and _is_suitable(context, service, context.me, current)):
             continue
         others = [node for node in context.executors_for(service.id) if node != context.me]
         if sum(_can_take_over(context, service, node, holds_lock) for node in others) < OTHER_NODES_MIN:
             dependent.append(service)
     return dependent
+
+
+def _may_be_reverted(service: Service) -> bool:
+    release = service.release
+    return release.state == "pending" or (release.state == "starting" and release.has_fallback)
 
 
 def _can_take_over(context: Context, service: Service, node: NodeId, holds_lock: bool) -> bool:
@@ -152,14 +160,18 @@ def check_own_python(context: Context) -> list[Finding]:
 def describe_remedies(context: Context, services: Sequence[Service]) -> str:
     """Return sentences that name each service, its owner, and the command that adds the missing wheels."""
     ordered = sorted(services, key=lambda service: _name_service(context, service))
-    sentences = [
-        f"For {_name_service(context, service)}, {context.membership.member_name(service.owner)} runs "
-        f"{_name_command(context, service)}."
-        for service in ordered[:SERVICES_NAMED_MAX]
-    ]
+    sentences = [_describe_remedy(context, service) for service in ordered[:SERVICES_NAMED_MAX]]
     if len(services) > SERVICES_NAMED_MAX:
         sentences.append(f"The same applies to {len(services) - SERVICES_NAMED_MAX} more.")
     return " ".join(sentences)
+
+
+def _describe_remedy(context: Context, service: Service) -> str:
+    name = _name_service(context, service)
+    owner = context.membership.member_name(service.owner)
+    if _may_be_reverted(service):
+        return f"For {name}, {owner} has begun an update, which has yet to succeed."
+    return f"For {name}, {owner} runs {_name_command(context, service)}."
 
 
 def _name_service(context: Context, service: Service) -> str:
