@@ -128,7 +128,7 @@ def test_a_node_that_was_upgraded_by_hand_names_the_service_and_the_command() ->
     restart_with(group, bob, NEW)
     group.run(5.0)
     (warning,) = check_own_python(bob.core.context)
-    assert f"For wiki, {group.get_owner(ada).name} runs `colla deploy`" in str(warning)
+    assert f"For wiki, {group.get_owner(ada).name} runs `colla deploy PATH`" in str(warning)
     assert not check_own_python(ada.core.context)
     assert [service.name for service in list_dependent_services(ada.core.context, NEW.python)] == ["wiki"]
 

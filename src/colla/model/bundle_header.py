@@ -96,7 +96,7 @@ def parse_bundle_header(start: bytes) -> BundleHeader:
         raise ValueError("it does not start with a header that names a version and a platform")
     python = fields.get("colla-python", "")
     if python and not _PYTHON.fullmatch(python):
-        raise ValueError("its header names an invalid version of Python")
+        raise ValueError("it names an invalid version of Python")
     return BundleHeader(version, platform, fields.get("needs", platform), python)
 
 

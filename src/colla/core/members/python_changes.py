@@ -182,5 +182,5 @@ def _name_command(context: Context, service: Service) -> str:
     is_own = service.owner == context.membership.owner_of(context.me)
     where = "" if is_own else f"{ELSEWHERE}on their own computer"
     if service.origins.app is None:
-        return f"`colla deploy`{where} in its directory"
+        return f"`colla deploy PATH`{where}"
     return f"`colla app upgrade {_name_service(context, service)}`{where}"

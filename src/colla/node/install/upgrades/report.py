@@ -137,8 +137,12 @@ def check_accepted_releases(node: UpgradingNode) -> list[Finding]:
 
 def check_upgrade(status: UpgradeStatus, node: str = "") -> list[Finding]:
     """Return a warning if the upgrade needs the node's owner. `node` is for a reader elsewhere."""
+    if status.phase == "blocked":
+        hint = "A command can force the upgrade, but those apps may then stop."
+        fix = Fix("force_upgrade", node=node)
+        return [Finding("warning", kinds.UPGRADE_STALLED.code, status.text, hint, (fix,))]
     if status.is_stalled:
-        fix = Fix("force_upgrade" if status.phase == "blocked" else "run_doctor", node=node)
+        fix = Fix("run_doctor", node=node)
         return [Finding("warning", kinds.UPGRADE_STALLED.code, status.text, fixes=(fix,))]
     if status.phase in ("failed", "offered"):
         fix = Fix("accept_upgrade", node=node)
