@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 from msgspec import inspect
 
-SAMPLES_MAX = 64
+SAMPLES_MAX = 128
 
 
 class SampleBuilder:
@@ -19,6 +19,7 @@ class SampleBuilder:
         self._serial = 0
         self._visits: Counter[str] = Counter()
         self._choices: dict[str, int] = {}
+        self._outer: list[type] = []
 
     def build_samples(self, kind: Any) -> list[Any]:
         """Return the samples of `kind`; the first one has no default value in any field."""
@@ -40,14 +41,16 @@ class SampleBuilder:
             case inspect.Metadata():
                 return self._build(info.type, path, default)
             case inspect.StructType() | inspect.NamedTupleType():
-                return info.cls(
-                    **{
-                        field.name: self._build(field.type, f"{path}.{field.name}", field.default)
-                        for field in info.fields
-                    }
-                )
+                self._outer.append(info.cls)
+                values = {
+                    field.name: self._build(field.type, f"{path}.{field.name}", field.default)
+                    for field in info.fields
+                }
+                return self._outer.pop()(**values)
             case inspect.UnionType():
                 members = [member for member in info.types if not isinstance(member, inspect.NoneType)]
+                if self._outer.count(getattr(members[0], "cls", None)) > 1:
+                    return None  # A struct that contains itself is nested only once.
                 number = self._choose(list(range(len(members))), f"{path}|", None)
                 return self._build(members[number], f"{path}|{number}", default)
             case inspect.LiteralType():
@@ -94,6 +97,7 @@ class SampleBuilder:
                     f"https://h{serial}.test",
                     f"{serial:064x}",
                     f"0.1.{serial}",
+                    f"3.{serial}",
                     f"linux-x{serial}",
                     f"point-{serial:08x}",
                 )

@@ -7,7 +7,6 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from colla.model.codes import fallback
 from colla.model.failures import FailureCode
 from colla.model.findings import Finding
 from colla.model.service import SECRETS_MAX, OwnLogin, SettingOrigins, Specification
@@ -142,7 +141,7 @@ class ReplicaFailureInfo(msgspec.Struct, frozen=True):
     hint: str
     log_lines: tuple[str, ...] = ()
     node_specific: bool = False
-    code: Annotated[FailureCode, fallback("failed")] = "failed"
+    code: FailureCode = "failed"
 
 
 class PlacementCheckRequest(msgspec.Struct, frozen=True):

@@ -90,6 +90,9 @@ def _build_repair(info: inspect.Type, outer: tuple[type, ...] = ()) -> _Repair |
             return _chain([repair for member in info.types if (repair := _build_repair(member, outer))])
         case inspect.VarTupleType() | inspect.ListType() if repair := _build_repair(info.item_type, outer):
             return partial(_repair_items, repair)
+        case inspect.TupleType():
+            repairs = [_build_repair(item, outer) for item in info.item_types]
+            return partial(_repair_positions, repairs) if any(repairs) else None
         case inspect.DictType() if repair := _build_repair(info.value_type, outer):
             return partial(_repair_values, repair)
         case _:
@@ -140,6 +143,12 @@ def _repair_items(repair: _Repair, raw: Any) -> Any:
     if not isinstance(raw, list):
         return raw
     return [repaired for item in raw if (repaired := repair(item)) is not None or item is None]
+
+
+def _repair_positions(repairs: list[_Repair | None], raw: Any) -> Any:
+    if not isinstance(raw, list) or len(raw) != len(repairs):
+        return raw
+    return [repair(item) if repair else item for repair, item in zip(repairs, raw, strict=True)]
 
 
 def _repair_values(repair: _Repair, raw: Any) -> Any:

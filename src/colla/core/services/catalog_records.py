@@ -45,6 +45,7 @@ from colla.core.records.topic import (
     NUMBER_MAX,
     RecordQuota,
 )
+from colla.core.services.name_claims import KIND_CONFIRMED, KIND_WITNESSED, NameBindingsBody
 from colla.core.services.release_records import (
     KIND_FALLBACK,
     KIND_RELEASE,
@@ -318,6 +319,8 @@ _BODY_TYPES = {
     KIND_HOSTS: AcceptedHostsBody,
     KIND_ORIGIN: VolumeOrigin,
     KIND_SECRET: SecretBody,
+    KIND_CONFIRMED: NameBindingsBody,
+    KIND_WITNESSED: NameBindingsBody,
 }
 _decode_specification = msgspec.msgpack.Decoder(SignedSpecification).decode
 decode_spec = msgspec.msgpack.Decoder(SpecificationBody).decode

@@ -20,7 +20,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import Literal, assert_never
+from typing import Annotated, Literal, assert_never
 
 import msgspec
 from blake3 import blake3
@@ -53,6 +53,7 @@ from colla.gateway.tunnels import Endpoint, TcpEndpoint, UnixEndpoint
 from colla.host.prerequisites import read_tool_times
 from colla.http.destinations import is_internal_host
 from colla.model.base_url import apply_base_url, substitute_base_url
+from colla.model.codes import fallback
 from colla.model.command_words import list_service_programs
 from colla.model.contribution import HOST_ROOT_ISOLATION, NO_CONTRIBUTION, Contribution
 from colla.model.encrypted_variables import list_tags
@@ -181,7 +182,7 @@ class ReplicaFailureRecord(msgspec.Struct, frozen=True):
     at_s: float
     text: str
     lines: tuple[str, ...] = ()
-    code: FailureCode = "failed"
+    code: Annotated[FailureCode, fallback("failed")] = "failed"
 
 
 class ReplicaEviction(msgspec.Struct, frozen=True):
