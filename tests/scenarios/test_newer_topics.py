@@ -10,12 +10,14 @@ import pytest
 from msgspec.structs import replace
 from sim_groups import start_sim_group
 
+from colla.core.alerts.dismissals import KIND_DISMISSAL, DismissFindings
 from colla.core.alerts.subscriptions import (
     KIND_SUBSCRIPTION,
     AddSubscription,
     RemoveSubscription,
     SubscriptionOptions,
 )
+from colla.core.contract.effects import RequestRefusal
 from colla.core.contract.roles import Role
 from colla.core.contract.time import Instant
 from colla.core.domains.registry import KIND_SETTINGS, RemoveDomain, SetDomain
@@ -38,6 +40,8 @@ from colla.core.services.manual_snapshots import KIND_MANUAL, ManualSnapshot, Se
 from colla.model import record as topics
 from colla.model.domains import DomainSettings, GroupDomain, HostBinding
 from colla.model.errors import CollaError
+from colla.model.finding_kinds import TOKEN_EXPIRY_DISMISSAL
+from colla.model.findings import Finding
 from colla.model.formats import PEER_PROTOCOL_VERSION
 from colla.model.ids import ObjectId
 from colla.model.job_history import JobHistory, JobRun
@@ -254,3 +258,26 @@ def test_a_newer_name_keeps_its_object_and_can_only_be_removed(group: SimGroup) 
     with pytest.raises(CollaError, match="Upgrade colla"):
         ada.core.names.bind(binding, member)
     assert ada.core.names.remove("photo", member)
+
+
+def test_nobody_stands_in_for_an_administrator_with_a_newer_role(group: SimGroup) -> None:
+    ada, bob, _ = group.hosts
+    change = replace(
+        ada.core.administering.build_role_change(group.get_owner(ada).id, Role.GUEST), role="owner"
+    )
+    spread(group, sign_fact(ada, change))
+    assert all(member.role != Role.ADMINISTRATOR for member in bob.core.membership.members())
+    assert not isinstance(group.call(ada, SetMemberRole(group.get_owner(ada).id, Role.GUEST)), RequestRefusal)
+    group.run(3.0)
+    assert any(member.role == Role.ADMINISTRATOR for member in bob.core.membership.members())
+
+
+def test_a_newer_dismissal_hides_nothing_and_is_not_overwritten(group: SimGroup) -> None:
+    ada = group[0]
+    member = group.get_owner(ada).id
+    finding = Finding("warning", "risk", "A risk.", dismissal=TOKEN_EXPIRY_DISMISSAL.name)
+    group.call(ada, DismissFindings((finding,)))
+    assert ada.core.dismissals.is_dismissed(finding, member)
+    rewrite_as_newer(group, ada, topics.TOPIC_ALERTS, KIND_DISMISSAL)
+    assert not ada.core.dismissals.is_dismissed(finding, member)
+    assert group.call(ada, DismissFindings((finding,))).code == TOO_NEW

@@ -131,7 +131,7 @@ class DismissalRegistry:
 
     def _write(self, request_id: int, name: str, body: DismissalBody, now: Instant) -> None:
         member = self._context.require_member()
-        if body.accepted and any(record.is_too_new for record in self._list_current(name, member)):
+        if any(record.is_too_new for record in self._list_current(name, member)):
             raise too_new_error("An earlier dismissal of this warning")
         item = self._make_key(name, member), encode_body(body)
         self._writes.submit_for_request(request_id, TOPIC_ALERTS, [item], int, now)

@@ -571,7 +571,9 @@ class MembershipAdmin:
         info = self._require_member(member)
         if self._own_member().id != member or role.rank > Role(info.role).rank:
             self._require_admin("change roles")
-        if info.role == role and member != self._membership.acting_admin:
+        roles = self._membership.roster.roles
+        has_role = info.role == role == roles.known_role_at(member, roles.valid)
+        if has_role and member != self._membership.acting_admin:
             raise CollaError(
                 "no_change",
                 f"{info.name} already has the role {role.value}.",

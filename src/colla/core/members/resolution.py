@@ -1428,6 +1428,13 @@ class RoleTable:
             member, [index for index in self._role_changes_by_member.get(member, ()) if past >> index & 1]
         )
 
+    def known_role_at(self, member: MemberId, past: ActionSet) -> Role:
+        """Like `role_at`, but without the changes that are too new, which count there as a demotion."""
+        changes = [index for index in self.role_changes(member) if past >> index & 1]
+        return self.role_from(
+            member, [index for index in changes if not self._facts[index].record.is_too_new]
+        )
+
     def role_changes(self, member: MemberId) -> Sequence[int]:
         """Return the list indexes of the valid membership records that change the member's role."""
         return self._role_changes_by_member.get(member, ())
@@ -1470,7 +1477,8 @@ class RoleTable:
             past: The point in history, as a bit set of the role changes and removals that had happened.
         """
         current = self._active_members(past)
-        if any(self.role_at(member, past) is Role.ADMINISTRATOR for member in current):
+        # A role that only a newer colla knows may be that of an administrator, and must promote nobody.
+        if any(self.known_role_at(member, past) is Role.ADMINISTRATOR for member in current):
             return None
         return min(current, key=lambda member: self.role_at(member, past) is Role.GUEST, default=None)
 
