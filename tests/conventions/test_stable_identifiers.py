@@ -14,7 +14,6 @@ HASHES = re.compile(
 )
 EXCEPTIONS = {
     "core/members/bootstrap.py": "The group's ID is the hash of the bytes that the record keeps.",
-    "core/members/facts.py:membership_key": "Readers compare the key with the bytes that the record keeps.",
     "core/members/access_tokens.py:create": "Its proof signs no struct.",
     "core/members/join_tokens.py:encode_join_token": "The checksum covers the bytes that the invite keeps.",
     "core/presence/messages.py:sign_announcement": "The signed bytes are what is sent.",

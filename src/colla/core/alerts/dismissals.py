@@ -91,7 +91,11 @@ class DismissalRegistry:
 
     @handles(DismissFindings)
     def dismiss(self, request_id: int, request: DismissFindings, now: Instant) -> None:
-        """Add to the member's dismissals, and respond once they are durable."""
+        """Add to the member's dismissals, and respond once they are durable.
+
+        Raises:
+            CollaError: `format_too_new` if a newer colla has written the earlier ones.
+        """
         name = request.findings[0].dismissal
         accepted = self._read(name, self._context.require_member())
         for finding in request.findings:
