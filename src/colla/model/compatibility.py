@@ -23,6 +23,7 @@ import msgspec
 from msgspec.structs import FieldInfo
 
 from colla.model.errors import DECODE_ERRORS, CollaError
+from colla.model.formats import PEER_PROTOCOL_VERSION
 
 
 class Since(NamedTuple):
@@ -195,6 +196,40 @@ def _keep_known_fields(raw: object, kind: type[msgspec.Struct]) -> object:
             except msgspec.ValidationError:
                 del table[field.encode_name]
     return table
+
+
+def keep_unknown(written: object, known: object, changed: object) -> object:
+    """Return a value to encode that has this node's changes, and otherwise all that its writer encoded.
+
+    Args:
+        written: The writer's value, decoded without a type.
+        known: The part of it that this node can read.
+        changed: `known` after the changes.
+    """
+    if changed == known:
+        return written
+    is_same_type = type(known) is type(changed)
+    if not (is_same_type and isinstance(written, dict) and isinstance(changed, msgspec.Struct)):
+        return changed
+    table = dict(written)
+    for field in _list_fields(type(changed)):
+        before = getattr(known, field.name)
+        after = getattr(changed, field.name)
+        if after != before:
+            table[field.encode_name] = keep_unknown(table.get(field.encode_name), before, after)
+    return {name: item for name, item in table.items() if item is not msgspec.UNSET}
+
+
+class ProtocolHeader(msgspec.Struct, frozen=True):
+    """A minimal schema for reading only the minimum protocol of a stored JSON or MessagePack map."""
+
+    min_protocol: int = 0
+
+
+def check_min_protocol(subject: str, min_protocol: int) -> None:
+    """Raise `too_new_error(subject)` if this colla speaks only protocols below `min_protocol`."""
+    if min_protocol > PEER_PROTOCOL_VERSION:
+        raise too_new_error(subject)
 
 
 def too_new_error(subject: str) -> CollaError:

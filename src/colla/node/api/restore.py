@@ -135,6 +135,7 @@ async def _prepare(call: ApiCall[SnapshotRestoreRequest]) -> PreparedRestore:
         core, row.ref.service, definition.owner, specification.volume is not None
     )
     if service is not None:
+        core.catalog.check_known(service, core.context.require_member())
         definition = replace(
             definition, specification=core.keyring.reveal_variables(service.id, specification)
         )

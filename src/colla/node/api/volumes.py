@@ -682,6 +682,7 @@ async def _export_volume(call: ApiCall[VolumeExportRequest]) -> VolumeExportResp
     from colla.node.volumes.transfer.tar import write_archive
 
     service = resolve_owned_service(call)
+    call.core.catalog.check_known(service, call.core.context.require_member())
     target = parse_absolute_path(call.body.path)
     node = find_most_recent_node(service, await fetch_volume_status(call, service))
     secrets, missing = read_secrets(call.core, service)
@@ -706,6 +707,7 @@ def choose_clone_name(core: Core, original: str) -> str:
 async def _clone_volume(call: ApiCall[VolumeCloneRequest]) -> ServiceChangeResponse:
     """Run a copy of the current state as a separate, private service without outbound access."""
     service = resolve_owned_service(call)
+    call.core.catalog.check_known(service, call.core.context.require_member())
     status = await fetch_volume_status(call, service)
     node = find_most_recent_node(service, status)
     secrets, missing = read_secrets(call.core, service)

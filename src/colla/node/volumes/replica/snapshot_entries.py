@@ -5,11 +5,13 @@ from __future__ import annotations
 from functools import cached_property
 
 import msgspec
+from msgspec.structs import replace
 
 from colla.api.snapshots import SnapshotReason
 from colla.core.objects.names import ObjectNameBody
-from colla.model.compatibility import encode_canonical
+from colla.model.compatibility import check_min_protocol, encode_canonical
 from colla.model.encrypted_variables import as_secret
+from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import MemberId, ServiceId, digest
 from colla.model.service import EncryptedSecret, SettingOrigins, SignedSpecification
 from colla.model.volume import VolumeBranch, VolumePosition
@@ -30,11 +32,26 @@ class KeyValueState(msgspec.Struct, frozen=True, array_like=True):
     omitted_count: int = 0
 
 
+class NewerSettings(msgspec.Struct, frozen=True, array_like=True):
+    """What nodes of every version can keep of a service that uses something new (see `model.compatibility`).
+
+    Attributes:
+        min_protocol: The lowest protocol that understands the service.
+        digest: The hash of its specification as the author encoded it.
+        encoded: The whole specification and its origins, if the node that kept them could read only a part.
+    """
+
+    min_protocol: int
+    digest: bytes
+    encoded: bytes = b""
+
+
 class ServiceDefinition(msgspec.Struct, frozen=True, array_like=True, dict=True):
     """What it takes to run a service again, apart from its volume and the object with its files.
 
     Attributes:
         keys: The key for each of `key_ids` that is known. It is sealed for the node that holds this value.
+        newer: Set if the service uses something new. Then call `read_whole` before you use its settings.
     """
 
     specification: SignedSpecification
@@ -45,6 +62,27 @@ class ServiceDefinition(msgspec.Struct, frozen=True, array_like=True, dict=True)
     replicas: int = 1
     delegates: tuple[MemberId, ...] = ()
     key_values: KeyValueState = KeyValueState()
+    newer: NewerSettings | None = None
+
+    def read_whole(self) -> ServiceDefinition:
+        """Return the definition with the settings that the node which kept it could not read.
+
+        Raises:
+            CollaError: `format_too_new` if this node cannot read them either, or `bad_volume_data`.
+        """
+        if self.newer is None:
+            return self
+        check_min_protocol("The snapshot", self.newer.min_protocol)
+        if not self.newer.encoded:
+            return self
+        try:
+            specification, origins = msgspec.msgpack.decode(
+                self.newer.encoded, type=tuple[SignedSpecification, SettingOrigins]
+            )
+        except DECODE_ERRORS:
+            text = "The settings in the snapshot are invalid."
+            raise CollaError("bad_volume_data", text, "Choose another node or snapshot.") from None
+        return replace(self, specification=specification, origins=origins)
 
     @property
     def key_ids(self) -> list[bytes]:
@@ -62,8 +100,13 @@ class ServiceDefinition(msgspec.Struct, frozen=True, array_like=True, dict=True)
         # An object's ID stands for the rest of its entry, and a secret's ID for the rest of the secret.
         values = [(entry.path, entry.object) for entry in self.key_values.entries]
         secrets = [secret.id for secret in self.secrets]
-        settings = (self.specification, self.origins, self.owner, self.replicas, self.delegates)
-        return digest(encode_canonical((settings, secrets, values, self.key_values.omitted_count)))
+        settings: object = (self.specification, self.origins)
+        if self.newer is not None:
+            # Each version reads another part of these settings. Other records decide the rest of the tuple.
+            allowed = self.specification.runs_on
+            settings = (self.newer.digest, self.specification.version, allowed.members, allowed.nodes)
+        others = (self.owner, self.replicas, self.delegates, self.key_values.omitted_count)
+        return digest(encode_canonical((settings, secrets, values, others)))
 
     @cached_property
     def encoded_bytes(self) -> int:

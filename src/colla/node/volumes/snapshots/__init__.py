@@ -2,6 +2,7 @@
 
 | file | owns |
 | --- | --- |
+| `newer_settings.py` | the settings in a snapshot that only a newer colla can read |
 | `key_values.py` | the key-value store in a snapshot, whose types are in `replica/snapshot_entries.py` |
 | `retention.py` | the one function that decides what is due, what expires and what gives way |
 | `history.py` | one service's snapshots on this node |

@@ -107,7 +107,7 @@ class SnapshotClient:
     async def open_view(self, node: NodeId, request: SnapshotRef) -> ProgramView:
         """Return the files of a snapshot on `node`, at the paths where its programs saw them."""
         definition = await self._rpc.call(node, INSPECT_SNAPSHOT, request, RESPONSE_TIMEOUT_S)
-        return ProgramView(self, node, request, definition.specification)
+        return ProgramView(self, node, request, definition.read_whole().specification)
 
     async def load_definition(
         self, node: NodeId, request: SnapshotRef
@@ -118,6 +118,7 @@ class SnapshotClient:
         """
         identity = self._core().identity
         definition = await self._rpc.call(node, DESCRIBE_SNAPSHOT, request, RESPONSE_TIMEOUT_S)
+        definition = definition.read_whole()
         membership = self._core().membership
         verified = verify_earlier_version(
             membership, request.service, definition.owner, definition.specification

@@ -29,6 +29,7 @@ from colla.core.node import Core
 from colla.core.objects.service_objects import is_service_key
 from colla.core.services.manual_snapshots import make_deletion_error
 from colla.core.services.secrets import list_needed_secrets, open_keys, seal_keys
+from colla.model.compatibility import too_new_error
 from colla.model.encryption import DecryptionKey
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId, ServiceId, short_id
@@ -47,6 +48,7 @@ from colla.node.volumes.snapshots.files import ProgramFiles, SnapshotFiles, list
 from colla.node.volumes.snapshots.history import SnapshotHistory, VolumeHistory
 from colla.node.volumes.snapshots.key_values import KeyValueRecorder
 from colla.node.volumes.snapshots.managed_volumes import ManagedVolumes
+from colla.node.volumes.snapshots.newer_settings import record_newer_settings
 from colla.node.volumes.snapshots.restore import offer_snapshot
 from colla.node.volumes.snapshots.rpc import (
     CONFIRM_SNAPSHOT,
@@ -120,6 +122,7 @@ class ServiceDefinitions:
             keys,
             service.replicas,
             service.delegates,
+            newer=record_newer_settings(core.catalog.entry(service_id)),
         )
         recorder = KeyValueRecorder(service_id, definition)
         self._cached[service_id] = (service, missing_count, recorder)
@@ -354,13 +357,20 @@ class HeldSnapshots:
 
     async def _inspect(self, caller: NodeId, request: SnapshotRef) -> ServiceDefinition:
         _, entry = await self.find(caller, request)
+        self._check_readable(caller, entry.definition)
         return replace(entry.definition, keys={})
+
+    def _check_readable(self, caller: NodeId, definition: ServiceDefinition) -> None:
+        """Tell a caller to upgrade, instead of sending it a definition that it would take for malformed."""
+        if definition.newer and not self._core().context.speaks(caller, definition.newer.min_protocol):
+            raise too_new_error("The snapshot")
 
     async def _describe(self, caller: NodeId, request: SnapshotRef) -> ServiceDefinition:
         """Return the definition, with the keys of its secrets sealed for the caller if it may restore."""
         identity = self._core().identity
         held, entry = await self.find(caller, request)
         definition = entry.definition
+        self._check_readable(caller, definition)
         sealed_for = identity
         if isinstance(held, ArchivedHistory):
             sealed_for = held.identity
