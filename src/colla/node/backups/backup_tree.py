@@ -30,6 +30,7 @@ import msgspec
 from colla.capture.file_tree import FileTree, format_path, read_range
 from colla.capture.protocol import FileChange, FileEntry, PageWrite, is_valid_path
 from colla.files.bad_sectors import ignore_bad_sectors
+from colla.model.compatibility import ProtocolHeader, check_min_protocol, find_min_protocol
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.formats import FormatHeader, check_format_version
 from colla.model.service import SettingOrigins, SignedSpecification
@@ -57,6 +58,7 @@ class BackupManifest(msgspec.Struct, frozen=True):
         service: The service's id in hexadecimal.
         secrets: The values of its secrets, by name.
         secrets_missing: The names of the secrets that the node could not decrypt.
+        min_protocol: The lowest protocol that understands all of it (see `model.compatibility`).
     """
 
     service: str
@@ -65,6 +67,7 @@ class BackupManifest(msgspec.Struct, frozen=True):
     secrets: dict[str, str]
     secrets_missing: tuple[str, ...] = ()
     format_version: int = BACKUP_VERSION
+    min_protocol: int = 0
 
     def __repr__(self) -> str:
         return f"BackupManifest({self.specification.name})"
@@ -76,6 +79,7 @@ def decode_manifest(text: bytes) -> BackupManifest:
         found = msgspec.json.decode(text, type=FormatHeader).format_version
         hint = "Get its files with `restic restore`, and deploy the service again."
         check_format_version("The backup", found, BACKUP_VERSION, hint)
+        check_min_protocol("The backup", msgspec.json.decode(text, type=ProtocolHeader).min_protocol)
         return msgspec.json.decode(text, type=BackupManifest)
     except DECODE_ERRORS:
         raise _bad_backup_error(f"its {MANIFEST} is invalid") from None
@@ -164,6 +168,7 @@ class BackupTree:
 
     async def update_manifest(self, manifest: BackupManifest) -> None:
         """Write `service.json`. If it names another program than before, `program/` is removed first."""
+        manifest = msgspec.structs.replace(manifest, min_protocol=find_min_protocol(manifest))
 
         def update() -> None:
             before = None

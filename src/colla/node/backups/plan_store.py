@@ -7,6 +7,8 @@ Every member can overwrite or remove any name. Therefore only names that the mem
 keeps the newest plan that it has seen in a file, and a node publishes its plan again if the group has lost
 it. Disabling backups is a newer plan, never a removal.
 
+While the group's plan is too new for a node, that node neither replaces it nor follows an earlier one.
+
 Invariant: no key of a plan is ever deleted. A plan outlasts its service, and the key of a plan that is
 replaced, as a stolen node of the member can do, is kept beside it.
 """
@@ -27,9 +29,10 @@ from colla.core.node import Core
 from colla.core.objects.names import NOTE_BYTES_MAX, ObjectNameBody
 from colla.core.objects.requests import NameObject
 from colla.files.bad_sectors import ignore_bad_sectors
+from colla.model.compatibility import ProtocolHeader, find_min_protocol, too_new_error
 from colla.model.encryption import ContentCipher, DecryptionError
 from colla.model.errors import DECODE_ERRORS, CollaError
-from colla.model.formats import FormatHeader, check_format_version
+from colla.model.formats import PEER_PROTOCOL_VERSION, FormatHeader, check_format_version
 from colla.model.ids import NodeId, ObjectId, ServiceId
 from colla.node.backups.schedule import PLAN_VERSION, BackupPlan, BackupRunStatus, BackupTarget
 from colla.node.objects.service import ObjectService, PutOptions
@@ -64,7 +67,9 @@ class BackupPlanStore:
         self._files = files
         self._submit = requests.submit
         self.plans: dict[ServiceId, BackupPlan] = {}
-        self._published: dict[ServiceId, tuple[ObjectId, BackupPlan]] = {}
+        self._published: dict[ServiceId, tuple[ObjectId, BackupPlan | None]] = {}
+        self._needed_protocols: dict[ServiceId, int] = {}
+        """The minimum protocol of each published plan that is too new for this node."""
         self._own_runs: dict[ServiceId, tuple[bytes, BackupRunStatus]] = {}
         self._key_files: dict[Path, list[BackupTarget]] = {}
         self._lock = asyncio.Lock()
@@ -86,6 +91,19 @@ class BackupPlanStore:
         """Return whether the member has set a plan for the service, even one that this node cannot read."""
         return service in self.plans or self._find_own_binding(service, "plan") is not None
 
+    def is_too_new(self, service: ServiceId) -> bool:
+        """Return whether the last `synchronize` found a plan that only a newer node can read.
+
+        A stolen node can claim a protocol that does not exist, so a plan counts only if a node may speak it.
+        """
+        needed = self._needed_protocols.get(service)
+        return needed is not None and not self._core().context.is_protocol_unused(needed)
+
+    def check_known(self, service: ServiceId) -> None:
+        """Raise `format_too_new` if the service's plan `is_too_new`."""
+        if self.is_too_new(service):
+            raise too_new_error("The backup plan")
+
     def list_own_nodes(self) -> list[NodeId]:
         """Return the nodes of the local member."""
         me = self._core().context.require_member()
@@ -94,7 +112,8 @@ class BackupPlanStore:
     async def save(self, service: ServiceId, plan: BackupPlan) -> None:
         """Make `plan` this node's plan for the service, durably. `synchronize` then publishes it."""
         async with self._lock:
-            await self._save(service, plan)
+            self.check_known(service)
+            await self._save(service, replace(plan, min_protocol=find_min_protocol(plan)))
 
     async def _save(self, service: ServiceId, plan: BackupPlan) -> None:
         path = self._directory / service.hex() / PLAN_FILE
@@ -218,6 +237,9 @@ class BackupPlanStore:
             binding = self._find_own_binding(service, "plan")
             plan = self.plans.get(service)
             published = await self._fetch(service, binding) if binding else None
+            if published or binding is None:
+                self._needed_protocols.pop(service, None)
+            self.check_known(service)
             if published and (plan is None or _order_plan(published) > _order_plan(plan)):
                 await self._save(service, plan := published)
             readers = [key.node for key in binding.encryption.keys] if binding and binding.encryption else []
@@ -242,14 +264,18 @@ class BackupPlanStore:
                 if entry and plan and entry.current.written_s * 1000 < plan.changed_ms:
                     return None
                 raise
-            self._published[service] = binding.object, _decode_plan(text)
+            if (needed := _read_min_protocol(text)) > PEER_PROTOCOL_VERSION:
+                self._needed_protocols[service] = needed
+                self._published[service] = binding.object, None
+            else:
+                self._published[service] = binding.object, _decode_plan(text)
         return self._published[service][1]
 
     async def unpublish(self, service: ServiceId) -> None:
         """Remove the names that belong to a service that no longer exists. This node keeps its plan."""
         for entry in list(self._core().names.entries(self._make_name(service, ""))):
             await self._files.remove(entry.path, replace=True)
-        for known in (self._published, self._own_runs):
+        for known in (self._published, self._own_runs, self._needed_protocols):
             known.pop(service, None)
 
     def list_runs(self, service: ServiceId) -> dict[NodeId, BackupRunStatus]:
@@ -293,6 +319,16 @@ class BackupPlanStore:
 
 def _order_plan(plan: BackupPlan) -> tuple[int, NodeId]:
     return plan.changed_ms, plan.node
+
+
+def _read_min_protocol(text: bytes) -> int:
+    """Return the lowest protocol that may understand an encoded plan. A newer format needs a newer colla."""
+    try:
+        is_newer_format = msgspec.json.decode(text, type=FormatHeader).format_version > PLAN_VERSION
+        needed = msgspec.json.decode(text, type=ProtocolHeader).min_protocol
+    except DECODE_ERRORS:
+        raise _bad_plan_error() from None
+    return max(needed, PEER_PROTOCOL_VERSION + 1) if is_newer_format else needed
 
 
 def _decode_plan(text: bytes) -> BackupPlan:

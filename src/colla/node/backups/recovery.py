@@ -39,8 +39,10 @@ from colla.core.node import Core
 from colla.core.objects.names import ObjectNameBody
 from colla.core.services.requests import ImportSecretKeys
 from colla.core.services.secrets import seal_keys
+from colla.model.compatibility import ProtocolHeader, drop_unknown, find_min_protocol
 from colla.model.encryption import EPHEMERAL_BYTES, DecryptionError, DecryptionKey, wrap_key
 from colla.model.errors import DECODE_ERRORS, CollaError
+from colla.model.formats import PEER_PROTOCOL_VERSION
 from colla.model.ids import ObjectId, ServiceId
 from colla.model.keys import SecretKey
 from colla.node.backups.plan_store import BACKUP_NAMES
@@ -72,15 +74,30 @@ class KeyEscrow(msgspec.Struct, frozen=True):
         passwords: The restic password of each valid file, by the file's ID.
         secret_keys: The content keys of secrets and variables, by the IDs of the service and the secret.
         targets: Every backup key that the node has had.
+        min_protocol: The lowest protocol that understands all of it (see `model.compatibility`).
     """
 
     passwords: dict[str, str] = {}
     secret_keys: dict[ServiceId, dict[bytes, bytes]] = {}
     plans: dict[ServiceId, BackupPlan] = {}
     targets: tuple[BackupTarget, ...] = ()
+    min_protocol: int = 0
 
     def __repr__(self) -> str:
         return "KeyEscrow()"
+
+
+def decode_escrow(plaintext: bytes) -> KeyEscrow:
+    """Decode an escrow. Of one that is too new, return the keys and those plans that this node understands.
+
+    Raises:
+        ValueError: It is malformed. It may also be one of `DECODE_ERRORS`.
+    """
+    if msgspec.msgpack.decode(plaintext, type=ProtocolHeader).min_protocol > PEER_PROTOCOL_VERSION:
+        plaintext = drop_unknown(plaintext, KeyEscrow)
+    escrow = msgspec.msgpack.decode(plaintext, type=KeyEscrow)
+    plans = {key: plan for key, plan in escrow.plans.items() if plan.min_protocol <= PEER_PROTOCOL_VERSION}
+    return replace(escrow, plans=plans)
 
 
 class RecoveryState(msgspec.Struct, frozen=True):
@@ -310,7 +327,7 @@ class RecoveryService:
             return
         sealed: dict[bytes, bytes] = {}
         for recipient, escrow in escrows.items():
-            plaintext = msgspec.msgpack.encode(escrow)
+            plaintext = msgspec.msgpack.encode(replace(escrow, min_protocol=find_min_protocol(escrow)))
             # A modified node can record a token or a node whose ID is no key, which must not stop the rest.
             with contextlib.suppress(ValueError):
                 ephemeral = os.urandom(EPHEMERAL_BYTES)
@@ -349,9 +366,13 @@ class RecoveryService:
         for ciphertext in filter(None, (found.get(recipient) for found in sealed)):
             try:
                 plaintext = DecryptionKey(seed).unwrap(ciphertext, self._make_info())
-                escrows.append(msgspec.msgpack.decode(plaintext, type=KeyEscrow))
-            except (DecryptionError, *DECODE_ERRORS):
+                escrows.append(decode_escrow(plaintext))
+            except (DecryptionError, ValueError, *DECODE_ERRORS):
                 self.fetch_error = "Some of the keys that your other nodes stored for the file are damaged."
+        if any(escrow.min_protocol > PEER_PROTOCOL_VERSION for escrow in escrows):
+            self.fetch_error = (
+                "A newer colla stored some of the backup plans or keys. Upgrade colla on this node."
+            )
         return escrows
 
     async def _import_escrows(self) -> None:

@@ -69,6 +69,7 @@ class BackupPlan(msgspec.Struct, frozen=True):
         restored_from: The hexadecimal ID of the lost service whose backups this one continues, if any.
         inherited_ms: When it was copied from the default plan, or 0. The copy keeps `changed_ms`, so that it
             never replaces a later choice that this node has yet to hear of.
+        min_protocol: The lowest protocol that understands all of it. `BackupPlanStore.save` sets this.
     """
 
     target: BackupTarget
@@ -80,6 +81,7 @@ class BackupPlan(msgspec.Struct, frozen=True):
     service_name: str = ""
     restored_from: str = ""
     inherited_ms: int = 0
+    min_protocol: int = 0
 
 
 class BackupRunStatus(msgspec.Struct, frozen=True, array_like=True):

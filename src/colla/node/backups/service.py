@@ -29,6 +29,7 @@ from colla.core.contract.effects import LocalEvent
 from colla.core.contract.events import BackupOutcomeReported, BackupScheduled
 from colla.core.node import Core
 from colla.model import finding_kinds as kinds
+from colla.model.compatibility import too_new_error
 from colla.model.encryption import CONTENT_KEY_BYTES
 from colla.model.errors import CollaError
 from colla.model.finding_kinds import FindingKind
@@ -86,6 +87,12 @@ LOST_BACKUPS: Final = (
 )
 
 RunOutcome = BackupRunResponse | CollaError
+
+
+def _check_known(service: Service) -> None:
+    """Refuse to make a backup that would lack some of the service's settings."""
+    if service.is_too_new:
+        raise too_new_error(f"The service {service.name}")
 
 
 def _is_inside(repository: str, directory: Path) -> bool:
@@ -201,9 +208,10 @@ class BackupService:
         """Return the local member's newest plan for the service that this node can get, even if disabled.
 
         Raises:
-            CollaError: `no_backup` if this node can get no plan.
+            CollaError: `no_backup` if this node can get no plan, or `format_too_new`.
         """
         await self._synchronize(service.id)
+        self.store.check_known(service.id)
         if plan := self.store.plans.get(service.id):
             return plan
         unshared = self._describe_sharing_error(service)
@@ -232,7 +240,7 @@ class BackupService:
         if self.has_plan(service):
             return
         await self._synchronize(service)
-        if not self.has_plan(service):
+        if not self.has_plan(service) and not self.store.is_too_new(service):
             # Only a newer plan replaces the published one, which this node cannot read.
             changed_ms = max(int(time.time() * 1000), plan.changed_ms + 1)
             await self._set_plan(
@@ -343,6 +351,8 @@ class BackupService:
             for planned in self._list_plan_ids():
                 if planned == service or planned not in self._sharing_errors:
                     await self._synchronize(planned)
+            for changed in (*(other.id for other in included), service):
+                self.store.check_known(changed)
             before = self.store.plans.get(service)
             if before and before.target.repository == target.repository and not target.credentials:
                 target = replace(target, credentials=before.target.credentials)
@@ -684,6 +694,9 @@ class BackupService:
         status = replace(status, failed_s=time.time(), problem="The run was interrupted.")
         try:
             await self._synchronize(service.id)
+            # A newer plan may name another repository, or keep backups that this run would remove.
+            self.store.check_known(service.id)
+            _check_known(service)
             repository = self.open_repository(plan.target)
             # Retention and checks lock the whole repository, which several services and nodes may share.
             address = plan.target.repository
@@ -795,6 +808,7 @@ class BackupService:
             # The program is read after the data, because an older program may not understand newer data.
             core = self._core()
             service = core.catalog.service(service.id) or service
+            _check_known(service)
             values = {name: value.text for name, value in core.keyring.decrypt_all(service.id)}
             missing = tuple(secret.name for secret in service.secrets if secret.name not in values)
             specification = core.keyring.require_variables(service.id, service.specification)
