@@ -7,6 +7,7 @@ import contextlib
 import json
 import sqlite3
 import tarfile
+import tempfile
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -21,6 +22,7 @@ from colla.model.errors import CollaError
 from colla.model.service import ContainerPort, HealthCheck, ResourceLimits, VolumeSpec
 from colla.node.daemon import NodeDaemon
 from colla.node.storage.settings import SettingsStore
+from colla.node.volumes.replica.snapshot_entries import compute_snapshot_id
 from colla.node.volumes.transfer.tar import VolumeArchive
 
 pytestmark = pytest.mark.cluster
@@ -71,7 +73,7 @@ class GoldenDirectory:
             return any(replica.has_data for replica in (await client.get_volume("notes")).replicas)
 
         await eventually(is_volume_open, "the node opens its volume replica")
-        target = self.base / f"export-{snapshot}"
+        target = Path(tempfile.mkdtemp(dir=self.base)) / "export"
         if snapshot:
             (row,) = (row for row in (await client.list_snapshots("notes")).snapshots if row.id == snapshot)
             await client.export_snapshot(row, target.with_suffix(".tar"))
@@ -142,6 +144,38 @@ async def test_a_node_reads_a_golden_data_directory(golden: GoldenDirectory, age
             == "golden site"
         )
     assert not list(golden.path.rglob("*.corrupt-*"))
+
+
+@pytest.mark.extended
+async def test_a_node_restores_the_golden_snapshots(golden: GoldenDirectory) -> None:
+    async with golden.run_node() as (node, client):
+        await golden.read_notes(client)
+        (site, *_) = (await client.list_snapshots("site")).snapshots
+        clone = await client.restore_snapshot(site, clone=True)
+        page = await eventually(lambda: fetch_front_page(golden.machine, clone.service), "the clone responds")
+        assert page == "golden site"
+
+        rows = (await client.list_snapshots("notes")).snapshots
+        (row,) = (row for row in rows if row.id == golden.expected["snapshot"])
+        await client.restore_snapshot(row)
+        assert await golden.read_notes(client) == ("in the snapshot", ["in the snapshot"])
+        variables = await client.list_variables("notes")
+        assert {variable.name: variable.value for variable in variables} == {"NOTE": "in the snapshot"}
+        authors = node.core.catalog.by_name("notes").specification.authors
+        assert {author.name for author in authors} == {"anna"}
+
+
+@pytest.mark.extended
+async def test_a_golden_snapshot_still_proves_its_id(golden: GoldenDirectory) -> None:
+    """A primary checks this when it restores a snapshot from another node."""
+    async with golden.run_node() as (node, client):
+        await golden.read_notes(client)
+        service = node.core.catalog.by_name("notes").id
+        entries = node.volumes.get_history(service).entries
+        assert entries
+        for entry in entries:
+            state = (entry.version.position, entry.version.totals.digest, entry.definition.fingerprint)
+            assert compute_snapshot_id(service, *state) == entry.id
 
 
 @pytest.mark.extended
