@@ -85,6 +85,7 @@ CLOSED_IN_FILES = {
 PRIVATE_TYPES = {
     # They read the start of a type in the catalog.
     *("FormatHeader", "_AnnouncementLimits", "_Head", "_IndexHeader"),
+    *("ProtocolHeader", "WrittenFallbackBody", "WrittenSpecificationBody"),
     # They pass between processes of one installation, or come from its dashboard.
     *("AcmeChallenges", "AcmeJob", "AcmeResult", "DeliveryJob", "DeliveryResult", "ProcessIdentity"),
     *("AppUpgradeRequest", "DashboardDeployRequest", "DashboardFileRequest", "_AuthorizationCode"),
