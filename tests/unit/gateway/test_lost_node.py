@@ -22,7 +22,8 @@ async def test_only_the_tunnels_to_an_offline_node_fail(pair):
         return here
 
     presence = SimpleNamespace(is_present=online.__contains__)
-    core: Any = SimpleNamespace(identity=SimpleNamespace(node=b"me"), presence=presence)
+    catalog = SimpleNamespace(service=lambda service: None)
+    core: Any = SimpleNamespace(identity=SimpleNamespace(node=b"me"), presence=presence, catalog=catalog)
     links: Any = SimpleNamespace(open_stream=open_stream)
     tunnels = NodeTunnels(lambda: core, links, None, None, str, None)
     streams = [

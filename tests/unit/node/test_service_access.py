@@ -34,7 +34,12 @@ class FakeRequester:
 
 def resolver(asking: FakeRequester) -> NodeResolver:
     service = SimpleNamespace(
-        id=SERVICE, active=True, replicas=3, specification=Specification("blog", "static"), name="blog"
+        id=SERVICE,
+        active=True,
+        replicas=3,
+        specification=Specification("blog", "static"),
+        name="blog",
+        is_too_new=False,
     )
     core = SimpleNamespace(
         catalog=SimpleNamespace(by_name=lambda name: service if name == "blog" else None),

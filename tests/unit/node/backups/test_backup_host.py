@@ -69,10 +69,16 @@ async def test_no_file_is_overwritten(group: HostingGroup) -> None:
     group.check_usage()
 
 
-@pytest.mark.parametrize("file", [HostedFileRange("../..", bytes(32)), HostedFileRange("keys", b"../../x")])
-async def test_a_request_cannot_name_a_path(group: HostingGroup, file: HostedFileRange) -> None:
-    await expect_error("unreachable", group.read(file))
-    await expect_error("unreachable", group.delete(file))
+@pytest.mark.parametrize(
+    ("file", "code"),
+    [
+        (HostedFileRange("../..", bytes(32)), "not_supported"),
+        (HostedFileRange("keys", b"../../x"), "unreachable"),
+    ],
+)
+async def test_a_request_cannot_name_a_path(group: HostingGroup, file: HostedFileRange, code: str) -> None:
+    await expect_error(code, group.read(file))
+    await expect_error(code, group.delete(file))
 
 
 async def test_a_member_reaches_only_their_own_repository_until_it_is_transferred(
