@@ -184,10 +184,11 @@ def test_invalid_or_truncated_tar_is_rejected(tmp_path, name, length, why):
 
 
 @pytest.mark.parametrize(
-    "hindrance", [None, "early", "voter offline", "wrong clock", "just woke", "not ours"]
+    "hindrance", [None, "early", "voter offline", "wrong clock", "just woke", "not ours", "too new"]
 )
 async def test_a_removed_service_is_purged_only_when_safe(hindrance):
     service = SimpleNamespace(id=b"wiki", trashed_ms=1000, adopted_by=b"", owner=b"anna")
+    service.is_too_new = hindrance == "too new"
     core = Mock()
     core.catalog = Mock(services=lambda: [service], service=lambda _: service)
     core.context = Mock(require_member=lambda: b"anna", online_peers=lambda: [b"cellar"])
