@@ -21,8 +21,10 @@ from real_nodes import deploy, everything, fetch_front_page
 from waiting import eventually
 from wiki_club import ORIGINAL, Club, read_archive, start_club
 
-from colla.api.snapshots import SnapshotHolder, SnapshotInfo, SnapshotsResponse
-from colla.model.service import VolumeSpec
+from colla.api.snapshots import RestorePlan, SnapshotHolder, SnapshotInfo, SnapshotsResponse
+from colla.api.volumes import VolumeRestoreResponse
+from colla.model.service import AppOrigin, SettingOrigins, VolumeSpec
+from colla.node.api.unrunnable import warn_about_unrunnable
 from colla.node.dashboard.server import STATIC_DIRECTORY
 
 pytestmark = [pytest.mark.cluster, pytest.mark.nightly, needs_browser]
@@ -200,6 +202,45 @@ async def test_a_long_timeline_folds_only_routine_snapshots() -> None:
         async with tab.expect_request(lambda request: request.method == "DELETE") as deletion:
             await browser.confirm("Delete")
         assert urlsplit((await deletion.value).url).path == "/api/snapshots/20"
+
+
+async def test_a_restore_keeps_the_current_program_only_if_that_is_chosen() -> None:
+    now = datetime(2026, 6, 20, 15, 30).astimezone()
+    cause = "No node can run the program of snapshot 5f3a9c01d2, because it is built for Python 3.11."
+    stopped = warn_about_unrunnable("photos", cause, SettingOrigins(app=AppOrigin("files")))
+    current = f"{cause} The current program (version 7) was deployed by eve."
+    responses = {
+        "/api/status": {"node": {"group_name": "family", "version": "1"}, "services": []},
+        "/api/events": {"events": []},
+        "/api/snapshots": make_long_history(now.timestamp()),
+    }
+
+    async def serve(route: Route) -> None:
+        path = urlsplit(route.request.url).path
+        if not path.startswith("/api/"):
+            await route.fulfill(path=STATIC_DIRECTORY / path.removeprefix("/"))
+            return
+        response = responses.get(path, [])
+        if route.request.method == "POST":
+            findings = () if route.request.post_data_json["keep_program"] else (stopped,)
+            plan = RestorePlan("photos", "in_place", "attic", True, (), findings, current)
+            response = plan if path.endswith("plan") else VolumeRestoreResponse("photos", "", (), findings)
+        await route.fulfill(body=msgspec.json.encode(response))
+
+    async with open_browser() as browser:
+        await browser.tab.clock.set_fixed_time(now)
+        await browser.tab.route("**/*", serve)
+        await browser.tab.goto("http://localhost/index.html#/snapshots/photos")
+        await browser.open_snapshot("before-cleanup", "Restore")
+        await browser.wait_for_text("was deployed by eve")
+        await browser.check_accessibility("restore-unrunnable")
+        assert "colla app install files --name photos" in await browser.accept_plan()
+        await browser.wait_for_text("Restored the data of photos")
+        await browser.open_snapshot("before-cleanup", "Restore")
+        await browser.tab.get_by_label("Keep the current program").check()
+        await browser.tab.locator(".confirm").get_by_text("stays stopped").wait_for(state="detached")
+        await browser.accept_plan()
+        await browser.wait_for_text("Restored photos to")
 
 
 async def test_the_dashboard_restores_exports_and_frees_snapshots(club: Club, tmp_path: Path) -> None:

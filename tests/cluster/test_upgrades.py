@@ -6,14 +6,20 @@ import asyncio
 import contextlib
 import json
 import sqlite3
-import subprocess
 import sys
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 
 import pytest
 from real_nodes import RealNode, everything
-from release_bundles import CONVERTS_AND_CRASHES, CONVERTS_FORMATS, CRASHES_ON_IMPORT, HANGS, derive_bundle
+from release_bundles import (
+    CONVERTS_AND_CRASHES,
+    CONVERTS_FORMATS,
+    CRASHES_ON_IMPORT,
+    HANGS,
+    derive_bundle,
+    use_account,
+)
 from virtual_machine import build_bundle
 from waiting import eventually
 from wiki_cluster import wiki_cluster
@@ -21,7 +27,7 @@ from wiki_cluster import wiki_cluster
 from colla.api.paths import VOLUMES_NAME
 from colla.api.upgrades import UpgradeStatus
 from colla.host.bundle import read_bundle_header
-from colla.host.installation import CURRENT, PREVIOUS, Installation, read_program_state
+from colla.host.installation import CURRENT, PREVIOUS, read_program_state
 from colla.model.errors import CollaError
 from colla.model.service import VolumeSpec
 from colla.node.storage.settings import SETTINGS_VERSION
@@ -34,15 +40,6 @@ pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, p
 @pytest.fixture(scope="module")
 def bundle(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return build_bundle(tmp_path_factory.mktemp("bundle") / "colla.sh")
-
-
-def use_account(node: RealNode, home: Path, bundle: Path | None) -> Installation:
-    """Let the node run in an account with this home directory, from the bundle or else from the checkout."""
-    node.prefix += ["env", f"HOME={home}", f"XDG_DATA_HOME={home}"]
-    if bundle is not None:
-        subprocess.run([*node.prefix, "sh", bundle], check=True, capture_output=True)
-        node.python = str(home / "colla-program" / CURRENT / "bin" / "python")
-    return Installation(home / "colla-program")
 
 
 async def wait_for_phase(node: RealNode, phase: str, version: str) -> UpgradeStatus:

@@ -62,6 +62,7 @@ PARTS: dict[str, tuple[str, ...]] = {
         "tests/cluster/test_upgrades_in_machine.py",
         "tests/unit/node/test_release_download.py",
     ),
+    "next-release": ("tests/cluster/test_next_release.py",),
     "platforms": (
         "tests/cluster/test_windows.py",
         "tests/cluster/test_macos_bundle.py",

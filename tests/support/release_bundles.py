@@ -8,13 +8,15 @@ import re
 import subprocess
 import sys
 import tarfile
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import pytest
+from real_nodes import RealNode
 
 from colla.host import distribution
 from colla.host.bundle import get_local_platform, read_bundle_header
+from colla.host.installation import CURRENT, Installation
 from colla.model.bundle_header import BundleHeader, format_bundle_header
 from colla.project.starter_apps import get_recipe_directory
 from colla.volume_format.rows import STORE_VERSION
@@ -67,8 +69,22 @@ def build_released_bundle(directory: Path) -> Path | None:
     return directory / "dist/released.sh"
 
 
+def use_account(node: RealNode, home: Path, bundle: Path | None) -> Installation:
+    """Let the node run in an account with this home directory, from the bundle or else from the checkout."""
+    node.prefix += ["env", f"HOME={home}", f"XDG_DATA_HOME={home}"]
+    if bundle is not None:
+        subprocess.run([*node.prefix, "sh", bundle], check=True, capture_output=True)
+        node.python = str(home / "colla-program" / CURRENT / "bin" / "python")
+    return Installation(home / "colla-program")
+
+
 def derive_bundle(
-    base: Path, target: Path, version: str, edits: Sequence[SourceEdit] = (), iroh_library: Path | None = None
+    base: Path,
+    target: Path,
+    version: str,
+    edits: Sequence[SourceEdit] = (),
+    iroh_library: Path | None = None,
+    new_files: Mapping[str, str] | None = None,
 ) -> Path:
     """Write a bundle that differs from `base` in its version and in edits to colla's sources.
 
@@ -76,12 +92,13 @@ def derive_bundle(
 
     Args:
         iroh_library: A replacement for iroh's shared library, such as one that trusts a stand-in relay.
+        new_files: The texts of further files, by their paths in the package.
     """
     content = base.read_bytes()
     archive_bytes, bundle_bytes = (found[1] for found in re.finditer(rb"tail -c (\d+ *) <", content[:8192]))
     script = content[: -int(archive_bytes)]
     archive = content[-int(archive_bytes) :]
-    sources = {".version": version}
+    sources = {".version": version, **(new_files or {})}
     edited = {name for name, _, _ in edits}
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
         package = next(member.name for member in tar if member.name.endswith("/site-packages/colla"))

@@ -207,6 +207,17 @@ class WikiCluster:
             self._gateways.pop(at.process, None)  # After an upgrade, the same process has another port.
             return GatewayResponse(0, repr(error))
 
+    async def open_session(self, at: RealNode, name: str) -> aiohttp.ClientSession:
+        """Return a new session with cookies, whose paths lead to a service through the gateway of `at`."""
+        gateway = (await at.ask(lambda client: client.get_node())).gateway
+        return aiohttp.ClientSession(
+            f"http://{gateway}",
+            headers={"Host": f"{name}.localhost"},
+            connector=self._browsers[at.name].connector,
+            connector_owner=False,
+            cookie_jar=aiohttp.CookieJar(unsafe=True),
+        )
+
     async def download_checksum(self, at: RealNode, path: str, name: str = "wiki") -> str:
         """Download a binary file through a gateway that `ask` has used, and return its SHA-256."""
         url = f"http://{self._gateways[at.process]}{path}"

@@ -45,6 +45,7 @@ const labels = {
     clone: (name, time) => `Run the state from ${time} as a private copy, ${name}?`,
   },
   canUndo: 'The app restarts. Its current data becomes a snapshot, so you can undo this.',
+  canUndoStopped: 'Its current data becomes a snapshot, so you can undo this.',
   changes: (changes, hasVolume) => `This ${hasVolume ? 'also ' : ''}changes ${list(changes)}.`,
   noChanges: hasVolume => hasVolume ? 'Only its data changes.' : 'Nothing would change.',
   trust: node => `It comes from ${node}, another member’s node. Continue only if you trust it.`,
@@ -213,6 +214,8 @@ export function UndoButton({ snapshot, actions }) {
     ${isOpen && html`<${RestorePrompt} close=${() => setOpen(false)} ...${{ snapshot, node, actions }} />`}`
 }
 
+const isLeftStopped = ({ findings }) => findings.some(({ code }) => code === 'program_unrunnable')
+
 /** Shows what the restore from `node` would do, and asks for confirmation. */
 function RestorePrompt({ snapshot, node, clone = false, fuller, actions, close }) {
   const [loaded, setLoaded] = useState({})
@@ -233,9 +236,8 @@ function RestorePrompt({ snapshot, node, clone = false, fuller, actions, close }
   const advice = fuller && labels.fuller(fuller)
   const restore = async () => {
     const response = await post('restore')
-    const isStopped = response.findings.some(({ code }) => code === 'program_unrunnable')
     const describeRunning = clone ? labels.cloned : labels.restored
-    const message = (isStopped ? labels.stopped : describeRunning)(response.service, time)
+    const message = (isLeftStopped(response) ? labels.stopped : describeRunning)(response.service, time)
     const detail = joinSentences(labels.broughtBack({ ...snapshot, key_count: response.key_count }), advice)
     return { ...response, message, detail, isPartial: !!advice }
   }
@@ -243,7 +245,7 @@ function RestorePrompt({ snapshot, node, clone = false, fuller, actions, close }
   const { has_volume } = snapshot
   const effects = plan.action === 'in_place' && joinSentences(
     plan.changes.length ? labels.changes(plan.changes, has_volume) : labels.noChanges(has_volume),
-    has_volume && labels.canUndo)
+    has_volume && (isLeftStopped(plan) ? labels.canUndoStopped : labels.canUndo))
   const notes =
     [effects, !plan.is_own_node && labels.trust(plan.node), advice, ...plan.findings.map(describeFinding)]
   return html`<div class="confirm" role="group" aria-label=${question}>
