@@ -208,7 +208,7 @@ async def test_a_restore_keeps_the_current_program_only_if_that_is_chosen() -> N
     now = datetime(2026, 6, 20, 15, 30).astimezone()
     cause = "No node can run the program of snapshot 5f3a9c01d2, because it is built for Python 3.11."
     stopped = warn_about_unrunnable("photos", cause, SettingOrigins(app=AppOrigin("files")))
-    current = f"{cause} The current program (version 7) was deployed by eve."
+    current = "The current program (version 7) was deployed by eve."
     responses = {
         "/api/status": {"node": {"group_name": "family", "version": "1"}, "services": []},
         "/api/events": {"events": []},

@@ -179,7 +179,7 @@ class RestorePlan(msgspec.Struct, frozen=True):
         changes: What else than data changes in place, as phrases such as "the secret TOKEN".
         findings: What will not be restored.
         current_program: If no node can run the snapshot's program but one can run the current one, sentences
-            that say so and name who deployed it. Show them before asking for `keep_program`.
+            that say who deployed that. Show them before asking for `keep_program`.
     """
 
     service: str

@@ -125,7 +125,7 @@ async def _restore_snapshot(
     plan = await client.plan_restore(snapshot, node=node, clone=clone, name=clone_name)
     keep = False
     if plan.current_program and out.can_ask and not yes:
-        out.note(plan.current_program)
+        out.note(f"No node can run the program of that snapshot. {plan.current_program}")
         keep = out.ask_yes_no("Keep the current program? Otherwise the service stays stopped.", default=False)
     if keep:
         plan = await client.plan_restore(snapshot, node=node, clone=clone, name=clone_name, keep_program=True)

@@ -167,7 +167,7 @@ def _check_runnable(call: ApiCall[SnapshotRestoreRequest], prepared: PreparedRes
     cause = describe_unrunnable(f"snapshot {prepared.row.short_id}", program)
     if service is not None and not is_unrunnable(call.core, service.specification):
         prepared.current_program = (
-            f"{cause} {describe_current_program(call.core, service)} "
+            f"{describe_current_program(call.core, service)} "
             "Keep it only if you trust that version, because it gets the restored data and secrets."
         )
     if prepared.current_program and call.body.keep_program:
