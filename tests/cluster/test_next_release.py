@@ -130,7 +130,7 @@ async def run_with_one_new_node(group: UpgradingGroup, release: Path) -> dict[st
         for app in APPS:
             await resize(group, old, app, 2)
             await resize(group, new, app, 3)
-        states = await take_snapshots(group, new, "one-new")
+        states = await take_snapshots(group, old, "one-new")
     async with group.step("the apps get packages for the new Python, and the second node upgrades"):
         said = await second.run_colla("upgrade", "--accept", code=FAILURE)
         assert all(word in said.text for word in (*COMPILED, "colla app upgrade"))
@@ -152,6 +152,7 @@ async def use_new_settings(group: UpgradingGroup) -> None:
         await group.cluster.wait_for_volume(
             old, lambda volume: volume.primary in (new.name, second.name), app
         )
+        assert (await group.cluster.ask(old, "GET", "/", app)).status == 503, "the old node admits nobody"
     await group.call(new, "POST", "scrubbing", {"is_on": True})
     await group.cluster.wait_for_volume(
         old, lambda volume: any("does not know" in replica.error for replica in volume.replicas), "calendar"
@@ -187,7 +188,7 @@ async def take_rights_away(group: UpgradingGroup) -> None:
 
 async def run_with_two_new_nodes(group: UpgradingGroup) -> dict[str, SavedState]:
     new, second, old = group.cluster.nodes
-    async with group.step("the wiki moves to the old node"):
+    async with group.step("the wiki moves to the old node, unless it is there"):
         if await group.find_primary("wiki") is not old:
             await new.run_colla("service", "move", "wiki", old.name)
     async with group.step("the new settings are used"):
@@ -222,50 +223,46 @@ async def supply_program(group: UpgradingGroup, service: str, said: CommandResul
     await group.run_online(node, *words, "--yes", *LONG_WAIT)
 
 
-async def restore(group: UpgradingGroup, snapshot: SnapshotInfo, holder: RealNode) -> set[str]:
-    """Restore a snapshot, keeping the current program if the command asks, and return the app's writes."""
-    node = group.cluster.nodes[0]
+async def restore(group: UpgradingGroup, snapshot: SnapshotInfo, *, from_primary: bool) -> None:
+    """Restore a snapshot, and keep the current program if the command asks."""
     app = snapshot.service
-    words = ("restore", f"{app}@{snapshot.id}", "--node", holder.name)
-    shown = await asyncio.to_thread(node.run_on_terminal, *words, keys="y\ny\n")
+    primary = await group.find_primary(app)
+    # Among the standbys, the last node is preferred, because it took its snapshots with the old release.
+    holder = max(snapshot.holders, key=lambda copy: ((copy.node == primary.name) == from_primary, copy.node))
+    words = ("restore", f"{app}@{snapshot.id}", "--node", holder.node)
+    shown = await asyncio.to_thread(group.cluster.nodes[0].run_on_terminal, *words, keys="y\ny\n")
     if snapshot.name:
+        assert (holder.node == primary.name) == from_primary
         is_unrunnable = app in COMPILED and snapshot.name in ("none-new", "one-new")
         assert ("was deployed by anna" in " ".join(shown.split())) == is_unrunnable
-    return await group.read_notes(node, app)
 
 
 async def restore_snapshots(group: UpgradingGroup, app: str, states: dict[str, SavedState]) -> None:
-    """Restore all snapshots of an app from a standby, and the named ones from the primary too."""
+    """Restore all snapshots of an app, and the named ones both from the primary and from a standby."""
     node = group.cluster.nodes[0]
     snapshots = (await node.ask(lambda client: client.list_snapshots(app))).snapshots
     named = [snapshot for snapshot in snapshots if snapshot.name]
     assert {f"{app}@{snapshot.name}" for snapshot in named} == {key for key in states if app in key}
     for snapshot in snapshots:
-        primary = await group.find_primary(app)
-        holders = [group.cluster.named(holder.node) for holder in snapshot.holders]
-        # The last node was the old one for the longest.
-        holder = max(holders, key=lambda holder: (holder is not primary, holder.name))
-        notes = await restore(group, snapshot, holder)
+        await restore(group, snapshot, from_primary=bool(snapshot.name))
         if snapshot.name:
-            assert holder is not primary
-            states[f"{app}@{snapshot.name}"].check(notes)
-        elif snapshot.reason != "diverged":
-            check_automatic_snapshot(group, snapshot, notes)
+            states[f"{app}@{snapshot.name}"].check(await group.read_notes(node, app))
+        elif earlier := list_earlier_writes(group, snapshot):
+            assert not earlier - await group.read_notes(node, app), f"{snapshot} lacks acknowledged writes"
+    if app == "wiki":
+        assert (await group.call(node, "GET", "services/wiki/next-settings"))["priority"] == 0
     for snapshot in reversed(named):
-        notes = await restore(group, snapshot, await group.find_primary(app))
-        states[f"{app}@{snapshot.name}"].check(notes)
+        await restore(group, snapshot, from_primary=False)
+        states[f"{app}@{snapshot.name}"].check(await group.read_notes(node, app))
     if app in NEW_SETTINGS:
         assert await group.call(node, "GET", f"services/{app}/next-settings") == NEW_SETTINGS[app]
     print(f"{len(snapshots)} snapshots of {app} were restored.")
 
 
-def check_automatic_snapshot(group: UpgradingGroup, snapshot: SnapshotInfo, notes: set[str]) -> None:
-    """Check that it has the writes that were acknowledged before its last one."""
+def list_earlier_writes(group: UpgradingGroup, snapshot: SnapshotInfo) -> set[str]:
+    """Return the writes that were acknowledged before the last one in a snapshot was made."""
     until_s = snapshot.written_at_s - time.time() + time.monotonic()
-    earlier = {
-        attempt.note for attempt in group.list_acknowledged(snapshot.service) if attempt.at_s < until_s
-    }
-    assert not earlier - notes, f"{snapshot} lacks acknowledged writes"
+    return {attempt.note for attempt in group.list_acknowledged(snapshot.service) if attempt.at_s < until_s}
 
 
 def report_outages(group: UpgradingGroup) -> None:
@@ -304,8 +301,13 @@ async def upgrade_and_restore(group: UpgradingGroup, release: Path, repository: 
         group, "old-wiki", await first.run_colla("backup", "restore", "wiki", "--name", "old-wiki")
     )
     backup.check(await group.read_notes(first, "wiki", "old-wiki"))
+
+    async def is_safe() -> bool:
+        return (await first.run_colla("status", code=None)).stdout.count("safe if a computer fails") == 4
+
+    await eventually(is_safe, "each app has a spare again")
     for node in group.cluster.nodes:
-        assert not re.findall(r".*(?:Traceback|malformed).*", node.log_tail(10**6))
+        assert not re.findall(r".*(?:Traceback|malformed|records_rejected).*", node.log_tail(10**6))
 
 
 async def test_the_first_upgrade_loses_nothing_and_stops_nothing(
