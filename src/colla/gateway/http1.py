@@ -33,6 +33,8 @@ CACHED_HEAD_BYTES_MAX = 2048
 """The size up to which a response head is cached."""
 
 SAFE_METHODS = frozenset(("GET", "HEAD", "OPTIONS", "PROPFIND", "REPORT"))
+RESUMABLE_UPLOAD_HEADER = "upload-offset"
+"""Marks a tus upload (https://tus.io/protocols/resumable-upload), whose server keeps an incomplete body."""
 NOT_DELIVERED = b"COLLA/1 not delivered" + HEAD_END
 """The last bytes on a stream with delivery reports: no request after the last response reached the replica.
 

@@ -6,17 +6,21 @@ Invariant: the end of a streamed body is kept back if its client has left.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable
 
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
 from colla.gateway.error_pages import GatewayErrorPage, GatewayRejectionError
+from colla.gateway.http1 import RESUMABLE_UPLOAD_HEADER
 from colla.gateway.upstream_attempt import BodyUploader, UploadFailedError
 from colla.platforms.local_sockets import has_peer_closed
 
 REQUEST_BUFFER_BYTES_MAX = 256 * 1024
 """Request bodies up to this size are buffered, so that they can be retried. Larger ones are streamed."""
+STREAM_AFTER_S = 2.0
+"""A body without a length that is still incomplete after this time is streamed, however small it is."""
 CLIENT_READ_TIMEOUT_S = 60.0
 """How long a client may pause while it sends a request body."""
 
@@ -24,8 +28,8 @@ CLIENT_READ_TIMEOUT_S = 60.0
 async def read_request_body(request: web.BaseRequest) -> tuple[bytes, BodyUploader | None, tuple[str, str]]:
     """Read a client's request body into memory if it is small, or prepare to stream it if it is large.
 
-    The limit is `REQUEST_BUFFER_BYTES_MAX`. This first replies to `Expect: 100-continue`, if the client sent
-    it.
+    The limit is `REQUEST_BUFFER_BYTES_MAX`. A resumable upload is always streamed, and so is a body without a
+    length after `STREAM_AFTER_S`. This first replies to `Expect: 100-continue`, if the client sent it.
 
     Returns:
         The body (empty if streamed), a function that streams it (None if it is in memory), and the
@@ -38,16 +42,27 @@ async def read_request_body(request: web.BaseRequest) -> tuple[bytes, BodyUpload
     await _handle_expect(request)
     declared = request.headers.get("Content-Length")
     length = int(declared) if declared is not None else None
-    if length is not None and length > REQUEST_BUFFER_BYTES_MAX:
-        return b"", _make_uploader(request, [], length), ("Content-Length", str(length))
     chunks: list[bytes] = []
-    size = 0
+    is_large = length is not None and length > REQUEST_BUFFER_BYTES_MAX
+    if not is_large and RESUMABLE_UPLOAD_HEADER not in request.headers:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(STREAM_AFTER_S if length is None else None):
+                if await _buffer_body(request, chunks):
+                    body = b"".join(chunks)
+                    return body, None, ("Content-Length", str(len(body)))
+    framing = ("Transfer-Encoding", "chunked") if length is None else ("Content-Length", str(length))
+    return b"", _make_uploader(request, chunks, length), framing
+
+
+async def _buffer_body(request: web.BaseRequest, chunks: list[bytes]) -> bool:
+    """Append the body to `chunks`, and return whether it ended within `REQUEST_BUFFER_BYTES_MAX`."""
+    size_bytes = 0
     while chunk := await _read_chunk(request):
         chunks.append(chunk)
-        size += len(chunk)
-        if size > REQUEST_BUFFER_BYTES_MAX:
-            return b"", _make_uploader(request, chunks, None), ("Transfer-Encoding", "chunked")
-    return b"".join(chunks), None, ("Content-Length", str(size))
+        size_bytes += len(chunk)
+        if size_bytes > REQUEST_BUFFER_BYTES_MAX:
+            return False
+    return True
 
 
 async def _handle_expect(request: web.BaseRequest) -> None:

@@ -137,6 +137,10 @@ def put(size_bytes: int) -> str:
     return f"PUT /f HTTP/1.1\r\nContent-Length: {size_bytes}"
 
 
+def resume(size_bytes: int, offset: int = 0) -> str:
+    return f"PATCH /f HTTP/1.1\r\nUpload-Offset: {offset}\r\nContent-Length: {size_bytes}"
+
+
 async def has_all(host: VolumeHost, content: bytes) -> bool:
     names = list(map(hash_block, blocks_of(content)))
     return not await host.volume_replica.run(lambda: host.volume_replica.store.chunks.find_missing(names))
@@ -166,6 +170,54 @@ async def test_chunked_body_is_precopied_while_it_passes(
     await client.write(rest)
     await eventually(lambda: program.ingest.lag_since_s < math.inf)
     await eventually(lambda: has_all(b, FILM))
+    await client.abort()
+
+
+@pytest.mark.parametrize("is_anonymous", [False, True])
+async def test_resumable_upload_is_precopied_while_it_passes(group: Group, is_anonymous: bool) -> None:
+    program, _, b = group
+    program.is_anonymous = is_anonymous
+    client = await program.send(resume(len(FILM)), FILM[:200_000])
+    assert program.connections[-1].incoming.buffer.endswith(FILM[:200_000])
+    await client.abort()
+    client = await program.send(resume(len(FILM) - 200_000, 200_000))
+    receiving = asyncio.ensure_future(program.receive_body(FILM[-20:]))
+    await client.write(FILM[200_000:])
+    assert await receiving == FILM[200_000:] and not program.ingest.volume_replica.spools
+    await eventually(lambda: has_all(b, FILM[: 3 * BLOCK_BYTES] + FILM[4 * BLOCK_BYTES :]))
+    await client.abort()
+
+
+async def test_upload_of_a_range_is_spooled(group: Group) -> None:
+    program, _, _ = group
+    client = await program.send(f"{put(len(FILM))}\r\nContent-Range: bytes 1-1500000/*", FILM[:-1])
+    assert len(program.connections) == 1 and not program.connections[0].incoming.buffer
+    await client.abort()
+
+
+@pytest.mark.parametrize("short", ["volume", "primary", "standbys"])
+async def test_resumable_upload_is_refused_at_its_head_unless_it_fits(group: Group, short: str) -> None:
+    program, a, _ = group
+    if short == "volume":
+        a.bytes_max = 20_000_000
+    elif short == "primary":
+        a.contributed_bytes = 20_000_000
+        await a.data.budget.measure_usage()
+    else:
+        a.volume_replica.room.get_quorum_room = lambda: 20_000_000
+    client = await program.send(resume(30_000_000))
+    assert (await client.read(999)).startswith(b"HTTP/1.1 507")
+    assert len(program.connections) == 1 and not program.connections[0].incoming.buffer
+
+
+async def test_resumable_upload_may_fill_the_volume(group: Group) -> None:
+    program, a, _ = group
+    a.bytes_max = 350_000
+    client = await program.send(resume(300_000), FILM[:200_000])
+    await program.receive_body(FILM[199_980:200_000])
+    await program.sidecar.commit(*file(b"film", FILM[:200_000]))
+    await client.write(FILM[200_000:300_000])
+    assert program.connections[-1].incoming.buffer == FILM[200_000:300_000]
     await client.abort()
 
 
@@ -538,10 +590,12 @@ async def has_snapshot(host: VolumeHost) -> bool:
     return any(entry.reason == "manual" for entry in host.data.get_history(SERVICE).entries)
 
 
-async def upload(program: ProxiedProgram, content: bytes, *, is_chunked: bool = False) -> None:
+async def upload(program: ProxiedProgram, content: bytes, kind: str = "plain") -> None:
     """Send a body, which the program reads completely and does not write."""
     count = len(program.connections)
-    client = await program.send(CHUNKED_PUT if is_chunked else put(len(content)))
+    is_chunked = kind == "chunked"
+    heads = {"plain": put(len(content)), "chunked": CHUNKED_PUT, "resumable": resume(len(content))}
+    client = await program.send(heads[kind])
 
     async def send() -> None:
         for block in blocks_of(content):
@@ -558,17 +612,17 @@ async def upload(program: ProxiedProgram, content: bytes, *, is_chunked: bool = 
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("is_chunked", [False, True])
+@pytest.mark.parametrize("kind", ["plain", "chunked", "resumable"])
 @pytest.mark.parametrize("who", ["primary", "standby"])
 async def test_snapshot_gives_way_to_an_anonymous_body_only_when_it_is_written(
-    group: Group, who: str, is_chunked: bool
+    group: Group, who: str, kind: str
 ) -> None:
     program, a, b = group
     tight = a if who == "primary" else b
     await keep_snapshot(group, tight, 1_000_000)
     program.is_anonymous = True
     content = randbytes(3_000_000)
-    await upload(program, content, is_chunked=is_chunked)
+    await upload(program, content, kind)
     assert await has_snapshot(tight)
     await program.sidecar.commit(*file(b"film", content))
     await a.wait_replicated_to(b)
@@ -595,16 +649,16 @@ async def test_anonymous_body_gives_way_to_a_neighbor_before_a_snapshot_does(gro
     await stalled.abort()
 
 
-@pytest.mark.parametrize("is_chunked", [False, True])
+@pytest.mark.parametrize("kind", ["plain", "chunked", "resumable"])
 async def test_anonymous_bodies_are_precopied_up_to_a_bound_on_what_is_not_written(
-    group: Group, monkeypatch: pytest.MonkeyPatch, is_chunked: bool
+    group: Group, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     program, a, b = group
     monkeypatch.setattr(chunk_transfer, "ANONYMOUS_BYTES_MAX", 16 * BLOCK_BYTES)
     program.is_anonymous = True
 
     async def is_precopied(content: bytes) -> bool:
-        await upload(program, content, is_chunked=is_chunked)
+        await upload(program, content, kind)
         return await has_all(b, content)
 
     contents = [randbytes(8 * BLOCK_BYTES) for _ in range(6)]
@@ -617,7 +671,7 @@ async def test_anonymous_bodies_are_precopied_up_to_a_bound_on_what_is_not_writt
     assert await is_precopied(contents[4])
     program.is_anonymous = True
     monkeypatch.setattr(chunk_transfer, "ANONYMOUS_STAGED_S", 0)
-    await upload(program, contents[5], is_chunked=is_chunked)
+    await upload(program, contents[5], kind)
     assert len(a.data.get_chunk_transfer(SERVICE)._anonymous_chunks) <= 8
 
 

@@ -6,7 +6,8 @@ chunks that the standbys already have. It makes no difference how the program bu
 
 A body of known length is first spooled to disk, as nginx does, and the program gets it only when the pre-copy
 is done. Until then the volume does not change, so other requests do not wait for the upload (decision 0049).
-A chunked body may be an endless stream, so it is passed on as it arrives.
+A chunked body may be an endless stream, so it is passed on as it arrives. So is a resumable upload, because
+its client continues from what the program has received.
 
 Invariants:
 - The program receives exactly the client's body. A wrong guess about the files only wastes bandwidth.
@@ -34,7 +35,7 @@ from collections.abc import Awaitable, Callable, Hashable
 from functools import partial
 
 from colla.fair_pool import widen_address
-from colla.gateway.http1 import SAFE_METHODS, ChunkedDecoder
+from colla.gateway.http1 import RESUMABLE_UPLOAD_HEADER, SAFE_METHODS, ChunkedDecoder
 from colla.gateway.identity_proxy import RequestRejectedError, RequestSummary
 from colla.gateway.interface import ByteStream
 from colla.gateway.output_gate import ReplicationWaiter
@@ -107,7 +108,9 @@ class BlockExtractor:
         elif request.method == "PUT":
             self._is_file = True
         # A resumed upload (tus, or a range) may start in the middle of a block.
-        offset = re.search(r"\d{1,18}", headers.get("upload-offset") or headers.get("content-range", ""))
+        offset = re.search(
+            r"\d{1,18}", headers.get(RESUMABLE_UPLOAD_HEADER) or headers.get("content-range", "")
+        )
         self._skip_bytes = -int(offset[0]) % BLOCK_BYTES if offset and not boundary else 0
 
     def feed(self, data: bytes, *, is_last: bool) -> list[bytes]:
@@ -250,6 +253,8 @@ class VolumeRequestPolicy:
         if is_small and _is_room_ready(self._ingest, request.length):
             self._is_small_write = request.method not in SAFE_METHODS
             return None
+        if any(name.lower() == RESUMABLE_UPLOAD_HEADER for name, _ in request.headers):
+            return ResumableUpload(request, self._ingest, self._transfer, self.connect, is_anonymous)
         client = (self._gateway, _find_visitor_network(request))
         return SpooledUpload(request, self._ingest, self._transfer, self.connect, is_anonymous, client)
 
@@ -437,6 +442,7 @@ class StreamedUpload:
         self._connect = connect
         self._extractor: BlockExtractor | None = BlockExtractor(request)
         self._chunks = ChunkedDecoder()
+        self._length = request.length or 0
         self._program: ByteStream | None = None
         self._is_connected = asyncio.Event()
         """Set when `_program` is set, or when the stream has ended without a connection."""
@@ -462,15 +468,23 @@ class StreamedUpload:
         content = self._chunks.feed(data)
         self._received_bytes += len(content)
         # The length is unknown, and the program may not keep a stream, so only a full volume refuses it.
-        await self._check_room(min(self._received_bytes, STEP_BYTES), content)
-        if not await _make_node_room(self._ingest, min(self._received_bytes, STEP_BYTES), self._is_anonymous):
+        await self._require_room(min(self._received_bytes, STEP_BYTES), content)
+        await self._stream(data, content, is_last=self._chunks.done)
+
+    async def _require_room(self, size_bytes: int, content: bytes) -> None:
+        """Raise a 507 unless the volume and its nodes can take `size_bytes` more. `content` comes next."""
+        await self._check_room(size_bytes, content)
+        if not await _make_node_room(self._ingest, size_bytes, self._is_anonymous):
             raise _disk_full_error(self._is_anonymous)
+
+    async def _stream(self, data: bytes, content: bytes, *, is_last: bool) -> None:
+        """Pre-copy `content`, and give the program `data`, which is that content with its framing."""
         if self._received_bytes >= BULK_BYTES:
             self._ingest.on_large_body()
-        if self._received_bytes >= UPLOAD_BYTES_MIN or not self._chunks.done:
+        if self._received_bytes >= UPLOAD_BYTES_MIN or not is_last:
             # Other writes wait for this backlog, because the program gets the content at once.
-            await self._precopy(content, STREAMED_BACKLOG_S, is_last=self._chunks.done)
-        await self._deliver(data, pause_after_s=0.0, is_last=self._chunks.done)
+            await self._precopy(content, STREAMED_BACKLOG_S, is_last=is_last)
+        await self._deliver(data, pause_after_s=0.0, is_last=is_last)
 
     async def _check_room(self, body_bytes: int, content: bytes = b"") -> None:
         """Raise a 507 unless the body fits into the volume. `content` is the next part of the body."""
@@ -557,6 +571,30 @@ class StreamedUpload:
             await self._program.abort()
 
 
+class ResumableUpload(StreamedUpload):
+    """A `StreamedUpload` of a body of known length, which is refused at its head unless all of it fits."""
+
+    async def write(self, data: bytes) -> None:
+        if self._program is None:
+            head, _, data = data.partition(HEAD_END)
+            self._head = head + HEAD_END
+            await self._check_length()
+            await self._open(self._head)
+        # The client may never send the rest, so space is freed for only one step at a time.
+        await self._require_room(min(self._length - self._received_bytes, STEP_BYTES), data)
+        self._received_bytes += len(data)
+        await self._stream(data, data, is_last=self._received_bytes >= self._length)
+
+    async def _check_length(self) -> None:
+        """Raise a 507 unless the volume and its nodes have room for the whole body. Nothing gives way yet."""
+        await self._check_room(self._length)
+        volume_replica = self._ingest.volume_replica
+        if not await volume_replica.room.has_room(self._length):
+            if not self._is_anonymous:
+                volume_replica.budget.note_upload(volume_replica.service, self._length, has_room=False)
+            raise _disk_full_error(self._is_anonymous)
+
+
 class SpooledUpload(StreamedUpload):
     """A `ByteStream` that spools and pre-copies a request's body of known length before it passes it on.
 
@@ -577,7 +615,6 @@ class SpooledUpload(StreamedUpload):
         client: Hashable,
     ) -> None:
         super().__init__(request, ingest, transfer, connect, is_anonymous)
-        self._length = request.length or 0
         self._unwritten = bytearray()
         self._delivery: asyncio.Task[None] | None = None
         self._spool = Spool(client, self._evict, is_anonymous=is_anonymous)
