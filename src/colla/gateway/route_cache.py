@@ -284,8 +284,6 @@ def _encode_response_head(
         headers = [header for header in headers if header[0].lower() != "content-length"]
     elif method != "HEAD" and "content-length" not in names:
         headers.append(("Content-Length", str(body_bytes)))
-    if body_bytes and "content-type" not in names:
-        headers.append(("Content-Type", "application/octet-stream"))
     if "date" not in names:
         headers.append(("Date", formatdate(usegmt=True)))
     return encode_head(f"HTTP/1.1 {head.status} {head.reason}", headers, "utf-8")

@@ -43,7 +43,7 @@ class HttpRequestHead(NamedTuple):
 
 
 class HttpResponseHead(NamedTuple):
-    """A status line and its headers, decoded as UTF-8, or as Latin-1 if they are not valid UTF-8."""
+    """A status line and its headers, decoded as UTF-8. Other bytes become surrogate escapes."""
 
     version: str
     status: int
@@ -73,11 +73,7 @@ def parse_response_head(raw: bytes) -> HttpResponseHead:
     Raises:
         MalformedHeadError: The head is malformed or has more than `HEADERS_MAX` headers.
     """
-    raw = _validate(raw, _RESPONSE)
-    try:
-        text = raw.decode()
-    except UnicodeDecodeError:
-        text = raw.decode("latin-1")
+    text = _validate(raw, _RESPONSE).decode("utf-8", "surrogateescape")
     status_line, headers = split_head(text)
     version, status, *reason = status_line.split(" ", 2)
     return HttpResponseHead(version, int(status), "".join(reason), headers)

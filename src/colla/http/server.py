@@ -7,6 +7,7 @@ Invariants:
 - A response that aiohttp generates consists of fixed text.
 - An unexpected exception is logged with its type and traceback, but without a message that a library or
   Python built from its input.
+- No part of one request appears in another.
 """
 
 from __future__ import annotations
@@ -24,6 +25,15 @@ from colla.tasks import describe_error, format_traceback
 log = logging.getLogger(__name__)
 
 HEADER_TOO_LONG = "A request header is too long. In a browser, delete this site's cookies and reload."
+
+
+def must_close_after(request: web.BaseRequest) -> bool:
+    """Return whether the request must be the last one on its connection, because it may have trailers.
+
+    aiohttp's parser makes the last trailer a header of the next request, which behind a proxy may be another
+    visitor's.
+    """
+    return "Transfer-Encoding" in request.headers
 
 
 class _RedactingHandler(web.RequestHandler):
@@ -67,6 +77,8 @@ class _RedactingHandler(web.RequestHandler):
     ) -> tuple[web.StreamResponse, bool]:
         if isinstance(resp, web.HTTPError):
             resp.text = f"{resp.status}: {HTTPStatus(resp.status).phrase}"
+        if must_close_after(request):
+            resp.force_close()
         return await super().finish_response(request, resp, start_time)
 
 

@@ -142,7 +142,7 @@ def test_response_heads_are_parsed():
     assert not parse_head(b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\nConnection: close", "GET").reusable
     assert parse_head(b"HTTP/1.1 200 OK", "GET").framing is BodyFraming.UNTIL_CLOSE
     assert parse_head(b"HTTP/1.1 200 OK\r\nContent-Length: 9", "HEAD").framing is BodyFraming.NONE
-    assert parse_head(b"HTTP/1.1 200 OK\r\nX: \xff", "GET").headers == [("X", "ÿ")]
+    assert parse_head(b"HTTP/1.1 200 OK\r\nX: \xff", "GET").headers == [("X", "\udcff")]
 
 
 async def test_unbounded_heads_lines_and_interim_responses_are_rejected():

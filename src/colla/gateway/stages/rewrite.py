@@ -7,6 +7,7 @@ program's own URLs.
 Invariants:
 - A truncated response is never ended cleanly, so the client cannot mistake it for a complete one.
 - A slow client causes backpressure on the replica instead of filling memory.
+- A response has a Content-Type only if the replica sent one.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import asyncio
 from collections import deque
 from typing import Any, cast
 
-from aiohttp import web
+from aiohttp import HttpVersion11, web
 
 from colla.gateway.http1 import Headers
 from colla.gateway.interface import ByteStream
@@ -25,6 +26,8 @@ from colla.gateway.request_counts import GatewayStats
 from colla.gateway.stages.forward import ReplicaResponse
 from colla.gateway.upstream_attempt import AttemptPhase, UpstreamAttempt
 from colla.gateway.url_rewrite import UrlRewriter
+from colla.http.head import encode_head
+from colla.http.server import must_close_after
 from colla.tasks import TaskScope
 
 CLIENT_WRITE_TIMEOUT_S = 120.0
@@ -32,6 +35,38 @@ CLIENT_WRITE_TIMEOUT_S = 120.0
 WEBSOCKET_BUFFER_BYTES_MAX = 256 * 1024
 """The most data from a WebSocket client that is buffered while the replica is not reading."""
 CHUNK_BYTES = 64 * 1024
+
+
+class _RelayedResponse(web.StreamResponse):
+    """A response whose head stays as the replica sent it, where aiohttp would change it."""
+
+    async def _prepare_headers(self) -> None:
+        assert self._req is not None
+        has_type = "Content-Type" in self.headers
+        ends_at_close = self._req.version < HttpVersion11 and self.content_length is None
+        if ends_at_close or must_close_after(self._req):
+            self.force_close()
+        await super()._prepare_headers()
+        if not has_type:  # aiohttp's default makes a browser download a page.
+            self.headers.pop("Content-Type", None)
+
+    async def _write_headers(self) -> None:
+        if self.reason.isascii() and all(value.isascii() for value in self.headers.values()):
+            await super()._write_headers()
+            return
+        # aiohttp writes only UTF-8, but Node.js and WSGI servers send Latin-1.
+        request = self._req
+        assert request is not None
+        if request.transport is None:
+            raise ConnectionResetError("the client has left")
+        status_line = f"HTTP/{request.version.major}.{request.version.minor} {self.status} {self.reason}"
+        head = encode_head(status_line, self.headers.items(), "utf-8")
+        request.transport.write(head)
+        request.writer.output_size += len(head)
+
+
+class _BufferedResponse(_RelayedResponse, web.Response):
+    """A relayed response whose whole body is in memory."""
 
 
 async def rewrite_response(
@@ -72,10 +107,10 @@ async def _relay_response(
         body = page(attempt.body, last=True) if page else attempt.body
         # Release the replica first, so that a slow client cannot occupy it.
         attempt.close()
-        return web.Response(status=head.status, reason=head.reason, headers=headers, body=body)
+        return _BufferedResponse(status=head.status, reason=head.reason, headers=headers, body=body)
     if head.status == 101:
         return await _relay_websocket(request, attempt, headers)
-    response = web.StreamResponse(status=head.status, reason=head.reason, headers=headers)
+    response = _RelayedResponse(status=head.status, reason=head.reason, headers=headers)
     try:
         await response.prepare(request)
         if not request.content.at_eof():
@@ -106,7 +141,7 @@ async def _write(request: web.BaseRequest, response: web.StreamResponse, chunk: 
         raise ConnectionResetError("the client stopped reading") from None
 
 
-class _UpgradeResponse(web.StreamResponse):
+class _UpgradeResponse(_RelayedResponse):
     """A 101 response. Raw bytes follow it, so aiohttp must not add framing."""
 
     _length_check = False

@@ -124,9 +124,18 @@ def build_config(fds: Sequence[int], certificates: Sequence[ServedCertificate], 
     }
     location = {"Location": ["https://{http.request.host}{http.request.uri}"]}
     redirect = {"handler": "static_response", "status_code": 308, "headers": location, "close": True}
+    # Caddy has no option against guessing a missing Content-Type, but guesses none for an encoded body.
+    untyped = {
+        "require": {
+            "status_code": [2, 301, 302, 303, 307, 308, 4, 5],
+            "headers": {"Content-Type": None, "Content-Encoding": None},
+        },
+        "set": {"Content-Encoding": ["identity"]},
+    }
     proxy = {
         "handler": "reverse_proxy",
         "upstreams": [{"dial": f"unix/{PROXY_SOCKET}"}],
+        "headers": {"response": untyped},
         # Caddy must close an idle connection before the node does, or a request could be lost in between.
         "transport": {"protocol": "http", "compression": False, "keep_alive": {"idle_timeout": "8s"}},
         "stream_close_delay": "24h",  # Otherwise each new certificate would close all WebSockets.
