@@ -94,7 +94,11 @@ PARTS: dict[str, tuple[str, ...]] = {
         "tests/scenarios/test_laptops.py",
     ),
     "phones": ("tests/cluster/test_phones.py", "tests/cluster/test_own_login_setup.py"),
-    "clients": ("tests/cluster/test_real_clients.py", "tests/cluster/test_actual_budget.py"),
+    "clients": (
+        "tests/cluster/test_real_clients.py",
+        "tests/cluster/test_actual_budget.py",
+        "tests/cluster/test_caddy_comparison.py",
+    ),
     "monitoring": (
         "tests/cluster/test_alerts.py",
         "tests/cluster/test_metrics.py",
