@@ -625,10 +625,17 @@ class _HedgedRequest:
         elif self._located.stateful:
             if not self._request.replayable and any(attempt.sent for attempt in self._attempts):
                 kind = "interrupted"
-            elif not any(attempt.phase is AttemptPhase.SENT for attempt in self._attempts):
+            elif not any(map(_has_reached_program, self._attempts)):
                 # The only replica is down or is not primary. The service's state says which.
                 kind = "no_replica"
         return UpstreamError(kind, self._located, list(dict.fromkeys(map(_describe_failure, self._attempts))))
+
+
+def _has_reached_program(attempt: UpstreamAttempt) -> bool:
+    """Return whether a replica is working on the request, or has sent an invalid response."""
+    failure = attempt.failure
+    has_bad_response = isinstance(failure, BadResponseError) and failure.received_bytes
+    return has_bad_response or attempt.phase is AttemptPhase.SENT
 
 
 def _choose_sticky(

@@ -93,3 +93,11 @@ async def test_when_a_slow_body_begins_to_reach_the_program(access, group, heade
     assert (await client.read_head("POST")).status == 200 and await client.read_body() == PAGE * 10
     assert delays_s == [pytest.approx(delay_s, abs=0.1)]
     await client.stream.abort()
+
+
+@pytest.mark.parametrize("stateful", [False, True])
+async def test_a_malformed_response_is_not_reported_as_a_missing_replica(access, group, stateful):
+    await add_program(group, RESPONSES["length-and-chunks"])
+    group.locate_only(*group.replicas, sticky=True, stateful=stateful)
+    async with access.ask() as response:
+        assert response.status == 502 and "both Content-Length and" in await response.text()
