@@ -13,7 +13,7 @@ import socket
 import sqlite3
 import textwrap
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
@@ -29,6 +29,8 @@ from colla.environments.protocol import ReplicaExit
 from colla.environments.runtime import ReplicaRecord, RuntimeDirectory, list_process_tree, remove_tree
 from colla.model.service import ResourceLimits, VolumeSpec
 
+DeployedFiles = Mapping[str, bytes | Path]
+"""The content of each file, or the target of a symlink."""
 SCRIPTABLE_PROGRAM = """
 import json, mmap, os, random, signal, socket, sqlite3, time, traceback
 from pathlib import Path
@@ -70,14 +72,14 @@ class CapturedProgram:
         self._runtime = RuntimeDirectory(directory / "run")
         self._runs = False
 
-    def start(self, deployed: dict[str, bytes] | None = None, **settings: Any) -> None:
+    def start(self, deployed: DeployedFiles | None = None, **settings: Any) -> None:
         """Call `launch`, connect the node, and wait until the program runs."""
         self.launch(deployed, **settings)
         self.node.connect(str(self.place.capture_socket))
         self.do("")
 
     def launch(
-        self, deployed: dict[str, bytes] | None = None, memory_bytes: int = 1 << 30, **volume: Any
+        self, deployed: DeployedFiles | None = None, memory_bytes: int = 1 << 30, **volume: Any
     ) -> None:
         store = self.node.begin_mount(is_failover=self._has_died) if isinstance(self.node, StoreNode) else ""
         self._has_died = False
@@ -85,8 +87,11 @@ class CapturedProgram:
         remove_tree(artifact)
         for name, content in {"obedient.py": SCRIPTABLE_PROGRAM.encode(), **(deployed or {})}.items():
             (artifact / name).parent.mkdir(parents=True, exist_ok=True)
-            (artifact / name).write_bytes(content)
-            (artifact / name).chmod(0o444)
+            if isinstance(content, Path):
+                (artifact / name).symlink_to(content)
+            else:
+                (artifact / name).write_bytes(content)
+                (artifact / name).chmod(0o444)
         self.spec = make_replica_spec(
             artifact,
             command=("python3", "-S", "obedient.py"),

@@ -1,7 +1,7 @@
 """Adds seeds and deployed files to a volume before its program starts.
 
-The work is proportional to the deployment and not to the volume, and what is unchanged is not written.
-Nothing else runs at the same time.
+The work is proportional to the deployed files that belong in the volume, and what is unchanged is not
+written. Nothing else runs at the same time.
 
 If a program persists data inside its own directory, code and data are mixed. `DEPLOY_MANIFEST`, which is part
 of the volume, records the files that deployments installed. Each file is then merged the way dpkg treats
@@ -68,6 +68,8 @@ def add_initial_files(
     seeds: dict[str, str],
     artifact: str | None,
     on_progress: Callable[[], None] = lambda: None,
+    *,
+    copies_program: bool = False,
 ) -> list[bytes]:
     """Make a volume's directories ready for its program. Raises `OSError`.
 
@@ -76,6 +78,8 @@ def add_initial_files(
         seeds: Maps a persistent directory to the host directory that initializes it if it is new.
         artifact: The directory with the deployed files to merge into the volume, if any.
         on_progress: Called after each file, and after each MiB of a copy.
+        copies_program: Whether the deployed files outside the persistent directories are needed too.
+            Otherwise they are not read, and an earlier copy of them is removed.
 
     Returns:
         The deployed paths that were not installed because the program has changed them.
@@ -88,7 +92,7 @@ def add_initial_files(
         if artifact is None:
             return []
         with contextlib.closing(FileTree(artifact)) as deployed:
-            return installer.merge(deployed)
+            return installer.merge(deployed, [APP.encode()] if copies_program else scope.directories)
 
 
 def describe_conflicts(conflicts: Sequence[bytes]) -> str:
@@ -122,16 +126,18 @@ class _Installer:
             for path, _ in source.walk():
                 self._copy(source, path, directory + b"/" + path)
 
-    def merge(self, deployed: FileTree) -> list[bytes]:
-        """Apply the table in this module's description, and return the conflicts."""
+    def merge(self, deployed: FileTree, directories: Collection[bytes]) -> list[bytes]:
+        """Apply the table in this module's description to `directories`, and return the conflicts."""
         manifest = self._read_deploy_manifest()
         installed = dict(manifest or {})
         conflicts = []
         copied = set()
         wanted = {}
-        for path, _ in deployed.walk():
-            wanted[APP_PREFIX + path] = _fingerprint(deployed, path)
-            self._on_progress()
+        for directory in sorted(directories):
+            top, _slash, below = directory.partition(b"/")
+            for path, _ in deployed.walk(below) if top == APP.encode() else ():
+                wanted[APP_PREFIX + path] = _fingerprint(deployed, path)
+                self._on_progress()
         self.remove_strays(APP.encode(), wanted)
         if APP.encode() in self._scope.directories:
             self._remove_obsolete(wanted, installed)

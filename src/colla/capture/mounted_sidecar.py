@@ -193,6 +193,7 @@ class MountedSidecar:
             seeds,
             self._config.get("artifact"),
             report_progress,
+            copies_program=self._config.get("copies_program", False),
         )
         self._remark = describe_conflicts(conflicts)
 

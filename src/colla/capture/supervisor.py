@@ -77,7 +77,9 @@ class SidecarConfig(TypedDict):
     seeds: NotRequired[dict[str, str]]
     """Maps a persistent directory to a host directory that initializes it if the volume lacks it."""
     artifact: NotRequired[str]
-    """The deployed directory, if the program runs in a copy of it at `protocol.APP` in the tree."""
+    """The deployed directory, if a persistent directory is at or below `protocol.APP` in the tree."""
+    copies_program: NotRequired[bool]
+    """Whether the program runs in a copy at `protocol.APP`, so that the tree needs all deployed files."""
     control: NotRequired[int]
     """The descriptor of the control socket of the volume's server, if `root` is mounted."""
     private: NotRequired[int]

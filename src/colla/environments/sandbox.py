@@ -274,6 +274,10 @@ def search_path() -> str:
     return ":".join(dict.fromkeys(directories))
 
 
+MountOption = tuple[str | Path, ...]
+"""An option of bubblewrap with its arguments, such as ("--bind", host path, sandbox path)."""
+
+
 class Bubblewrap:
     """Builds bubblewrap command lines. Create it with `find`, which verifies that the sandbox works."""
 
@@ -319,7 +323,7 @@ class Bubblewrap:
         artifact: Path,
         scratch: Path,
         api_directory: Path | None = None,
-        extra_mounts: Sequence[tuple[str, Path, str]] = (),
+        extra_mounts: Sequence[MountOption] = (),
     ) -> list[str]:
         """Return the bubblewrap command line that creates a sandbox. The caller appends the program to run.
 
@@ -329,7 +333,7 @@ class Bubblewrap:
             api_directory: The host directory with the socket through which the program calls its node. The
                 directory is mounted rather than the socket, because the node recreates the socket at each
                 start.
-            extra_mounts: Further mounts, as (bubblewrap option, host path, sandbox path).
+            extra_mounts: Further mounts, in order.
         """
         command = [self._program, "--unshare-all", "--unshare-user", "--uid", "65534", "--gid", "65534"]
         command += ["--hostname", "colla", "--cap-drop", "ALL", "--new-session", "--as-pid-1", "--clearenv"]
@@ -353,8 +357,8 @@ class Bubblewrap:
         command += ["--ro-bind", str(artifact), APP, "--bind", str(scratch), SCRATCH]
         if (scratch / "tmp").is_dir():
             command += ["--bind", str(scratch / "tmp"), "/tmp"]
-        for option, path, target in extra_mounts:
-            command += [option, str(path), target]
+        for option in extra_mounts:
+            command += map(str, option)
         command += ["--remount-ro", "/run"]
         # Mount these last, because a later mount over a parent directory such as /tmp would hide them.
         for directory in interpreter_directories():
@@ -369,7 +373,7 @@ class Bubblewrap:
         filter_fd: int | None,
         api_directory: Path | None = None,
         packages: Path | None = None,
-        volume_mounts: Sequence[tuple[str, Path, str]] = (),
+        volume_mounts: Sequence[MountOption] = (),
     ) -> list[str]:
         """Return the command that starts the shim (the parent of a replica's program) in a new sandbox.
 
@@ -382,10 +386,9 @@ class Bubblewrap:
             filter_fd: The descriptor from which bubblewrap reads the seccomp filter, if there is one.
             api_directory: The host directory with the socket through which the program calls its node.
             packages: The service's Python virtual environment on the host, if it has one.
-            volume_mounts: The mounts of persistent directories, as (bubblewrap option, host path, sandbox
-                path).
+            volume_mounts: The mounts of persistent directories.
         """
-        extra_mounts = [("--ro-bind", packages, PACKAGES)] if packages is not None else []
+        extra_mounts: list[MountOption] = [("--ro-bind", packages, PACKAGES)] if packages is not None else []
         extra_mounts += volume_mounts
         command = self.arguments(artifact, scratch, api_directory, extra_mounts)
         command += ["--info-fd", str(info_fd)]

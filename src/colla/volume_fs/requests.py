@@ -243,8 +243,6 @@ class FileRequests:
         if flags & WRITE_KILL_SUID and inode.mode != _clear_setuid(inode.mode):
             inode.mode = _clear_setuid(inode.mode)
             self._inodes.touch(inode)
-        if inode.excluded_links:
-            self._status.note_local_write(inode)
         return SIZE_OUT.pack(count)
 
     def fallocate(self, inode: Inode, body: memoryview) -> None:

@@ -6,11 +6,10 @@ import stat
 import time
 from typing import Final, NamedTuple
 
-from colla.capture.file_tree import KINDS, format_path, strip_sqlite_suffix
-from colla.capture.protocol import APP, PATH_BYTES_MAX, CaptureStatus
+from colla.capture.file_tree import KINDS, format_path
+from colla.capture.protocol import PATH_BYTES_MAX, CaptureStatus
 from colla.volume_fs.quota import DEPTH_MAX, LENGTH_BYTES_MAX, VolumeLimit
 from colla.volume_fs.tree import VolumeTree
-from colla.volume_fs.write_batches import Inode
 
 REFUSALS: Final = {
     VolumeLimit.SIZE: (
@@ -18,9 +17,8 @@ REFUSALS: Final = {
         "{bytes_max:,} bytes."
     ),
     VolumeLimit.DISK_USE: (
-        "The service could not write, because its volume, with its excluded files, any code around its "
-        "directories and the deleted files that are still open, is full: the limit with its reserve is "
-        "{bytes_max:,} bytes."
+        "The service could not write, because its volume, with its excluded files and the deleted files "
+        "that are still open, is full: the limit with its reserve is {bytes_max:,} bytes."
     ),
     VolumeLimit.PATH: (
         f"The service could not create a file, because a path in a volume has at most {PATH_BYTES_MAX:,} "
@@ -55,7 +53,6 @@ class MountStatus:
     def __init__(self, tree: VolumeTree) -> None:
         self._tree = tree
         self._refused: RefusedRequest | None = None
-        self._written_outside = b""
         self._described: set[int] = set()
         self._notes = ""
         self.has_news = False
@@ -66,34 +63,16 @@ class MountStatus:
             self._refused = RefusedRequest(limit, time.monotonic(), self._tree.quota.bytes_max)
             self.has_news = True
 
-    def note_local_write(self, inode: Inode) -> None:
-        """Note a write to a file with a local name, which may be beside the deployed code."""
-        tree = self._tree
-        if self._written_outside or tree.quota.is_seeding or inode.links:
-            return
-        parent, _ = tree.buffer.get_link(inode)
-        if not tree.index.get_place(parent).scope.is_persistent:
-            path = tree.index.find_path(inode.number)
-            if path.startswith(APP.encode() + b"/"):
-                self._written_outside = strip_sqlite_suffix(path)
-                self.has_news = True
-
     def describe(self) -> CaptureStatus:
         """Return the present status."""
         self.has_news = False
         trouble = ""
         code = ""
-        if self._written_outside:
-            code = "outside_volume"
-            trouble = (
-                f"The service writes {format_path(self._written_outside)}, which is outside its volume. To "
-                "persist it, deploy with `--volume .`"
-            )
         if (refused := self._refused) and time.monotonic() - refused.at_s < REFUSAL_SHOWN_S:
             is_resizable = refused.limit in RESIZABLE_LIMITS
             if not is_resizable or self._tree.quota.bytes_max <= refused.bytes_max:
-                trouble = f"{REFUSALS[refused.limit].format(bytes_max=refused.bytes_max)} {trouble}".strip()
-                code = "no_room" if is_resizable else code
+                trouble = REFUSALS[refused.limit].format(bytes_max=refused.bytes_max)
+                code = "no_room" if is_resizable else ""
         if self._described != self._tree.noted:
             self._described = set(self._tree.noted)
             self._notes = self._describe_notes()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import os
 import random
 import re
 import sqlite3
@@ -23,7 +24,7 @@ from colla.capture.fallback.inotify import probe_mmap_updates_ctime
 from colla.capture.fallback.ledger import is_past
 from colla.capture.file_tree import make_stamp
 from colla.capture.protocol import SYMLINK, ConsistencyPoint
-from colla.environments import process
+from colla.environments import process, volume_mounts
 from colla.environments.cgroups import CgroupManager
 from colla.environments.process import ProcessDriver
 from colla.environments.protocol import EnvironmentCallError
@@ -312,15 +313,93 @@ def test_seed_data_is_deployed_only_once(followed):
     directories = ("/data", "/app/media")
     followed.start(dict.fromkeys(("code", "data/seed", "media/photo"), b"1"), paths=directories)
     followed.confirm()
-    followed.confirm('Path("code").write_text("spoilt"); Path("stray").touch()')
-    assert "/app/code, which is outside its volume" in followed.node.status.error
     followed.stop()
     followed.start({"code": b"1", "data/seed": b"2"}, paths=directories)
-    assert followed.confirm('answer = Path("code").read_text(), Path("stray").exists()') == ["1", False]
+    followed.confirm()
     followed.stop()
     followed.start(paths=("/other",))
     followed.confirm()
     assert followed.files == {"data/seed": b"1", "app/media/photo": b"1"}
+
+
+@pytest.mark.parametrize("followed", ["landlock", "none"], indirect=True)
+def test_program_without_bubblewrap_runs_in_a_copy_that_each_start_renews(followed):
+    followed.start({"code": b"1"}, paths=("/app/media",))
+    followed.confirm()
+    followed.confirm('Path("code").write_text("spoilt"); Path("stray").touch()')
+    assert "/app/code, which is outside its volume" in followed.node.status.error
+    followed.stop()
+    followed.start({"code": b"1"}, paths=("/app/media",))
+    assert followed.confirm('answer = Path("code").read_text(), Path("stray").exists()') == ["1", False]
+
+
+def list_writable(followed, *paths: str) -> list[str]:
+    """Return those of the paths that the program can write to. The others must be read-only."""
+    return followed.confirm(f"""
+        import errno
+        answer = []
+        for path in {paths!r}:
+            try:
+                Path(path).write_text("mine")
+                answer.append(path)
+            except OSError as error:
+                assert error.errno == errno.EROFS, error
+    """)
+
+
+def measure_copies(followed) -> int:
+    """Return the bytes that the node's copy of the volume takes, with the files that are not replicated."""
+    if not followed.driver._mount_method:
+        return sum(path.lstat().st_size for path in followed.volume_root.rglob("*"))
+    return followed.do("room = os.statvfs(data); answer = (room.f_blocks - room.f_bfree) * room.f_frsize")
+
+
+@for_each_method
+@pytest.mark.parametrize("seed", [{}, {"media/logo": b"1"}], ids=["missing", "deployed"])
+def test_code_around_a_volume_directory_is_read_only_and_not_copied(followed, seed):
+    followed.start({"lib/code": os.urandom(4 << 20), "main": b"1"} | seed, paths=("/app/media",))
+    assert measure_copies(followed) < 1 << 20
+    assert list_writable(followed, "main", "new", "lib/code", "lib/new", "media/new") == ["media/new"]
+    assert followed.files == {"app/media/new": b"mine"} | {f"app/{path}": b"1" for path in seed}
+    assert (followed.directory / "artifact/media").exists() == bool(seed), "other services share these files"
+
+
+@for_each_method
+def test_volume_directories_may_be_nested_missing_or_deployed_as_something_else(followed):
+    deployed = {"lib/code": b"1", "lib/deep/code": b"1", "was-file": b"1", "was-link": Path("lib")}
+    deployed |= {"public": Path("lib/a/b"), "lib/deep/kept/code": Path("../code"), "via": Path("lib")}
+    names = ("lib/a/b", "lib/a/c", "lib/deep/kept", "lib/deep/kept/inner", "was-file", "was-link", "via/d")
+    paths = tuple(f"/app/{name}" for name in names)
+    followed.start(deployed, paths=paths)
+    inside = [f"{name}/new" for name in names]
+    outside = ("new", "lib/new", "lib/a/new", "lib/code", "lib/deep/new", "lib/deep/kept/code", "via/new")
+    assert list_writable(followed, *outside, *inside) == inside
+    followed.die()
+    followed.start(deployed, paths=paths)
+    read = ("public/new", "lib/deep/kept/code", *inside)
+    contents = followed.confirm(f"answer = [Path(path).read_text() for path in {read!r}]")
+    assert contents == ["mine", "1", *["mine"] * len(inside)]
+
+
+@for_each_method
+def test_directory_for_logs_is_writable_but_not_replicated(followed):
+    followed.start(paths=("/app/media", "/app/logs"), exclude=("/app/logs",))
+    assert list_writable(followed, "media/a", "logs/a") == ["media/a", "logs/a"]
+    assert followed.files == {"app/media/a": b"mine"} and not followed.node.status.error
+
+
+@for_each_method
+def test_crowded_directory_gets_a_read_only_copy_that_is_removed_once_it_is_not_needed(followed, monkeypatch):
+    deployed = {"lib/code": os.urandom(4 << 20), "main": b"1"}
+    with monkeypatch.context() as patch:
+        patch.setattr(volume_mounts, "REBUILT_ENTRIES_MAX", 2)
+        followed.start(deployed, paths=("/app/media",))
+    assert list_writable(followed, "main", "new", "media/new") == ["media/new"]
+    assert measure_copies(followed) > 4 << 20
+    followed.stop()
+    followed.start(deployed, paths=("/app/media",))
+    assert followed.confirm('answer = Path("main").read_text(), os.listdir("media")') == ["1", ["new"]]
+    assert measure_copies(followed) < 1 << 20
 
 
 def test_system_directories_and_volumes_in_use_are_rejected(followed):

@@ -400,7 +400,8 @@ def test_half_seeded_volume_never_becomes_a_version(program):
 @pytest.mark.parametrize("path", ["/app", "/app/media"])
 def test_restart_neither_rewrites_deployed_files_nor_reads_the_data(program, path):
     deployed = {"code/main": b"1", "media/logo": b"1"}
-    look = 'answer = [os.stat(name).st_ctime_ns for name in ("code/main", "media/logo", "media/closed")]'
+    in_volume = ["media/logo", "media/closed"] + (["code/main"] if path == "/app" else [])
+    look = f"answer = [os.stat(name).st_ctime_ns for name in {in_volume}]"
     program.stop()
     program.start(deployed, paths=(path,))
     # A walk would have to change the mode of this directory.

@@ -168,9 +168,11 @@ class FallbackSidecar:
         self._ledger = materializer.ledger
         new_directories = self._scope.mount_paths - self._ledger.entries.keys()
         seeds = self._config.get("seeds", {})
-        self._remark = describe_conflicts(
-            add_initial_files(self._tree, self._scope, new_directories, seeds, artifact)
+        copies_program = self._config.get("copies_program", False)
+        conflicts = add_initial_files(
+            self._tree, self._scope, new_directories, seeds, artifact, copies_program=copies_program
         )
+        self._remark = describe_conflicts(conflicts)
         if materializer.copied_links:
             self._remark += (
                 f"; hard links such as {format_path(min(materializer.copied_links))} became copies here"
