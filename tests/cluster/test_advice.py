@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import shlex
 import socket
 from collections.abc import Callable, Iterator
@@ -251,14 +252,16 @@ def writes_to_home_directory(user: AdviceUser) -> None:
 
 @covers("deploy --volume")
 def writes_beside_the_volume(user: AdviceUser) -> None:
-    code = "import os, threading\nopen('media/a', 'a').write('a')\n"
-    code += "def write(): open('notes', 'w').write('b'); threading.Timer(0.5, write).start()\nwrite()"
-    files = {"app.py": code + SERVER, "media/seed": ""}
-    user.deploy(files, "--volume media")
-    user.follow_flags(user.wait_for_output(f"volume inspect {user.name}", "outside its volume"), files)
-    user.run(f"restart {user.name}")
-    assert "outside its volume" not in user.run(f"volume inspect {user.name}")
-    assert user.execute("cat media/a").startswith("aaa")
+    code = "import os\nopen('media/a', 'a').write('a')\nos.makedirs('logs', exist_ok=True)\n"
+    files = {"app.py": code + "open('logs/a', 'w').write('b')" + SERVER, "media/seed": ""}
+    output = user.deploy(files, "--volume media", 1)
+    assert "--volume logs " in output
+    files["colla.toml"] = re.findall(r"volume\.exclude = \[.*?\]", output)[0]
+    user.follow_flags(output, files)
+    user.wait_for_page()
+    volume = user.ask(lambda client: client.get_service(user.name)).specification.volume
+    assert (volume.paths, volume.exclude) == (("/app/media", "/app/logs"), ("/app/logs",))
+    assert user.execute("cat logs/a").startswith("b")
 
 
 @covers("secret set")

@@ -13,7 +13,7 @@ import posixpath
 import re
 import shlex
 from collections.abc import Sequence
-from itertools import groupby
+from itertools import groupby, pairwise
 from typing import Final, NamedTuple
 
 from colla.api.services import NodePlacementInfo
@@ -182,6 +182,12 @@ NAMED_PATH: Final = re.compile(
     rf"['\"\u2018]{NAME_PATTERN}['\"\u2019]|(?<![\w/.])(/[\w@./+-]{{1,100}})(?=: )"
 )
 """A path in an error message, which is in quotes or is absolute and followed by the reason."""
+READ_ONLY_PATH: Final = re.compile(
+    rf"(?<![\w@./+-]){NAME_PATTERN}(?:: | \(|\): Failed to open stream: )(?i:read-only file system)"
+    rf"|Read-only file system @ \w{{1,30}} - {NAME_PATTERN}"
+)
+"""What may be a path without quotes in an EROFS of a shell, Go, Java, PHP or Ruby."""
+MAKES_DIRECTORY: Final = re.compile(r"mkdir|makedirs")
 PROVIDED_DIRECTORIES: Final = ("app", "home", *KERNEL_DIRECTORIES, *SANDBOX_DIRECTORIES)
 ANSI_COLORS: Final = re.compile(r"\x1b\[[0-9;]*m")
 NO_OUTPUT: Final = FailureDiagnosis(
@@ -227,7 +233,8 @@ def diagnose_failure(
         diagnosis = FailureDiagnosis(text, f"Run `colla logs {specification.name}` for more output.", shown)
     else:
         return NO_OUTPUT
-    paths = (_describe_refused_path(specification, line) for line in reversed(shown))
+    pairs = reversed(list(pairwise(("", *shown))))
+    paths = (_describe_refused_path(specification, line, previous) for previous, line in pairs)
     refusals = (
         describe_blocked_connection(lines) or describe_missing_egress(specification, [last_error]),
         next(filter(None, paths), ""),
@@ -263,22 +270,30 @@ def _select_excerpt(lines: list[str]) -> tuple[str, ...]:
     return (*hidden, *lines[-LINES_SHOWN:])
 
 
-def _describe_refused_path(specification: Specification, line: str) -> str:
+def _describe_refused_path(specification: Specification, line: str, previous: str) -> str:
     """Return the advice for an error in `line` about a path that the sandbox does refuse, or "".
 
     A container gets none, because its image and its Compose file decide what it may write.
+
+    Args:
+        previous: The line before it. In a Python traceback, that is the call that failed.
     """
     if specification.environment != "process":
         return ""
-    named = NAMED_PATH.findall(line)
+    # A word without a slash may be the name of the error or of the program.
+    unquoted = [found for found in READ_ONLY_PATH.findall(line) if "/" in "".join(found)]
+    named = NAMED_PATH.findall(line) or unquoted
     is_read_only = READ_ONLY_ERROR.search(line) is not None
     if not named:
-        if is_read_only and not specification.volume:
-            return f"The service has no volume, so its files are read-only. {UNKNOWN_PATH_HINT}"
-        return ""
+        if not is_read_only or is_in_volume(specification, APP_DIRECTORY):
+            return ""
+        if specification.volume:
+            return f"The service's files outside its volume are read-only. {UNKNOWN_PATH_HINT}"
+        return f"The service has no volume, so its files are read-only. {UNKNOWN_PATH_HINT}"
     path = posixpath.normpath(posixpath.join(APP_DIRECTORY, "".join(named[-1])))
     top = path.split("/")[1]
-    is_directory = "mkdir" in line or (path == f"/{top}" and "." not in top)
+    call = previous if previous.startswith("    ") and "[Errno 30]" in line else ""
+    is_directory = MAKES_DIRECTORY.search(call + line) is not None or (path == f"/{top}" and "." not in top)
     # Node.js reports ENOENT for a recursive `mkdir` in a read-only directory.
     cannot_exist = top not in PROVIDED_DIRECTORIES or (top == "app" and is_directory)
     is_refused = is_read_only or (cannot_exist and NO_PATH_ERROR.search(line))
@@ -288,6 +303,10 @@ def _describe_refused_path(specification: Specification, line: str) -> str:
     if top == "app":
         directory = posixpath.relpath(directory, APP_DIRECTORY)
     hint = suggest_volume(specification, directory)
+    if top == "app" and specification.volume and path != APP_DIRECTORY:
+        pattern = path if directory == "." else f"{APP_DIRECTORY}/{directory}"
+        hint = hint.rstrip(".")
+        hint += f'. For logs or a cache, which need no replication, also add: volume.exclude = ["{pattern}"]'
     return f"{path} is outside every volume, so the program cannot create or change it. {hint}"
 
 

@@ -116,6 +116,39 @@ def test_a_refused_path_gets_a_hint_that_admits_doubt(line: str, expected: str) 
     assert expected in hint and "may not be the cause" in hint
 
 
+BESIDE_CODE = Specification("a", "process", volume=VolumeSpec(("/app/content",)))
+
+
+@pytest.mark.parametrize(
+    "log",
+    [
+        "Error: EROFS: read-only file system, open '/app/logs/a.log'",
+        "OSError: [Errno 30] Read-only file system: 'logs/a.log'",
+        "    os.makedirs(LOGS)\n  File <frozen os>\nOSError: [Errno 30] Read-only file system: 'logs'",
+        "start.sh: 2: cannot create logs/a.log: Read-only file system",
+        "open ./logs/a.log: read-only file system",
+        "java.io.FileNotFoundException: logs/a.log (Read-only file system)",
+        "PHP Warning:  fopen(/app/logs/a.log): Failed to open stream: Read-only file system in /app/a.php",
+        "Read-only file system @ rb_sysopen - /app/logs/a.log (Errno::EROFS)",
+    ],
+)
+def test_a_write_beside_the_volume_gets_the_directory_and_its_exclude_pattern(log: str) -> None:
+    hint = diagnose_failure(log.splitlines(), BESIDE_CODE).hint
+    assert "--volume logs " in hint and hint.endswith('volume.exclude = ["/app/logs"]')
+
+
+def test_a_log_at_the_top_level_is_excluded_without_the_rest_of_the_program() -> None:
+    hint = diagnose_failure(["OSError: [Errno 30] Read-only file system: 'a.log'"], BESIDE_CODE).hint
+    assert "--volume . " in hint and hint.endswith('volume.exclude = ["/app/a.log"]')
+
+
+def test_an_error_without_a_path_gets_a_hint_unless_the_whole_program_is_writable() -> None:
+    log = ["sqlite3.OperationalError: unable to open database file"]
+    assert "outside its volume are read-only" in diagnose_failure(log, BESIDE_CODE).hint
+    whole = Specification("a", "process", volume=VolumeSpec(("/app",)))
+    assert "read-only" not in diagnose_failure(log, whole).hint
+
+
 @pytest.mark.parametrize(
     "specification",
     [Specification("a", "process", volume=VolumeSpec(("/srv",))), Specification("a", "container")],
