@@ -8,11 +8,11 @@ from sim_groups import start_sim_group
 from volume_scenarios import SimulatedWiki
 
 from colla.core.contract.effects import BecomePrimary, FetchVolumeState, VolumeEffect
-from colla.core.contract.events import VolumeTransferProgressed
+from colla.core.contract.events import ReplicaCopyChanged, VolumeTransferProgressed
 from colla.core.services.discovery import ExplainService
 from colla.core.services.messages import PlacementExplanation
 from colla.core.services.requests import ModifyService
-from colla.model.service import HealthCheck
+from colla.model.service import HealthCheck, VolumeSpec
 from colla.model.volume import Consistency
 from sim import scenario_actions as acts
 from sim.environment import ReplicaBehavior
@@ -214,3 +214,23 @@ def test_explanation_does_not_call_an_unready_replica_running() -> None:
     assert verdicts() == ["starting"]
     group.run(5.0)
     assert verdicts() == ["running"]
+
+
+@pytest.mark.parametrize(("path", "is_reported"), [("/app", True), ("/app/media", True), ("/apples", False)])
+def test_explanation_says_while_deployed_files_are_copied(path: str, is_reported: bool) -> None:
+    group = start_sim_group(1)
+    environment = group[0].environment
+    environment.behavior = ReplicaBehavior(ready_s=30.0, jitter=0.0)
+    wiki = group.deploy("wiki", 1, volume=VolumeSpec((path,)))
+    group.run_until(lambda: bool(environment.replicas), 20.0, "a replica is launched")
+
+    def explain_after(*, is_copying: bool) -> str:
+        for replica in environment.replicas:
+            environment._post_if_attached(ReplicaCopyChanged(replica, is_copying))
+        group.run(2.0)
+        answer = group.call(group[0], ExplainService(wiki))
+        assert isinstance(answer, PlacementExplanation)
+        return answer.lines[0].reason
+
+    assert ("copying its deployed files" in explain_after(is_copying=True)) == is_reported
+    assert explain_after(is_copying=False) == "starting, version 1"

@@ -525,6 +525,12 @@ class Specification(msgspec.Struct, frozen=True):
         """Whether the program requests Internet access."""
         return EGRESS_USE in self.uses
 
+    @property
+    def has_volume_in_program(self) -> bool:
+        """Whether a volume path is the deployed directory of a program, or lies in it."""
+        paths = self.volume.paths if self.volume and self.environment != "container" else ()
+        return any(f"{path}/".startswith("/app/") for path in paths)
+
 
 SpecificationT = TypeVar("SpecificationT", bound=Specification)
 

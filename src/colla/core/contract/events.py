@@ -263,6 +263,13 @@ class ReplicaProgressed(CoreEvent, frozen=True):
     replica: ReplicaId
 
 
+class ReplicaCopyChanged(CoreEvent, frozen=True):
+    """A starting replica's sidecar has begun or finished putting the files into its volume's directories."""
+
+    replica: ReplicaId
+    is_copying: bool
+
+
 class ReplicaMaterialized(CoreEvent, frozen=True):
     """A starting replica has all files of its volume, so the start period of its health check begins."""
 

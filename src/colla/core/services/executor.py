@@ -29,6 +29,7 @@ from colla.core.contract.events import (
     NodeResumed,
     PodHealthChanged,
     PresenceChanged,
+    ReplicaCopyChanged,
     ReplicaExited,
     ReplicaHung,
     ReplicaMaterialized,
@@ -1135,6 +1136,11 @@ class Executor:
     @handles(ReplicaProgressed)
     def on_replica_progressed(self, replica: ReplicaId, now: Instant) -> None:
         self._lifecycle.record_progress(self._lifecycle.table.by_id(replica), now)
+        self._flush(now)
+
+    @handles(ReplicaCopyChanged)
+    def on_replica_copy_changed(self, replica: ReplicaId, is_copying: bool, now: Instant) -> None:
+        self._lifecycle.on_copy_changed(replica, is_copying=is_copying)
         self._flush(now)
 
     @handles(ReplicaMaterialized)

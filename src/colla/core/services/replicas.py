@@ -964,6 +964,15 @@ class ReplicaLifecycle:
             local.slot_until_s = now.boot_s + self._config.start_slot_s
             self._context.outbox.wake_in(self._config.start_slot_s, StartSlotDue(local.id), now)
 
+    def on_copy_changed(self, replica: ReplicaId, *, is_copying: bool) -> None:
+        """Tell the master whether a replica waits for a copy of its deployed files, which can take long."""
+        local = self.table.by_id(replica)
+        if local is None or PHASES[local.stage] is not ReplicaPhase.STARTING:
+            return
+        if local.specification.has_volume_in_program:
+            local.detail = "copying its deployed files into its volume" if is_copying else ""
+            self._mark_changed(local.service)
+
     def on_ready(self, replica: ReplicaId, now: Instant) -> None:
         local = self.table.by_id(replica)
         if local is None or local.is_stopping or local.stage is ReplicaStage.READY:

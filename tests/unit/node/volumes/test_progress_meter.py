@@ -16,6 +16,7 @@ from colla.capture.file_tree import BLOCK_BYTES, FileTree, VolumeScope
 from colla.core.contract.effects import FenceVolume, FetchVolumeState
 from colla.core.contract.events import (
     CatchUpProgressed,
+    ReplicaCopyChanged,
     ReplicaMaterialized,
     ReplicaProgressed,
     VolumeTransferProgressed,
@@ -55,6 +56,7 @@ async def test_replicating_fetching_and_materializing_report_progress(
         program = await c.launch()
         assert c.events.count(ReplicaProgressed(program.replica)) >= 4
         await eventually(lambda: ReplicaMaterialized(program.replica) in c.events)
+        assert ReplicaCopyChanged(program.replica, is_copying=True) in c.events
 
 
 @pytest.mark.parametrize("size_bytes", [3 * wire.PART_BYTES, encoding.INLINE_BYTES_MAX + 8 * wire.PART_BYTES])

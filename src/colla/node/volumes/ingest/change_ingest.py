@@ -20,7 +20,7 @@ from functools import partial
 
 from colla.capture.protocol import CaptureStatus
 from colla.core.contract.effects import LocalEvent
-from colla.core.contract.events import ReplicaProgressed, WriteAcknowledged
+from colla.core.contract.events import ReplicaCopyChanged, ReplicaProgressed, WriteAcknowledged
 from colla.model.errors import CollaError
 from colla.model.ids import ReplicaId
 from colla.model.volume import VolumeBlocker
@@ -70,6 +70,7 @@ class ChangeIngest:
         self.lag = LagTracker(volume_replica, self.barriers)
         self.liveness = SidecarLiveness()
         self.allowance = AllowanceSender(volume_replica)
+        self._is_copying = False
         self.launch_meter = ProgressMeter(partial(volume_replica.context.post, ReplicaProgressed(replica)))
         self.capture_status: CaptureStatus | None = None
         self.sidecar_bytes_max = 0
@@ -139,6 +140,13 @@ class ChangeIngest:
         if status.error and (self.capture_status is None or status.error != self.capture_status.error):
             self.notify_owner(status.error)
         self.capture_status = status
+        self.report_copy(is_copying=False)  # A sidecar sends no status before the files are in place.
+
+    def report_copy(self, *, is_copying: bool) -> None:
+        """Tell the core when the sidecar begins or stops preparing the volume's files."""
+        if is_copying != self._is_copying:
+            self._is_copying = is_copying
+            self.volume_replica.context.post(ReplicaCopyChanged(self.replica, is_copying))
 
     def notify_owner(self, text: str) -> None:
         """Publish a problem of the capture, at most once in `NOTICE_INTERVAL_S`."""

@@ -52,6 +52,7 @@ class CaptureSession(abc.ABC):
             if not hello.materialized:
                 self.volume_replica.room.end_refusal()
                 ingest.allowance.open_reserve(ingest)
+                ingest.report_copy(is_copying=True)
             ingest.setup_marker = await read_setup_marker(self.volume_replica)
             await self.start(hello)
             await self._write_setup_marker()
