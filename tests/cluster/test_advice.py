@@ -215,6 +215,7 @@ def no_allowed_node_is_a_dispatcher(user: AdviceUser) -> None:
 DATABASE = "import sqlite3\nsqlite3.connect({}).execute('create table if not exists a(b)')"
 FAILURES = {
     "database-in-project": (DATABASE.format("'a.db'"), "", "--volume"),
+    "beside-the-volume": ("import os; os.makedirs('notes', exist_ok=True)", "--volume media", "--volume"),
     "file-in-var": ("open('/var/lib/x/state', 'w')", "--volume .", "--volume"),
     # The advice is the top directory. That cannot be /var, which has the interpreters of `.ci/run`.
     "directory-in-srv": ("import os; os.makedirs('/srv/lib/x', exist_ok=True)", "--volume .", "--volume"),
@@ -250,14 +251,14 @@ def writes_to_home_directory(user: AdviceUser) -> None:
     assert "outside a volume" not in user.run(f"why {user.name}")
 
 
-@covers("deploy --volume")
+@covers()
 def writes_beside_the_volume(user: AdviceUser) -> None:
     code = "import os\nopen('media/a', 'a').write('a')\nos.makedirs('logs', exist_ok=True)\n"
     files = {"app.py": code + "open('logs/a', 'w').write('b')" + SERVER, "media/seed": ""}
     output = user.deploy(files, "--volume media", 1)
     assert "--volume logs " in output
-    files["colla.toml"] = re.findall(r"volume\.exclude = \[.*?\]", output)[0]
-    user.follow_flags(output, files)
+    files["colla.toml"] = "\n".join(re.findall(r"volume\.\w+ = \[.*?\]", output)[:2])
+    user.deploy(files)
     user.wait_for_page()
     volume = user.ask(lambda client: client.get_service(user.name)).specification.volume
     assert (volume.paths, volume.exclude) == (("/app/media", "/app/logs"), ("/app/logs",))

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from colla.model.mount_changes import find_hidden_paths, keep_one_to_one, list_mounts, match_containers
 from colla.model.service import VOLUMES, ContainerMount, Specification, VolumeSpec
 from colla.model.service_ports import SINGLE_CONTAINER_NAME
-from colla.model.volume_layout import volume_name
+from colla.model.volume_layout import is_within, volume_name
 from colla.project.compose.bind_directories import has_entries
 from colla.project.deploy_plan import DeployPlan, StagedDirectory
 from colla.project.grants import HIDE_PREFIX, GrantRequest, HiddenDataError
@@ -47,7 +47,7 @@ def keep_deployed_data(
             HIDE_PREFIX + pattern, "`exclude` now has this pattern, so the files that match would be lost"
         )
         for pattern in volume.exclude
-        if pattern not in deployed.volume.exclude
+        if pattern not in deployed.volume.exclude and _may_match_data(pattern, deployed, deployed.volume)
     ]
     added = [path for path in volume.paths if path != VOLUMES and not is_in_volume(deployed, path)]
     for path in deployed.volume.paths if added and not deployed.containers else ():
@@ -154,6 +154,16 @@ def _find_local_files(plan: DeployPlan, target: str) -> LocalData | None:
         if data.target == target and data.path and os.path.normpath(data.name) not in declined:
             return data if has_entries(data.path) else None
     return None
+
+
+def _may_match_data(pattern: str, deployed: Specification, volume: VolumeSpec) -> bool:
+    """Return whether an exclude pattern can match a file that the deployed `volume` has."""
+    is_plain_path = pattern.startswith("/") and not any(character in pattern for character in "*?[")
+    # A container also finds its data at the targets of its mounts.
+    if not is_plain_path or deployed.environment == "container":
+        return True
+    excluded = f"/{pattern.strip('/')}".rstrip("/")
+    return any(is_within(excluded, path) or is_within(path, excluded) for path in volume.paths)
 
 
 def _is_replaced(plan: DeployPlan, path: str, added: Sequence[str]) -> bool:

@@ -9,6 +9,7 @@ Invariants (decision 0112):
 
 from __future__ import annotations
 
+import json
 import posixpath
 import re
 import shlex
@@ -29,6 +30,7 @@ from colla.project.volumes import (
     KERNEL_DIRECTORIES,
     SANDBOX_DIRECTORIES,
     format_data_hint,
+    format_volume_hint,
     is_in_volume,
     suggest_volume,
 )
@@ -303,10 +305,15 @@ def _describe_refused_path(specification: Specification, line: str, previous: st
     if top == "app":
         directory = posixpath.relpath(directory, APP_DIRECTORY)
     hint = suggest_volume(specification, directory)
-    if top == "app" and specification.volume and path != APP_DIRECTORY:
+    if top == "app" and specification.volume and hint == format_volume_hint(directory):
         pattern = path if directory == "." else f"{APP_DIRECTORY}/{directory}"
-        hint = hint.rstrip(".")
-        hint += f'. For logs or a cache, which need no replication, also add: volume.exclude = ["{pattern}"]'
+        paths = json.dumps([*specification.volume.paths, directory])
+        exclude = json.dumps([*specification.volume.exclude, pattern])
+        hint = (
+            f"Deploy it with --volume {shlex.quote(directory)} to keep that data. For logs or a cache, which "
+            "need no replication, set these at the top of colla.toml instead: "
+            f"volume.paths = {paths} and volume.exclude = {exclude}"
+        )
     return f"{path} is outside every volume, so the program cannot create or change it. {hint}"
 
 

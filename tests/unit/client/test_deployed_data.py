@@ -333,6 +333,8 @@ async def test_further_volume_flag_says_where_the_data_stays(app):
     [
         ('command = "run"\nvolume.paths = "/y"', "hide:/x"),
         ('command = "run"\nvolume = {paths = "/x", exclude = ["uploads"]}', "hide:uploads"),
+        ('command = "run"\nvolume = {paths = "/x", exclude = ["/x/uploads"]}', "hide:/x/uploads"),
+        ('command = "run"\nvolume = {paths = "/x", exclude = ["/*/uploads"]}', "hide:/*/uploads"),
         ('environment = "static"', "hide:/x"),
     ],
 )
@@ -341,6 +343,13 @@ async def test_change_of_settings_that_hides_data_asks(app, settings, grant):
     await app.deploy()
     app.write("colla.toml", settings)
     await check_asks(app.deploy, grant)
+
+
+async def test_excluding_a_directory_that_is_new_in_the_volume_does_not_ask(app):
+    app.write("colla.toml", 'command = "run"\nvolume.paths = "data"')
+    await app.deploy()
+    app.write("colla.toml", 'command = "run"\nvolume = {paths = ["data", "logs"], exclude = ["/app/logs"]}')
+    await app.deploy()
 
 
 @pytest.mark.parametrize(("has_terminal", "agrees"), [(True, True), (True, False), (False, True)])

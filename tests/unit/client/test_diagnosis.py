@@ -134,7 +134,8 @@ BESIDE_CODE = Specification("a", "process", volume=VolumeSpec(("/app/content",))
 )
 def test_a_write_beside_the_volume_gets_the_directory_and_its_exclude_pattern(log: str) -> None:
     hint = diagnose_failure(log.splitlines(), BESIDE_CODE).hint
-    assert "--volume logs " in hint and hint.endswith('volume.exclude = ["/app/logs"]')
+    assert "--volume logs " in hint
+    assert hint.endswith('volume.paths = ["/app/content", "logs"] and volume.exclude = ["/app/logs"]')
 
 
 def test_a_log_at_the_top_level_is_excluded_without_the_rest_of_the_program() -> None:
