@@ -31,6 +31,15 @@ def parse_port(text: str) -> tuple[int, str] | None:
     return (int(found[1]), found[2] or "tcp") if found and int(found[1]) <= 0xFFFF else None
 
 
+def find_port_variable(entries: Sequence[str]) -> int | None:
+    """Return the port that an image's `NAME=VALUE` entries give as `PORT`, or None if it is no valid port."""
+    values = [entry.removeprefix("PORT=") for entry in entries if entry.startswith("PORT=")]
+    if not values or not values[-1].isdecimal():
+        return None
+    found = parse_port(values[-1])
+    return found[0] if found else None
+
+
 def _parse_ports(texts: tuple[str, ...]) -> list[tuple[int, str]]:
     return list(dict.fromkeys(filter(None, map(parse_port, texts[: 2 * PORTS_MAX]))))
 

@@ -29,6 +29,7 @@ from colla.files.image_layers import (
     read_compression,
 )
 from colla.model.errors import CollaError
+from colla.model.service_ports import find_port_variable
 
 SUFFIXES: Final = (".tar", ".tar.gz", ".tgz", ".oci")
 PINNED_REFERENCE_FILE: Final = "reference"
@@ -109,6 +110,13 @@ def read_exposed_ports(directory: Path) -> tuple[int, ...]:
     """
     numbers = [port.removesuffix("/tcp") for port in _read_config_keys(directory, "ExposedPorts")]
     return tuple(sorted(int(number) for number in numbers if number.isdecimal() and len(number) < 6))
+
+
+def read_port_variable(directory: Path) -> int | None:
+    """Return the valid `PORT` of the image unpacked in `directory`. Raises `CollaError` (`bad_image`)."""
+    config = _read_config(directory).get("config")
+    entries = config.get("Env") if isinstance(config, dict) else None
+    return find_port_variable(list(map(str, entries))) if isinstance(entries, list) else None
 
 
 def read_image_architecture(directory: Path) -> str:

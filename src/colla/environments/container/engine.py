@@ -725,9 +725,13 @@ async def read_stream_chunks(
                 yield stream, piece
 
 
-async def run_health_command(engine: ContainerEngine, container: str, check: HealthCheck) -> tuple[str, str]:
+async def run_health_command(
+    engine: ContainerEngine, container: str, check: HealthCheck, subject: str = "the health check command"
+) -> tuple[str, str]:
     """Run a health check command in a container.
 
+    Args:
+        subject: What the description of a failure calls the command.
     Returns:
         Why the check failed ("" if it passed), and the last line of its output.
     Raises:
@@ -744,8 +748,8 @@ async def run_health_command(engine: ContainerEngine, container: str, check: Hea
                 reported = (reported + piece)[-CHECK_OUTPUT_BYTES_MAX:]
     last = reported.decode(errors="replace").strip().rpartition("\n")[2]
     if code == KILLED and time.monotonic() - began_s >= check.timeout_s:
-        return f"the health check command took longer than {check.timeout_s:g} s", last
-    return f"the health check command exited with code {code}" if code else "", last
+        return f"{subject} took longer than {check.timeout_s:g} s", last
+    return f"{subject} exited with code {code}" if code else "", last
 
 
 async def wait_for_exit_code(engine: ContainerEngine, exec_id: str) -> int:

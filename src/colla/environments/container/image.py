@@ -35,6 +35,7 @@ from colla.files.image_layers import (
 )
 from colla.model.node_platform import IMAGE_ARCHITECTURES, IMAGE_VARIANTS
 from colla.model.service import HealthCheck
+from colla.model.service_ports import find_port_variable
 
 MANIFEST: Final = "manifest.json"
 MANIFEST_BYTES_MAX: Final = 1 << 20
@@ -111,6 +112,7 @@ class ContainerImage(msgspec.Struct, frozen=True):
         stop_signal: The image's `STOPSIGNAL`, or "".
         health: The image's `HEALTHCHECK`.
         working_dir: The image's `WORKDIR`, or "".
+        port_variable: The image's `PORT`, if that is valid and the image exposes either that port or none.
     """
 
     directory: Path
@@ -123,10 +125,13 @@ class ContainerImage(msgspec.Struct, frozen=True):
     stop_signal: str = ""
     health: HealthCheck = HealthCheck()
     working_dir: str = ""
+    port_variable: int | None = None
 
     @property
     def port(self) -> int:
-        """The image's assumed listening port: the only one it exposes, else a usual one for HTTP."""
+        """The assumed listening port: `port_variable`, the only exposed one, or a usual one for HTTP."""
+        if self.port_variable is not None:
+            return self.port_variable
         if len(self.ports) == 1:
             return self.ports[0]
         return next((port for port in HTTP_PORTS if port in self.ports), HTTP_PORTS[0])
@@ -236,6 +241,7 @@ def read_image(directory: Path) -> ContainerImage:
     settings = config.config or _ImageSettings()
     _check_settings(settings)
     ports = [int(port.partition("/")[0]) for port in settings.exposed_ports or {} if _is_tcp(port)]
+    variable = find_port_variable(settings.env or ())
     return ContainerImage(
         directory=directory,
         id=f"sha256:{hashlib.sha256(data).hexdigest()}",
@@ -247,6 +253,7 @@ def read_image(directory: Path) -> ContainerImage:
         stop_signal=settings.stop_signal,
         health=(settings.healthcheck or _ImageHealthCheck()).health,
         working_dir=settings.working_dir,
+        port_variable=variable if variable in ports or not ports else None,
     )
 
 

@@ -182,8 +182,7 @@ def convert_to_pod(spec: ReplicaSpec) -> ReplicaSpec:
         SINGLE_CONTAINER_NAME,
         command=service.command,
         env=env | service.env | {name: f"{{{{secret:{name}}}}}" for name in spec.secrets},
-        # The image's check is for its server, and the service's own command takes its place.
-        healthcheck=HealthCheck() if is_release or service.healthcheck.command else None,
+        healthcheck=HealthCheck() if is_release else None,  # The image's check is for its server.
         mounts=tuple(mount_volume_path(paths, path) for path in dict.fromkeys((*image.volumes, *paths))),
     )
     worker = replace(main, healthcheck=HealthCheck(), network_of=main.name, restart="always")
@@ -216,11 +215,33 @@ def get_default_container(spec: ReplicaSpec) -> str:
     return port.container if port else spec.specification.containers[0].name
 
 
+def _takes_service_check(spec: ReplicaSpec, name: str) -> bool:
+    """Return whether a health check of the service would replace the one in the image of container `name`.
+
+    It checks only the main container, and it cannot tell other containers when they may start.
+    """
+    is_awaited = any(other.depends_on.get(name) == "healthy" for other in spec.specification.containers)
+    return name == get_default_container(spec) and not is_awaited
+
+
+def describe_check_command(spec: ReplicaSpec, name: str) -> str:
+    """Return the subject of a sentence about the health check command that container `name` has.
+
+    The user may not know that the image has one, so that case also says how to replace it.
+    """
+    program = next(program for program in spec.specification.containers if program.name == name)
+    if program.healthcheck is not None:
+        return "the health check command"
+    if _takes_service_check(spec, name):
+        return "the image's HEALTHCHECK, which the option --healthcheck PATH replaces,"
+    return "the image's HEALTHCHECK, which `healthcheck` in the Compose file replaces,"
+
+
 def resolve_containers(spec: ReplicaSpec) -> list[tuple[ContainerSpec, ContainerImage]]:
     """Return the specification and image of each of a replica's containers, with dependencies first.
 
     The specifications are validated, secrets are filled in, and each image's default volumes, health check
-    and stop signal are applied.
+    and stop signal are applied. A health check that the user has set replaces the image's.
 
     Raises:
         EnvironmentCallError: The specification or an image is invalid.
@@ -250,9 +271,12 @@ def resolve_containers(spec: ReplicaSpec) -> list[tuple[ContainerSpec, Container
         raise _make_spec_error(
             f"The service's containers have a dependency cycle: {', '.join(error.args[1])}"
         ) from None
+    check = spec.specification.healthcheck
     found = []
     for name in order:
         image = read_image(resolve_in_artifact(artifact, programs[name].image_dir))
+        if (check.path or check.tcp or check.command) and _takes_service_check(spec, name):
+            image = replace(image, health=HealthCheck())
         program = _apply_image_and_secrets(programs[name], image, spec.secrets)
         _validate_container(program, artifact)
         found.append((program, image))

@@ -467,12 +467,13 @@ class PodContainer:
         until_s = time.monotonic() + port_wait_s
         while time.monotonic() < until_s and not (self.network and self.network.list_listening_ports(False)):  # noqa: ASYNC110 - see POLL_S
             await asyncio.sleep(POLL_S)
+        subject = plan.describe_check_command(self.pod.spec, self.program.name)
         failures = 0
         while True:
             try:
-                problem, text = await run_health_command(self.pod.engine, self.name, check)
+                problem, text = await run_health_command(self.pod.engine, self.name, check, subject)
             except EnvironmentCallError as error:
-                problem = error.message.rstrip(".")
+                problem = f"{subject} could not be run: {error.message.rstrip('.')}"
                 text = ""
             failures = failures + 1 if problem else 0
             if not problem:
@@ -497,14 +498,16 @@ class PodContainer:
     def expected_ports(self, port: ContainerPort) -> list[int]:
         """Return the ports on which the container probably listens for the service's `port`, best first.
 
-        That is the number that `port` specifies, or else the container's `PORT` variable, or else the ports
-        that its image exposes, with common HTTP ports first. The list may be empty.
+        That is the number that `port` specifies, or else the container's `PORT` variable or its image's, or
+        else the ports that its image exposes, with common HTTP ports first. The list may be empty.
         """
         text = self.program.env.get("PORT", "")
         exposed = sorted(self.image.ports, key=lambda number: (number not in HTTP_PORTS, number < 1024))
         if port.number:
             return [port.number]
-        return [int(text)] if text.isdecimal() else exposed
+        if text.isdecimal():
+            return [int(text)]
+        return [self.image.port_variable] if self.image.port_variable else exposed
 
     def resolve_port(self, port: ContainerPort) -> tuple[str, int] | None:
         """Return the IP address and port number in the container to which connections for `port` should go.

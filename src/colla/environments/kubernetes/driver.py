@@ -31,7 +31,12 @@ from typing import Final
 from msgspec.structs import replace
 
 from colla.environments.container.network import connect_socket, relay_streams
-from colla.environments.container.plan import convert_to_pod, get_primary_port, resolve_containers
+from colla.environments.container.plan import (
+    convert_to_pod,
+    describe_check_command,
+    get_primary_port,
+    resolve_containers,
+)
 from colla.environments.kubernetes import manifests
 from colla.environments.kubernetes.cluster import (
     POLICIES,
@@ -176,6 +181,9 @@ class KubernetesReplica:
         self._port = (declared.number or assumed) if declared else 0
         own_check = spec.specification.healthcheck
         self._check = own_check if own_check.command else container.healthcheck or HealthCheck()
+        self._check_subject = "the health check command"
+        if not own_check.command:
+            self._check_subject = describe_check_command(spec, container.name)
         self._passed_s = -math.inf
         self.health_error: str | None = None
         """The result of the last health check command that could be run, or None before the first."""
@@ -364,13 +372,13 @@ class KubernetesReplica:
             if error.retryable and self.health_error is not None:
                 problem = self.health_error  # An outage of the API server says nothing about the program.
             else:
-                problem = f"the health check command could not be run: {error.message.rstrip('.')}"
+                problem = f"{self._check_subject} could not be run: {error.message.rstrip('.')}"
         else:
             if not code:
                 self._passed_s = time.monotonic()
                 self.health_error = ""
                 return ""
-            problem = self.health_error = f"the health check command exited with code {code}"
+            problem = self.health_error = f"{self._check_subject} exited with code {code}"
         await asyncio.sleep(RETRY_S / 2)  # The server repeats a failed check at once during the start.
         return problem
 

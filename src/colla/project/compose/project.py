@@ -102,7 +102,7 @@ from colla.project.deploy_source import open_repository
 from colla.project.grants import GrantRequest, request_read, require_grants
 from colla.project.image_digests import ImagePuller
 from colla.project.image_variants import build_variants, list_image_platforms
-from colla.project.images import read_exposed_ports, read_image_volumes, read_pinned_reference
+from colla.project.images import read_exposed_ports, read_image_volumes, read_pinned_reference, read_port_variable
 from colla.project.service_platforms import find_image_platforms
 from colla.project.staging import open_staging_directory
 from colla.project.volumes import LocalData, VolumeSettings, build_volume_spec
@@ -883,6 +883,16 @@ def mount_image_volumes(
     )
 
 
+def _rank_exposed_ports(container: ContainerSpec, directory: Path) -> list[int]:
+    """Return the ports that a container's image exposes, with the likeliest main port first."""
+    image = directory / container.image_dir
+    variable = container.env.get("PORT") or str(read_port_variable(image))
+    return sorted(
+        read_exposed_ports(image),
+        key=lambda port: (str(port) != variable, port in NON_HTTP_PORTS, port not in COMMON_HTTP_PORTS),
+    )
+
+
 def _apply_image_metadata(project: ComposeProject, directory: Path) -> Specification:
     """Return the specification with the images' digest, `VOLUME`s, and exposed port if the file has none."""
     volumes = {place: read_image_volumes(directory / place) for place in project.images}
@@ -896,10 +906,7 @@ def _apply_image_metadata(project: ComposeProject, directory: Path) -> Specifica
     found = [
         ContainerPort(name, port, "tcp" if port in NON_HTTP_PORTS else "http")
         for name in project.containers_by_rank
-        for port in sorted(
-            read_exposed_ports(directory / containers[name].image_dir),
-            key=lambda number: (number in NON_HTTP_PORTS, number not in COMMON_HTTP_PORTS),
-        )
+        for port in _rank_exposed_ports(containers[name], directory)
         # A database next to an app stays unpublished.
         if port not in NON_HTTP_PORTS or len(containers) == 1
     ]
