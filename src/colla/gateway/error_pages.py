@@ -291,6 +291,12 @@ def _describe_upstream_error(failure: UpstreamError, show_details: bool) -> Gate
             return GatewayErrorPage(
                 502, failure.kind, f"{name} is not responding", text, why, details, RETRY_AFTER_S
             )
+        case "not_http":
+            text = "The app responded, but not as a website does."
+            hint = ""
+            if show_details:
+                hint = 'If it uses another protocol than HTTP/1, such as gRPC, it needs protocol = "tcp".'
+            return GatewayErrorPage(502, failure.kind, f"{name} cannot be shown", text, hint, details)
         case "timed_out":
             text = "The app took too long to respond."
             if show_details:

@@ -35,6 +35,7 @@ CACHED_HEAD_BYTES_MAX = 2048
 SAFE_METHODS = frozenset(("GET", "HEAD", "OPTIONS", "PROPFIND", "REPORT"))
 RESUMABLE_UPLOAD_HEADER = "upload-offset"
 """Marks a tus upload (https://tus.io/protocols/resumable-upload), whose server keeps an incomplete body."""
+STATUS_LINE_START = b"HTTP/1."
 NOT_DELIVERED = b"COLLA/1 not delivered" + HEAD_END
 """The last bytes on a stream with delivery reports: no request after the last response reached the replica.
 
@@ -68,6 +69,13 @@ class BadResponseError(ConnectionError):
     def __init__(self, message: str, received_bytes: bool = True) -> None:
         super().__init__(message)
         self.received_bytes = received_bytes
+
+
+class NotHttpError(BadResponseError):
+    """A response does not even begin like HTTP/1."""
+
+    def __init__(self) -> None:
+        super().__init__("the replica responded, but not in HTTP/1")
 
 
 class NotDeliveredError(BadResponseError):
@@ -148,6 +156,8 @@ def parse_head(raw: bytes, method: str) -> UpstreamResponseHead:
     except MalformedHeadError as error:
         if raw + HEAD_END == NOT_DELIVERED:
             raise NotDeliveredError from None
+        if not raw.startswith(STATUS_LINE_START):
+            raise NotHttpError from None
         raise BadResponseError(f"the replica sent a malformed response: {error}") from None
     headers: Headers = []
     values_by_name: dict[str, list[str]] = {}
@@ -273,6 +283,9 @@ class ResponseReader:
     async def _read_raw_head(self) -> bytes:
         buffer = self._buffer
         while (end := buffer.find(HEAD_END)) < 0:
+            start = buffer[: len(STATUS_LINE_START)]
+            if not STATUS_LINE_START.startswith(start) and not NOT_DELIVERED.startswith(start):
+                raise NotHttpError
             if len(buffer) > HEAD_BYTES_MAX:
                 raise BadResponseError("the response head is too long")
             data = await self.stream.read(READ_BYTES)

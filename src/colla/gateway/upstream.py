@@ -33,6 +33,7 @@ from colla.fair_pool import SharePath
 from colla.gateway.balancer import ReplicaBalancer
 from colla.gateway.http1 import (
     BadResponseError,
+    NotHttpError,
 )
 from colla.gateway.interface import (
     ResolvedService,
@@ -72,7 +73,7 @@ STICKY_SENDS_MAX = 3
 """The most times that a request is sent to programs that then fail. The request itself may crash them."""
 
 UpstreamErrorKind = Literal[
-    "no_replica", "all_failed", "timed_out", "interrupted", "replacement_late", "too_many_waiting"
+    "no_replica", "all_failed", "not_http", "timed_out", "interrupted", "replacement_late", "too_many_waiting"
 ]
 
 
@@ -98,6 +99,7 @@ class UpstreamError(Exception):
         kind: `no_replica` if none runs, `all_failed` if none could be reached, `timed_out`, or `interrupted`
             if the request may have taken effect and so was not retried. `replacement_late` and
             `too_many_waiting` mean that a replica is on its way, but the request could not wait for it.
+            `not_http` means that the program responded in another protocol.
         may_have_arrived: Whether a replica may have received the request.
         reasons: Why each attempt failed, for the node's log file and for the error page that members see.
     """
@@ -622,6 +624,8 @@ class _HedgedRequest:
     def _make_error(self, kind: UpstreamErrorKind) -> UpstreamError:
         if not self._attempt_counts and not self._located.locations:
             kind = "no_replica"
+        elif kind == "all_failed" and any(map(_shows_other_protocol, self._attempts)):
+            kind = "not_http"
         elif self._located.stateful:
             if not self._request.replayable and any(attempt.sent for attempt in self._attempts):
                 kind = "interrupted"
@@ -792,6 +796,11 @@ class _StickyRequest(_HedgedRequest):
             self._queried_group_at = now
             self._queried_group = False
             self._refresh = spawn_awaited(self._refresh_candidates())
+
+
+def _shows_other_protocol(attempt: UpstreamAttempt) -> bool:
+    # On a reused connection, the bytes may be the surplus of an earlier response.
+    return isinstance(attempt.failure, NotHttpError) and not attempt.reused
 
 
 def _describe_failure(attempt: UpstreamAttempt) -> str:

@@ -130,12 +130,12 @@ OBSERVED_CAUSES: Final[dict[FailureCode, ObservedCause]] = {
         node_specific=True,
     ),
     "not_http": ObservedCause(
-        "The service responded, but not in plain HTTP.",
-        "If it serves HTTPS, turn off its TLS. If it uses another protocol, add this line at the top of "
-        'colla.toml: protocol = "tcp"',
+        "The service responded, but not in plain HTTP/1.",
+        "If it serves HTTPS, turn off its TLS. If it uses another protocol, such as gRPC, add this line at "
+        'the top of colla.toml: protocol = "tcp"',
         compose_hint=(
-            "If it serves HTTPS, turn off its TLS. If it uses another protocol, add this to the Compose "
-            "file: x-colla: {{protocol: tcp}}"
+            "If it serves HTTPS, turn off its TLS. If it uses another protocol, such as gRPC, add this to "
+            "the Compose file: x-colla: {{protocol: tcp}}"
         ),
     ),
     "not_listening": ObservedCause(

@@ -36,7 +36,7 @@ class HomePage(NamedTuple):
         status: The status of the last response, or 0.
     """
 
-    outcome: Literal["works", "unchecked", "refused", "failed", "missing", "misdirected", "loops"]
+    outcome: Literal["works", "unchecked", "refused", "failed", "not_http", "missing", "misdirected", "loops"]
     url: str
     status: int = 0
 
@@ -65,6 +65,8 @@ async def request_home_page(
                 if create_login_link and headers.get("x-colla-error") == "login_required":
                     await _log_in((await create_login_link()).url, cookies)
                     status, headers = await _request_head(url, cookies)
+                if headers.get("x-colla-error") == "not_http":
+                    return HomePage("not_http", url, status)
                 if not status or ("x-colla-error" in headers and status != 502):
                     return HomePage("unchecked", url)
                 if status in REFUSAL_STATUSES or status >= 500:
@@ -116,6 +118,9 @@ def diagnose_home_page(
         case "failed":
             cause = diagnose_failure(log_lines, specification)
             return cause._replace(text=f"returns an error (status {page.status}). {cause.text}")
+        case "not_http":
+            cause = diagnose_failure((), specification, "not_http")
+            return cause._replace(text=f"cannot be shown. {cause.text}")
         case "refused":
             host = urlsplit(specification.base_url or page.url).hostname or ""
             hint = (

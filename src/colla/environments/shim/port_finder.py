@@ -1,9 +1,9 @@
 """Finds where a program listens: at its assigned address (`PORT`, `COLLA_SOCKET`) or on its own port.
 
 An open port does not prove that the program serves: gunicorn listens before it loads the application, and
-another port may belong to an embedded database. Each candidate is therefore probed once with `GET /`. At the
-assigned address any response counts; elsewhere it must be HTTP. Only sockets that the program's own processes
-hold are considered (proc(5)).
+another port may belong to an embedded database. Each candidate is therefore probed once with `GET /`. The
+response must be HTTP, although at the assigned address a closed connection counts too. Only sockets that the
+program's own processes hold are considered (proc(5)).
 
 This module also chooses `PORT` for a program that shares the computer's network. It uses only the standard
 library.
@@ -57,6 +57,7 @@ class PortFinder:
         write_status: Callable[..., None],
     ) -> None:
         self.config = config
+        self.port = port
         self.selector = selector
         self.write_status = write_status
         self.assigned: list[ListenAddress] = []
@@ -69,7 +70,7 @@ class PortFinder:
         self.responses: dict[ListenAddress, bytes | None] = {}
         """The first bytes of each probe's response, or None while the response is pending."""
         self.not_http: list[int] = []
-        """The discovered ports that have responded in another protocol."""
+        """The ports that have responded in another protocol."""
         self.chosen: ListenAddress | None = None
         self.has_new_response = False
         self.due = time.monotonic() + PORT_SCAN_INTERVAL_S
@@ -88,6 +89,8 @@ class PortFinder:
             use.
         """
         self.has_new_response = False
+        if self.chosen is None and self.port in self.not_http:
+            return None, False  # Another port of this program, such as one for metrics, is not its service.
         auto = self.config["listen"] == "auto"
         send_request = auto and not self.config["raw"] and not self.config["checked"]
         for target in self.assigned:
@@ -175,7 +178,7 @@ class PortFinder:
                 if first:
                     self.responses[target] = data[:8]
                     self.has_new_response = True
-                    if data and not data.startswith(b"HTTP/") and target in self.discovered:
+                    if not b"HTTP/".startswith(data[:5]) and target[0] != socket.AF_UNIX:
                         self.not_http.append(target[1][1])
                         self.write_status(not_http=self.not_http)
             left -= len(data)
