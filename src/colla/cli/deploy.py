@@ -567,7 +567,7 @@ async def _wait_for_rollout(
     monitor = RolloutMonitor(client, report, directory, change.release)
     try:
         await wait_for_release(
-            client, change, monitor.extend_timeout(wait_s), context.out.note_verbatim, show_status
+            client, change, monitor.extend_timeout(wait_s), context.out.note_program_line, show_status
         )
         return await wait_until_ready(
             context, client, report, progress, wait_s, old_replicas, watch_s, monitor
@@ -844,7 +844,7 @@ async def _warn_about_failing_workers(context: CommandContext, client: Client, r
                 f"Run `colla logs {report.name} --container {name}` for its output."
             )
             for line in own[: exits[0] + 1][-6:]:
-                context.out.note_verbatim(f"  | {line}")
+                context.out.note_program_line(f"  | {line}")
 
 
 async def warn_about_unpersisted_files(context: CommandContext, client: Client, report: ServiceInfo) -> None:

@@ -29,7 +29,7 @@ from colla.cli.advice import add_global_options
 from colla.cli.wrapping import COLUMN_GAP, fit_columns, wrap_words
 from colla.model.errors import CollaError
 from colla.model.findings import Finding
-from colla.model.text import ERROR_LABEL, escape_controls, escape_json_controls
+from colla.model.text import ERROR_LABEL, STYLE_SEQUENCE, escape_controls, escape_json_controls
 from colla.model.text import format_size as format_size
 from colla.platforms.processes import HANGUP_SIGNAL
 from colla.tasks import start_thread
@@ -123,6 +123,23 @@ class _OutputStream:
             self._file.write("".join(escape_controls(text) for text, _ in pieces) + end)
             self._file.flush()
 
+    def write_program_line(self, cells: Sequence[str], line: str, end: str = "\n") -> None:
+        """Write `cells` and a line of a program's output, separated by tabs.
+
+        A terminal gets the line's tabs, colors and bold type. In a pipe, its styles are dropped. All other
+        control characters are escaped.
+        """
+        start = "".join(escape_controls(cell) + "\t" for cell in cells)
+        if self.is_terminal:
+            from rich.segment import Segment, Segments
+
+            from colla.cli.program_output import split_styled_line
+
+            self.console.print(Segments([Segment(start), *split_styled_line(line), Segment(end)]))
+        elif self._file:
+            self._file.write(start + escape_controls(STYLE_SEQUENCE.sub("", line)) + end)
+            self._file.flush()
+
 
 class CommandOutput:
     """Prints a command's results and diagnostics for a terminal, for a pipe or as JSON.
@@ -195,11 +212,25 @@ class CommandOutput:
         if not self.json:
             self._stderr.write_line((text, ""))
 
+    def print_program_line(self, cells: Sequence[str], line: str) -> None:
+        """Print a row that ends with a line of a program's output, whose styles only a terminal gets."""
+        self._stdout.write_program_line(cells, line)
+
+    def note_program_line(self, line: str) -> None:
+        """Print a line of a program's output on stderr, except with `--json`."""
+        if not self.json:
+            self._stderr.write_program_line((), line)
+
     def write_raw(self, text: str) -> None:
-        """Write output of a remote program to stdout. Control characters are escaped only on a terminal."""
-        shown = text if not sys.stdout.isatty() else "\n".join(map(escape_controls, text.split("\n")))
-        sys.stdout.write(shown)
-        sys.stdout.flush()
+        """Write output of a remote program to stdout: unchanged in a pipe, and like a log on a terminal."""
+        if not sys.stdout.isatty():
+            sys.stdout.write(text)
+            sys.stdout.flush()
+            return
+        *lines, rest = text.split("\n")
+        for line in lines:
+            self._stdout.write_program_line((), line)
+        self._stdout.write_program_line((), rest, end="")
 
     def print_row(self, cells: Sequence[str]) -> None:
         """Print `cells` on stdout as one tab-separated line."""

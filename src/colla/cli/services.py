@@ -492,6 +492,9 @@ async def show_logs(
 
     The owner and administrators see all replicas. Other members see only the replica on their own node.
 
+    A terminal shows the program's tabs, colors and bold type. In a pipe, the colors are dropped and tabs are
+    escaped. Other control characters are always escaped, and --json has the exact text.
+
     Examples:
         colla logs shop --tail 20
         colla logs shop --follow
@@ -509,7 +512,7 @@ async def show_logs(
                 continue
             else:
                 clock = time.strftime("%H:%M:%S", time.localtime(line.at_s))
-                context.out.print_row((clock, line.node, line.text))
+                context.out.print_program_line((clock, line.node), line.text)
                 if not has_network_error and find_unreached_host(line.text):
                     has_network_error = True
                     await _note_missing_egress(context, client, name, line.text)

@@ -15,6 +15,8 @@ SIZE_UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB")
 UNSAFE_CHARACTERS = re.compile(
     "[\x00-\x1f\x7f-\x9f\u2028-\u2029\u200e\u200f\u202a-\u202e\u2066-\u2069\ufeff]"
 )
+STYLE_SEQUENCE = re.compile(r"\x1b\[([0-9]{0,3}+(?:;[0-9]{0,3}+){0,31}+)m")
+"""A terminal's escape sequence for colors and type (SGR), with its codes as the first group."""
 SSH_LOGIN = r"(?:\w[\w.+-]{0,252}@){0,2}(?:\w[\w.-]{0,252}|\[[0-9A-Fa-f:.]{2,45}\])"
 """The pattern of `[USER@]HOST`, in which the user may be a mail address.
 
@@ -26,6 +28,11 @@ SSH_PORT = r"(?::[0-9]{1,5})?"
 def escape_controls(text: str) -> str:
     """Return `text` with all control and text direction characters replaced by backslash escapes."""
     return UNSAFE_CHARACTERS.sub(lambda match: _escape(match[0]), text)
+
+
+def flatten_output(line: str) -> str:
+    """Return a line of a program's output without styles and with spaces for tabs, to quote in a message."""
+    return STYLE_SEQUENCE.sub("", line).expandtabs()
 
 
 def escape_json_controls(text: str) -> str:

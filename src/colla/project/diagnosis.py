@@ -23,7 +23,7 @@ from colla.model.failures import FailureCode
 from colla.model.processes import JOB_LOG_PREFIX, get_main_worker
 from colla.model.runtimes import explain_runtime_search
 from colla.model.service import Specification
-from colla.model.text import ELSEWHERE, format_size_argument
+from colla.model.text import ELSEWHERE, flatten_output, format_size_argument
 from colla.project.egress_diagnosis import describe_blocked_connection, describe_missing_egress
 from colla.project.volumes import (
     APP_DIRECTORY,
@@ -191,7 +191,6 @@ READ_ONLY_PATH: Final = re.compile(
 """What may be a path without quotes in an EROFS of a shell, Go, Java, PHP or Ruby."""
 MAKES_DIRECTORY: Final = re.compile(r"mkdir|makedirs")
 PROVIDED_DIRECTORIES: Final = ("app", "home", *KERNEL_DIRECTORIES, *SANDBOX_DIRECTORIES)
-ANSI_COLORS: Final = re.compile(r"\x1b\[[0-9;]*m")
 NO_OUTPUT: Final = FailureDiagnosis(
     "The program produced no output.", "Run its command yourself, or make it log why it exits.", ()
 )
@@ -203,6 +202,11 @@ def _select_main_lines(lines: Sequence[str], specification: Specification) -> li
     labels = (*specification.workers, *(JOB_LOG_PREFIX + name for name in specification.jobs))
     others = tuple(f"{label} | " for label in labels if f"{label} | " != main)
     return [line.removeprefix(main) for line in lines if not line.startswith(others)]
+
+
+def quote_line(line: str) -> str:
+    """Return the start of a log line as plain text. Its styles do not count toward the length."""
+    return flatten_output(line[: 4 * LINE_CHARS_MAX])[:LINE_CHARS_MAX]
 
 
 def extract_exec_error(exit_summary: str, code: FailureCode) -> str:
@@ -221,7 +225,7 @@ def diagnose_failure(
         code: How the replica ended.
     """
     log_lines = _select_main_lines(log_lines, specification)
-    lines = [ANSI_COLORS.sub("", line[:LINE_CHARS_MAX]) for line in log_lines[-LINES_MAX:]]
+    lines = [quote_line(line) for line in log_lines[-LINES_MAX:]]
     lines = [line for line, _ in groupby(lines) if not NOISE_LINE.search(line)]
     shown = _select_excerpt(lines)
     last_error = next((line for line in reversed(shown) if ERROR_LINE.search(line)), "")

@@ -16,7 +16,7 @@ from colla.api.dashboard import LoginLinkResponse
 from colla.http.head import HEAD_END, encode_head, parse_status, split_head
 from colla.model.processes import get_main_worker
 from colla.model.service import Specification
-from colla.project.diagnosis import LINE_CHARS_MAX, FailureDiagnosis, diagnose_failure
+from colla.project.diagnosis import LINE_CHARS_MAX, FailureDiagnosis, diagnose_failure, quote_line
 
 TIMEOUT_S: Final = 10.0
 REDIRECTS_MAX: Final = 20
@@ -128,7 +128,7 @@ def diagnose_home_page(
                 "Otherwise the program may not accept the host name "
                 f"{host}. Allow that name and the service's domains in the program's settings."
             )
-            lines = [line[:LINE_CHARS_MAX] for line in log_lines if host in line]
+            lines = [quote_line(line) for line in log_lines if host in line]
             return FailureDiagnosis(f"is refused with status {page.status}.", hint, tuple(lines[-3:]))
         case "missing":
             return FailureDiagnosis(f"redirects to {shown}, which does not exist.", hint, ())

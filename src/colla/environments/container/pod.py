@@ -79,6 +79,7 @@ from colla.model.service import (
     VolumeSpec,
 )
 from colla.model.service_ports import list_extra_ports
+from colla.model.text import flatten_output
 from colla.model.volume import add_reserve
 from colla.model.volume_layout import VolumeLayout
 from colla.platforms.local_sockets import listen_on
@@ -284,7 +285,7 @@ class PodContainer:
         file = (sys.stdout if stream == 1 else sys.stderr).buffer
         file.write(b"".join(before + line.rstrip(b"\r") + b"\n" for line in lines))
         last = next((line for line in reversed(lines) if line.strip()), b"")
-        self._last_line = last[:300].decode(errors="replace").strip() or self._last_line
+        self._last_line = flatten_output(last[:300].decode(errors="replace")).strip() or self._last_line
 
     async def prepare(self) -> None:
         """Attach the container before any program of the pod runs. Raises like `supervise`."""
@@ -479,7 +480,7 @@ class PodContainer:
             if not problem:
                 self.reached.add("healthy")
             elif text:
-                problem += f" ({text})"
+                problem += f" ({flatten_output(text)})"
             self.state.record_check(problem, failures, time.monotonic())
             self._set_status("" if self.state.is_healthy else f"is not healthy: {problem}")
             await asyncio.sleep(self._choose_check_pause_s(check, failures))
