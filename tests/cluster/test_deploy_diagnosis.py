@@ -288,6 +288,17 @@ BROKEN = {
         },
         'not in plain HTTP.*7000.*protocol = "tcp"',
     ),
+    "grpc": (
+        SOON
+        | {
+            "requirements.txt": "grpcio",
+            "app.py": "import concurrent.futures, grpc, os\n"
+            "server = grpc.server(concurrent.futures.ThreadPoolExecutor(1))\n"
+            "server.add_insecure_port('0.0.0.0:' + os.environ['PORT'])\n"
+            "server.start(); server.wait_for_termination()",
+        },
+        'not in plain HTTP/1.*protocol = "tcp"',
+    ),
     "health": (
         {"app.py": GOOD.replace("200", "404"), "colla.toml": "healthcheck = {path = '/up'}"},
         "health check.*404",

@@ -105,6 +105,35 @@ async def test_health_check_of_an_image_applies(bench: ContainerHarness) -> None
     await replica.wait_until_listening()
 
 
+@pytest.mark.parametrize("is_compose", [False, True])
+async def test_image_is_served_on_its_own_port(bench: ContainerHarness, is_compose: bool) -> None:
+    config = {
+        "Env": ["PATH=/bin", "PORT=3001"],
+        "Cmd": shell("httpd -p 80 -h /tmp; sleep 0.5; exec httpd -f -p $PORT -h /www"),
+        "Healthcheck": {"Test": ["CMD", "wget", "-qO-", "http://127.0.0.1:3001"]},
+    }
+    image = oci.image([], {"www/index.html": b"up"}, config=config)
+    spec = bench.spec_of(image)
+    if is_compose:
+        spec = bench.pod_spec(image, ContainerSpec("web"), ports=(ContainerPort("web"),))
+    _, place = await bench.launch(spec)
+    await eventually(lambda: read_report(place.path).ready)
+    assert await http_get(place) == (200, "up")
+
+
+@pytest.mark.parametrize("kind", ["CMD", "CMD-SHELL"])
+async def test_broken_check_of_an_image_names_the_option_that_replaces_it(
+    bench: ContainerHarness, kind: str
+) -> None:
+    config = {"Env": ["PATH=/bin"], "Cmd": SITE, "Healthcheck": {"Test": [kind, "curl"]}}
+    image = oci.image([], {"www/index.html": b"up"}, config=config)
+    _, place = await bench.launch(bench.spec_of(image))
+    await eventually(lambda: "curl" in read_report(place.path).problem)
+    assert "--healthcheck PATH" in read_report(place.path).problem
+    _, place = await bench.start_until_ready(bench.spec_of(image, healthcheck=HealthCheck(path="/")))
+    assert await http_get(place) == (200, "up")
+
+
 async def test_program_that_ignores_sigterm_is_killed_and_the_log_says_why(bench: ContainerHarness) -> None:
     """httpd has no handler for SIGTERM, so the kernel does not deliver it to process 1."""
     spec = bench.make_spec(SITE)

@@ -98,6 +98,22 @@ async def test_a_program_that_never_listens(programs):
     assert not alive(spec.replica)
 
 
+async def test_a_program_that_answers_in_http_2_on_its_port_is_not_ready(programs):
+    """A gRPC server sends a SETTINGS frame and closes the connection."""
+    server = """
+        import os, socket
+        listener = socket.create_server((os.environ["HOST"], int(os.environ["PORT"])))
+        while True:
+            with listener.accept()[0] as client:
+                client.recv(1000)
+                client.send(bytes.fromhex("000000040000000000"))
+    """
+    spec = programs.make_spec(programs.artifact(app_py=server), healthcheck=HealthCheck(start_period_s=3.0))
+    await programs.client.start(spec)
+    exit = (await programs.exited(spec)).exit
+    assert (exit.reason, exit.cause) == ("never_listened", "not_http")
+
+
 async def test_a_program_that_ignores_sigterm_is_killed_with_all_its_children(programs, get):
     stubborn = """
         import os, signal, subprocess, sys, http.server

@@ -164,7 +164,7 @@ def test_inspect_and_logs(colla: RunColla, node: Any, samples: Any) -> None:
     result = colla("inspect", "blog")
     assert "master\tvps" in result.stdout and "replicas\t2/3" in result.stdout and "spec" in result.stderr
     printed = [line.split("\t")[1:] for line in colla("logs", "blog").stdout.splitlines()]
-    assert printed == [["vps", "one"], ["vps", "two\\x1b[1m"]]
+    assert printed == [["vps", "one"], ["vps", "two"]]
 
 
 def test_open_prints_the_address(

@@ -469,6 +469,23 @@ def test_images_are_staged_once_without_secrets(read: Read, monkeypatch: pytest.
     assert plan.specification.volume and plan.specification.ports == (ContainerPort("app", 90),)
 
 
+@pytest.mark.parametrize(("environment", "port"), [("[]", 3001), ("[PORT=90]", 90)])
+def test_port_variable_chooses_among_exposed_ports(
+    read: Read, monkeypatch: pytest.MonkeyPatch, environment: str, port: int
+) -> None:
+    config = {"Env": ["PORT=3001"], "ExposedPorts": {"80/tcp": {}, "90/tcp": {}, "3001/tcp": {}}}
+
+    def build(context: Path, directory: Path, *more: object) -> None:
+        directory.mkdir(parents=True)
+        (directory / "manifest.json").write_text('[{"Config": "c", "Layers": []}]')
+        (directory / "c").write_text(json.dumps({"config": config}))
+
+    monkeypatch.setattr(engine, "build_image", build)
+    project = read(f"services: {{app: {{build: ., environment: {environment}}}}}", {"Dockerfile": ""})
+    with stage_project(project, print) as plan:
+        assert plan.specification.ports == (ContainerPort("app", port),)
+
+
 @pytest.mark.skipif(not shutil.which("git"), reason="git is not installed")
 def test_a_repository_is_fetched_to_be_built(
     read: Read, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -196,6 +196,12 @@ def test_a_refusal_gets_its_advice_whatever_its_reason_says(code: str, needed: s
     assert step in no_capacity_error(Specification("a", "process"), [refusal]).hint
 
 
+def test_quoted_lines_have_no_tabs_or_parts_of_colors() -> None:
+    lines = ["\tCaused by: x", "x" * 298 + "\x1b[31myz"]
+    shown = diagnose_failure(lines, Specification("a", "process")).lines
+    assert shown == ("        Caused by: x", "x" * 298 + "yz")
+
+
 def test_only_the_refusal_of_the_local_node_is_a_detail() -> None:
     refusals = [
         NodePlacementInfo("attic", "refused", "", 0.0, "paused"),

@@ -39,3 +39,13 @@ async def test_redirects_are_followed_with_cookies(pages: dict[str, int | str], 
     assert found.outcome == outcome
     problem = diagnose_home_page(found, (), Specification("lab", "process"))
     assert (problem is None) == (outcome in ("works", "unchecked"))
+
+
+async def test_program_that_is_not_http_gets_the_protocol_setting() -> None:
+    async def respond(request: web.BaseRequest) -> web.Response:
+        return web.Response(status=502, headers={"X-Colla-Error": "not_http"})
+
+    async with RawTestServer(respond) as server:
+        found = await request_home_page(f"http://lab.localhost:{server.port}/")
+    problem = diagnose_home_page(found, (), Specification("lab", "container"))
+    assert problem is not None and 'protocol = "tcp"' in problem.hint

@@ -179,6 +179,13 @@ async def test_policy_stays_until_a_silent_machine_has_ended_the_pod(cluster: Sc
     await eventually(lambda: not cluster.list_kinds(), "nothing is left")
 
 
+async def test_failed_check_of_an_image_names_the_option(cluster: ScriptedCluster) -> None:
+    oci.write_directory(cluster.artifact, oci.image([], config={"Healthcheck": {"Test": ["CMD", "curl"]}}))
+    cluster.exec_code = 127
+    replica = await cluster.launch()
+    assert "--healthcheck PATH replaces, exited with code 127" in await replica.get_health_error()
+
+
 async def test_outage_of_the_api_server_changes_no_health(cluster: ScriptedCluster) -> None:
     replica = await cluster.launch(healthcheck=CHECK)
     for code in (0, 3):

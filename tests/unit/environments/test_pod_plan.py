@@ -114,12 +114,57 @@ def test_image_becomes_a_compose_app_with_default_settings(tmp_path: Path) -> No
 
 @pytest.mark.parametrize(
     "settings",
-    [{"healthcheck": HealthCheck(command=("true",))}, {"command": ("up",), "release_command": ("up",)}],
+    [
+        {"healthcheck": HealthCheck(command=("true",))},
+        {"healthcheck": HealthCheck(path="/")},
+        {"healthcheck": HealthCheck(tcp=True)},
+        {"command": ("up",), "release_command": ("up",)},
+    ],
 )
 def test_own_check_or_release_turns_off_the_images_check(tmp_path: Path, settings: dict[str, Any]) -> None:
     image = oci.write_directory(tmp_path, oci.image([], config={"Healthcheck": {"Test": ["CMD", "check"]}}))
     ((main, _),) = resolve_containers(convert_to_pod(make_replica_spec(image, **settings)))
     assert main.healthcheck == HealthCheck()
+
+
+@pytest.mark.parametrize(
+    ("web", "condition", "command"),
+    [
+        (ContainerSpec("web"), "started", ()),
+        (ContainerSpec("web"), "healthy", ("check",)),
+        (ContainerSpec("web", healthcheck=HealthCheck(command=("own",))), "started", ("own",)),
+    ],
+)
+def test_path_check_of_a_compose_app_replaces_only_the_main_images_check(
+    tmp_path: Path, web: ContainerSpec, condition: Any, command: tuple[str, ...]
+) -> None:
+    image = oci.write_directory(tmp_path, oci.image([], config={"Healthcheck": {"Test": ["CMD", "check"]}}))
+    containers = (ContainerSpec("mail", depends_on={"web": condition}), web)
+    spec = make_replica_spec(
+        image, containers=containers, ports=(ContainerPort("web"),), healthcheck=HealthCheck(path="/")
+    )
+    checks = [program.healthcheck for program, _ in resolve_containers(spec)]
+    assert [check and check.command for check in checks] == [command, ("check",)]
+
+
+@pytest.mark.parametrize(
+    ("variable", "exposed", "own", "port"),
+    [
+        ("3001", (), {}, "3001"),
+        ("3001", (80, 3001), {}, "3001"),
+        ("3001", (), {"PORT": "4000"}, "4000"),
+        ("3001", (80,), {}, "80"),
+        *((text, (), {}, "8080") for text in ("", "0", "65536", "$WEB", "53/udp", "\u0663", "9" * 5000)),
+    ],
+    ids=lambda value: ascii(value)[:20],
+)
+def test_port_of_an_image_comes_after_the_users(
+    tmp_path: Path, variable: str, exposed: tuple[int, ...], own: dict[str, str], port: str
+) -> None:
+    config = {"Env": [f"PORT={variable}"], "ExposedPorts": {f"{number}/tcp": {} for number in exposed}}
+    image = oci.write_directory(tmp_path, oci.image([], config=config))
+    (main,) = convert_to_pod(make_replica_spec(image, env=own)).specification.containers
+    assert main.env["PORT"] == port
 
 
 def test_image_with_more_ports_than_a_pod_is_rejected(artifact: Path) -> None:

@@ -268,6 +268,21 @@ async def test_error_page_is_shown_after_two_seconds(access, group, fault, statu
     assert "blog is not responding" in page and "node1" in page and 'http-equiv="refresh"' in page
 
 
+@pytest.mark.parametrize("stateful", [False, True])
+@pytest.mark.parametrize("said", [bytes.fromhex("000000040000000000"), b"-ERR unknown\r\n\r\n"])
+async def test_error_page_names_the_setting_for_another_protocol(open_access, group, said, stateful):
+    async def converse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(said)
+        await writer.drain()
+
+    access = await open_access(SHORT_TIMEOUTS)
+    group.locate_only(await group.add_raw(converse), stateful=stateful)
+    async with access.ask() as answer:
+        assert (answer.status, answer.headers["X-Colla-Error"]) == (502, "not_http")
+        assert 'protocol = "tcp"' in await answer.text()
+
+
 async def test_a_service_without_replicas_is_starting(open_access, group):
     access = await open_access(SHORT_TIMEOUTS)
     group.locate_only(state=ServiceState("down", "no_placement", "no node offers containers"))

@@ -102,7 +102,12 @@ from colla.project.deploy_source import open_repository
 from colla.project.grants import GrantRequest, request_read, require_grants
 from colla.project.image_digests import ImagePuller
 from colla.project.image_variants import build_variants, list_image_platforms
-from colla.project.images import read_exposed_ports, read_image_volumes, read_pinned_reference, read_port_variable
+from colla.project.images import (
+    read_exposed_ports,
+    read_image_volumes,
+    read_pinned_reference,
+    read_port_variable,
+)
 from colla.project.service_platforms import find_image_platforms
 from colla.project.staging import open_staging_directory
 from colla.project.volumes import LocalData, VolumeSettings, build_volume_spec
