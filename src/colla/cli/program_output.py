@@ -1,4 +1,4 @@
-"""Shows a program's output on a terminal with its tabs, colors and bold type (decision 0178).
+"""Shows a program's output on a terminal with its tabs, colors and bold type (decision 0180).
 
 Invariant: no escape sequence of the program is passed on. Those that are understood become `rich` styles,
 which end with the line, and all others are escaped. No style can give text the color of its background.
