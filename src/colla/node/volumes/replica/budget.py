@@ -3,6 +3,20 @@
 `compute_room` is the arithmetic. `NodeBudget` measures its inputs, and deletes what must give way. Space is
 *charged* to a volume if it cannot give way. Sizes are bytes on disk, unless they are called *content*.
 
+docs/explanation/disk-space.md has a worked example. Its *limit* is `NodeSpace.limit_bytes`, its *available
+space* is `count_available_bytes`, and its *reserve* is `count_reserve_bytes`. A `Room` gives the last two as
+content, which costs `VolumeSpace.write_cost` for each byte. That page leaves out these rules:
+
+- A 32nd of the limit, up to `STORE_SLACK_BYTES`, is kept for SQLite's log. A log can be larger than that, so
+  a very small limit can be exceeded.
+- A volume leaves `(own + creator's) / 2 / NEIGHBOR_DIVISOR` to its neighbors, where both terms are charged
+  bytes and the second includes the first. Growth raises that amount, so only 16/17 of the rest is available.
+- A reserve is a 64th of the limit, or of what is charged if that is more. It stays at 4 MiB or above on a
+  disk that others have filled, unless the contribution is under 256 MiB. A small share has a smaller reserve.
+- The stores' free pages and logs give way first. The staged chunks of running uploads give way only if
+  unprotected history would not be enough, because they must then be sent again.
+- History gives way to the headroom only until it and the caches are as small as one reserve.
+
 Invariants:
 - No write is admitted beyond the contribution or the disk's free space. If either has shrunk below what is
   charged, only the reserve for deletions is still given out, and the store's `DELETION_GRACE_BYTES`.
