@@ -72,7 +72,7 @@ format: $(INSTALLED) ## format the code and apply automatic lint fixes
 	@$(BIN)/ruff check --fix .
 
 golden: $(INSTALLED) ## add a set of files to tests/golden after a change to a format (needs bubblewrap)
-	@PYTHONPATH=tests/support COLLA_PORT_MAPPING=off COLLA_AUTOSTART=off COLLA_USUALLY_ON=yes $(BIN)/python tests/golden/generate.py
+	@PYTHONPATH=tests COLLA_PORT_MAPPING=off COLLA_AUTOSTART=off COLLA_USUALLY_ON=yes $(BIN)/python tests/golden/generate.py
 
 docs: $(INSTALLED) ## regenerate the generated pages in docs/reference
 	@PYTHONPATH=. $(BIN)/python tools/reference.py
@@ -81,7 +81,7 @@ docs-site: $(INSTALLED) ## build the documentation site in dist/site; a broken l
 	@$(BIN)/mkdocs build --strict
 
 screenshots: $(INSTALLED) ## record the images in docs/pictures from a real group (needs Chromium)
-	@PYTHONPATH=.:tests/support $(BIN)/python tools/screenshots.py
+	@PYTHONPATH=.:tests $(BIN)/python tools/screenshots.py
 
 a11y-setup: $(INSTALLED) ## download axe-core for the dashboard's accessibility test (needs npm)
 	@cd .venv && npm pack --silent axe-core@4.14.1 >/dev/null \
@@ -116,7 +116,7 @@ soak: $(INSTALLED) ## run three sites under random faults for an hour, and check
 	@$(BIN)/python benchmarks/_soak.py $(ARGS)
 
 test-compose: $(INSTALLED) ## start each catalog app with stub images and check it against its Compose file (ARGS="ghost")
-	@PYTHONPATH=tests/support nice -n 19 $(BIN)/python tools/compose_conformance.py $(ARGS)
+	@PYTHONPATH=tests nice -n 19 $(BIN)/python tools/compose_conformance.py $(ARGS)
 
 lock: $(INSTALLED) ## update requirements.lock after editing pyproject.toml (UPGRADE=1 picks the newest versions)
 	@$(BIN)/python tools/bootstrap.py lock $(if $(UPGRADE),--upgrade)

@@ -15,7 +15,7 @@ TEST_PACKAGES=(
   /usr/lib/postgresql=postgresql restic=restic fusermount3=fuse3 ssh-keygen=openssh-client
 )
 
-# Install the programs of the test Internet (tests/support/internet.py). Needs the virtual environment.
+# Install the programs of the test Internet (tests/support/network/internet.py). Needs the virtual environment.
 install_test_internet() {
   install_packages bwrap=bubblewrap ip=iproute2 iptables=iptables chromium=chromium curl=curl openssl=openssl \
     /usr/sbin/unbound=unbound pebble=pebble certutil=libnss3-tools || return 1

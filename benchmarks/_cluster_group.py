@@ -18,10 +18,10 @@ import aiohttp
 import msgspec
 import psutil
 
-sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "support"))
+sys.path.insert(0, str(Path(__file__).parent.parent / "tests"))
 
-from real_nodes import RealNode
-from waiting import eventually
+from support.cluster.real_nodes import RealNode
+from support.waiting import eventually
 
 from colla import Client
 from colla.api.invites import InviteRequest

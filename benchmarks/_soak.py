@@ -1,18 +1,18 @@
 """`make soak`: run three sites for an hour under random, overlapping events, and check what clients saw.
 
-Each site is one member's node in a home of the test Internet (tests/support/homes.py), which has stand-ins
-for the public relays. One home is closed, one maps a port, and one is behind carrier-grade NAT. The nodes run
-a wiki on SQLite, a wiki on PostgreSQL and a static site. Clients at every site write and read all the time,
-and waves of idle connections crowd each gateway. tests/support/soak_history.py has the rules. The history and
-the nodes' logs are kept, and `--check` judges a history again. The seed fixes the plan of events, but a run
-cannot be repeated exactly.
+Each site is one member's node in a home of the test Internet (tests/support/network/homes.py), which has
+stand-ins for the public relays. One home is closed, one maps a port, and one is behind carrier-grade NAT. The
+nodes run a wiki on SQLite, a wiki on PostgreSQL and a static site. Clients at every site write and read all
+the time, and waves of idle connections crowd each gateway. tests/support/cluster/soak_history.py has the
+rules. The history and the nodes' logs are kept, and `--check` judges a history again. The seed fixes the plan
+of events, but a run cannot be repeated exactly.
 
 What the events are here:
 
 - A *power cut* kills all of a node's processes. That alone would lose nothing, because the kernel keeps its
   page cache. The writes to colla's two databases (`store.db` and `group.db`) since their last sync are
-  therefore undone (tests/support/power.py). Unsynced file names, and all other files, survive as they would
-  not in a real power cut. The nightly part `machine` cuts the power of a whole kernel.
+  therefore undone (tests/support/volumes/power.py). Unsynced file names, and all other files, survive as they
+  would not in a real power cut. The nightly part `machine` cuts the power of a whole kernel.
 - *Sleep* stops all of a node's processes without notice. Unlike in a real suspend, every clock keeps running.
 - A *partition* silently drops the packets between a site and the Internet. A *missing link* drops those to
   one other site, so that a forwarder or a relay must carry them.
@@ -54,16 +54,11 @@ import msgspec
 import psutil
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
-sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "support"))
+sys.path.insert(0, str(Path(__file__).parent.parent / "tests"))
 
-import postgresql_program
-from bad_sectors import SectorFault, count_sectors, damage_sector
-from homes import Home, HomeInternet, HomeKind
-from postgresql_cluster import CONTRIBUTION
-from real_nodes import RealNode, deploy
-from release_bundles import derive_bundle
-from restic_repositories import KEY, create_fast_repository, run_restic
-from soak_history import (
+from support.cluster.postgresql_cluster import CONTRIBUTION
+from support.cluster.real_nodes import RealNode, deploy
+from support.cluster.soak_history import (
     SITES,
     SoakChecker,
     SoakEvent,
@@ -73,9 +68,14 @@ from soak_history import (
     encode_notes,
     read_history,
 )
-from virtual_machine import build_bundle
-from waiting import eventually
-from wiki_cluster import fail_power, signal_all
+from support.cluster.wiki_cluster import fail_power, signal_all
+from support.network.homes import Home, HomeInternet, HomeKind
+from support.node.release_bundles import derive_bundle
+from support.node.restic_repositories import KEY, create_fast_repository, run_restic
+from support.platforms.virtual_machine import build_bundle
+from support.programs import postgresql_program
+from support.volumes.bad_sectors import SectorFault, count_sectors, damage_sector
+from support.waiting import eventually
 
 from colla.api.backups import BackupEnableRequest, BackupRepository
 from colla.api.volumes import VolumeReplicaInfo, VolumeStatusResponse

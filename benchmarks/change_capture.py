@@ -37,8 +37,8 @@ from colla.capture.protocol import ConsistencyPoint, FlushBarrierAck
 from colla.environments.process import ProcessDriver
 from colla.environments.runtime import RuntimeDirectory
 
-sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "support"))
-from captured_program import CapturedProgram
+sys.path.insert(0, str(Path(__file__).parent.parent / "tests"))
+from support.volumes.captured_program import CapturedProgram
 
 COMMITS = """
 took, began = [], time.monotonic()

@@ -48,7 +48,7 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 sys.path.insert(0, str(Path(__file__).parent))
 
 from _cluster_group import GATEWAY_NODE, LATE_S, BenchmarkCluster, DeployedService, LoadGenerator
-from waiting import eventually
+from support.waiting import eventually
 
 from colla.api.services import DeployRequest
 from colla.model.service import Specification

@@ -33,11 +33,11 @@ import psutil
 from playwright.async_api import Response
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
-sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "support"))
+sys.path.insert(0, str(Path(__file__).parent.parent / "tests"))
 
-from dashboard_browser import DashboardBrowser, open_browser
-from real_nodes import RealNode, deploy
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, deploy
+from support.dashboard.dashboard_browser import DashboardBrowser, open_browser
+from support.waiting import eventually
 
 from benchmarks.idle import PROGRAM, PROGRAM_FILE
 from colla import Client

@@ -39,10 +39,10 @@ from typing import NamedTuple
 
 import psutil
 
-sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "support"))
+sys.path.insert(0, str(Path(__file__).parent.parent / "tests"))
 
-from real_nodes import RealNode, deploy, everything, fetch_front_page
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, deploy, everything, fetch_front_page
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 from colla.model.contribution import NO_CONTRIBUTION

@@ -37,16 +37,16 @@ import aiohttp
 import psutil
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
-sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "support"))
+sys.path.insert(0, str(Path(__file__).parent.parent / "tests"))
 
-import postgresql_program
 from large_volumes import NO_TIMEOUT, wait_until_idle
-from media_cluster import FAILED, timed_requests
-from postgresql_cluster import CONTRIBUTION, create_accounts, deploy_postgresql, run_sql
-from postgresql_program import POSTGRESQL
-from real_nodes import NODE_MARKER_ENV, RealNode
-from waiting import eventually
-from wiki_cluster import WikiCluster, wiki_cluster
+from support.cluster.media_cluster import FAILED, timed_requests
+from support.cluster.postgresql_cluster import CONTRIBUTION, create_accounts, deploy_postgresql, run_sql
+from support.cluster.real_nodes import NODE_MARKER_ENV, RealNode
+from support.cluster.wiki_cluster import WikiCluster, wiki_cluster
+from support.programs import postgresql_program
+from support.programs.postgresql_program import POSTGRESQL
+from support.waiting import eventually
 
 from colla.model.service import VolumeSpec
 

@@ -39,9 +39,9 @@ from rich.table import Table
 
 from colla.environments.sandbox import find_containment
 
-sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "support"))
+sys.path.insert(0, str(Path(__file__).parent.parent / "tests"))
 
-import oci
+from support.environments import oci
 
 from colla.environments.client import EnvironmentClient
 from colla.environments.conformance.subject import make_replica_spec

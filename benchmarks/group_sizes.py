@@ -22,11 +22,11 @@ from pathlib import Path
 
 import psutil
 
-sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "support"))
+sys.path.insert(0, str(Path(__file__).parent.parent / "tests"))
 
-from namespaces import Network
-from real_nodes import RealNode, deploy, everything, get_replica_locations
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, deploy, everything, get_replica_locations
+from support.network.namespaces import Network
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 from colla.model.service import ResourceLimits

@@ -3,7 +3,8 @@
     python benchmarks/idle.py [--cases alone 0 3 12 off] [--seconds 120] [--settle 130] [--ipv6] [--threads]
 
 Method. Each node is behind a router that admits no unsolicited packets, in a sealed Internet with four
-stand-ins for the public relays (`tests/support/homes.py`). One group goes through the cases in their order:
+stand-ins for the public relays (`tests/support/network/homes.py`). One group goes through the cases in their
+order:
 
 - `alone` is the founder before anybody has joined.
 - A number is a group of three with that many apps. Each has a volume on all nodes, and gets no requests.
@@ -37,12 +38,12 @@ from pathlib import Path
 import psutil
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
-sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "support"))
+sys.path.insert(0, str(Path(__file__).parent.parent / "tests"))
 
-from homes import Home, HomeInternet, HomeKind
-from packet_capture import CapturedPacket, capture_packets
-from public_relay import DISCOVERY_PORT
-from real_nodes import RealNode, deploy, get_replica_locations
+from support.cluster.real_nodes import RealNode, deploy, get_replica_locations
+from support.network.homes import Home, HomeInternet, HomeKind
+from support.network.packet_capture import CapturedPacket, capture_packets
+from support.network.public_relay import DISCOVERY_PORT
 
 from colla.model.service import ResourceLimits, VolumeSpec
 

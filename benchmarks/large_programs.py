@@ -25,11 +25,11 @@ from pathlib import Path
 from statistics import median
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
-sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "support"))
+sys.path.insert(0, str(Path(__file__).parent.parent / "tests"))
 
-from real_nodes import RealNode
-from waiting import eventually
-from wiki_cluster import WikiCluster, fail_power, wiki_cluster
+from support.cluster.real_nodes import RealNode
+from support.cluster.wiki_cluster import WikiCluster, fail_power, wiki_cluster
+from support.waiting import eventually
 
 from demo import wiki
 

@@ -32,10 +32,9 @@ import aiohttp
 import psutil
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
-sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "support"))
+sys.path.insert(0, str(Path(__file__).parent.parent / "tests"))
 
-import media_program
-from media_cluster import (
+from support.cluster.media_cluster import (
     UPLINK_BITS_PER_S,
     deploy_library,
     find_damaged_uploads,
@@ -43,9 +42,10 @@ from media_cluster import (
     limit_uplinks,
     timed_requests,
 )
-from real_nodes import RealNode, deploy
-from waiting import eventually
-from wiki_cluster import WikiCluster, fail_power, wiki_cluster
+from support.cluster.real_nodes import RealNode, deploy
+from support.cluster.wiki_cluster import WikiCluster, fail_power, wiki_cluster
+from support.programs import media_program
+from support.waiting import eventually
 
 from colla.model.contribution import full_contribution
 from colla.model.service import ResourceLimits, VolumeSpec

@@ -147,8 +147,8 @@ def measure_catch_up(nodes: int, returns: int, loss: float) -> list[float]:
 
 async def measure_real(nodes: int, samples: int) -> dict[str, list[float]]:
     """Return the latencies between real processes, in seconds."""
-    sys.path.insert(0, str(Path(__file__).parent.parent / "tests/support"))
-    from real_nodes import make_group
+    sys.path.insert(0, str(Path(__file__).parent.parent / "tests"))
+    from support.cluster.real_nodes import make_group
 
     found: dict[str, list[float]] = {"event": [], "event acknowledged": [], "message": []}
     with tempfile.TemporaryDirectory(prefix="colla-bench-") as base:

@@ -38,16 +38,16 @@ from statistics import median
 import psutil
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
-sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "support"))
+sys.path.insert(0, str(Path(__file__).parent.parent / "tests"))
 
-import file_program
 import large_volumes
 from databases import list_processes, measure_cpu_s
-from file_cluster import send_operations, wait_for_standbys
 from large_volumes import ResourceMeter, measure_disk_bytes, run_cli, wait_until_idle
-from media_cluster import deploy_library
-from real_nodes import RealNode
-from wiki_cluster import WikiCluster, wiki_cluster
+from support.cluster.file_cluster import send_operations, wait_for_standbys
+from support.cluster.media_cluster import deploy_library
+from support.cluster.real_nodes import RealNode
+from support.cluster.wiki_cluster import WikiCluster, wiki_cluster
+from support.programs import file_program
 
 from colla.model.service import VolumeSpec
 

@@ -31,10 +31,10 @@ from statistics import median
 from msgspec.structs import replace
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
-sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "support"))
+sys.path.insert(0, str(Path(__file__).parent.parent / "tests"))
 
-import power
-from wiki_cluster import DEFAULT_CONTRIBUTION, WikiCluster, destroy_primary, wiki_cluster
+from support.cluster.wiki_cluster import DEFAULT_CONTRIBUTION, WikiCluster, destroy_primary, wiki_cluster
+from support.volumes import power
 
 from colla.model.service import VolumeSpec
 from colla.model.volume import Consistency

@@ -29,10 +29,10 @@ import tempfile
 import time
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "support"))
+sys.path.insert(0, str(Path(__file__).parent.parent / "tests"))
 
-from capture_methods import CAN_MOUNT
-from volume_replicas import real_capture, three_hosts
+from support.volumes.capture_methods import CAN_MOUNT
+from support.volumes.volume_replicas import real_capture, three_hosts
 
 
 def create_database(path: Path) -> sqlite3.Connection:

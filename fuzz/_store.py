@@ -77,9 +77,9 @@ from colla.volume_format.rows import (
     find_placeholders,
 )
 
-sys.path.insert(0, str(Path(__file__).parent.parent / "tests" / "support"))
-from equal_sums import FORGED_BLOCKS, HONEST_FILE, ZERO_SUM_PARTS, build_part, read_rows
-from volume_replicas import DEFINITION
+sys.path.insert(0, str(Path(__file__).parent.parent / "tests"))
+from support.volumes.equal_sums import FORGED_BLOCKS, HONEST_FILE, ZERO_SUM_PARTS, build_part, read_rows
+from support.volumes.volume_replicas import DEFINITION
 
 T = TypeVar("T")
 

@@ -28,9 +28,9 @@ from typing import Any
 import pytest
 import pytest_timeout
 from hypothesis import settings
-from nightly import PARTS, PERMITTED_SKIPS, part_of
-from tiers import TIERS, may_have_standard_tests, tier_of
-from waiting import POLL_S_MAX, LoadAwareDeadline
+from support.nightly import PARTS, PERMITTED_SKIPS, part_of
+from support.tiers import TIERS, may_have_standard_tests, tier_of
+from support.waiting import POLL_S_MAX, LoadAwareDeadline
 
 MARKERS = (
     "cluster: starts real nodes",
@@ -204,7 +204,7 @@ def why_no_namespaces() -> str:
 @cache
 def why_no_routers() -> str:
     """Return the reason why `nat` tests cannot run although namespaces work, or "" if they can."""
-    from namespaces import IPTABLES, nat_program
+    from support.network.namespaces import IPTABLES, nat_program
 
     if nat_program():
         return ""

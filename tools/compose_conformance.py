@@ -13,9 +13,8 @@ import tempfile
 import time
 from pathlib import Path
 
-import oci
-import templates
-from container_harness import ContainerHarness, isolated_podman
+from support.environments import oci, templates
+from support.environments.container_harness import ContainerHarness, isolated_podman
 
 from colla.project.app_catalog import CatalogApp, read_catalog
 

@@ -9,9 +9,9 @@ import random
 from datetime import date
 from pathlib import Path
 
-from dashboard_group import DashboardGroup
-from file_share_page import open_phone
 from PIL import Image, ImageColor, ImageDraw, ImageOps
+from support.dashboard.dashboard_group import DashboardGroup
+from support.dashboard.file_share_page import open_phone
 
 EVENTS = {
     5: "Chapter 3",

@@ -28,7 +28,11 @@ import aiohttp
 import psutil
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
-from dashboard_group import (
+from group_picture import capture_calendar, capture_dashboard, capture_files, save_in_frames
+from msgspec.structs import replace
+from PIL import Image, ImageDraw, ImageFont
+from support.cluster.real_nodes import deploy, everything, fetch_front_page, get_replica_locations
+from support.dashboard.dashboard_group import (
     CHROMIUM,
     GUESTBOOK,
     MEMBERS,
@@ -39,11 +43,7 @@ from dashboard_group import (
     deploy_guestbook,
     sign_guestbook,
 )
-from group_picture import capture_calendar, capture_dashboard, capture_files, save_in_frames
-from msgspec.structs import replace
-from PIL import Image, ImageDraw, ImageFont
-from real_nodes import deploy, everything, fetch_front_page, get_replica_locations
-from waiting import eventually
+from support.waiting import eventually
 
 from colla.model.service import VolumeSpec
 from demo import wiki

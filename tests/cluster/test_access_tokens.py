@@ -11,13 +11,13 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
-from example_apps import copy_example, deploy_example, vendor_packages
 from msgspec.structs import replace
-from namespaces import Network
 from playwright.async_api import Page, Playwright, async_playwright
-from real_nodes import RealNode, deploy, everything, get_replica_locations
-from sandboxes import bubblewrap_problem
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, deploy, everything, get_replica_locations
+from support.network.namespaces import Network
+from support.programs.example_apps import copy_example, deploy_example, vendor_packages
+from support.sandboxes import bubblewrap_problem
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 from colla.api.tokens import TokenCreateRequest

@@ -12,15 +12,19 @@ import re
 import subprocess
 from pathlib import Path
 
-import debian_layers
 import pytest
-import registry
-import templates
-from app_clients.actualbudget import GUESSES_MAX, INSTALLATION, PASSWORD, build_sync_command, read_accounts
-from container_cluster import get_until_ok
-from family_home import FAMILY_HOME_MARKS, FamilyHome, family_home
-from internet import open_phone
-from waiting import eventually
+from support.cluster.container_cluster import get_until_ok
+from support.cluster.family_home import FAMILY_HOME_MARKS, FamilyHome, family_home
+from support.environments import debian_layers, registry, templates
+from support.network.internet import open_phone
+from support.programs.app_clients.actualbudget import (
+    GUESSES_MAX,
+    INSTALLATION,
+    PASSWORD,
+    build_sync_command,
+    read_accounts,
+)
+from support.waiting import eventually
 
 pytestmark = [
     *FAMILY_HOME_MARKS,

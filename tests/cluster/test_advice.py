@@ -17,12 +17,12 @@ from typing import Any
 
 import msgspec
 import pytest
-from advice import Suggestion, find_commands, find_deploy_flags, list_suggestions
-from free_ports import pick_port
-from real_nodes import NODE_MARKER_ENV, RealNode, fetch_front_page, make_group
-from sandboxes import needs_bubblewrap
+from support.cluster.real_nodes import NODE_MARKER_ENV, RealNode, fetch_front_page, make_group
+from support.conventions.advice import Suggestion, find_commands, find_deploy_flags, list_suggestions
+from support.free_ports import pick_port
+from support.sandboxes import needs_bubblewrap
+from support.waiting import eventually
 from typer.testing import CliRunner, Result
-from waiting import eventually
 
 from colla.cli.app import build_cli
 from colla.model.contribution import NO_CONTRIBUTION, Contribution

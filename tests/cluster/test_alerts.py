@@ -13,14 +13,14 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from alert_servers import AlertServers, serve_alerts
-from dashboard_browser import needs_browser, open_dashboard
-from dashboard_group import make_site
-from finding_texts import Alert, read_alerts
 from msgspec.structs import replace
-from real_nodes import RealNode, deploy, everything, get_replica_locations, sees_nodes
-from release_bundles import write_failing_bundle
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, deploy, everything, get_replica_locations, sees_nodes
+from support.dashboard.dashboard_browser import needs_browser, open_dashboard
+from support.dashboard.dashboard_group import make_site
+from support.finding_texts import Alert, read_alerts
+from support.node.alert_servers import AlertServers, serve_alerts
+from support.node.release_bundles import write_failing_bundle
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 from colla.model.contribution import NO_CONTRIBUTION, Contribution

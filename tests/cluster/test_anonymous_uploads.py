@@ -7,8 +7,8 @@ import contextlib
 from pathlib import Path
 
 import pytest
-from real_nodes import make_group
-from sandboxes import needs_bubblewrap
+from support.cluster.real_nodes import make_group
+from support.sandboxes import needs_bubblewrap
 
 pytestmark = [pytest.mark.cluster, pytest.mark.nightly, needs_bubblewrap]
 

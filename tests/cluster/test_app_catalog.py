@@ -9,14 +9,14 @@ import subprocess
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-import oci
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
-from dashboard_group import CHROMIUM, DashboardGroup
 from playwright.async_api import async_playwright
-from real_nodes import RealNode, everything, fetch_front_page
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, everything, fetch_front_page
+from support.dashboard.dashboard_group import CHROMIUM, DashboardGroup
+from support.environments import oci
+from support.waiting import eventually
 
 pytestmark = [
     pytest.mark.cluster,

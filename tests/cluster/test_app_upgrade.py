@@ -14,17 +14,16 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import aiohttp
-import oci
 import pytest
-import registry
 import yaml
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
-from dashboard_browser import DashboardBrowser, needs_browser, open_dashboard
-from network_drive import connect_drive
-from real_nodes import RealNode, everything, fetch_front_page
-from sandboxes import needs_bubblewrap
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, everything, fetch_front_page
+from support.dashboard.dashboard_browser import DashboardBrowser, needs_browser, open_dashboard
+from support.environments import oci, registry
+from support.programs.network_drive import connect_drive
+from support.sandboxes import needs_bubblewrap
+from support.waiting import eventually
 
 from colla.model.errors import CollaError
 from colla.model.service import Specification

@@ -8,13 +8,13 @@ import json
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-import oci
 import pytest
-from container_cluster import container_cluster, problem
-from dashboard_browser import needs_browser, open_dashboard
-from lying_node import join_as_guest
-from real_nodes import RealNode, deploy, fetch_front_page, make_group
-from waiting import eventually
+from support.cluster.container_cluster import container_cluster, problem
+from support.cluster.lying_node import join_as_guest
+from support.cluster.real_nodes import RealNode, deploy, fetch_front_page, make_group
+from support.dashboard.dashboard_browser import needs_browser, open_dashboard
+from support.environments import oci
+from support.waiting import eventually
 
 from colla.api.tokens import TokenCreateRequest
 from colla.model.errors import CollaError

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import psutil
 import pytest
-from finding_texts import join_findings
 from msgspec.structs import replace
-from real_nodes import NODE_MARKER_ENV, RealNode, deploy, everything, get_replica_locations
-from waiting import eventually
+from support.cluster.real_nodes import NODE_MARKER_ENV, RealNode, deploy, everything, get_replica_locations
+from support.finding_texts import join_findings
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 

@@ -21,13 +21,13 @@ from subprocess import PIPE, STDOUT
 
 import aiohttp
 import pytest
-from alert_servers import serve_alerts
-from capture_methods import CAN_MOUNT
-from dashboard_browser import needs_browser, open_dashboard
-from real_nodes import RealNode, everything, sees_nodes
-from restic_repositories import install_dated_restic, list_packs
-from s3_server import CREDENTIALS, serve_s3
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, everything, sees_nodes
+from support.dashboard.dashboard_browser import needs_browser, open_dashboard
+from support.node.alert_servers import serve_alerts
+from support.node.restic_repositories import install_dated_restic, list_packs
+from support.node.s3_server import CREDENTIALS, serve_s3
+from support.volumes.capture_methods import CAN_MOUNT
+from support.waiting import eventually
 
 from colla.api.backups import BackupRunResponse, BackupScheduleInfo
 from colla.api.invites import InviteRequest

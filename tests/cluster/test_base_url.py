@@ -7,10 +7,10 @@ import subprocess
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-import oci
 import pytest
-from real_nodes import RealNode, deploy, everything, fetch_front_page, make_group
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, deploy, everything, fetch_front_page, make_group
+from support.environments import oci
+from support.waiting import eventually
 
 from colla.api.domains import DomainAddRequest
 from colla.model.lan import derive_app_lan_url

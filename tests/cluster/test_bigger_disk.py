@@ -9,15 +9,15 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
-import container_cluster
-import oci
 import psutil
 import pytest
-from documents import PACKAGE_INDEX_VARIABLES, read_blocks
-from real_nodes import deploy
-from sandboxes import needs_bubblewrap
-from unprivileged_user import NOBODY, UnprivilegedUser, unprivileged_user
-from waiting import eventually
+from support.cluster import container_cluster
+from support.cluster.real_nodes import deploy
+from support.conventions.documents import PACKAGE_INDEX_VARIABLES, read_blocks
+from support.environments import oci
+from support.environments.unprivileged_user import NOBODY, UnprivilegedUser, unprivileged_user
+from support.sandboxes import needs_bubblewrap
+from support.waiting import eventually
 
 from colla.model.service import VolumeSpec
 

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-import byzantine_node
 import pytest
 from msgspec.structs import replace
-from real_nodes import (
+from support.cluster.real_nodes import (
     RealNode,
     deploy,
     everything,
@@ -18,7 +16,8 @@ from real_nodes import (
     make_group,
     sees_nodes,
 )
-from waiting import eventually
+from support.sim import byzantine_node
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 from colla.core.contract.codec import PeerMessage
@@ -39,14 +38,7 @@ async def pair(tmp_path: Path) -> AsyncIterator[tuple[RealNode, RealNode]]:
         invited = await owner.ask(lambda client: client.create_invite(InviteRequest()))
         contribution = replace(everything(("static", "process")), agents=(AgentKind.USER, AgentKind.EXECUTOR))
         attacker.prepare_to_join(invited.join_token, contribution, member="eve")
-        attacker.prefix = [
-            "sh",
-            "-c",
-            'exec "$0" "$1" "$2"',
-            sys.executable,
-            byzantine_node.__file__,
-            str(attacker.directory),
-        ]
+        attacker.use_modified_daemon(byzantine_node.__file__)
         await attacker.up()
         for node in (owner, attacker):
             await eventually(lambda node=node: sees_nodes(node, 2), "they see each other")

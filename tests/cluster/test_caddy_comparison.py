@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import raw_http_program
-from http_exchanges import REQUESTS, Facts, observe_twice
-from real_nodes import make_group
-from sandboxes import needs_bubblewrap
+from support.cluster.real_nodes import make_group
+from support.network.http_exchanges import REQUESTS, Facts, observe_twice
+from support.programs import raw_http_program
+from support.sandboxes import needs_bubblewrap
 
 from colla.node.domains.caddy import build_config
 

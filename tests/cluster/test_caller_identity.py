@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from real_nodes import RealNode, deploy, fetch_front_page, make_group
-from sandboxes import needs_bubblewrap
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, deploy, fetch_front_page, make_group
+from support.sandboxes import needs_bubblewrap
+from support.waiting import eventually
 
 from colla.model.errors import CollaError
 from colla.model.service import AllowedNodes

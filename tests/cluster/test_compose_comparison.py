@@ -15,13 +15,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import container_cluster
-import docker_daemon
-import oci
 import pytest
 import pytest_asyncio
-from container_cluster import ContainerCluster
-from waiting import eventually
+from support.cluster import container_cluster
+from support.cluster.container_cluster import ContainerCluster
+from support.environments import docker_daemon, oci
+from support.waiting import eventually
 
 COMPOSE = next(Path(sys.prefix, "compose").glob("**/docker-compose"), None)
 PROBLEM = (

@@ -8,7 +8,7 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
-from real_nodes import RealNode, everything
+from support.cluster.real_nodes import RealNode, everything
 
 from colla.api.invites import InviteRequest
 from colla.api.paths import list_group_directories

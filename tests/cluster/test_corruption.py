@@ -9,9 +9,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from hardware_faults import flip_bit, skew_clock
-from real_nodes import RealNode, deploy, everything, fetch_front_page
-from waiting import eventually
+from support.cluster.hardware_faults import flip_bit, skew_clock
+from support.cluster.real_nodes import RealNode, deploy, everything, fetch_front_page
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 from colla.cli.doctor import run_local_checks

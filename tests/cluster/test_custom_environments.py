@@ -9,8 +9,8 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from real_nodes import RealNode, deploy, everything, fetch_front_page, get_replica_locations
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, deploy, everything, fetch_front_page, get_replica_locations
+from support.waiting import eventually
 
 from colla.model.errors import CollaError
 

@@ -15,14 +15,20 @@ from pathlib import Path
 from random import Random
 
 import aiohttp
-import file_program
 import msgspec
 import pytest
-from bad_sectors import UNAVAILABLE_REASON, FaultyDisk, SectorFault, damage_sector, run_preloaded
-from hosting_group import ANNA, HostingGroup
-from real_nodes import FAILURE, RealNode, everything, sees_nodes
-from restic_repositories import create_fast_repository, hold_shared_lock, list_packs
-from waiting import eventually
+from support.cluster.real_nodes import FAILURE, RealNode, everything, sees_nodes
+from support.node.hosting_group import ANNA, HostingGroup
+from support.node.restic_repositories import create_fast_repository, hold_shared_lock, list_packs
+from support.programs import file_program
+from support.volumes.bad_sectors import (
+    UNAVAILABLE_REASON,
+    FaultyDisk,
+    SectorFault,
+    damage_sector,
+    run_preloaded,
+)
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 from colla.model.errors import CollaError

@@ -15,15 +15,15 @@ from fnmatch import fnmatch
 from pathlib import Path
 from random import Random
 
-import container_cluster
-import oci
 import pytest
-from bad_sectors import UNAVAILABLE_REASON, FaultyDisk, SectorFault, count_sectors
-from container_cluster import ContainerNode, get_until_ok
-from real_nodes import deploy
-from sandboxes import needs_bubblewrap
-from waiting import eventually
-from wheels import HERE, add_wheelhouse
+from support.cluster import container_cluster
+from support.cluster.container_cluster import ContainerNode, get_until_ok
+from support.cluster.real_nodes import deploy
+from support.environments import oci
+from support.environments.wheels import HERE, add_wheelhouse
+from support.sandboxes import needs_bubblewrap
+from support.volumes.bad_sectors import UNAVAILABLE_REASON, FaultyDisk, SectorFault, count_sectors
+from support.waiting import eventually
 
 from colla.environments.container.plan import read_report
 from colla.model.service import VolumeSpec

@@ -24,20 +24,20 @@ from random import Random
 from typing import NamedTuple
 
 import aiohttp
-import file_program
 import pytest
-from bad_sectors import (
+from support.cluster.file_cluster import send_operations, wait_for_standbys
+from support.cluster.real_nodes import FAILURE, CommandResult, RealNode, deploy, everything, fetch_front_page
+from support.cluster.wiki_cluster import wiki_cluster
+from support.programs import file_program
+from support.volumes.bad_sectors import (
     SECTOR_BYTES,
     UNAVAILABLE_REASON,
     FaultyDisk,
     SectorFault,
     count_sectors,
 )
-from capture_methods import CAN_MOUNT
-from file_cluster import send_operations, wait_for_standbys
-from real_nodes import FAILURE, CommandResult, RealNode, deploy, everything, fetch_front_page
-from waiting import LIMIT_S, eventually
-from wiki_cluster import wiki_cluster
+from support.volumes.capture_methods import CAN_MOUNT
+from support.waiting import LIMIT_S, eventually
 
 from colla.api.invites import InviteRequest
 from colla.api.volumes import VolumeStatusResponse

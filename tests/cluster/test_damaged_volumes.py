@@ -15,17 +15,23 @@ import tarfile
 from pathlib import Path
 from random import Random
 
-import file_program
 import pytest
-from bad_sectors import SECTOR_BYTES, UNAVAILABLE_REASON, FaultyDisk, SectorFault, count_sectors
-from capture_methods import CAN_MOUNT
-from file_cluster import find_server, find_store, wait_for_standbys
-from hardware_faults import prefix_volume_servers
 from msgspec.structs import replace
-from real_nodes import RealNode, sees_nodes
-from sector_trials import Layout
-from waiting import LIMIT_S, eventually
-from wiki_cluster import DEFAULT_CONTRIBUTION, WikiCluster, signal_all, wiki_cluster
+from support.cluster.file_cluster import find_server, find_store, wait_for_standbys
+from support.cluster.hardware_faults import prefix_volume_servers
+from support.cluster.real_nodes import RealNode, sees_nodes
+from support.cluster.wiki_cluster import DEFAULT_CONTRIBUTION, WikiCluster, signal_all, wiki_cluster
+from support.programs import file_program
+from support.volumes.bad_sectors import (
+    SECTOR_BYTES,
+    UNAVAILABLE_REASON,
+    FaultyDisk,
+    SectorFault,
+    count_sectors,
+)
+from support.volumes.capture_methods import CAN_MOUNT
+from support.volumes.sector_trials import Layout
+from support.waiting import LIMIT_S, eventually
 
 from colla.model.service import VolumeSpec
 from colla.node.volumes.replica.rebuild import salvage_store

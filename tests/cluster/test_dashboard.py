@@ -16,7 +16,10 @@ from urllib.parse import urljoin, urlsplit
 
 import pytest
 import pytest_asyncio
-from dashboard_group import (
+from msgspec.structs import replace
+from playwright.async_api import ConsoleMessage, Locator, Page
+from support.cluster.real_nodes import deploy, everything, fetch_front_page, get_replica_locations
+from support.dashboard.dashboard_group import (
     CHROMIUM,
     MEMBERS,
     PAGES,
@@ -26,11 +29,8 @@ from dashboard_group import (
     dashboard_group,
     make_site,
 )
-from msgspec.structs import replace
-from playwright.async_api import ConsoleMessage, Locator, Page
-from real_nodes import deploy, everything, fetch_front_page, get_replica_locations
-from release_bundles import write_failing_bundle
-from waiting import eventually
+from support.node.release_bundles import write_failing_bundle
+from support.waiting import eventually
 
 from colla.model.contribution import Contribution
 from colla.model.errors import CollaError

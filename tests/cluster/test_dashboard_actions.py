@@ -21,8 +21,11 @@ import msgspec
 import psutil
 import pytest
 import pytest_asyncio
-from dashboard_browser import ACTION_TIMEOUT_MS, needs_browser
-from dashboard_group import (
+from msgspec.structs import replace
+from playwright.async_api import Locator, Route
+from support.cluster.real_nodes import deploy, everything, fetch_front_page, get_replica_locations
+from support.dashboard.dashboard_browser import ACTION_TIMEOUT_MS, needs_browser
+from support.dashboard.dashboard_group import (
     GUESTBOOK,
     MEMBERS,
     DashboardGroup,
@@ -31,11 +34,8 @@ from dashboard_group import (
     make_site,
     sign_guestbook,
 )
-from free_ports import pick_port
-from msgspec.structs import replace
-from playwright.async_api import Locator, Route
-from real_nodes import deploy, everything, fetch_front_page, get_replica_locations
-from waiting import eventually
+from support.free_ports import pick_port
+from support.waiting import eventually
 
 from colla.api.backups import BackupListRequest, BackupRepository
 from colla.api.domains import DomainAddRequest

@@ -6,11 +6,11 @@ import os
 from pathlib import Path
 
 import pytest
-from dashboard_browser import needs_browser, open_dashboard
-from hardware_faults import record_low_uptime
 from msgspec.structs import replace
-from waiting import eventually
-from wiki_club import STORING, start_club
+from support.cluster.hardware_faults import record_low_uptime
+from support.cluster.wiki_club import STORING, start_club
+from support.dashboard.dashboard_browser import needs_browser, open_dashboard
+from support.waiting import eventually
 
 from colla.model.errors import CollaError
 

@@ -16,13 +16,14 @@ from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from pathlib import Path
 
 import aiohttp
-import oci
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
-from container_cluster import private_lan
-from dashboard_browser import needs_browser, open_browser
-from dashboard_group import (
+from msgspec.structs import replace
+from support.cluster.container_cluster import private_lan
+from support.cluster.real_nodes import RealNode, deploy, everything, fetch_front_page, get_replica_locations
+from support.dashboard.dashboard_browser import needs_browser, open_browser
+from support.dashboard.dashboard_group import (
     GUESTBOOK,
     DashboardGroup,
     deploy_guestbook,
@@ -30,15 +31,14 @@ from dashboard_group import (
     publish_guestbook,
     sign_guestbook,
 )
-from dns_provider import TSIG_KEY, needs_provider, start_provider, wait_for_provider
-from internet import DOMAIN, SmallInternet, needs_internet, write_launcher
-from msgspec.structs import replace
-from namespaces import INTERNET
-from real_nodes import RealNode, deploy, everything, fetch_front_page, get_replica_locations
-from registry import registry
-from s3_server import CREDENTIALS, serve_s3
-from stored_files import damage_content
-from waiting import eventually
+from support.environments import oci
+from support.environments.registry import registry
+from support.network.dns_provider import TSIG_KEY, needs_provider, start_provider, wait_for_provider
+from support.network.internet import DOMAIN, SmallInternet, needs_internet, write_launcher
+from support.network.namespaces import INTERNET
+from support.node.s3_server import CREDENTIALS, serve_s3
+from support.volumes.stored_files import damage_content
+from support.waiting import eventually
 
 from colla.api.backups import BackupListRequest, BackupRepository
 from colla.api.domains import PortPublishRequest

@@ -5,11 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from dashboard_browser import ACTION_TIMEOUT_MS, DashboardBrowser
-from dashboard_group import GUESTBOOK, publish_guestbook
-from internet import DOMAIN, GATEWAY, SmallInternet, needs_internet, open_phone
 from msgspec.structs import replace
-from waiting import eventually
+from support.dashboard.dashboard_browser import ACTION_TIMEOUT_MS, DashboardBrowser
+from support.dashboard.dashboard_group import GUESTBOOK, publish_guestbook
+from support.network.internet import DOMAIN, GATEWAY, SmallInternet, needs_internet, open_phone
+from support.waiting import eventually
 
 from colla.api.domains import DomainAddRequest
 from colla.api.tokens import TokenCreateRequest

@@ -10,11 +10,18 @@ from urllib.parse import urlsplit
 import aiohttp
 import msgspec
 import pytest
-from dashboard_browser import DashboardBrowser, needs_browser, open_browser
-from dashboard_group import make_site
 from playwright.async_api import Route
-from real_nodes import RealNode, deploy, everything, get_replica_locations, make_group, sees_nodes
-from waiting import eventually
+from support.cluster.real_nodes import (
+    RealNode,
+    deploy,
+    everything,
+    get_replica_locations,
+    make_group,
+    sees_nodes,
+)
+from support.dashboard.dashboard_browser import DashboardBrowser, needs_browser, open_browser
+from support.dashboard.dashboard_group import make_site
+from support.waiting import eventually
 
 from colla.model import finding_kinds as kinds
 from colla.model.findings import Finding

@@ -13,13 +13,13 @@ from urllib.parse import urlsplit
 import aiohttp
 import msgspec
 import pytest
-from dashboard_browser import DashboardBrowser, needs_browser, open_browser, open_dashboard
-from dashboard_group import make_site
 from msgspec.structs import replace
 from playwright.async_api import Route
-from real_nodes import deploy, everything, fetch_front_page
-from waiting import eventually
-from wiki_club import ORIGINAL, Club, read_archive, start_club
+from support.cluster.real_nodes import deploy, everything, fetch_front_page
+from support.cluster.wiki_club import ORIGINAL, Club, read_archive, start_club
+from support.dashboard.dashboard_browser import DashboardBrowser, needs_browser, open_browser, open_dashboard
+from support.dashboard.dashboard_group import make_site
+from support.waiting import eventually
 
 from colla.api.snapshots import RestorePlan, SnapshotHolder, SnapshotInfo, SnapshotsResponse
 from colla.api.volumes import VolumeRestoreResponse

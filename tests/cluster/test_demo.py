@@ -14,7 +14,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from capture_methods import CAN_MOUNT
+from support.volumes.capture_methods import CAN_MOUNT
 
 import colla
 from demo.short_form import FIRST_COMMANDS

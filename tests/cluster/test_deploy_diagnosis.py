@@ -21,10 +21,10 @@ from unittest.mock import AsyncMock
 
 import aiohttp
 import pytest
-from real_nodes import RealNode, fetch_front_page, get_replica_locations, make_group
-from sandboxes import needs_bubblewrap
+from support.cluster.real_nodes import RealNode, fetch_front_page, get_replica_locations, make_group
+from support.sandboxes import needs_bubblewrap
+from support.waiting import eventually
 from typer.testing import CliRunner, Result
-from waiting import eventually
 
 from colla.cli.app import build_cli
 from colla.host.uv_program import find_uv

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import aiohttp
 import msgspec
-import oci
 import pytest
-from real_nodes import RealNode, everything, fetch_front_page
-from registry import registry
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, everything, fetch_front_page
+from support.environments import oci
+from support.environments.registry import registry
+from support.waiting import eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.nightly, pytest.mark.timeout(900)]
 

@@ -9,17 +9,16 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-import container_cluster
-import docker_daemon
-import oci
 import pytest
 from msgspec.structs import replace
-from namespaces import nat_program
-from outside import LAN_IPV6, OUTSIDE_IPV6, OUTSIDE_NAME, ROUTER, WITH_EGRESS, HomeNetwork
-from real_nodes import RealNode, deploy, get_replica_locations
-from sandboxes import needs_bubblewrap
-from unprivileged_user import unprivileged_user
-from waiting import eventually
+from support.cluster import container_cluster
+from support.cluster.real_nodes import RealNode, deploy, get_replica_locations
+from support.environments import docker_daemon, oci
+from support.environments.unprivileged_user import unprivileged_user
+from support.network.namespaces import nat_program
+from support.network.outside import LAN_IPV6, OUTSIDE_IPV6, OUTSIDE_NAME, ROUTER, WITH_EGRESS, HomeNetwork
+from support.sandboxes import needs_bubblewrap
+from support.waiting import eventually
 
 from colla.model.service import (
     DEFAULT_CAPABILITIES,

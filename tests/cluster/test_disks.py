@@ -7,9 +7,16 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from hardware_faults import fill_disk, private_disk, slow_disk
-from real_nodes import RealNode, deploy, everything, fetch_front_page, get_replica_locations, sees_nodes
-from waiting import eventually
+from support.cluster.hardware_faults import fill_disk, private_disk, slow_disk
+from support.cluster.real_nodes import (
+    RealNode,
+    deploy,
+    everything,
+    fetch_front_page,
+    get_replica_locations,
+    sees_nodes,
+)
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 from colla.core.contract.config import CoreConfig

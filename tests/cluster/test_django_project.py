@@ -16,10 +16,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from namespaces import nat_program
-from outside import OUTSIDE_NAME, HomeNetwork
-from real_nodes import RealNode, get_replica_locations
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, get_replica_locations
+from support.network.namespaces import nat_program
+from support.network.outside import OUTSIDE_NAME, HomeNetwork
+from support.waiting import eventually
 
 from colla.host.uv_program import find_uv
 

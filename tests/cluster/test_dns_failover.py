@@ -9,11 +9,11 @@ import json
 from pathlib import Path
 
 import pytest
-from dns_provider import TSIG_KEY, needs_provider, start_provider, wait_for_provider
-from internet import DOMAIN, SmallInternet, needs_internet
-from namespaces import INTERNET
-from real_nodes import RealNode, deploy
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, deploy
+from support.network.dns_provider import TSIG_KEY, needs_provider, start_provider, wait_for_provider
+from support.network.internet import DOMAIN, SmallInternet, needs_internet
+from support.network.namespaces import INTERNET
+from support.waiting import eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, needs_internet]
 

@@ -9,14 +9,12 @@ import subprocess
 from typing import Any
 
 import aiohttp
-import container_cluster
-import docker_daemon
-import oci
 import pytest
-import registry
-from container_cluster import ContainerCluster, ContainerNode
-from real_nodes import get_replica_locations
-from waiting import eventually
+from support.cluster import container_cluster
+from support.cluster.container_cluster import ContainerCluster, ContainerNode
+from support.cluster.real_nodes import get_replica_locations
+from support.environments import docker_daemon, oci, registry
+from support.waiting import eventually
 
 from colla.model.errors import CollaError
 

@@ -13,10 +13,12 @@ import sys
 from pathlib import Path
 
 import pytest
-import sign_in_app
-import tunnel_provider
-from dashboard_browser import open_browser
-from internet import (
+from playwright.async_api import Error as BrowserError
+from playwright.async_api import Page
+from support.cluster.real_nodes import FAILURE, RealNode, everything, get_replica_locations
+from support.dashboard.dashboard_browser import open_browser
+from support.network import tunnel_provider
+from support.network.internet import (
     CADDY_PACKAGE,
     DOMAIN,
     SmallInternet,
@@ -25,10 +27,8 @@ from internet import (
     open_phone,
     write_launcher,
 )
-from playwright.async_api import Error as BrowserError
-from playwright.async_api import Page
-from real_nodes import FAILURE, RealNode, everything, get_replica_locations
-from waiting import eventually
+from support.programs import sign_in_app
+from support.waiting import eventually
 
 from colla.cli.output import format_qr_code
 from colla.client.client import Client

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import aiohttp
 import pytest
-from real_nodes import RealNode, everything, fetch_front_page
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, everything, fetch_front_page
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 

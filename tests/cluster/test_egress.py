@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
-from real_nodes import RealNode, deploy, everything
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, deploy, everything
+from support.waiting import eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.partition]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from real_nodes import RealNode, everything
+from support.cluster.real_nodes import RealNode, everything
 
 from colla.api.domains import DomainAddRequest
 from colla.model.errors import CollaError

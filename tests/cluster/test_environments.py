@@ -6,11 +6,11 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import aiohttp
-import oci
 import psutil
 import pytest
-from real_nodes import RealNode, everything
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, everything
+from support.environments import oci
+from support.waiting import eventually
 
 pytestmark = pytest.mark.cluster
 

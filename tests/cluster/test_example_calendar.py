@@ -10,10 +10,16 @@ import caldav
 import pytest
 import requests
 from caldav.lib.error import DAVError
-from example_apps import ReplicaProxy, copy_example, deploy_example, endpoint_of, vendor_packages
-from real_nodes import RealNode, get_replica_locations, make_group
-from sandboxes import needs_bubblewrap
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, get_replica_locations, make_group
+from support.programs.example_apps import (
+    ReplicaProxy,
+    copy_example,
+    deploy_example,
+    endpoint_of,
+    vendor_packages,
+)
+from support.sandboxes import needs_bubblewrap
+from support.waiting import eventually
 
 pytestmark = [
     pytest.mark.extended,

@@ -10,11 +10,11 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import aiohttp
-import oci
 import pytest
-from example_apps import EXAMPLES_DIRECTORY
-from real_nodes import RealNode, everything, get_replica_locations, sees_nodes
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, everything, get_replica_locations, sees_nodes
+from support.environments import oci
+from support.programs.example_apps import EXAMPLES_DIRECTORY
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 

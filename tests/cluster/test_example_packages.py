@@ -9,10 +9,10 @@ from typing import Any
 
 import aiohttp
 import pytest
-from example_apps import EXAMPLES_DIRECTORY
-from real_nodes import RealNode, make_group
-from sandboxes import needs_bubblewrap
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, make_group
+from support.programs.example_apps import EXAMPLES_DIRECTORY
+from support.sandboxes import needs_bubblewrap
+from support.waiting import eventually
 
 from colla.host.uv_program import find_uv
 

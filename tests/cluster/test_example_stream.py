@@ -10,10 +10,10 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from example_apps import EXAMPLES_DIRECTORY
 from playwright.async_api import Page, Response, async_playwright
-from real_nodes import RealNode, deploy, everything, get_replica_locations, sees_nodes
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, deploy, everything, get_replica_locations, sees_nodes
+from support.programs.example_apps import EXAMPLES_DIRECTORY
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import aiohttp
 import pytest
-from example_apps import EXAMPLES_DIRECTORY
-from real_nodes import RealNode, deploy, get_replica_locations, make_group
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, deploy, get_replica_locations, make_group
+from support.programs.example_apps import EXAMPLES_DIRECTORY
+from support.waiting import eventually
 
 pytestmark = pytest.mark.cluster
 

@@ -8,10 +8,10 @@ import tarfile
 from pathlib import Path
 
 import pytest
-from dashboard_browser import needs_browser, open_dashboard
-from real_nodes import RealNode, deploy, make_group
-from waiting import eventually
-from wiki_cluster import WikiCluster, wiki_cluster
+from support.cluster.real_nodes import RealNode, deploy, make_group
+from support.cluster.wiki_cluster import WikiCluster, wiki_cluster
+from support.dashboard.dashboard_browser import needs_browser, open_dashboard
+from support.waiting import eventually
 
 from colla.api.members import RemovalRequest
 from colla.model.service import VolumeSpec

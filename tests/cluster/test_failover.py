@@ -8,8 +8,8 @@ from pathlib import Path
 
 import aiohttp
 import pytest
-from real_nodes import NODE_MARKER_ENV, RealNode, deploy, make_group
-from waiting import eventually
+from support.cluster.real_nodes import NODE_MARKER_ENV, RealNode, deploy, make_group
+from support.waiting import eventually
 
 from colla.model.service import VolumeSpec
 from demo import wiki

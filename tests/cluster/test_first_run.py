@@ -11,9 +11,9 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from real_nodes import NODE_MARKER_ENV, RealNode, everything, fetch_front_page
-from sandboxes import needs_bubblewrap
-from waiting import eventually
+from support.cluster.real_nodes import NODE_MARKER_ENV, RealNode, everything, fetch_front_page
+from support.sandboxes import needs_bubblewrap
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 

@@ -10,10 +10,10 @@ import time
 from pathlib import Path
 
 import pytest
-from free_ports import pick_port
 from msgspec.structs import replace
-from real_nodes import RealNode, deploy, everything, fetch_front_page
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, deploy, everything, fetch_front_page
+from support.free_ports import pick_port
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 
@@ -47,7 +47,7 @@ async def test_members_are_served_and_nobody_suspects_the_node_during_a_flood(tm
             await eventually(lambda name=name: fetch_front_page(gateway, name), f"{name} responds")
         logged = {node: len(node.log_tail(10_000)) for node in (gateway, peer)}
 
-        arguments = [Path(__file__).parent.parent / "support" / "flood.py", port, "blog.localhost"]
+        arguments = [Path(__file__).parent.parent / "support/network/flood.py", port, "blog.localhost"]
         flood = await asyncio.create_subprocess_exec(
             sys.executable, *map(str, [*arguments, FLOOD_S, CONNECTIONS]), stdout=asyncio.subprocess.PIPE
         )

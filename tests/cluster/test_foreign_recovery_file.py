@@ -10,9 +10,9 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from dashboard_browser import needs_browser, open_dashboard
-from real_nodes import FAILURE, RealNode, everything
-from waiting import eventually
+from support.cluster.real_nodes import FAILURE, RealNode, everything
+from support.dashboard.dashboard_browser import needs_browser, open_dashboard
+from support.waiting import eventually
 
 from colla import Client
 from colla.api.invites import InviteRequest

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
-from namespaces import INTERNET, Network
-from real_nodes import RealNode, everything
-from waiting import eventually
-from wiki_cluster import WikiCluster, signal_all
+from support.cluster.real_nodes import RealNode, everything
+from support.cluster.wiki_cluster import WikiCluster, signal_all
+from support.network.namespaces import INTERNET, Network
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 from colla.model.contribution import AgentKind, Contribution

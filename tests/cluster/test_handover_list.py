@@ -9,9 +9,9 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from dashboard_browser import needs_browser, open_dashboard
-from real_nodes import FAILURE, RealNode, deploy, fetch_front_page, make_group
-from waiting import eventually
+from support.cluster.real_nodes import FAILURE, RealNode, deploy, fetch_front_page, make_group
+from support.dashboard.dashboard_browser import needs_browser, open_dashboard
+from support.waiting import eventually
 
 from colla import Client
 from colla.api.domains import DomainAddRequest

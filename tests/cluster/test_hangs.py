@@ -13,17 +13,17 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-import container_cluster
-import oci
 import psutil
 import pytest
-from capture_methods import WITHOUT_FUSE
-from hangs import deadlock_thread, find_part, find_program, swallow_requests, take_fuse_device
-from hardware_faults import slow_syncs
 from msgspec.structs import replace
-from real_nodes import RealNode, deploy
-from waiting import eventually
-from wiki_cluster import DEFAULT_CONTRIBUTION, WikiCluster, signal_all, wiki_cluster
+from support.cluster import container_cluster
+from support.cluster.hangs import deadlock_thread, find_part, find_program, swallow_requests, take_fuse_device
+from support.cluster.hardware_faults import slow_syncs
+from support.cluster.real_nodes import RealNode, deploy
+from support.cluster.wiki_cluster import DEFAULT_CONTRIBUTION, WikiCluster, signal_all, wiki_cluster
+from support.environments import oci
+from support.volumes.capture_methods import WITHOUT_FUSE
+from support.waiting import eventually
 
 from colla.model.errors import CollaError
 from colla.model.service import ResourceLimits, VolumeSpec

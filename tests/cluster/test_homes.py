@@ -14,9 +14,9 @@ from pathlib import Path
 
 import aiohttp
 import pytest
-from homes import Home, HomeInternet, HomeKind, open_internet
-from public_relay import PublicRelay, RelayFault
-from waiting import LoadAwareDeadline, eventually
+from support.network.homes import Home, HomeInternet, HomeKind, open_internet
+from support.network.public_relay import PublicRelay, RelayFault
+from support.waiting import LoadAwareDeadline, eventually
 
 from colla.core.members.admission import NO_RESPONSE
 from colla.core.presence.last_seen import PHASE_TEXTS

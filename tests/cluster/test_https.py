@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from internet import DOMAIN, SmallInternet, needs_internet
-from real_nodes import deploy
+from support.cluster.real_nodes import deploy
+from support.network.internet import DOMAIN, SmallInternet, needs_internet
 
 pytestmark = [
     pytest.mark.cluster,

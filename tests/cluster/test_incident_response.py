@@ -9,9 +9,9 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from real_nodes import FAILURE, RealNode, deploy, everything, fetch_front_page
-from release_bundles import write_failing_bundle
-from waiting import eventually
+from support.cluster.real_nodes import FAILURE, RealNode, deploy, everything, fetch_front_page
+from support.node.release_bundles import write_failing_bundle
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 from colla.client.client import Client

@@ -16,9 +16,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
-from namespaces import INTERNET, Network
-from real_nodes import RealNode, everything
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, everything
+from support.network.namespaces import INTERNET, Network
+from support.waiting import eventually
 
 from colla.api.invites import InstallCommandInfo, InviteRequest
 from colla.host.bundle import build_install_command, read_installer, write_invite_file

@@ -9,9 +9,9 @@ from pathlib import Path
 import psutil
 import pytest
 from cryptography import x509
-from internet import DOMAIN, SmallInternet, needs_internet
-from real_nodes import RealNode, deploy, everything
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, deploy, everything
+from support.network.internet import DOMAIN, SmallInternet, needs_internet
+from support.waiting import eventually
 
 from colla.api.domains import DomainAddRequest
 from colla.model.findings import Finding

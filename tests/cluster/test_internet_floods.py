@@ -13,14 +13,14 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-import internet_flood as flood
 import psutil
 import pytest
-from internet import DOMAIN, GATEWAY, SmallInternet, needs_internet
 from msgspec.structs import replace
-from namespaces import INTERNET6
-from real_nodes import everything
-from waiting import eventually
+from support.cluster.real_nodes import everything
+from support.network import internet_flood as flood
+from support.network.internet import DOMAIN, GATEWAY, SmallInternet, needs_internet
+from support.network.namespaces import INTERNET6
+from support.waiting import eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, needs_internet]
 

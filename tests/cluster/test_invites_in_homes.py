@@ -1,4 +1,4 @@
-"""People in homes without an open port invite each other, in the sealed Internet of `support/homes.py`."""
+"""People in homes without an open port invite each other, in the sealed Internet of `homes.py`."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ import sys
 from pathlib import Path
 
 import pytest
-from homes import Home, HomeInternet, HomeKind, open_internet
-from real_nodes import NODE_MARKER_ENV, sees_nodes
-from release_bundles import (
+from support.cluster.real_nodes import NODE_MARKER_ENV, sees_nodes
+from support.network.homes import Home, HomeInternet, HomeKind, open_internet
+from support.node.release_bundles import (
     create_signing_key,
     derive_bundle,
     list_distribution_edits,
     sign_release,
     write_wiki_index,
 )
-from virtual_machine import build_bundle
-from waiting import eventually
+from support.platforms.virtual_machine import build_bundle
+from support.waiting import eventually
 
 from colla.client.client import Client
 from colla.host.bundle import get_local_platform, read_bundle_header

@@ -11,11 +11,11 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from dashboard_browser import needs_browser, open_dashboard
 from msgspec.structs import replace
-from real_nodes import RealNode, everything, fetch_front_page
-from waiting import eventually
-from wiki_cluster import wiki_cluster
+from support.cluster.real_nodes import RealNode, everything, fetch_front_page
+from support.cluster.wiki_cluster import wiki_cluster
+from support.dashboard.dashboard_browser import needs_browser, open_dashboard
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 from colla.api.jobs import JobRunInfo

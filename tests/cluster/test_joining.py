@@ -8,8 +8,8 @@ from pathlib import Path
 
 import aiohttp
 import pytest
-from real_nodes import RealNode, everything
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, everything
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 from colla.api.local_node import LocalNodeInfo

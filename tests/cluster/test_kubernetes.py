@@ -11,14 +11,20 @@ from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 
-import oci
 import psutil
 import pytest
 import yaml
-from kubernetes_cluster import REGISTRY, ROOT, KubernetesCluster, find_problem, run_cluster
-from node_image import build_node_image
-from real_nodes import RealNode, everything, get_replica_locations
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, everything, get_replica_locations
+from support.environments import oci
+from support.environments.kubernetes_cluster import (
+    REGISTRY,
+    ROOT,
+    KubernetesCluster,
+    find_problem,
+    run_cluster,
+)
+from support.environments.node_image import build_node_image
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 from colla.environments.conformance import CHECKS

@@ -11,9 +11,15 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
-from real_nodes import RealNode, get_replica_locations, sees_nodes
-from waiting import eventually
-from wiki_cluster import DEFAULT_CONTRIBUTION, WikiCluster, fail_power, signal_all, wiki_cluster
+from support.cluster.real_nodes import RealNode, get_replica_locations, sees_nodes
+from support.cluster.wiki_cluster import (
+    DEFAULT_CONTRIBUTION,
+    WikiCluster,
+    fail_power,
+    signal_all,
+    wiki_cluster,
+)
+from support.waiting import eventually
 
 from colla.api.volumes import VolumeStatusResponse
 from colla.core.contract.config import SupervisionConfig, VolumeConfig

@@ -12,18 +12,18 @@ from pathlib import Path
 from random import Random
 
 import aiohttp
-import power
 import pytest
-from media_cluster import (
+from support.cluster.media_cluster import (
     FAILED,
     deploy_library,
     destroy_primary_during_uploads,
     limit_uplinks,
     timed_requests,
 )
-from real_nodes import RealNode
-from waiting import eventually
-from wiki_cluster import GatewayResponse, WikiCluster, fail_power, wiki_cluster
+from support.cluster.real_nodes import RealNode
+from support.cluster.wiki_cluster import GatewayResponse, WikiCluster, fail_power, wiki_cluster
+from support.volumes import power
+from support.waiting import eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, pytest.mark.timeout(1500)]
 

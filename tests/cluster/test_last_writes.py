@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
-from real_nodes import RealNode
-from waiting import eventually
-from wiki_cluster import DEFAULT_CONTRIBUTION, WikiCluster, wiki_cluster
+from support.cluster.real_nodes import RealNode
+from support.cluster.wiki_cluster import DEFAULT_CONTRIBUTION, WikiCluster, wiki_cluster
+from support.waiting import eventually
 
 from colla.model.service import VolumeSpec
 

@@ -7,10 +7,10 @@ import signal
 from pathlib import Path
 
 import pytest
-from real_nodes import make_group, sees_nodes
-from small_nodes import start_small_group
-from waiting import eventually
-from wiki_cluster import signal_all, wiki_cluster
+from support.cluster.real_nodes import make_group, sees_nodes
+from support.cluster.small_nodes import start_small_group
+from support.cluster.wiki_cluster import signal_all, wiki_cluster
+from support.waiting import eventually
 
 from colla.model.errors import CollaError
 from colla.model.service import VolumeSpec

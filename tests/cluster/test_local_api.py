@@ -20,7 +20,6 @@ import pytest
 import requests
 import schemathesis
 from hypothesis import HealthCheck, Phase, given, settings
-from real_nodes import RealNode, deploy, everything
 from requests.adapters import BaseAdapter, HTTPAdapter
 from schemathesis import GenerationMode
 from schemathesis.checks import (
@@ -31,6 +30,7 @@ from schemathesis.checks import (
     status_code_conformance,
     unsupported_method,
 )
+from support.cluster.real_nodes import RealNode, deploy, everything
 from urllib3 import HTTPResponse
 
 from colla.api.protocol import SOCKET_NAME, TOKEN_FILE_NAME, TOKEN_HEADER

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 from playwright.async_api import Page, async_playwright
-from real_nodes import RealNode, deploy, fetch_front_page, make_group
-from sandboxes import needs_bubblewrap
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, deploy, fetch_front_page, make_group
+from support.sandboxes import needs_bubblewrap
+from support.waiting import eventually
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 

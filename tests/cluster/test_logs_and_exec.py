@@ -9,9 +9,9 @@ from pathlib import Path
 import aiohttp
 import msgspec
 import pytest
-from real_nodes import RealNode, deploy, get_replica_locations, make_group
-from sandboxes import needs_bubblewrap
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, deploy, get_replica_locations, make_group
+from support.sandboxes import needs_bubblewrap
+from support.waiting import eventually
 
 from colla.api.services import ServiceExecOutput, ServiceLogLine
 from colla.model.errors import CollaError

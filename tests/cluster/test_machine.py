@@ -13,15 +13,15 @@ import shutil
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
-import oci
-import postgresql_program
 import pytest
 import pytest_asyncio
-import virtual_machine
-from machine_group import DIRECTORY, UNIT, MachineGroup, machine_group
-from real_nodes import deploy, get_replica_locations
-from virtual_machine import HOST_NAME, USER
-from waiting import eventually
+from support.cluster.machine_group import DIRECTORY, UNIT, MachineGroup, machine_group
+from support.cluster.real_nodes import deploy, get_replica_locations
+from support.environments import oci
+from support.platforms import virtual_machine
+from support.platforms.virtual_machine import HOST_NAME, USER
+from support.programs import postgresql_program
+from support.waiting import eventually
 
 from colla.model.service import HealthCheck, ResourceLimits, VolumeSpec
 

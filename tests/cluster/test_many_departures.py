@@ -6,9 +6,9 @@ import time
 from pathlib import Path
 
 import pytest
-from long_history import LongHistory
-from real_nodes import RealNode, make_group, sees_nodes
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, make_group, sees_nodes
+from support.sim.long_history import LongHistory
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 from colla.core.contract.effects import Persist, StoreRecord

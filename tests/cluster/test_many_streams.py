@@ -9,10 +9,10 @@ from pathlib import Path
 
 import psutil
 import pytest
-from free_ports import pick_port
 from msgspec.structs import replace
-from real_nodes import RealNode, deploy, everything, fetch_front_page
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, deploy, everything, fetch_front_page
+from support.free_ports import pick_port
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 from colla.fair_pool import STALLED_MAX

@@ -6,8 +6,7 @@ import time
 from pathlib import Path
 
 import pytest
-from namespaces import Network
-from real_nodes import (
+from support.cluster.real_nodes import (
     RealNode,
     deploy,
     everything,
@@ -16,7 +15,8 @@ from real_nodes import (
     make_group,
     sees_nodes,
 )
-from waiting import eventually
+from support.network.namespaces import Network
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 from colla.api.members import RemovalRequest

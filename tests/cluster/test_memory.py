@@ -7,12 +7,11 @@ import subprocess
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-import oci
 import pytest
-import registry
-from real_nodes import RealNode, everything, fetch_front_page, sees_nodes
-from sandboxes import needs_bubblewrap
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, everything, fetch_front_page, sees_nodes
+from support.environments import oci, registry
+from support.sandboxes import needs_bubblewrap
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 from colla.model.contribution import NO_CONTRIBUTION

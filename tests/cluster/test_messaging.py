@@ -7,8 +7,8 @@ import time
 from pathlib import Path
 
 import pytest
-from real_nodes import RealNode, deploy, make_group
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, deploy, make_group
+from support.waiting import eventually
 
 from colla.api.messaging import GroupEventInfo, MessageInfo
 from colla.model.errors import CollaError

@@ -14,9 +14,7 @@ from typing import Any
 import aiohttp
 import psutil
 import pytest
-from dashboard_browser import needs_browser, open_dashboard
-from free_ports import pick_port
-from real_nodes import (
+from support.cluster.real_nodes import (
     RealNode,
     deploy,
     everything,
@@ -25,8 +23,10 @@ from real_nodes import (
     make_group,
     sees_nodes,
 )
-from sandboxes import needs_bubblewrap
-from waiting import eventually
+from support.dashboard.dashboard_browser import needs_browser, open_dashboard
+from support.free_ports import pick_port
+from support.sandboxes import needs_bubblewrap
+from support.waiting import eventually
 
 from colla.api.monitoring import IncidentInfo
 

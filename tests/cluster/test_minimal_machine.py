@@ -6,14 +6,14 @@ import asyncio
 import json
 from pathlib import Path
 
-import oci
 import pytest
-import virtual_machine
-from container_cluster import ContainerNode
-from machine_group import DIRECTORY, MachineGroup, machine_group
-from real_nodes import everything, get_replica_locations
-from virtual_machine import HOST_NAME
-from waiting import eventually
+from support.cluster.container_cluster import ContainerNode
+from support.cluster.machine_group import DIRECTORY, MachineGroup, machine_group
+from support.cluster.real_nodes import everything, get_replica_locations
+from support.environments import oci
+from support.platforms import virtual_machine
+from support.platforms.virtual_machine import HOST_NAME
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 

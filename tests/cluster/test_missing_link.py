@@ -7,8 +7,8 @@ import signal
 from pathlib import Path
 
 import pytest
-from waiting import eventually
-from wiki_cluster import signal_all, wiki_cluster
+from support.cluster.wiki_cluster import signal_all, wiki_cluster
+from support.waiting import eventually
 
 from colla.model.service import VolumeSpec
 

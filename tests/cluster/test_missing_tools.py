@@ -10,9 +10,9 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from real_nodes import RealNode, deploy, everything
-from sandboxes import needs_bubblewrap
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, deploy, everything
+from support.sandboxes import needs_bubblewrap
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 

@@ -9,14 +9,13 @@ import json
 from collections.abc import AsyncIterator, Sequence
 from typing import NamedTuple
 
-import emulation
 import pytest
 import pytest_asyncio
-import wine
-from emulation import InstalledNode
 from msgspec.structs import replace
-from real_nodes import RealNode, fetch_front_page, get_replica_locations, sees_nodes
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, fetch_front_page, get_replica_locations, sees_nodes
+from support.platforms import emulation, wine
+from support.platforms.emulation import InstalledNode
+from support.waiting import eventually
 
 from colla.model.bundle_header import LINUX_AARCH64, LINUX_X86_64, WINDOWS_X86_64, name_bundle_file
 

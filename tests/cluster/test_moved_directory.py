@@ -11,9 +11,9 @@ from pathlib import Path
 
 import aiohttp
 import pytest
-from real_nodes import FAILURE, RealNode, deploy, everything
-from sandboxes import needs_bubblewrap
-from waiting import eventually
+from support.cluster.real_nodes import FAILURE, RealNode, deploy, everything
+from support.sandboxes import needs_bubblewrap
+from support.waiting import eventually
 
 from colla.model.service import VolumeSpec
 from colla.node.storage.settings import SettingsStore

@@ -9,8 +9,14 @@ from pathlib import Path
 from random import randbytes
 
 import pytest
-from real_nodes import RealNode, everything, fetch_front_page, get_replica_locations, sees_nodes
-from waiting import eventually
+from support.cluster.real_nodes import (
+    RealNode,
+    everything,
+    fetch_front_page,
+    get_replica_locations,
+    sees_nodes,
+)
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 

@@ -10,11 +10,10 @@ import subprocess
 from functools import partial
 from pathlib import Path
 
-import docker_daemon
-import oci
 import pytest
-from container_cluster import ContainerCluster, ContainerNode, container_cluster, problem
-from waiting import eventually
+from support.cluster.container_cluster import ContainerCluster, ContainerNode, container_cluster, problem
+from support.environments import docker_daemon, oci
+from support.waiting import eventually
 
 from colla.project.engine_volumes import DIRECTORY_LABEL
 

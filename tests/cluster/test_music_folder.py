@@ -11,12 +11,12 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-import oci
 import pytest
-from container_cluster import ContainerCluster, ContainerNode, container_cluster, problem
-from real_nodes import FAILURE
-from stored_files import find_stored_files
-from waiting import eventually
+from support.cluster.container_cluster import ContainerCluster, ContainerNode, container_cluster, problem
+from support.cluster.real_nodes import FAILURE
+from support.environments import oci
+from support.volumes.stored_files import find_stored_files
+from support.waiting import eventually
 
 pytestmark = [
     pytest.mark.cluster,

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from namespaces import INTERNET, Network, fetch
-from public_relay import PublicRelay, RelayAuthority
-from real_nodes import RealNode, deploy, everything, get_replica_locations, sees_nodes
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, deploy, everything, get_replica_locations, sees_nodes
+from support.network.namespaces import INTERNET, Network, fetch
+from support.network.public_relay import PublicRelay, RelayAuthority
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 from colla.model.contribution import AgentKind, Contribution

@@ -11,11 +11,11 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from dashboard_browser import CHROMIUM, needs_browser, open_browser
-from homes import Home, HomeInternet, HomeKind, open_internet
-from internet import write_launcher
-from packet_capture import capture_destinations
-from waiting import eventually
+from support.dashboard.dashboard_browser import CHROMIUM, needs_browser, open_browser
+from support.network.homes import Home, HomeInternet, HomeKind, open_internet
+from support.network.internet import write_launcher
+from support.network.packet_capture import capture_destinations
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 from colla.model.errors import CollaError

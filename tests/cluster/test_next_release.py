@@ -15,13 +15,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from next_release import NEXT_VERSION, build_releases
-from real_nodes import FAILURE, CommandResult, RealNode
-from release_bundles import use_account
-from sandboxes import needs_bubblewrap
-from upgrading_group import APPS, LIMIT_S, UpgradingGroup
-from waiting import eventually
-from wiki_cluster import wiki_cluster
+from support.cluster.real_nodes import FAILURE, CommandResult, RealNode
+from support.cluster.upgrading_group import APPS, LIMIT_S, UpgradingGroup
+from support.cluster.wiki_cluster import wiki_cluster
+from support.node.next_release import NEXT_VERSION, build_releases
+from support.node.release_bundles import use_account
+from support.sandboxes import needs_bubblewrap
+from support.waiting import eventually
 
 from colla import Client
 from colla.api.invites import InviteRequest

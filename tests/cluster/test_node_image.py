@@ -11,12 +11,12 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-import oci
 import pytest
-from node_image import build_node_image
-from real_nodes import everything, get_replica_locations
-from virtual_machine import ROOT
-from wiki_cluster import WikiCluster, fail_power, wiki_cluster
+from support.cluster.real_nodes import everything, get_replica_locations
+from support.cluster.wiki_cluster import WikiCluster, fail_power, wiki_cluster
+from support.environments import oci
+from support.environments.node_image import build_node_image
+from support.platforms.virtual_machine import ROOT
 
 from colla.api.invites import InviteRequest
 from colla.model.service import VolumeSpec

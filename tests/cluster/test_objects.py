@@ -15,8 +15,8 @@ from random import Random
 
 import msgspec
 import pytest
-from real_nodes import RealNode, make_group, sees_nodes
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, make_group, sees_nodes
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 from colla.api.objects import NamedObjectInfo

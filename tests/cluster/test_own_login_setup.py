@@ -9,12 +9,12 @@ from pathlib import Path
 import aiohttp
 import msgspec
 import pytest
-from dashboard_browser import needs_browser, open_dashboard
-from free_ports import pick_port
 from msgspec.structs import replace
-from real_nodes import FAILURE, RealNode, make_group
-from sandboxes import needs_bubblewrap
-from waiting import eventually
+from support.cluster.real_nodes import FAILURE, RealNode, make_group
+from support.dashboard.dashboard_browser import needs_browser, open_dashboard
+from support.free_ports import pick_port
+from support.sandboxes import needs_bubblewrap
+from support.waiting import eventually
 
 from colla.api.volumes import VolumeStatusResponse
 

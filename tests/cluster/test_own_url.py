@@ -6,9 +6,9 @@ import json
 from pathlib import Path
 
 import pytest
-from real_nodes import deploy, fetch_front_page, make_group
-from sandboxes import needs_bubblewrap
-from waiting import eventually
+from support.cluster.real_nodes import deploy, fetch_front_page, make_group
+from support.sandboxes import needs_bubblewrap
+from support.waiting import eventually
 
 from colla.model.service import HealthCheck
 from colla.node.ingress.own_url import ROUTE_PORTS

@@ -8,9 +8,9 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from namespaces import Network, fetch
-from real_nodes import RealNode, deploy, everything, sees_nodes
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, deploy, everything, sees_nodes
+from support.network.namespaces import Network, fetch
+from support.waiting import eventually
 
 from colla import Client
 from colla.api.invites import InviteRequest

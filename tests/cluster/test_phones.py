@@ -20,19 +20,19 @@ from pathlib import Path
 from urllib.parse import urljoin, urlsplit
 
 import pytest
-from dashboard_browser import DashboardBrowser, needs_browser, open_browser
-from file_share_page import make_rotated_jpeg, shows_upright_photo
-from mdns_phone import MdnsPhone, needs_avahi, start_phone
 from msgspec.structs import replace
-from namespaces import LAN, Network
-from namespaces import fetch as fetch_from_node
 from playwright.async_api import Error as BrowserError
 from playwright.async_api import Page
-from real_nodes import NODE_MARKER_ENV, RealNode, deploy, everything, get_replica_locations
-from sandboxes import needs_bubblewrap
 from selenium.webdriver import Keys
-from selenium_browser import DRIVERS, SeleniumBrowser, needs_selenium, open_selenium
-from waiting import eventually
+from support.cluster.real_nodes import NODE_MARKER_ENV, RealNode, deploy, everything, get_replica_locations
+from support.dashboard.dashboard_browser import DashboardBrowser, needs_browser, open_browser
+from support.dashboard.file_share_page import make_rotated_jpeg, shows_upright_photo
+from support.dashboard.selenium_browser import DRIVERS, SeleniumBrowser, needs_selenium, open_selenium
+from support.network.mdns_phone import MdnsPhone, needs_avahi, start_phone
+from support.network.namespaces import LAN, Network
+from support.network.namespaces import fetch as fetch_from_node
+from support.sandboxes import needs_bubblewrap
+from support.waiting import eventually
 
 from colla import Client
 from colla.api.invites import InviteRequest

@@ -9,12 +9,17 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
-import oci
 import pytest
 import pytest_asyncio
-import registry
-from real_nodes import RealNode, everything, fetch_front_page, get_replica_locations, sees_nodes
-from waiting import eventually
+from support.cluster.real_nodes import (
+    RealNode,
+    everything,
+    fetch_front_page,
+    get_replica_locations,
+    sees_nodes,
+)
+from support.environments import oci, registry
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 

@@ -15,11 +15,8 @@ from functools import partial
 from pathlib import Path
 
 import aiohttp
-import gitea
-import oci
 import pytest
-import registry
-from container_cluster import (
+from support.cluster.container_cluster import (
     PHONE,
     ContainerCluster,
     ContainerNode,
@@ -28,8 +25,10 @@ from container_cluster import (
     problem,
     wait_for_primary_and_standby,
 )
-from real_nodes import get_replica_locations
-from waiting import eventually
+from support.cluster.real_nodes import get_replica_locations
+from support.environments import oci, registry
+from support.programs import gitea
+from support.waiting import eventually
 
 pytestmark = [
     pytest.mark.cluster,

@@ -14,11 +14,11 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from finding_texts import join_findings
 from msgspec.structs import replace
-from namespaces import INTERNET, Network
-from real_nodes import NODE_MARKER_ENV, RealNode, everything
-from waiting import eventually
+from support.cluster.real_nodes import NODE_MARKER_ENV, RealNode, everything
+from support.finding_texts import join_findings
+from support.network.namespaces import INTERNET, Network
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest, InviteResponse
 from colla.node.storage.settings import SettingsStore

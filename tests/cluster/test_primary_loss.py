@@ -6,9 +6,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import power
 import pytest
-from wiki_cluster import destroy_primary, wiki_cluster
+from support.cluster.wiki_cluster import destroy_primary, wiki_cluster
+from support.volumes import power
 
 from colla.model.service import VolumeSpec
 

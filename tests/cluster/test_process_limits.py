@@ -9,7 +9,7 @@ from pathlib import Path
 
 import aiohttp
 import pytest
-from real_nodes import RealNode, everything
+from support.cluster.real_nodes import RealNode, everything
 
 pytestmark = [pytest.mark.cluster]
 

@@ -5,8 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from program_failovers import assert_program_comes_back
-from third_party_programs import Isso, JupyterLab, ThirdPartyProgram, Verdaccio, WordPressWithMariadb
+from support.cluster.program_failovers import assert_program_comes_back
+from support.programs.third_party_programs import (
+    Isso,
+    JupyterLab,
+    ThirdPartyProgram,
+    Verdaccio,
+    WordPressWithMariadb,
+)
 
 pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, pytest.mark.timeout(1500)]
 

@@ -11,9 +11,9 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from internet import DOMAIN, NGINX_CONFIG, SEARCH_PATH, SmallInternet, needs_internet
-from real_nodes import everything
-from waiting import eventually
+from support.cluster.real_nodes import everything
+from support.network.internet import DOMAIN, NGINX_CONFIG, SEARCH_PATH, SmallInternet, needs_internet
+from support.waiting import eventually
 
 MISSING = [
     program for program in ("nginx", "wg", "wireguard-go") if shutil.which(program, path=SEARCH_PATH) is None

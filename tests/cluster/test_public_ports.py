@@ -8,12 +8,12 @@ import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-import gitea
 import pytest
-from internet import DOMAIN, GATEWAY, SmallInternet, needs_internet
 from msgspec.structs import replace
-from real_nodes import everything
-from waiting import eventually
+from support.cluster.real_nodes import everything
+from support.network.internet import DOMAIN, GATEWAY, SmallInternet, needs_internet
+from support.programs import gitea
+from support.waiting import eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, needs_internet]
 

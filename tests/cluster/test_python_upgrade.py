@@ -9,13 +9,13 @@ import json
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-import oci
 import pytest
-from real_nodes import FAILURE, RealNode, everything
-from release_bundles import write_failing_bundle
-from sandboxes import needs_bubblewrap
-from waiting import eventually
-from wheels import HERE, make_wheel
+from support.cluster.real_nodes import FAILURE, RealNode, everything
+from support.environments import oci
+from support.environments.wheels import HERE, make_wheel
+from support.node.release_bundles import write_failing_bundle
+from support.sandboxes import needs_bubblewrap
+from support.waiting import eventually
 
 from colla.host.installation import read_program_state
 

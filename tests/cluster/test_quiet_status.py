@@ -9,11 +9,11 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from dashboard_browser import needs_browser, open_dashboard
 from msgspec.structs import replace
-from real_nodes import RealNode, everything, sees_nodes
-from sandboxes import needs_bubblewrap
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, everything, sees_nodes
+from support.dashboard.dashboard_browser import needs_browser, open_dashboard
+from support.sandboxes import needs_bubblewrap
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 from colla.client.client import Client

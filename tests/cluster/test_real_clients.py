@@ -14,13 +14,12 @@ import tempfile
 from pathlib import Path
 from urllib.parse import urljoin
 
-import gitea
-import oci
 import pytest
-import registry
-from container_cluster import get_until_ok
-from family_home import FAMILY_HOME_MARKS, FamilyHome, family_home
-from waiting import eventually
+from support.cluster.container_cluster import get_until_ok
+from support.cluster.family_home import FAMILY_HOME_MARKS, FamilyHome, family_home
+from support.environments import oci, registry
+from support.programs import gitea
+from support.waiting import eventually
 
 pytestmark = FAMILY_HOME_MARKS
 

@@ -15,19 +15,17 @@ import time
 from functools import partial
 from pathlib import Path
 
-import container_cluster
-import oci
 import pytest
-import registry
-import templates
 import yaml
-from app_clients import STRANGER, AppClient, InstalledApp, find_client
-from container_cluster import ContainerNode, wait_for_primary_and_standby
-from dashboard_browser import needs_browser, open_browser
-from real_nodes import RealNode, everything, get_replica_locations
-from stored_files import find_stored_files
-from waiting import eventually
-from wiki_cluster import GatewayResponse
+from support.cluster import container_cluster
+from support.cluster.container_cluster import ContainerNode, wait_for_primary_and_standby
+from support.cluster.real_nodes import RealNode, everything, get_replica_locations
+from support.cluster.wiki_cluster import GatewayResponse
+from support.dashboard.dashboard_browser import needs_browser, open_browser
+from support.environments import oci, registry, templates
+from support.programs.app_clients import STRANGER, AppClient, InstalledApp, find_client
+from support.volumes.stored_files import find_stored_files
+from support.waiting import eventually
 
 from colla.api.apps import AppCheckRequest
 from colla.model.errors import CollaError

@@ -14,9 +14,9 @@ from pathlib import Path
 import aiohttp
 import msgspec
 import pytest
-from dashboard_browser import DashboardBrowser, needs_browser, open_dashboard
-from real_nodes import FAILURE, RealNode, everything, sees_nodes
-from waiting import eventually
+from support.cluster.real_nodes import FAILURE, RealNode, everything, sees_nodes
+from support.dashboard.dashboard_browser import DashboardBrowser, needs_browser, open_dashboard
+from support.waiting import eventually
 
 from colla.api.backups import BackupListRequest
 from colla.api.invites import InviteRequest

@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from dashboard_browser import needs_browser, open_dashboard
-from finding_texts import join_findings
-from real_nodes import FAILURE, RealNode, deploy, get_replica_locations, make_group
-from waiting import eventually
+from support.cluster.real_nodes import FAILURE, RealNode, deploy, get_replica_locations, make_group
+from support.dashboard.dashboard_browser import needs_browser, open_dashboard
+from support.finding_texts import join_findings
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 from colla.api.tokens import TokenCreateRequest

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from real_nodes import RealNode, deploy, make_group
+from support.cluster.real_nodes import RealNode, deploy, make_group
 
 from colla.api.services import ServiceInfo
 from colla.model.errors import CollaError

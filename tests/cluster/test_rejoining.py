@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from real_nodes import FAILURE, RealNode, everything, make_group, sees_nodes
-from waiting import eventually
+from support.cluster.real_nodes import FAILURE, RealNode, everything, make_group, sees_nodes
+from support.waiting import eventually
 
 from colla import Client
 from colla.api.invites import InviteRequest

@@ -11,14 +11,20 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
-import container_cluster
-import oci
 import pytest
-from dashboard_browser import needs_browser, open_dashboard
 from msgspec.structs import replace
-from real_nodes import CommandResult, RealNode, fetch_front_page, get_replica_locations, make_group
-from sandboxes import needs_bubblewrap
-from waiting import eventually
+from support.cluster import container_cluster
+from support.cluster.real_nodes import (
+    CommandResult,
+    RealNode,
+    fetch_front_page,
+    get_replica_locations,
+    make_group,
+)
+from support.dashboard.dashboard_browser import needs_browser, open_dashboard
+from support.environments import oci
+from support.sandboxes import needs_bubblewrap
+from support.waiting import eventually
 
 from colla.api.services import DeployRequest
 from colla.model.errors import CollaError

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import aiohttp
 import pytest
-from dashboard_browser import needs_browser, open_dashboard
-from real_nodes import RealNode, everything
-from sandboxes import needs_bubblewrap
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, everything
+from support.dashboard.dashboard_browser import needs_browser, open_dashboard
+from support.sandboxes import needs_bubblewrap
+from support.waiting import eventually
 
 from colla import Client
 from colla.api.invites import InviteRequest

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import aiohttp
 import pytest
-from real_nodes import RealNode, deploy, everything, fetch_front_page
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, deploy, everything, fetch_front_page
+from support.waiting import eventually
 
 from colla.gateway.interface import listen
 

@@ -11,9 +11,9 @@ from typing import Any
 import aiohttp
 import pytest
 from msgspec.structs import replace
-from real_nodes import RealNode, deploy, everything, get_replica_locations, sees_nodes
-from sandboxes import needs_bubblewrap
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, deploy, everything, get_replica_locations, sees_nodes
+from support.sandboxes import needs_bubblewrap
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 from colla.model.contribution import NO_CONTRIBUTION, Contribution

@@ -8,8 +8,8 @@ from random import Random
 
 import psutil
 import pytest
-from real_nodes import make_group
-from waiting import eventually
+from support.cluster.real_nodes import make_group
+from support.waiting import eventually
 
 pytestmark = pytest.mark.cluster
 

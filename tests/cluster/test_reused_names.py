@@ -13,8 +13,8 @@ import pytest
 import pytest_asyncio
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
-from dashboard_group import CHROMIUM
 from playwright.async_api import Browser, Page, async_playwright
+from support.dashboard.dashboard_group import CHROMIUM
 
 from colla.gateway.interface import ResolvedService, UpstreamLocation
 from colla.gateway.listener import ListenerConfig

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import psutil
 import pytest
-from real_nodes import RealNode, deploy, fetch_front_page, get_replica_locations, make_group
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, deploy, fetch_front_page, get_replica_locations, make_group
+from support.waiting import eventually
 
 from colla.model.errors import CollaError
 

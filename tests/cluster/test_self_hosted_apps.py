@@ -13,11 +13,11 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-import debian_layers
-import gitea
 import pytest
-from real_nodes import RealNode
-from wiki_cluster import WikiCluster, fail_power, wiki_cluster
+from support.cluster.real_nodes import RealNode
+from support.cluster.wiki_cluster import WikiCluster, fail_power, wiki_cluster
+from support.environments import debian_layers
+from support.programs import gitea
 
 pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, pytest.mark.timeout(900)]
 

@@ -8,12 +8,12 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
-from alert_servers import serve_alerts
-from dashboard_browser import needs_browser, open_dashboard
-from finding_texts import Alert, read_alerts
-from real_nodes import RealNode
-from waiting import eventually
-from wiki_cluster import WikiCluster, wiki_cluster
+from support.cluster.real_nodes import RealNode
+from support.cluster.wiki_cluster import WikiCluster, wiki_cluster
+from support.dashboard.dashboard_browser import needs_browser, open_dashboard
+from support.finding_texts import Alert, read_alerts
+from support.node.alert_servers import serve_alerts
+from support.waiting import eventually
 
 from colla.model.findings import Finding
 from colla.model.service import VolumeSpec

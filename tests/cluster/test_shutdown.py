@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
-from real_nodes import RealNode, deploy, everything, fetch_front_page, make_group
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, deploy, everything, fetch_front_page, make_group
+from support.waiting import eventually
 
 from colla.api.local_node import NodeEventInfo
 from colla.platforms.process_identity import ProcessIdentity

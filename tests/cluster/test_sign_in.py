@@ -9,13 +9,13 @@ import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-import gitea
 import pytest
-from internet import DOMAIN, GATEWAY, SmallInternet, needs_internet, open_phone
 from msgspec.structs import replace
 from playwright.async_api import Page
-from real_nodes import RealNode, everything
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, everything
+from support.network.internet import DOMAIN, GATEWAY, SmallInternet, needs_internet, open_phone
+from support.programs import gitea
+from support.waiting import eventually
 
 from demo import wiki
 

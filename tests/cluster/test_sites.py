@@ -6,10 +6,10 @@ import time
 from pathlib import Path
 
 import pytest
-from namespaces import INTERNET, Network
-from real_nodes import RealNode
-from waiting import eventually
-from wiki_cluster import WikiCluster, wiki_cluster
+from support.cluster.real_nodes import RealNode
+from support.cluster.wiki_cluster import WikiCluster, wiki_cluster
+from support.network.namespaces import INTERNET, Network
+from support.waiting import eventually
 
 from colla.model.service import VolumeSpec
 from colla.node.storage.settings import SettingsStore
@@ -59,7 +59,7 @@ async def wait_until_any_home_may_fail(node: RealNode) -> None:
 async def test_group_that_began_in_one_home_spreads_and_survives_the_loss_of_each(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("wiki_cluster.Network", lambda _: Network(INTERNET))
+    monkeypatch.setattr("support.cluster.wiki_cluster.Network", lambda _: Network(INTERNET))
     monkeypatch.setattr(WikiCluster, "connect", connect_in_home)
     async with wiki_cluster(tmp_path, 0, track_unsynced=False) as cluster:
         for _ in range(3):

@@ -7,9 +7,9 @@ import shutil
 from pathlib import Path
 
 import pytest
-from hardware_faults import slow_flushes
-from waiting import eventually
-from wiki_cluster import fail_power, wiki_cluster
+from support.cluster.hardware_faults import slow_flushes
+from support.cluster.wiki_cluster import fail_power, wiki_cluster
+from support.waiting import eventually
 
 from colla.model.service import VolumeSpec
 

@@ -7,8 +7,8 @@ import inspect
 from pathlib import Path
 
 import pytest
-from real_nodes import RealNode, everything
-from wiki_cluster import fail_power, wiki_cluster
+from support.cluster.real_nodes import RealNode, everything
+from support.cluster.wiki_cluster import fail_power, wiki_cluster
 
 from colla.gateway.upstream_pool import UNSAFE_IDLE_S
 from colla.model.service import HealthCheck, VolumeSpec

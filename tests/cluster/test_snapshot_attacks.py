@@ -15,10 +15,10 @@ from pathlib import Path
 from random import Random
 
 import pytest
-import usurping_node
 from msgspec.structs import replace
-from waiting import eventually
-from wiki_club import ORIGINAL, PROGRAM, STORING, Club, read_archive, start_club
+from support.cluster import usurping_node
+from support.cluster.wiki_club import ORIGINAL, PROGRAM, STORING, Club, read_archive, start_club
+from support.waiting import eventually
 
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.errors import CollaError

@@ -22,12 +22,12 @@ from subprocess import PIPE, STDOUT
 
 import aiohttp
 import pytest
-from dashboard_browser import SERIOUS, open_browser
-from dashboard_group import CHROMIUM, DashboardGroup
 from msgspec.structs import asdict
 from playwright.async_api import async_playwright
-from real_nodes import RealNode, everything, sees_nodes
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, everything, sees_nodes
+from support.dashboard.dashboard_browser import SERIOUS, open_browser
+from support.dashboard.dashboard_group import CHROMIUM, DashboardGroup
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 from colla.api.snapshots import SnapshotInfo

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from small_nodes import (
+from support.cluster.small_nodes import (
     CONTRIBUTED_BYTES,
     DAY_S,
     HOUR_S,

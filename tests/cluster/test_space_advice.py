@@ -8,11 +8,11 @@ import re
 from pathlib import Path
 
 import pytest
-from alert_servers import serve_alerts
-from hardware_faults import take_free_space
-from real_nodes import RealNode
-from small_nodes import DAY_S, MIB, Answer, SmallGroup, hash_content, start_small_group
-from waiting import eventually
+from support.cluster.hardware_faults import take_free_space
+from support.cluster.real_nodes import RealNode
+from support.cluster.small_nodes import DAY_S, MIB, Answer, SmallGroup, hash_content, start_small_group
+from support.node.alert_servers import serve_alerts
+from support.waiting import eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.nightly, pytest.mark.timeout(900)]
 

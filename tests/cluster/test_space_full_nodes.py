@@ -6,9 +6,9 @@ import os
 from pathlib import Path
 
 import pytest
-from real_nodes import RealNode
-from small_nodes import MIB, start_small_group
-from waiting import eventually
+from support.cluster.real_nodes import RealNode
+from support.cluster.small_nodes import MIB, start_small_group
+from support.waiting import eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.nightly, pytest.mark.timeout(600)]
 

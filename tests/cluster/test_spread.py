@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
-from real_nodes import deploy, get_replica_locations
-from waiting import eventually
-from wiki_cluster import DEFAULT_CONTRIBUTION, wiki_cluster
+from support.cluster.real_nodes import deploy, get_replica_locations
+from support.cluster.wiki_cluster import DEFAULT_CONTRIBUTION, wiki_cluster
+from support.waiting import eventually
 
 from colla.model.service import VolumeSpec
 from demo import wiki

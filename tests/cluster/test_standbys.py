@@ -11,10 +11,10 @@ import signal
 from pathlib import Path
 
 import pytest
-from real_nodes import RealNode, deploy
-from waiting import eventually
-from wheels import make_wheel
-from wiki_cluster import WikiCluster, fail_power, wiki_cluster
+from support.cluster.real_nodes import RealNode, deploy
+from support.cluster.wiki_cluster import WikiCluster, fail_power, wiki_cluster
+from support.environments.wheels import make_wheel
+from support.waiting import eventually
 
 from colla.model.service import VolumeSpec
 from colla.model.wheelhouse import LockedWheel, WheelTarget, write_lock

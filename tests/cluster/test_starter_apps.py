@@ -18,14 +18,21 @@ from typing import Any
 
 import aiohttp
 import pytest
-from dashboard_browser import CHROMIUM, DashboardBrowser, needs_browser, open_browser
-from file_share_page import HEIC, WIDTH, FileSharePage, check_file_share, fill_file_share, open_phone
-from lying_node import join_as_guest
-from namespaces import Network
 from playwright.async_api import Page
-from real_nodes import NODE_MARKER_ENV, RealNode, everything, get_replica_locations
-from sandboxes import needs_bubblewrap
-from waiting import eventually
+from support.cluster.lying_node import join_as_guest
+from support.cluster.real_nodes import NODE_MARKER_ENV, RealNode, everything, get_replica_locations
+from support.dashboard.dashboard_browser import CHROMIUM, DashboardBrowser, needs_browser, open_browser
+from support.dashboard.file_share_page import (
+    HEIC,
+    WIDTH,
+    FileSharePage,
+    check_file_share,
+    fill_file_share,
+    open_phone,
+)
+from support.network.namespaces import Network
+from support.sandboxes import needs_bubblewrap
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 from colla.environments.shim.main import DiskQuotaMonitor

@@ -16,9 +16,9 @@ from typing import Any
 
 import aiohttp
 import pytest
-from dashboard_browser import DashboardBrowser, needs_browser, open_browser
 from playwright.async_api import Locator, Route
-from recipe_process import RecipeProcess, run_recipe
+from support.dashboard.dashboard_browser import DashboardBrowser, needs_browser, open_browser
+from support.programs.recipe_process import RecipeProcess, run_recipe
 
 from colla.project.starter_apps import get_recipe_directory
 

@@ -20,10 +20,10 @@ from pathlib import Path
 
 import aiohttp
 import pytest
-from network_drive import NetworkDrive, connect_drive
-from real_nodes import RealNode, get_replica_locations, make_group
-from sandboxes import needs_bubblewrap
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, get_replica_locations, make_group
+from support.programs.network_drive import NetworkDrive, connect_drive
+from support.sandboxes import needs_bubblewrap
+from support.waiting import eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.nightly, pytest.mark.timeout(900), needs_bubblewrap]
 

@@ -16,11 +16,11 @@ import aiohttp
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
-from dashboard_browser import AXE, PAINTED, SERIOUS, needs_browser, open_browser
-from file_share_page import JARGON, WIDTH, FileSharePage, open_phone
 from PIL import Image
 from playwright.async_api import Locator, expect
-from recipe_process import RecipeProcess, run_recipe
+from support.dashboard.dashboard_browser import AXE, PAINTED, SERIOUS, needs_browser, open_browser
+from support.dashboard.file_share_page import JARGON, WIDTH, FileSharePage, open_phone
+from support.programs.recipe_process import RecipeProcess, run_recipe
 from yarl import URL
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600), needs_browser]

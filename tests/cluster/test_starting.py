@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
-from real_nodes import FAILURE, RealNode, deploy, everything, sees_nodes
-from waiting import eventually
+from support.cluster.real_nodes import FAILURE, RealNode, deploy, everything, sees_nodes
+from support.waiting import eventually
 
 from colla.api.apps import AppCheckRequest
 from colla.api.invites import InviteRequest

@@ -13,9 +13,9 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from real_nodes import RealNode
-from waiting import eventually
-from wiki_cluster import GatewayResponse, WikiCluster, fail_power, wiki_cluster
+from support.cluster.real_nodes import RealNode
+from support.cluster.wiki_cluster import GatewayResponse, WikiCluster, fail_power, wiki_cluster
+from support.waiting import eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.partition, pytest.mark.nightly, pytest.mark.timeout(900)]
 

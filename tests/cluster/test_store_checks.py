@@ -7,11 +7,11 @@ import os
 from pathlib import Path
 
 import pytest
-from file_cluster import find_store, wait_for_standbys
-from real_nodes import RealNode
-from sandboxes import needs_bubblewrap
-from waiting import eventually
-from wiki_cluster import WikiCluster, fail_power, wiki_cluster
+from support.cluster.file_cluster import find_store, wait_for_standbys
+from support.cluster.real_nodes import RealNode
+from support.cluster.wiki_cluster import WikiCluster, fail_power, wiki_cluster
+from support.sandboxes import needs_bubblewrap
+from support.waiting import eventually
 
 from colla.api.services import FaultToleranceInfo
 from colla.model.service import VolumeSpec

@@ -12,11 +12,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
-import file_program
 import psutil
 import pytest
-from capture_methods import CAN_MOUNT, WITHOUT_FUSE
-from file_cluster import (
+from support.cluster.file_cluster import (
     find_server,
     find_shared_inode,
     find_store,
@@ -24,10 +22,12 @@ from file_cluster import (
     send_operations,
     wait_for_standbys,
 )
-from real_nodes import RealNode
-from stored_files import damage_content
-from waiting import eventually
-from wiki_cluster import WikiCluster, signal_all, wiki_cluster
+from support.cluster.real_nodes import RealNode
+from support.cluster.wiki_cluster import WikiCluster, signal_all, wiki_cluster
+from support.programs import file_program
+from support.volumes.capture_methods import CAN_MOUNT, WITHOUT_FUSE
+from support.volumes.stored_files import damage_content
+from support.waiting import eventually
 
 from colla.model.errors import CollaError
 from colla.model.service import VolumeSpec

@@ -11,12 +11,12 @@ from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 
 import pytest
-from changing_club import GATEWAY_ONLY, GROUP, HOST, LIMIT_S, ChangingClub, open_changing_club
-from internet import DOMAIN, needs_internet
-from phone_writer import NOTE, WIKI_PAGE
-from real_nodes import RealNode
-from sandboxes import needs_bubblewrap
-from waiting import eventually
+from support.cluster.changing_club import GATEWAY_ONLY, GROUP, HOST, LIMIT_S, ChangingClub, open_changing_club
+from support.cluster.phone_writer import NOTE, WIKI_PAGE
+from support.cluster.real_nodes import RealNode
+from support.network.internet import DOMAIN, needs_internet
+from support.sandboxes import needs_bubblewrap
+from support.waiting import eventually
 
 from colla import Client
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from dashboard_browser import needs_browser, open_dashboard
-from real_nodes import FAILURE, RealNode, sees_nodes
-from small_nodes import PROGRAM, SmallGroup, hash_content, start_small_group
-from waiting import eventually
+from support.cluster.real_nodes import FAILURE, RealNode, sees_nodes
+from support.cluster.small_nodes import PROGRAM, SmallGroup, hash_content, start_small_group
+from support.dashboard.dashboard_browser import needs_browser, open_dashboard
+from support.waiting import eventually
 
 from colla.api.domains import DomainAddRequest
 

@@ -9,8 +9,15 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from real_nodes import RealNode, deploy, fetch_front_page, get_replica_locations, make_group, sees_nodes
-from waiting import eventually
+from support.cluster.real_nodes import (
+    RealNode,
+    deploy,
+    fetch_front_page,
+    get_replica_locations,
+    make_group,
+    sees_nodes,
+)
+from support.waiting import eventually
 
 from colla.model.errors import CollaError
 

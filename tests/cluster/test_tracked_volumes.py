@@ -11,12 +11,12 @@ from random import Random
 import aiohttp
 import psutil
 import pytest
-from finding_texts import join_findings
-from postgresql_cluster import create_accounts, deploy_postgresql, run_sql
-from postgresql_program import POSTGRESQL
-from real_nodes import RealNode
-from waiting import eventually
-from wiki_cluster import WikiCluster, destroy_primary, fail_power, wiki_cluster
+from support.cluster.postgresql_cluster import create_accounts, deploy_postgresql, run_sql
+from support.cluster.real_nodes import RealNode
+from support.cluster.wiki_cluster import WikiCluster, destroy_primary, fail_power, wiki_cluster
+from support.finding_texts import join_findings
+from support.programs.postgresql_program import POSTGRESQL
+from support.waiting import eventually
 
 from colla.model.service import VolumeSpec
 

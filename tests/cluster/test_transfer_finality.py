@@ -7,9 +7,9 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from dashboard_browser import needs_browser, open_dashboard
-from real_nodes import RealNode, deploy, make_group
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, deploy, make_group
+from support.dashboard.dashboard_browser import needs_browser, open_dashboard
+from support.waiting import eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.nightly, pytest.mark.timeout(300)]
 

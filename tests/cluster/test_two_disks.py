@@ -11,11 +11,11 @@ import time
 from pathlib import Path
 
 import pytest
-from alert_servers import serve_alerts
 from msgspec.structs import replace
-from real_nodes import RealNode
-from waiting import eventually
-from wiki_cluster import DEFAULT_CONTRIBUTION, WikiCluster, fail_power, wiki_cluster
+from support.cluster.real_nodes import RealNode
+from support.cluster.wiki_cluster import DEFAULT_CONTRIBUTION, WikiCluster, fail_power, wiki_cluster
+from support.node.alert_servers import serve_alerts
+from support.waiting import eventually
 
 from colla.model.service import VolumeSpec
 

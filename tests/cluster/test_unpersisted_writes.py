@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from real_nodes import deploy, eventually
-from sandboxes import needs_bubblewrap
-from wiki_cluster import wiki_cluster
+from support.cluster.real_nodes import deploy, eventually
+from support.cluster.wiki_cluster import wiki_cluster
+from support.sandboxes import needs_bubblewrap
 
 
 @pytest.mark.nightly

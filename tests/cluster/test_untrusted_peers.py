@@ -9,10 +9,10 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from link_recorder import LinkRecorder
 from msgspec.structs import replace
-from real_nodes import RealNode, everything
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, everything
+from support.node.link_recorder import LinkRecorder
+from support.waiting import eventually
 from zeroconf import DNSText
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncZeroconf
 

@@ -11,8 +11,9 @@ from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 
 import pytest
-from real_nodes import RealNode, everything
-from release_bundles import (
+from support.cluster.real_nodes import RealNode, everything
+from support.cluster.wiki_cluster import wiki_cluster
+from support.node.release_bundles import (
     CONVERTS_AND_CRASHES,
     CONVERTS_FORMATS,
     CRASHES_ON_IMPORT,
@@ -20,9 +21,8 @@ from release_bundles import (
     derive_bundle,
     use_account,
 )
-from virtual_machine import build_bundle
-from waiting import eventually
-from wiki_cluster import wiki_cluster
+from support.platforms.virtual_machine import build_bundle
+from support.waiting import eventually
 
 from colla.api.paths import VOLUMES_NAME
 from colla.api.upgrades import UpgradeStatus

@@ -17,10 +17,9 @@ from pathlib import Path
 
 import pytest
 import pytest_asyncio
-import virtual_machine
-from machine_group import DIRECTORY, UNIT, MachineGroup, machine_group
-from real_nodes import NODE_MARKER_ENV, RealNode
-from release_bundles import (
+from support.cluster.machine_group import DIRECTORY, UNIT, MachineGroup, machine_group
+from support.cluster.real_nodes import NODE_MARKER_ENV, RealNode
+from support.node.release_bundles import (
     CONVERTS_FORMATS,
     CRASHES_ON_IMPORT,
     HANGS,
@@ -32,8 +31,9 @@ from release_bundles import (
     sign_release,
     write_wiki_index,
 )
-from virtual_machine import HOST_NAME, OUTSIDE_ADDRESS
-from waiting import eventually
+from support.platforms import virtual_machine
+from support.platforms.virtual_machine import HOST_NAME, OUTSIDE_ADDRESS
+from support.waiting import eventually
 
 from colla.host.bundle import read_bundle_header
 from colla.model.service import VolumeSpec

@@ -15,13 +15,21 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from random import Random
 
-import file_program
 import pytest
-from capture_methods import CAN_MOUNT, WITHOUT_FUSE
-from file_cluster import find_server, find_shared_inode, read_store, send_operations, wait_for_standbys
-from file_program import DescribedEntry
-from real_nodes import RealNode
-from reference_directory import (
+from support.cluster.file_cluster import (
+    find_server,
+    find_shared_inode,
+    read_store,
+    send_operations,
+    wait_for_standbys,
+)
+from support.cluster.real_nodes import RealNode
+from support.cluster.wiki_cluster import WikiCluster, fail_power, wiki_cluster
+from support.programs import file_program
+from support.programs.file_program import DescribedEntry
+from support.sim.volume_scenarios import SEED
+from support.volumes.capture_methods import CAN_MOUNT, WITHOUT_FUSE
+from support.volumes.reference_directory import (
     EXCLUDED,
     KEYS,
     AcknowledgedState,
@@ -32,9 +40,7 @@ from reference_directory import (
     compare_trees,
     is_excluded,
 )
-from volume_scenarios import SEED
-from waiting import eventually
-from wiki_cluster import WikiCluster, fail_power, wiki_cluster
+from support.waiting import eventually
 
 import colla
 from colla.api.snapshots import SnapshotInfo

@@ -14,13 +14,10 @@ from typing import Any, Literal
 
 import psutil
 import pytest
-from finding_texts import list_codes
-from hardware_faults import record_low_uptime
 from msgspec.structs import replace
-from real_nodes import RealNode, get_replica_locations
-from stored_files import damage_all_content
-from waiting import eventually
-from wiki_cluster import (
+from support.cluster.hardware_faults import record_low_uptime
+from support.cluster.real_nodes import RealNode, get_replica_locations
+from support.cluster.wiki_cluster import (
     DEFAULT_CONTRIBUTION,
     WikiCluster,
     destroy_primary,
@@ -28,6 +25,9 @@ from wiki_cluster import (
     signal_all,
     wiki_cluster,
 )
+from support.finding_texts import list_codes
+from support.volumes.stored_files import damage_all_content
+from support.waiting import eventually
 
 from colla.model.service import VolumeSpec
 from colla.model.volume import Consistency

@@ -6,10 +6,10 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from finding_texts import join_findings
-from real_nodes import RealNode, everything
-from waiting import eventually
-from wiki_cluster import wiki_cluster
+from support.cluster.real_nodes import RealNode, everything
+from support.cluster.wiki_cluster import wiki_cluster
+from support.finding_texts import join_findings
+from support.waiting import eventually
 
 from colla.model.service import VolumeSpec
 

@@ -5,14 +5,13 @@ from __future__ import annotations
 import asyncio
 import signal
 
-import container_cluster
-import docker_daemon
-import oci
 import pytest
-from container_cluster import ContainerCluster, ContainerNode
-from real_nodes import deploy
-from unprivileged_user import WITHOUT_NAMESPACES
-from waiting import eventually
+from support.cluster import container_cluster
+from support.cluster.container_cluster import ContainerCluster, ContainerNode
+from support.cluster.real_nodes import deploy
+from support.environments import docker_daemon, oci
+from support.environments.unprivileged_user import WITHOUT_NAMESPACES
+from support.waiting import eventually
 
 from colla.model.errors import CollaError
 from colla.model.service import VolumeSpec

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from real_nodes import RealNode, get_replica_locations
-from waiting import eventually
-from wiki_cluster import DEFAULT_CONTRIBUTION, WikiCluster, wiki_cluster
+from support.cluster.real_nodes import RealNode, get_replica_locations
+from support.cluster.wiki_cluster import DEFAULT_CONTRIBUTION, WikiCluster, wiki_cluster
+from support.waiting import eventually
 
 from colla.model.service import VolumeSpec
 

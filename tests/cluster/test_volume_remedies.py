@@ -10,12 +10,12 @@ from pathlib import Path
 
 import aiohttp
 import pytest
-from dashboard_browser import needs_browser, open_dashboard
-from file_cluster import find_store
 from msgspec.structs import replace
-from real_nodes import FAILURE, RealNode, everything, make_group
-from sandboxes import needs_bubblewrap
-from waiting import eventually
+from support.cluster.file_cluster import find_store
+from support.cluster.real_nodes import FAILURE, RealNode, everything, make_group
+from support.dashboard.dashboard_browser import needs_browser, open_dashboard
+from support.sandboxes import needs_bubblewrap
+from support.waiting import eventually
 
 from colla.model.errors import CollaError
 from colla.volume_format.rows import DAMAGED_FILES

@@ -9,11 +9,11 @@ import signal
 import subprocess
 from pathlib import Path
 
-import media_program
 import pytest
-from real_nodes import FAILURE, RealNode, get_replica_locations
-from waiting import eventually
-from wiki_cluster import wiki_cluster
+from support.cluster.real_nodes import FAILURE, RealNode, get_replica_locations
+from support.cluster.wiki_cluster import wiki_cluster
+from support.programs import media_program
+from support.waiting import eventually
 
 from colla import Client
 from colla.model.volume import compute_fitting_size

@@ -17,8 +17,7 @@ from typing import NamedTuple
 import aiohttp
 import pytest
 import pytest_asyncio
-import wine
-from real_nodes import (
+from support.cluster.real_nodes import (
     RealNode,
     deploy,
     everything,
@@ -27,9 +26,10 @@ from real_nodes import (
     make_group,
     sees_nodes,
 )
-from waiting import eventually
-from wheels import make_wheel
-from wine import WindowsNode
+from support.environments.wheels import make_wheel
+from support.platforms import wine
+from support.platforms.wine import WindowsNode
+from support.waiting import eventually
 
 from colla.api.volumes import VolumeStatusResponse
 from colla.host.bundle import read_bundle_header

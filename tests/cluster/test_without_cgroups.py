@@ -8,10 +8,10 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from real_nodes import RealNode, deploy, everything, fetch_front_page, get_replica_locations
-from sandboxes import needs_bubblewrap
-from unprivileged_user import AS_NOBODY, NOBODY, unprivileged_user
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, deploy, everything, fetch_front_page, get_replica_locations
+from support.environments.unprivileged_user import AS_NOBODY, NOBODY, unprivileged_user
+from support.sandboxes import needs_bubblewrap
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 from colla.model.contribution import NO_CONTRIBUTION

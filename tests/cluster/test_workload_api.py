@@ -10,9 +10,9 @@ from typing import Any
 
 import aiohttp
 import pytest
-from real_nodes import RealNode, deploy, get_replica_locations, make_group
-from sandboxes import needs_bubblewrap
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, deploy, get_replica_locations, make_group
+from support.sandboxes import needs_bubblewrap
+from support.waiting import eventually
 
 from colla.gateway.stages.forward import sticky_cookie_name
 from colla.gateway.upstream import make_replica_tag

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from advice import Suggestion, find_commands, find_deploy_flags, list_suggestions
+from support.conventions.advice import Suggestion, find_commands, find_deploy_flags, list_suggestions
 
 MENTIONS = {
     ("cli/contribution.py", "exec"),

@@ -6,7 +6,7 @@ import subprocess
 from typing import get_args
 
 import msgspec
-from nodejs import find_nodejs
+from support.conventions.nodejs import find_nodejs
 
 from colla.model.findings import FIX_SENTENCES, Finding, Fix, FixAction
 from colla.node.dashboard.server import STATIC_DIRECTORY

@@ -9,7 +9,7 @@ import json
 import subprocess
 from pathlib import Path
 
-from nodejs import find_nodejs
+from support.conventions.nodejs import find_nodejs
 
 from colla.node.dashboard.server import STATIC_DIRECTORY
 

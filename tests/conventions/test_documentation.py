@@ -8,11 +8,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import documents
 import psutil
 import pytest
-from advice import Suggestion
-from sandboxes import needs_bubblewrap
+from support.conventions import documents
+from support.conventions.advice import Suggestion
+from support.sandboxes import needs_bubblewrap
 
 from colla.cli.command_table import COMMANDS
 

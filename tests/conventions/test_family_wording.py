@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 import pytest
-from nodejs import find_nodejs
+from support.conventions.nodejs import find_nodejs
 
 from colla.api.snapshots import PROTECTION_DAYS, REMOVED_RETENTION_DAYS
 from colla.core.messaging import group_events

@@ -11,8 +11,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
-import purity
 import pytest
+from support.conventions import purity
 
 
 def lint_imports(directory: Path) -> subprocess.CompletedProcess[str]:

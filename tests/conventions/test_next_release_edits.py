@@ -8,8 +8,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from next_release import EDITS, NEW_FILES, NEXT_PROTOCOL
-from release_bundles import ROOT
+from support.node.next_release import EDITS, NEW_FILES, NEXT_PROTOCOL
+from support.node.release_bundles import ROOT
 
 CHECK = """
 import colla.node.daemon

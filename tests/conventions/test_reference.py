@@ -10,8 +10,8 @@ import sys
 from pathlib import Path
 from types import ModuleType
 
-import documents
 import pytest
+from support.conventions import documents
 
 ROOT = Path(__file__).resolve().parents[2]
 TOOL = ROOT / "tools" / "reference.py"

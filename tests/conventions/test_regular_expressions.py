@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from backtracking import find_attack
+from support.conventions.backtracking import find_attack
 
 MODES = {
     **{name: name for name in ("match", "fullmatch", "search")},

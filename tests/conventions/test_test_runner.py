@@ -11,7 +11,7 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-from nightly import PARTS, PERMITTED_SKIPS
+from support.nightly import PARTS, PERMITTED_SKIPS
 
 SKIPPED_PARTITION = """
 import pytest

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 import pytest
-import transition_tables
+from support.conventions import transition_tables
 
 TABLE = """What it does.
 

@@ -11,10 +11,17 @@ import time
 from pathlib import Path
 
 import msgspec
-from golden_files import DATA_DIRECTORY_NAME, EXPECTED_NAME, GOLDEN, SAMPLES_NAME, codec_for, serialized_types
-from golden_values import SampleBuilder
-from real_nodes import RealNode, deploy, fetch_front_page, sees_nodes
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, deploy, fetch_front_page, sees_nodes
+from support.golden.golden_files import (
+    DATA_DIRECTORY_NAME,
+    EXPECTED_NAME,
+    GOLDEN,
+    SAMPLES_NAME,
+    codec_for,
+    serialized_types,
+)
+from support.golden.golden_values import SampleBuilder
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 from colla.api.services import DeployRequest

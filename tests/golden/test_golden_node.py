@@ -13,9 +13,9 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from golden_files import DATA_DIRECTORY_NAME, EXPECTED_NAME, GOLDEN
-from real_nodes import RealNode, fetch_front_page
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, fetch_front_page
+from support.golden.golden_files import DATA_DIRECTORY_NAME, EXPECTED_NAME, GOLDEN
+from support.waiting import eventually
 
 from colla import Client
 from colla.model.errors import CollaError

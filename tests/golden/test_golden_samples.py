@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from golden_files import GOLDEN, codec_for, load_samples, preserves, reencode, serialized_types
+from support.golden.golden_files import GOLDEN, codec_for, load_samples, preserves, reencode, serialized_types
 
 from colla.capture import protocol
 from colla.core.members import facts

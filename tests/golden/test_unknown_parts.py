@@ -16,9 +16,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 import pytest
-from golden_files import codec_for, serialized_types
-from golden_values import SampleBuilder
 from msgspec import inspect
+from support.golden.golden_files import codec_for, serialized_types
+from support.golden.golden_values import SampleBuilder
 
 import colla
 from colla.core.contract.codec import UnknownMessageError
@@ -346,4 +346,4 @@ def test_no_type_is_missing_from_the_catalog() -> None:
     ]
     decoded = [struct for kind in kinds for struct in list_outermost_structs(inspect.type_info(kind))]
     missing = {struct.__name__ for struct in decoded if struct not in listed}
-    assert missing == PRIVATE_TYPES, "Add the type to tests/support/golden_files.py."
+    assert missing == PRIVATE_TYPES, "Add the type to tests/support/golden/golden_files.py."

@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import ModuleType
 
 import pytest
-import records_lab
+from support.sim import records_lab
 
 
 @pytest.fixture(scope="session")

@@ -20,8 +20,8 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
-from rpc_network import RpcNetwork
-from volume_replicas import (
+from support.node.rpc_network import RpcNetwork
+from support.volumes.volume_replicas import (
     ANNA,
     DEFINITION,
     SERVICE,
@@ -32,7 +32,7 @@ from volume_replicas import (
     file,
     three_hosts,
 )
-from waiting import eventually
+from support.waiting import eventually
 
 from colla.capture.protocol import DIRECTORY, FileChange, FileEntry, PathDeletion
 from colla.core.contract.effects import DropVolumeReplica, FenceVolume, SaveBranch

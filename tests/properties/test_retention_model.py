@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import pytest
 from msgspec.structs import replace
-from volume_replicas import DEFINITION, SPECIFICATION
+from support.volumes.volume_replicas import DEFINITION, SPECIFICATION
 
 from colla.model import volume as volume_model
 from colla.model.errors import CollaError

@@ -6,9 +6,9 @@ from random import Random
 from typing import Any, NamedTuple
 
 import pytest
-from finding_texts import Alert, join_findings, read_alerts
 from msgspec.structs import replace
-from sim_groups import EffectRecorder, inject_message, start_sim_group
+from support.finding_texts import Alert, join_findings, read_alerts
+from support.sim.sim_groups import EffectRecorder, inject_message, start_sim_group
 
 from colla.core.alerts import notification_log as logs
 from colla.core.alerts.dismissals import DismissFindings, UndoDismissals

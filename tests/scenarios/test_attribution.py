@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 from msgspec.structs import replace
-from sim_groups import inject_message, start_sim_group
-from volume_scenarios import SimulatedWiki
+from support.sim.sim_groups import inject_message, start_sim_group
+from support.sim.volume_scenarios import SimulatedWiki
 
 from colla.core.alerts.subscriptions import AddSubscription, SubscriptionOptions
 from colla.core.messaging.group_events import GroupEvent, ListEvents

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from sim_groups import start_sim_group
+from support.sim.sim_groups import start_sim_group
 
 from colla.core.contract.config import CoreConfig, GroupEventsConfig
 from colla.core.members.audit import audit_entries

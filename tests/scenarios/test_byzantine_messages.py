@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from byzantine_node import PermissiveContext
+from support.sim.byzantine_node import PermissiveContext
 
 from colla.core.contract.codec import MessageCodec
 from colla.core.contract.constraints import ExecutorCapacity

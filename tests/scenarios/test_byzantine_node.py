@@ -9,8 +9,8 @@ from __future__ import annotations
 import os
 
 import pytest
-from byzantine_node import FORGED_TERM_MIN, ByzantineNode
 from msgspec.structs import replace
+from support.sim.byzantine_node import FORGED_TERM_MIN, ByzantineNode
 
 from colla.core.contract.effects import Effect, SendToPeer
 from colla.core.contract.views import ElectionKind

@@ -15,7 +15,7 @@ from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
-from sim_groups import start_sim_group
+from support.sim.sim_groups import start_sim_group
 
 from colla.core.contract.time import Instant
 from colla.core.domains.registry import GatewayBody, IssuedCertificate, PublishGateway, SetDomain

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 from msgspec.structs import replace
-from sim_groups import start_sim_group
-from volume_scenarios import SimulatedWiki
+from support.sim.sim_groups import start_sim_group
+from support.sim.volume_scenarios import SimulatedWiki
 
 from colla.core.contract.effects import BecomePrimary, FetchVolumeState, VolumeEffect
 from colla.core.contract.events import ReplicaCopyChanged, VolumeTransferProgressed

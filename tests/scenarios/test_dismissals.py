@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 from msgspec.structs import replace
-from sim_groups import start_sim_group
+from support.sim.sim_groups import start_sim_group
 
 from colla.api.services import FaultToleranceInfo
 from colla.core.alerts.dismissals import (

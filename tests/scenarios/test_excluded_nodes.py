@@ -6,7 +6,7 @@ from typing import Any, Literal
 
 import pytest
 from msgspec.structs import replace
-from probes import probe
+from support.sim.probes import probe
 
 from colla.core.contract.config import VolumeConfig
 from colla.core.contract.context import Context

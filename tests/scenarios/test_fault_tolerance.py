@@ -7,9 +7,9 @@ from typing import Any
 from unittest.mock import AsyncMock, patch
 
 import pytest
-from finding_texts import list_actions
 from msgspec.structs import replace
-from volume_scenarios import SimulatedWiki
+from support.finding_texts import list_actions
+from support.sim.volume_scenarios import SimulatedWiki
 
 from colla.api.services import FaultToleranceInfo
 from colla.core.contract.effects import SurveyServices

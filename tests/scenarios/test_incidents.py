@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from sim_groups import EffectRecorder
+from support.sim.sim_groups import EffectRecorder
 
 from colla.api.monitoring import IncidentInfo, UptimeResponse
 from colla.core.contract.effects import Notify

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 import pytest
-from sim_groups import EffectRecorder
+from support.sim.sim_groups import EffectRecorder
 
 from colla.core.contract.time import Instant
 from colla.core.contract.views import ElectionKind, PresencePhase

@@ -8,10 +8,10 @@ from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 
 import pytest
-import virtual_time
 from msgspec.structs import replace
-from sim_groups import start_sim_group
-from sim_jobs import SimJobs, read_host_clock
+from support import virtual_time
+from support.sim.sim_groups import start_sim_group
+from support.sim.sim_jobs import SimJobs, read_host_clock
 
 from colla.core.contract.effects import RequestRefusal
 from colla.core.services.job_runs import CLOCK_SKEW_S, KIND_REMOVED, BeginJobRun

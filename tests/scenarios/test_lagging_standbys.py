@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from volume_scenarios import SimulatedWiki
+from support.sim.volume_scenarios import SimulatedWiki
 
 from colla.core.services.fault_tolerance import forecast_failure
 from colla.node.monitoring.fault_tolerance import describe_absence

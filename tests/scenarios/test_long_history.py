@@ -7,8 +7,8 @@ from unittest.mock import Mock
 
 import msgspec
 import pytest
-from long_history import LongHistory, Person
-from sim_groups import EffectRecorder, inject_message, start_sim_group
+from support.sim.long_history import LongHistory, Person
+from support.sim.sim_groups import EffectRecorder, inject_message, start_sim_group
 
 from colla.core.contract.config import CoreConfig, MembershipConfig, QuotaConfig
 from colla.core.contract.effects import CloseLink, RequestRefusal, StoreRecord

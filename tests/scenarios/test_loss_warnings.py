@@ -6,8 +6,8 @@ import re
 from collections.abc import Callable
 
 import pytest
-from finding_texts import Alert, read_alerts
 from msgspec.structs import replace
+from support.finding_texts import Alert, read_alerts
 
 from colla.core.alerts.problems import PROBLEMS_PER_NODE_MAX
 from colla.core.alerts.set_aside import KIND_SET_ASIDE, ReportedBranch, SetAsideBody

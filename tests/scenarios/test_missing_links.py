@@ -6,8 +6,8 @@ from itertools import combinations, permutations
 
 import pytest
 from msgspec.structs import replace
-from sim_groups import start_sim_group
-from volume_scenarios import SimulatedWiki
+from support.sim.sim_groups import start_sim_group
+from support.sim.volume_scenarios import SimulatedWiki
 
 from colla.core.contract.events import MessageReceived
 from colla.core.contract.views import ElectionKind

@@ -10,8 +10,8 @@ from unittest.mock import AsyncMock, patch
 import msgspec
 import pytest
 from msgspec.structs import replace
-from sim_groups import EffectRecorder, inject_message, start_sim_group
-from volume_scenarios import SimulatedWiki
+from support.sim.sim_groups import EffectRecorder, inject_message, start_sim_group
+from support.sim.volume_scenarios import SimulatedWiki
 
 from colla.core.contract.effects import LaunchReplica, RequestRefusal
 from colla.core.contract.events import CoreRequest

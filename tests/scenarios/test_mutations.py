@@ -8,7 +8,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from mutations import MUTATIONS, Mutation
+from support.sim.mutations import MUTATIONS, Mutation
 
 SCENARIOS = {(mutation.run_scenario, seed): None for mutation in MUTATIONS for seed in mutation.seeds}
 

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 from msgspec.structs import replace
-from snapshot_nodes import SnapshotNode, Wiki, start_wiki
+from support.volumes.snapshot_nodes import SnapshotNode, Wiki, start_wiki
 
 from colla.api.volumes import VolumeCloneRequest, VolumeExportRequest
 from colla.core.records import record_set

@@ -8,7 +8,7 @@ from unittest import mock
 import msgspec
 import pytest
 from msgspec.structs import replace
-from sim_groups import start_sim_group
+from support.sim.sim_groups import start_sim_group
 
 from colla.core.alerts.dismissals import KIND_DISMISSAL, DismissFindings
 from colla.core.alerts.subscriptions import (

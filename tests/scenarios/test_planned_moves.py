@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from volume_scenarios import SimulatedWiki
+from support.sim.volume_scenarios import SimulatedWiki
 
 from colla.core.contract.effects import Effect, StopReplica
 from colla.core.services.requests import SetAllowedNodes

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sim_groups import start_sim_group
+from support.sim.sim_groups import start_sim_group
 
 from colla.core.contract.roles import Role
 from colla.core.members.public_relays import DEFAULT_RELAYS, RELAYS_KEY, PublicRelaysBody, SetPublicRelays

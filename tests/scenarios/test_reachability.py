@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from msgspec.structs import replace
-from sim_groups import start_sim_group
+from support.sim.sim_groups import start_sim_group
 
 from colla.model.contribution import AgentKind
 from sim.group import DEFAULT_CONTRIBUTION

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from msgspec.structs import replace
-from sim_groups import inject_message, start_sim_group
+from support.sim.sim_groups import inject_message, start_sim_group
 
 from colla.core.contract.config import CoreConfig, UpgradeConfig
 from colla.core.contract.roles import Role

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 from msgspec.structs import replace
-from sim_groups import start_sim_group
+from support.sim.sim_groups import start_sim_group
 
 from colla.core.contract.roles import Role
 from colla.core.contract.time import Instant

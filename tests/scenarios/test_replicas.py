@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-from sim_groups import EffectRecorder, inject_message
+from support.sim.sim_groups import EffectRecorder, inject_message
 
 from colla.core.services.discovery import ExplainService
 from colla.core.services.messages import (

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import msgspec
 import pytest
-import scenario_probes
-from probes import Probe
+from support.sim import scenario_probes
+from support.sim.probes import Probe
 
 from sim.scenario import load_scenario, run_scenario
 

@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 import pytest
 from msgspec.structs import replace
-from sim_groups import start_sim_group
-from volume_scenarios import SimulatedWiki
+from support.sim.sim_groups import start_sim_group
+from support.sim.volume_scenarios import SimulatedWiki
 
 from colla.core.services.discovery import LocateService
 from colla.core.services.requests import ModifyService

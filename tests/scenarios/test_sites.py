@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock
 import pytest
 from msgspec import Struct
 from msgspec.structs import asdict, replace
-from probes import probe
+from support.sim.probes import probe
 
 from colla.api.services import FaultToleranceInfo
 from colla.core.contract.config import CoreConfig, VolumeConfig

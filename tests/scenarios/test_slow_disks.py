@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 import pytest
-from volume_scenarios import SimulatedWiki
+from support.sim.volume_scenarios import SimulatedWiki
 
 from colla.core.contract.views import ElectionKind
 from sim.disk import DEFAULT_DISK_SPEED, DiskSpeed

@@ -2,7 +2,7 @@
 
 After each step of each node in a chaotic simulation, every state change must be a path in its table; one step
 may take several transitions. Every state of every table must also be reached, so that no table describes a
-state that does not exist. tests/support/transition_tables.py reads the tables.
+state that does not exist. tests/support/conventions/transition_tables.py reads the tables.
 """
 
 from __future__ import annotations
@@ -10,8 +10,14 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Iterator, Mapping
 
 import pytest
-from transition_tables import NO_STATE, VOLUME_ROLES, StateMachine, find_state_machines, format_role
-from volume_scenarios import SimulatedWiki
+from support.conventions.transition_tables import (
+    NO_STATE,
+    VOLUME_ROLES,
+    StateMachine,
+    find_state_machines,
+    format_role,
+)
+from support.sim.volume_scenarios import SimulatedWiki
 
 from colla.core.contract.effects import Effect
 from colla.core.contract.events import CoreEvent

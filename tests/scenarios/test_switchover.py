@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
-from sim_groups import inject_message, start_sim_group
-from volume_scenarios import SimulatedWiki
+from support.sim.sim_groups import inject_message, start_sim_group
+from support.sim.volume_scenarios import SimulatedWiki
 
 from colla.core.contract.effects import RequestRefusal
 from colla.core.contract.events import StandbysChanged

@@ -7,8 +7,8 @@ situation and check that the service continues or waits as it should.
 from __future__ import annotations
 
 import pytest
-from finding_texts import list_actions, list_codes
-from volume_scenarios import SimulatedWiki
+from support.finding_texts import list_actions, list_codes
+from support.sim.volume_scenarios import SimulatedWiki
 
 from colla.core.services.requests import SetAllowedNodes
 from colla.model.service import AllowedNodes

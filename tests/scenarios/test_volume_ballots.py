@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import pytest
 from msgspec.structs import replace
-from sim_groups import inject_message
-from volume_scenarios import SimulatedWiki
+from support.sim.sim_groups import inject_message
+from support.sim.volume_scenarios import SimulatedWiki
 
 from colla.core.contract.codec import PeerMessage
 from colla.core.members.requests import RemoveMember

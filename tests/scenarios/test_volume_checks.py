@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from volume_scenarios import SimulatedWiki
+from support.sim.volume_scenarios import SimulatedWiki
 
 from colla.node.monitoring.guarantees import count_current_copies
 from sim.host import SimHost

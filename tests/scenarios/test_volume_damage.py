@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from volume_scenarios import SimulatedWiki
+from support.sim.volume_scenarios import SimulatedWiki
 
 from colla.model.findings import Fix
 from colla.model.volume import Consistency

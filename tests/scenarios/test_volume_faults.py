@@ -8,7 +8,7 @@ from multiprocessing import get_context
 from typing import Literal
 
 import pytest
-from volume_scenarios import SimulatedWiki
+from support.sim.volume_scenarios import SimulatedWiki
 
 from colla.core.contract.effects import SaveBranch
 from colla.core.contract.roles import Role

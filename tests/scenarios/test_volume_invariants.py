@@ -6,7 +6,7 @@ import random
 
 import pytest
 from msgspec.structs import replace
-from volume_scenarios import SimulatedWiki
+from support.sim.volume_scenarios import SimulatedWiki
 
 from colla.core.contract.events import TransactionStored, VolumeInvariantViolated
 from colla.core.volumes import quorum

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from finding_texts import join_findings
 from msgspec.structs import replace
+from support.finding_texts import join_findings
 
 from colla.core.contract.views import ElectionKind
 from colla.core.messaging.group_events import ListEvents

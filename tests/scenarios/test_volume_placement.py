@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any, get_args
 
 import pytest
-from byzantine_node import ByzantineNode
-from finding_texts import join_findings, list_codes
 from msgspec.structs import replace
+from support.finding_texts import join_findings, list_codes
+from support.sim.byzantine_node import ByzantineNode
 
 from colla.core.contract.config import CoreConfig, VolumeConfig
 from colla.core.contract.effects import RequestRefusal

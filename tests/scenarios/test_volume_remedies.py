@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from msgspec.structs import replace
-from volume_scenarios import SimulatedWiki
+from support.sim.volume_scenarios import SimulatedWiki
 
 from colla.core.services.fault_tolerance import forecast_failure, forecast_without_unstable_nodes
 from colla.core.services.requests import ServiceWritten, SetConsistency, SetDelegates

@@ -6,7 +6,7 @@ import re
 from collections import defaultdict
 
 import pytest
-from volume_scenarios import SimulatedWiki
+from support.sim.volume_scenarios import SimulatedWiki
 
 from colla.core.contract.effects import Effect
 from colla.core.contract.events import CoreEvent

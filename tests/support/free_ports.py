@@ -12,9 +12,8 @@ import itertools
 import secrets
 import socket
 
-from waiting import eventually
-
 from colla.environments.shim.port_finder import ASSIGNABLE_PORTS, choose_free_port
+from support.waiting import eventually
 
 # Each pytest worker starts elsewhere in the range.
 _SEEDS = itertools.count(secrets.randbelow(len(ASSIGNABLE_PORTS)))

@@ -39,8 +39,8 @@ PARTS: dict[str, tuple[str, ...]] = {
     ),
     "programs-mariadb": ("tests/cluster/test_programs_with_mariadb.py",),
     "programs-postgresql": ("tests/cluster/test_programs_with_postgresql.py",),
-    # The tests that use tests/support/container_cluster.py share fixed user ids, so they must be in the same
-    # part.
+    # The tests that use tests/support/cluster/container_cluster.py share fixed user ids, so they must be in
+    # the same part.
     "compose-apps": (
         "tests/cluster/test_audience.py",
         "tests/cluster/test_bigger_disk.py",

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from link_streams import stream_pair
-from virtual_time import VirtualTimeLoop
+from support.node.link_streams import stream_pair
+from support.virtual_time import VirtualTimeLoop
 
 from colla import fair_pool
 from colla.fair_pool import BULK_BYTES, IDLE_S, PROGRESS_BYTES, FairPool, PoolSlot, identify_client

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable
 
 import pytest
-from waiting import eventually
+from support.waiting import eventually
 
 from colla import progress_deadline
 from colla.progress_deadline import EXTENSION_FACTOR_MAX, ProgressDeadline, measure_work

@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 from msgspec.structs import replace
-from soak_history import (
+from support.cluster.soak_history import (
     SITES,
     SoakChecker,
     SoakEvent,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from virtual_time import VirtualTimeLoop, now_s
+from support.virtual_time import VirtualTimeLoop, now_s
 
 from colla.ticks import sleep_until_tick
 

@@ -13,7 +13,7 @@ from typing import Any
 import aiohttp
 import pytest
 import pytest_asyncio
-from sandboxes import bubblewrap_problem
+from support.sandboxes import bubblewrap_problem
 
 from colla.environments.client import EnvironmentClient
 from colla.environments.conformance.subject import make_replica_spec

@@ -17,8 +17,8 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from bad_sectors import UNAVAILABLE_REASON, FaultyDisk, SectorFault
-from captured_program import CapturedProgram
+from support.volumes.bad_sectors import UNAVAILABLE_REASON, FaultyDisk, SectorFault
+from support.volumes.captured_program import CapturedProgram
 
 from colla.capture.fallback.inotify import probe_mmap_updates_ctime
 from colla.capture.fallback.ledger import is_past

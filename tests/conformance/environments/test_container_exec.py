@@ -9,11 +9,11 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing
 from pathlib import Path
 
-import oci
 import pytest
 import pytest_asyncio
-from container_harness import ContainerHarness, isolated_podman
-from waiting import eventually
+from support.environments import oci
+from support.environments.container_harness import ContainerHarness, isolated_podman
+from support.waiting import eventually
 
 from colla.environments.protocol import (
     EnvironmentCallError,

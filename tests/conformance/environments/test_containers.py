@@ -11,11 +11,11 @@ from pathlib import Path
 
 import aiohttp
 import msgspec
-import oci
 import pytest
 import pytest_asyncio
-from container_harness import ContainerHarness, isolated_podman, run_in, shell
-from waiting import eventually
+from support.environments import oci
+from support.environments.container_harness import ContainerHarness, isolated_podman, run_in, shell
+from support.waiting import eventually
 
 from colla.environments.container.engine import container_name
 from colla.environments.container.plan import read_report

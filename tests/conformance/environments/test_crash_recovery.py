@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 import psutil
 import pytest
-from waiting import eventually
+from support.waiting import eventually
 
 from colla.environments.client import EnvironmentClient
 from colla.environments.protocol import (

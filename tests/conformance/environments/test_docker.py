@@ -8,15 +8,14 @@ import subprocess
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-import container_cluster
-import docker_daemon
-import oci
 import pytest
 import pytest_asyncio
-from container_cluster import ContainerNode
-from real_nodes import NODE_MARKER_ENV
-from samples import container_sample
-from unprivileged_user import unprivileged_user
+from support.cluster import container_cluster
+from support.cluster.container_cluster import ContainerNode
+from support.cluster.real_nodes import NODE_MARKER_ENV
+from support.environments import docker_daemon, oci
+from support.environments.samples import container_sample
+from support.environments.unprivileged_user import unprivileged_user
 
 PROBLEM = container_cluster.problem() or docker_daemon.problem()
 pytestmark = [

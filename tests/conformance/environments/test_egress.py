@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 import pytest_asyncio
-from sandboxes import bubblewrap_problem
+from support.sandboxes import bubblewrap_problem
 
 from colla.capture.landlock import ABI_MIN, get_landlock_abi
 from colla.environments import sandbox

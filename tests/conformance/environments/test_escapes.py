@@ -19,7 +19,7 @@ from pathlib import Path
 
 import pytest
 import pytest_asyncio
-from sandboxes import bubblewrap_problem
+from support.sandboxes import bubblewrap_problem
 
 from colla.environments import sandbox
 from colla.environments.process import SCRATCH_BYTES_MAX

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 import pytest
-from waiting import eventually
+from support.waiting import eventually
 
 from colla.environments.protocol import (
     EnvironmentCallError,

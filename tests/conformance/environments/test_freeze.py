@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from waiting import eventually
+from support.waiting import eventually
 
 from colla.environments.cgroups import CgroupManager
 from colla.environments.conformance.subject import make_replica_spec

@@ -9,8 +9,8 @@ import sys
 from contextlib import suppress
 
 import pytest
-from captured_program import CapturedProgram
-from waiting import eventually
+from support.volumes.captured_program import CapturedProgram
+from support.waiting import eventually
 
 from colla.capture import supervisor
 from colla.environments import sandbox, volume_mounts

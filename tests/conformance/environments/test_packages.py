@@ -8,8 +8,8 @@ import shutil
 
 import psutil
 import pytest
-from waiting import eventually
-from wheels import HERE, add_wheelhouse, make_wheel
+from support.environments.wheels import HERE, add_wheelhouse, make_wheel
+from support.waiting import eventually
 
 from colla.environments.packages import UNUSED_CACHED_MAX, VirtualenvCache
 from colla.environments.protocol import EnvironmentCallError

@@ -14,12 +14,12 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-import oci
 import pytest
 import pytest_asyncio
-from container_harness import ContainerHarness, isolated_podman, run_in, shell
-from store_node import StoreNode
-from waiting import eventually
+from support.environments import oci
+from support.environments.container_harness import ContainerHarness, isolated_podman, run_in, shell
+from support.volumes.store_node import StoreNode
+from support.waiting import eventually
 
 from colla.environments.conformance.capture_receiver import InMemoryCaptureReceiver
 from colla.environments.container.engine import container_name

@@ -8,10 +8,10 @@ import sys
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
-import oci
 import pytest
 import pytest_asyncio
-from samples import container_sample
+from support.environments import oci
+from support.environments.samples import container_sample
 
 from colla.capture.landlock import ABI_MIN, get_landlock_abi
 from colla.environments.conformance import (

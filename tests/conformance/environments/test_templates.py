@@ -5,11 +5,10 @@ from __future__ import annotations
 import copy
 from pathlib import Path
 
-import oci
 import pytest
-import templates
 import yaml
-from container_harness import ContainerHarness, isolated_podman
+from support.environments import oci, templates
+from support.environments.container_harness import ContainerHarness, isolated_podman
 
 from colla.model.service import substitute_secrets
 from colla.project.app_catalog import find_app, read_catalog, unpack_app

@@ -16,9 +16,9 @@ from pathlib import Path
 
 import psutil
 import pytest
-from capture_methods import CAN_MOUNT
-from captured_program import CapturedProgram
-from waiting import eventually
+from support.volumes.capture_methods import CAN_MOUNT
+from support.volumes.captured_program import CapturedProgram
+from support.waiting import eventually
 
 from colla.capture import landlock
 from colla.capture.protocol import CAPTURE_MEMORY_FILE, WorkloadExited

@@ -10,12 +10,17 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
-import container_cluster
-import oci
 import pytest
-from real_nodes import NODE_MARKER_ENV
-from samples import container_sample
-from unprivileged_user import NOBODY, WITHOUT_NAMESPACES, UnprivilegedUser, unprivileged_user
+from support.cluster import container_cluster
+from support.cluster.real_nodes import NODE_MARKER_ENV
+from support.environments import oci
+from support.environments.samples import container_sample
+from support.environments.unprivileged_user import (
+    NOBODY,
+    WITHOUT_NAMESPACES,
+    UnprivilegedUser,
+    unprivileged_user,
+)
 
 
 @pytest.fixture(scope="module")

@@ -5,10 +5,10 @@ from __future__ import annotations
 import time
 from contextlib import aclosing
 
-import oci
 import pytest
-from container_harness import ContainerHarness, isolated_podman, run_in, shell
-from waiting import eventually
+from support.environments import oci
+from support.environments.container_harness import ContainerHarness, isolated_podman, run_in, shell
+from support.waiting import eventually
 
 from colla.environments.command_log import copy_to_log
 from colla.environments.protocol import ReplicaExecRequest

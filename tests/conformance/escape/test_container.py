@@ -12,10 +12,10 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-import oci
 import pytest
 import pytest_asyncio
-from container_harness import ContainerHarness, isolated_podman, shell
+from support.environments import oci
+from support.environments.container_harness import ContainerHarness, isolated_podman, shell
 
 from colla.capture import jail
 from colla.environments.container.engine import container_name

@@ -10,10 +10,10 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
-import oci
 import pytest
 import pytest_asyncio
-from container_harness import ContainerHarness, isolated_podman, shell
+from support.environments import oci
+from support.environments.container_harness import ContainerHarness, isolated_podman, shell
 
 from colla.environments.protocol import EnvironmentCallError
 from colla.model.service import ContainerMount, ContainerSpec

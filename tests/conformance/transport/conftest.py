@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, NamedTuple
 
 import pytest
-from link_recorder import LinkRecorder
+from support.node.link_recorder import LinkRecorder
 
 from colla.model.keys import SecretKey
 from colla.node.links import Links

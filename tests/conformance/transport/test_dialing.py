@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from free_ports import wait_for_released_port
+from support.free_ports import wait_for_released_port
 
 DEAD = "127.0.0.1:9"
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from waiting import eventually
+from support.waiting import eventually
 
 from colla.node.links import FRAME_BYTES_MAX
 from colla.node.links.iroh_calls import DirectStreamCalls

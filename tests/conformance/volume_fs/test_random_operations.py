@@ -9,17 +9,17 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from capture_methods import for_each_method
-from captured_volume import open_volume
-from file_program import FileOperations
-from reference_directory import (
+from support.programs.file_program import FileOperations
+from support.sim.volume_scenarios import SEED
+from support.volumes.capture_methods import for_each_method
+from support.volumes.captured_volume import open_volume
+from support.volumes.reference_directory import (
     EXCLUDED,
     KEYS,
     ReferenceDirectory,
     compare_trees,
     is_excluded,
 )
-from volume_scenarios import SEED
 
 pytestmark = pytest.mark.nightly
 

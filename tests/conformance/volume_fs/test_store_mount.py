@@ -16,15 +16,15 @@ from pathlib import Path
 
 import psutil
 import pytest
-from capture_methods import CAN_MOUNT
-from waiting import eventually
+from support.volumes.capture_methods import CAN_MOUNT
+from support.waiting import eventually
 
 if not CAN_MOUNT:
     pytest.skip("only root can mount here", allow_module_level=True)
 
-from mounted_volume import run_mounted
-from store_node import NO_ROOM, StoreNode
-from stored_files import damage_content
+from support.volumes.mounted_volume import run_mounted
+from support.volumes.store_node import NO_ROOM, StoreNode
+from support.volumes.stored_files import damage_content
 
 from colla.capture.protocol import SizeLimit
 from colla.volume_fs.device import BUFFER_BYTES_MAX, THROTTLE_BYTES

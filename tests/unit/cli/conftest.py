@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 import pytest
 from aiohttp import web
-from api_samples import Samples
+from support.api_samples import Samples
 from typer.testing import CliRunner, Result
 
 from colla.api.health import HealthResponse

@@ -13,7 +13,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 import yaml
-from api_samples import Samples
+from support.api_samples import Samples
 
 from colla.api.apps import AppCheckResponse, AppNodeCheck
 from colla.api.protocol import ApiError

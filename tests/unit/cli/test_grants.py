@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import wheels
 from msgspec.structs import replace
+from support.environments import wheels
 from typer.testing import Result
 
 from colla.api.objects import ObjectPutResponse

@@ -12,7 +12,7 @@ import sys
 
 import psutil
 import pytest
-from waiting import eventually
+from support.waiting import eventually
 
 from colla.api.services import DeployRequest, RollbackRequest
 from colla.cli.interruption import CHANGES, describe_change, report_interruption

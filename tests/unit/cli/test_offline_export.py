@@ -13,8 +13,8 @@ from random import Random
 
 import msgspec
 import pytest
-from stored_files import damage_content, plan_rename
-from volume_replicas import DEFINITION
+from support.volumes.stored_files import damage_content, plan_rename
+from support.volumes.volume_replicas import DEFINITION
 
 from colla.capture.protocol import DIRECTORY, FILE, FileEntry, PageWrite, PathDeletion
 from colla.model.errors import CollaError

@@ -15,8 +15,8 @@ import msgspec
 import psutil
 import pytest
 from aiohttp import web
-from api_samples import Samples
-from waiting import eventually
+from support.api_samples import Samples
+from support.waiting import eventually
 
 from colla.api.local_node import NodeEventInfo
 from colla.api.members import GroupStatusResponse

@@ -7,8 +7,8 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from bad_sectors import UNAVAILABLE_REASON, SectorFault, damage_sector, run_preloaded
-from wheels import HERE, add_wheelhouse
+from support.environments.wheels import HERE, add_wheelhouse
+from support.volumes.bad_sectors import UNAVAILABLE_REASON, SectorFault, damage_sector, run_preloaded
 
 from colla.capture.protocol import CAPTURE_MEMORY_FILE
 from colla.crashes import TRACEBACK_START, CrashSpool

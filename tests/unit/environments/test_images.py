@@ -11,9 +11,9 @@ import tarfile
 from collections.abc import Callable
 from pathlib import Path
 
-import oci
 import pytest
 import zstandard
+from support.environments import oci
 
 from colla.environments.container.image import (
     InvalidLayerError,

@@ -8,11 +8,11 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
-import oci
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
-from waiting import eventually
+from support.environments import oci
+from support.waiting import eventually
 
 from colla.environments.kubernetes import driver as driver_module
 from colla.environments.kubernetes.driver import KubernetesDriver, KubernetesReplica

@@ -6,10 +6,10 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
-import oci
 import pytest
 import yaml
 from msgspec.structs import replace
+from support.environments import oci
 
 from colla.environments.container.image import read_image
 from colla.environments.kubernetes import manifests

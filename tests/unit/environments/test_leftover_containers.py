@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 
-import oci
 import pytest
+from support.environments import oci
 
 from colla.environments.container.driver import ContainerDriver
 from colla.environments.container.engine import container_name, stop_podman_service

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-import oci
 import pytest
+from support.environments import oci
 
 from colla.environments.conformance.subject import make_replica_spec
 from colla.environments.container.mounts import PodMounts, resolve_in_root, resolve_user_ids

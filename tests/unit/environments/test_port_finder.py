@@ -9,7 +9,7 @@ import socket
 import sys
 
 import pytest
-from free_ports import pick_port
+from support.free_ports import pick_port
 
 from colla.environments.shim import port_finder
 from colla.environments.shim.port_finder import PortFinder, choose_free_port

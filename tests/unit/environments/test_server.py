@@ -16,9 +16,9 @@ from unittest.mock import AsyncMock
 
 import aiohttp
 import pytest
-import virtual_time
 from aiohttp import test_utils, web
-from virtual_time import VirtualTimeLoop, now_s
+from support import virtual_time
+from support.virtual_time import VirtualTimeLoop, now_s
 
 from colla.environments import server
 from colla.environments.__main__ import probe_driver

@@ -7,7 +7,7 @@ import os
 from pathlib import Path
 from unittest.mock import Mock
 
-import oci
+from support.environments import oci
 
 from colla.environments.container.unpersisted import ADDED, UnpersistedFileFinder, read_changes
 

@@ -14,7 +14,7 @@ from typing import Any
 import aiohttp
 import pytest
 from aiohttp import web
-from virtual_time import VirtualTimeLoop
+from support.virtual_time import VirtualTimeLoop
 
 from colla.gateway.identity_proxy import IdentityProxyStream
 from colla.gateway.interface import (

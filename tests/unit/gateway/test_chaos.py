@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 from aiohttp import web
-from virtual_time import now_s
+from support.virtual_time import now_s
 
 CADENCE_S = 0.02
 SPAN_S = 2.5

@@ -10,7 +10,7 @@ from random import Random
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from waiting import eventually
+from support.waiting import eventually
 
 from colla.gateway import balancer, upstream_pool
 from colla.gateway.balancer import ReplicaBalancer

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 import aiohttp
 import pytest
-from free_ports import pick_port
+from support.free_ports import pick_port
 
 from colla.gateway.error_pages import HOST_FOREIGN
 from colla.gateway.interface import ResolvedService, TokenCaller, UpstreamLocation

@@ -12,7 +12,7 @@ from collections import Counter
 import aiohttp
 import pytest
 from aiohttp import web
-from virtual_time import now_s
+from support.virtual_time import now_s
 
 from colla.gateway import access_log, load_control
 from colla.gateway.access_log import AccessLog

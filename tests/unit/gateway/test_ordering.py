@@ -7,7 +7,7 @@ import asyncio
 import aiohttp
 import pytest
 from aiohttp import web
-from virtual_time import now_s
+from support.virtual_time import now_s
 
 PATIENT = aiohttp.ClientTimeout(total=200)
 PROGRAM = {"sticky": True, "stateful": True, "desired_replicas": 1, "public": True}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from waiting import eventually
+from support.waiting import eventually
 
 from colla.gateway.output_gate import PENDING_CHUNKS_MAX, OutputGateStream
 from colla.model.errors import CollaError

@@ -11,8 +11,8 @@ from collections.abc import AsyncIterator
 from types import SimpleNamespace
 
 import pytest
-from link_streams import stream_pair
-from waiting import eventually
+from support.node.link_streams import stream_pair
+from support.waiting import eventually
 
 from colla.environments.shim.extra_ports import ExtraPortServer
 from colla.gateway import public_forward

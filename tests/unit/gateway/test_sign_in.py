@@ -18,7 +18,7 @@ import msgspec
 import pytest
 from aiohttp import web
 from msgspec.structs import replace
-from sim_groups import start_sim_group
+from support.sim.sim_groups import start_sim_group
 from yarl import URL
 
 from colla.core.contract.time import Instant

@@ -8,7 +8,7 @@ import socket
 import aiohttp
 import pytest
 from aiohttp import web
-from virtual_time import now_s
+from support.virtual_time import now_s
 
 from colla.gateway.stages import rewrite
 

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 from aiohttp import web
-from virtual_time import now_s
+from support.virtual_time import now_s
 
 from colla.gateway.interface import MEMBER_CALLER
 from colla.gateway.port_forward import PortForwardManager

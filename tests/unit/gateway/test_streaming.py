@@ -9,8 +9,8 @@ import tracemalloc
 import aiohttp
 import pytest
 from aiohttp import web
-from virtual_time import now_s
-from waiting import eventually
+from support.virtual_time import now_s
+from support.waiting import eventually
 
 from colla.gateway import request_body, upstream_attempt
 from colla.gateway.stages import rewrite

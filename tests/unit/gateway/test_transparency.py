@@ -6,8 +6,15 @@ import asyncio
 
 import pytest
 from aiohttp import web
-from raw_http_program import CHUNKED, END_OF_CHUNKS, PAGE, RESPONSES, encode_chunk, encode_head
-from virtual_time import now_s
+from support.programs.raw_http_program import (
+    CHUNKED,
+    END_OF_CHUNKS,
+    PAGE,
+    RESPONSES,
+    encode_chunk,
+    encode_head,
+)
+from support.virtual_time import now_s
 
 from colla.gateway.http1 import ResponseReader
 from colla.gateway.tunnels import SocketStream

@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 from msgspec.structs import replace
-from waiting import eventually
+from support.waiting import eventually
 
 from colla.gateway import local_auth
 from colla.gateway.interface import (

@@ -7,8 +7,8 @@ import asyncio
 import aiohttp
 import pytest
 from aiohttp import web
-from virtual_time import now_s
-from waiting import eventually
+from support.virtual_time import now_s
+from support.waiting import eventually
 
 from colla.gateway import balancer
 from colla.gateway.error_pages import upstream_error_page

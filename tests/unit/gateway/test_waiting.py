@@ -10,7 +10,7 @@ import aiohttp
 import pytest
 from aiohttp import web
 from msgspec.structs import replace
-from virtual_time import now_s
+from support.virtual_time import now_s
 
 from colla.gateway import waiting
 from colla.gateway.port_forward import PortForwardManager

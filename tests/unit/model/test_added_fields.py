@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 from msgspec.structs import astuple, replace
+from support.volumes.volume_replicas import ANNA, DEFINITION, SERVICE, SPECIFICATION
 
 from colla.core.members.facts import BootstrapBody, sign_bootstrap, verify_bootstrap
 from colla.core.members.releases import ReleaseBody, ReleaseFile
@@ -36,7 +37,6 @@ from colla.model.volume import VolumePosition
 from colla.node.domains.dns_providers import decrypt_secret, encrypt_secret
 from colla.node.install.upgrades.upgrader import UpgradeOffer
 from colla.node.volumes.replica.snapshot_entries import KeyValueState, ServiceDefinition, compute_snapshot_id
-from tests.support.volume_replicas import ANNA, DEFINITION, SERVICE, SPECIFICATION
 
 KEY = SecretKey(bytes(32))
 NODE = NodeId(KEY.public)

@@ -6,10 +6,10 @@ from collections.abc import AsyncIterator
 from datetime import datetime
 
 import pytest
-from acme_authority import WINDOW, ScriptedAuthority
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from msgspec.structs import replace
+from support.node.acme_authority import WINDOW, ScriptedAuthority
 
 from colla.node.domains.acme_jobs import AcmeChallenges, AcmeJob, AcmeResult, run_job
 from colla.node.domains.certificate_store import generate_key_pem

@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
-from sim_groups import start_sim_group
+from support.sim.sim_groups import start_sim_group
 
 from colla.core.alerts.dismissals import DismissFindings
 from colla.model.findings import Finding

@@ -11,10 +11,10 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-import internet_flood as flood
 import pytest
-from internet import SEARCH_PATH
-from waiting import eventually
+from support.network import internet_flood as flood
+from support.network.internet import SEARCH_PATH
+from support.waiting import eventually
 
 from colla.gateway.load_control import LoadController, PublicGatewaySettings
 from colla.node.domains import caddy

@@ -7,7 +7,7 @@ from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from sim_groups import start_sim_group
+from support.sim.sim_groups import start_sim_group
 
 from colla.core.members.administrators import format_file_id, list_recovery_tokens
 from colla.core.members.facts import JoinTokenBody, membership_key

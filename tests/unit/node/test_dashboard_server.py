@@ -12,7 +12,7 @@ from typing import Any
 import aiohttp
 import pytest
 from aiohttp.test_utils import make_mocked_request
-from waiting import eventually
+from support.waiting import eventually
 
 from colla.api.dashboard import RollbackPreview
 from colla.api.protocol import EmptyResponse

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from waiting import eventually
+from support.waiting import eventually
 
 from colla.api.losses import Loss
 from colla.api.paths import VOLUMES_NAME

@@ -8,8 +8,8 @@ from typing import Any, cast
 from unittest.mock import AsyncMock
 
 import pytest
-from hardware_faults import flip_bit
-from waiting import eventually
+from support.cluster.hardware_faults import flip_bit
+from support.waiting import eventually
 
 from colla.core.contract.effects import LocalEvent
 from colla.core.contract.events import CoreEvent, ReplicaExited

@@ -12,7 +12,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 from msgspec.structs import replace
-from waiting import eventually
+from support.waiting import eventually
 
 from colla.core.domains.address_records import DYNDNS_WINDOW_S, ProviderSchedule, choose_addresses
 from colla.core.domains.registry import GatewayState

@@ -19,8 +19,8 @@ import aiohttp
 import dns.message
 import msgspec
 import pytest
-from free_ports import pick_port
-from waiting import eventually
+from support.free_ports import pick_port
+from support.waiting import eventually
 
 from colla.core.contract.effects import LocalEvent
 from colla.fair_pool import FairPool

@@ -13,9 +13,9 @@ import aiohttp
 import psutil
 import pytest
 from msgspec.structs import replace
-from rpc_network import RpcNetwork
-from sim_groups import start_sim_group
-from waiting import eventually
+from support.node.rpc_network import RpcNetwork
+from support.sim.sim_groups import start_sim_group
+from support.waiting import eventually
 
 from colla.core.contract.time import Instant
 from colla.core.domains.registry import (

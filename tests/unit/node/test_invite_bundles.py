@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from finding_texts import join_findings
+from support.finding_texts import join_findings
 
 from colla.core.members.releases import ReleaseBody, ReleaseFile
 from colla.model.bundle_header import BundleHeader, format_bundle_header, name_bundle_file

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from virtual_time import VirtualTimeLoop, now_s
+from support.virtual_time import VirtualTimeLoop, now_s
 
 from colla.core.contract.time import Instant
 from colla.core.services.job_runs import BeginJobRun, RecordJobRun

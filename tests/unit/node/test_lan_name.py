@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 
 import pytest
-from waiting import eventually
+from support.waiting import eventually
 from zeroconf import DNSOutgoing, DNSQuestion, RecordUpdate, RecordUpdateListener, Zeroconf
 from zeroconf.asyncio import AsyncZeroconf
 

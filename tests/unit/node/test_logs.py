@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 
-from waiting import eventually
+from support.waiting import eventually
 
 from colla.node.logs import AcceptErrorRateLimiter, StallTolerantHandler
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-import oci
 import pytest
+from support.environments import oci
 
 from colla.environments.container.engine import (
     ContainerEngine,

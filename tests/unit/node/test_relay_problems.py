@@ -15,9 +15,9 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from msgspec.structs import replace
-from public_relay import RelayAuthority
-from real_nodes import everything
-from waiting import eventually
+from support.cluster.real_nodes import everything
+from support.network.public_relay import RelayAuthority
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 from colla.cli.public_relays import ask_node_relays

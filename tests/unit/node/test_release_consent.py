@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
-from release_bundles import write_failing_bundle
-from waiting import eventually
+from support.node.release_bundles import write_failing_bundle
+from support.waiting import eventually
 
 from colla.api.upgrades import UpgradePolicy
 from colla.client.client import Client

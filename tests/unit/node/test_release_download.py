@@ -14,8 +14,8 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 from msgspec.structs import replace
-from release_bundles import create_signing_key, sign_release, write_failing_bundle
-from waiting import eventually
+from support.node.release_bundles import create_signing_key, sign_release, write_failing_bundle
+from support.waiting import eventually
 
 import colla
 from colla.api.invites import InstallCommandInfo

@@ -10,7 +10,7 @@ from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
-from rpc_network import RpcNetwork
+from support.node.rpc_network import RpcNetwork
 
 from colla.api.services import ReplicaStatsInfo, ServiceExecOutput
 from colla.core.contract.roles import Role

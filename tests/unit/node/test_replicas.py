@@ -15,8 +15,8 @@ from unittest.mock import AsyncMock
 
 import psutil
 import pytest
-from sandboxes import needs_bubblewrap
-from waiting import eventually
+from support.sandboxes import needs_bubblewrap
+from support.waiting import eventually
 
 from colla.core.contract.effects import LaunchReplica, StopReplica, SurveyReplicas
 from colla.core.contract.events import (

@@ -10,8 +10,8 @@ import aiohttp
 import msgspec
 import pytest
 from msgspec.structs import replace
-from real_nodes import RealNode, deploy, everything
-from waiting import eventually
+from support.cluster.real_nodes import RealNode, deploy, everything
+from support.waiting import eventually
 
 from colla.api.domains import DomainAddRequest, PortPublishRequest
 from colla.client.client import Client

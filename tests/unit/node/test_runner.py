@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 
 import pytest
-from waiting import eventually
+from support.waiting import eventually
 
 from colla.core.contract.codec import PeerMessage, Timer
 from colla.core.contract.effects import Effect, Persist, SendToPeer, StoreLocalEntry, WakeAt

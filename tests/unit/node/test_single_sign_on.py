@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
-from sim_groups import start_sim_group
+from support.sim.sim_groups import start_sim_group
 
 from colla.core.contract.time import Instant
 from colla.core.members.access_tokens import (

@@ -7,7 +7,7 @@ import os
 from pathlib import Path
 
 import pytest
-from waiting import eventually
+from support.waiting import eventually
 
 from colla.node import sleep_inhibitor
 

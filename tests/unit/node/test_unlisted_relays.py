@@ -8,10 +8,10 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from free_ports import pick_port, wait_for_released_port
 from msgspec.structs import replace
-from real_nodes import everything
-from waiting import eventually
+from support.cluster.real_nodes import everything
+from support.free_ports import pick_port, wait_for_released_port
+from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
 from colla.client.client import Client

@@ -15,8 +15,8 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from volume_replicas import SERVICE, VolumeHost, file
-from waiting import eventually
+from support.volumes.volume_replicas import SERVICE, VolumeHost, file
+from support.waiting import eventually
 
 from colla.capture import protocol
 from colla.core.contract.events import VolumeDiskStallChanged

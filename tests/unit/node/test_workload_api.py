@@ -11,7 +11,7 @@ from typing import Any, cast
 
 import aiohttp
 import pytest
-from waiting import eventually
+from support.waiting import eventually
 
 from colla.environments.workload_api import TOKEN_HEADER, WORKLOAD_API_CALLS
 from colla.model.ids import ReplicaId, ServiceId

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 
 import msgspec
 import pytest
-from sim_groups import EffectRecorder, inject_message, start_sim_group
+from support.sim.sim_groups import EffectRecorder, inject_message, start_sim_group
 
 from colla.core.contract.codec import PeerMessage
 from colla.core.contract.config import CoreConfig, MembershipConfig

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from probes import probe
+from support.sim.probes import probe
 
 from colla.core.contract.config import MembershipConfig
 from colla.core.contract.roles import Role

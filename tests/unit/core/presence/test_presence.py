@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from sim_groups import EffectRecorder, inject_message, start_sim_group
+from support.sim.sim_groups import EffectRecorder, inject_message, start_sim_group
 
 from colla.core.contract.effects import DialPeer
 from colla.core.contract.views import PresencePhase

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-from sim_groups import EffectRecorder, inject_message, start_sim_group
+from support.sim.sim_groups import EffectRecorder, inject_message, start_sim_group
 
 from colla.core.services.messages import (
     Offer,

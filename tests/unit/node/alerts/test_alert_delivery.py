@@ -19,7 +19,7 @@ from unittest.mock import MagicMock
 from urllib.parse import quote
 
 import pytest
-from alert_servers import AlertServers, serve_alerts
+from support.node.alert_servers import AlertServers, serve_alerts
 
 from colla.core.contract.effects import DeliverAlert
 from colla.core.contract.events import NodeInspected

@@ -12,9 +12,9 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 from msgspec.structs import replace
-from rpc_network import RpcNetwork
-from s3_server import CREDENTIALS, serve_s3
-from waiting import eventually
+from support.node.rpc_network import RpcNetwork
+from support.node.s3_server import CREDENTIALS, serve_s3
+from support.waiting import eventually
 
 from colla.model.errors import CollaError
 from colla.node.backups import coordination, service

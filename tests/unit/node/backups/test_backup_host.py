@@ -16,10 +16,10 @@ from unittest.mock import AsyncMock, Mock
 
 import aiohttp
 import pytest
-from hosting_group import ANNA, BEN, CARLA, MB, HostingGroup, name_file, stream
 from msgspec.structs import replace
-from restic_repositories import KEY, create_fast_repository, list_packs, run_restic
-from waiting import eventually
+from support.node.hosting_group import ANNA, BEN, CARLA, MB, HostingGroup, name_file, stream
+from support.node.restic_repositories import KEY, create_fast_repository, list_packs, run_restic
+from support.waiting import eventually
 
 from colla.api.backups import BackupScheduleInfo
 from colla.model.errors import CollaError

@@ -17,11 +17,11 @@ from unittest.mock import AsyncMock, Mock
 
 import psutil
 import pytest
-from capture_methods import CAN_MOUNT
-from restic_repositories import KEY, create_fast_repository
-from stored_files import damage_content, destroy_rows, plan_long_paths
-from volume_replicas import DEFINITION, SERVICE, VolumeHost, apply_changes, file, three_hosts
-from waiting import eventually
+from support.node.restic_repositories import KEY, create_fast_repository
+from support.volumes.capture_methods import CAN_MOUNT
+from support.volumes.stored_files import damage_content, destroy_rows, plan_long_paths
+from support.volumes.volume_replicas import DEFINITION, SERVICE, VolumeHost, apply_changes, file, three_hosts
+from support.waiting import eventually
 
 from colla.capture.protocol import DIRECTORY, FILE, SYMLINK, FileChange, FileEntry, PageWrite
 from colla.core.contract.effects import FenceVolume

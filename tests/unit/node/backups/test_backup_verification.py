@@ -17,9 +17,9 @@ from random import Random
 from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
-from finding_texts import join_findings
 from msgspec.structs import replace
-from restic_repositories import (
+from support.finding_texts import join_findings
+from support.node.restic_repositories import (
     KEY,
     create_fast_repository,
     hold_shared_lock,

@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 import msgspec
 import pytest
 from msgspec.structs import replace
-from volume_replicas import SERVICE, SPECIFICATION
+from support.volumes.volume_replicas import SERVICE, SPECIFICATION
 
 from colla.model import compatibility
 from colla.model.errors import CollaError

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 
 import pytest
-from link_recorder import LinkRecorder
-from waiting import eventually
+from support.node.link_recorder import LinkRecorder
+from support.waiting import eventually
 
 from colla.model.keys import SecretKey
 from colla.node.links.iroh_links import IrohLinks

@@ -8,8 +8,8 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 import pytest
-from link_streams import MemoryStream, stream_pair
-from virtual_time import VirtualTimeLoop, now_s
+from support.node.link_streams import MemoryStream, stream_pair
+from support.virtual_time import VirtualTimeLoop, now_s
 
 from colla.model.ids import NodeId
 from colla.node.links import LinkCounters, LinkError, PathInfo, forwarding

@@ -5,7 +5,7 @@ import threading
 
 import iroh
 from iroh import iroh_ffi
-from waiting import eventually
+from support.waiting import eventually
 
 from colla.node.links.iroh_patches import install_finalizer_thread
 

@@ -15,8 +15,8 @@ from typing import Any
 
 import iroh
 import pytest
-from link_recorder import STATELESS_RESET
-from waiting import eventually
+from support.node.link_recorder import STATELESS_RESET
+from support.waiting import eventually
 
 from colla.model.errors import CollaError
 from colla.node.links import FRAME_BYTES_MAX, LinkError, iroh_calls, iroh_patches

@@ -15,7 +15,7 @@ import aiohttp
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
-from waiting import eventually
+from support.waiting import eventually
 
 from colla.model.ids import NodeId
 from colla.model.keys import SecretKey

@@ -11,8 +11,8 @@ from typing import Any, Literal
 
 import msgspec
 import pytest
-from link_streams import MemoryStream, stream_pair
-from rpc_network import RpcNetwork
+from support.node.link_streams import MemoryStream, stream_pair
+from support.node.rpc_network import RpcNetwork
 
 from colla.model.errors import CollaError, ErrorDetail
 from colla.model.ids import NodeId

@@ -7,8 +7,8 @@ from contextlib import asynccontextmanager, closing
 from typing import Any
 
 import pytest
-from routers import FakeRouter
-from waiting import eventually
+from support.network.routers import FakeRouter
+from support.waiting import eventually
 
 from colla.node.links import port_mapping
 from colla.node.links.port_mapping import DefaultRoute, PortMapper, PortMapping

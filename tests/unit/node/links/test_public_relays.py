@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 
 import iroh
 import pytest
-from waiting import eventually
+from support.waiting import eventually
 
 from colla.model.ids import NodeId
 from colla.model.keys import SecretKey

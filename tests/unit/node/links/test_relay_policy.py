@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from waiting import eventually
+from support.waiting import eventually
 
 from colla.core.members.public_relays import DEFAULT_RELAYS
 from colla.node.links.relay_policy import (

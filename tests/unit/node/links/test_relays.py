@@ -8,7 +8,7 @@ import os
 import aiohttp
 import pytest
 from blake3 import blake3
-from waiting import eventually
+from support.waiting import eventually
 
 from colla.model.errors import CollaError
 from colla.model.keys import SecretKey

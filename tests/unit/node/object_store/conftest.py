@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
 import pytest
-from link_streams import MemoryStream, stream_pair
+from support.node.link_streams import MemoryStream, stream_pair
 
 from colla.model.ids import NodeId
 from colla.node.links import LinkError

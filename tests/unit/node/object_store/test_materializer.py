@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from object_bytes import put_bytes
+from support.node.object_bytes import put_bytes
 
 from colla.model.encryption import CONTENT_KEY_BYTES, TAG_BYTES, ContentCipher
 from colla.model.errors import CollaError

@@ -16,7 +16,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from object_bytes import put_bytes
+from support.node.object_bytes import put_bytes
 
 from colla.model.errors import CollaError
 from colla.model.ids import ObjectId, digest

@@ -15,7 +15,7 @@ import msgspec
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from object_bytes import put_bytes
+from support.node.object_bytes import put_bytes
 
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, digest

@@ -1,7 +1,8 @@
 """A bad sector in any file of a volume's directory costs at most what was in it.
 
-`tests/support/sector_trials.py` has the rules. `COLLA_SECTOR_SEEDS=FIRST:END` chooses the campaign's trials,
-and `-s` shows its table. A seed fixes the damage and the order of the steps, but not that of the threads.
+`tests/support/volumes/sector_trials.py` has the rules. `COLLA_SECTOR_SEEDS=FIRST:END` chooses the campaign's
+trials, and `-s` shows its table. A seed fixes the damage and the order of the steps, but not that of the
+threads.
 """
 
 from __future__ import annotations
@@ -15,8 +16,8 @@ from random import Random
 from unittest.mock import patch
 
 import pytest
-from bad_sectors import UNAVAILABLE_REASON, SectorFault, fail_reads, run_preloaded
-from sector_trials import (
+from support.volumes.bad_sectors import UNAVAILABLE_REASON, SectorFault, fail_reads, run_preloaded
+from support.volumes.sector_trials import (
     Layout,
     Moment,
     SectorDamage,
@@ -25,8 +26,8 @@ from sector_trials import (
     build_template,
     start_trial,
 )
-from volume_replicas import file, three_hosts
-from waiting import eventually
+from support.volumes.volume_replicas import file, three_hosts
+from support.waiting import eventually
 
 from colla.capture.protocol import PageWrite
 from colla.core.contract.effects import FenceVolume

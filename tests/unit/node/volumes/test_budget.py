@@ -13,10 +13,18 @@ from random import randbytes
 from unittest.mock import Mock
 
 import pytest
-from capture_methods import for_each_method
 from msgspec.structs import replace
-from volume_replicas import DEFINITION, SERVICE, FakeSidecar, VolumeHost, file, real_capture, three_hosts
-from waiting import eventually
+from support.volumes.capture_methods import for_each_method
+from support.volumes.volume_replicas import (
+    DEFINITION,
+    SERVICE,
+    FakeSidecar,
+    VolumeHost,
+    file,
+    real_capture,
+    three_hosts,
+)
+from support.waiting import eventually
 
 from colla.capture.protocol import FileChange, PathDeletion
 from colla.core.contract.effects import ReplicateFromPrimary

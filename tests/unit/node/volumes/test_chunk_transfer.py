@@ -10,9 +10,9 @@ from pathlib import Path
 from random import randbytes
 
 import pytest
-from stored_files import damage_content
-from volume_replicas import SERVICE, FakeSidecar, VolumeHost, file, three_hosts
-from waiting import eventually
+from support.volumes.stored_files import damage_content
+from support.volumes.volume_replicas import SERVICE, FakeSidecar, VolumeHost, file, three_hosts
+from support.waiting import eventually
 
 from colla.capture.protocol import PathDeletion
 from colla.core.contract.effects import DropVolumeReplica, FenceVolume, FetchVolumeState, ReplicateToStandbys

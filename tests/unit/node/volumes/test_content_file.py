@@ -8,7 +8,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from fake_server import file_rows
+from support.volumes.fake_server import file_rows
 
 from colla.model.volume import NO_POSITION
 from colla.node.volumes.storage.store import CorruptStoreError, NoRoomError, VolumeStore

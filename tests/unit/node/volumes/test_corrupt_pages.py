@@ -13,9 +13,9 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from capture_methods import CAN_MOUNT
-from stored_files import damage_content
-from volume_replicas import (
+from support.volumes.capture_methods import CAN_MOUNT
+from support.volumes.stored_files import damage_content
+from support.volumes.volume_replicas import (
     DEFINITION,
     SERVICE,
     FakeSidecar,
@@ -25,7 +25,7 @@ from volume_replicas import (
     real_capture,
     three_hosts,
 )
-from waiting import eventually
+from support.waiting import eventually
 
 from colla.capture.protocol import (
     FILE,

@@ -9,7 +9,7 @@ from random import Random
 
 import msgspec
 import pytest
-from volume_replicas import SERVICE, three_hosts
+from support.volumes.volume_replicas import SERVICE, three_hosts
 
 from colla.core.contract.effects import ReplicateFromPrimary
 from colla.core.contract.events import VolumeReplicaFailed

@@ -8,9 +8,9 @@ from pathlib import Path
 from random import randbytes
 
 import pytest
-from capture_methods import for_each_method
-from volume_replicas import SERVICE, VolumeHost, real_capture, three_hosts
-from waiting import eventually
+from support.volumes.capture_methods import for_each_method
+from support.volumes.volume_replicas import SERVICE, VolumeHost, real_capture, three_hosts
+from support.waiting import eventually
 
 from colla.api.volumes import DirectoryImportProgress
 from colla.capture.file_import import TEMPORARY_NAME

@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from advice import find_commands
 from msgspec.structs import replace
-from snapshot_nodes import SnapshotNode, Wiki, start_wiki
-from waiting import eventually
+from support.conventions.advice import find_commands
+from support.volumes.snapshot_nodes import SnapshotNode, Wiki, start_wiki
+from support.waiting import eventually
 
 from colla.core.contract.events import VolumeContentsChanged
 from colla.model.findings import Finding

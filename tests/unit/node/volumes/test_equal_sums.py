@@ -10,10 +10,17 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from equal_sums import FORGED_BLOCKS, FORGED_NAMES, HONEST_TREE, ZERO_SUM_PARTS, build_part, read_rows
-from link_streams import stream_pair
 from msgspec.structs import replace
-from volume_replicas import DEFINITION, SERVICE, VolumeHost, three_hosts
+from support.node.link_streams import stream_pair
+from support.volumes.equal_sums import (
+    FORGED_BLOCKS,
+    FORGED_NAMES,
+    HONEST_TREE,
+    ZERO_SUM_PARTS,
+    build_part,
+    read_rows,
+)
+from support.volumes.volume_replicas import DEFINITION, SERVICE, VolumeHost, three_hosts
 
 from colla.core.contract.effects import FenceVolume, FetchVolumeState, ReplicateFromPrimary
 from colla.core.contract.events import VolumeReplicaFailed

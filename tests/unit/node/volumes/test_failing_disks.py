@@ -11,9 +11,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from random import Random
 
-import power
 import pytest
-from fake_server import file_rows
+from support.volumes import power
+from support.volumes.fake_server import file_rows
 
 from colla.model.volume import NO_POSITION, VolumeBallot, VolumePosition
 from colla.node.volumes.storage import database

@@ -17,11 +17,11 @@ import pytest
 if sys.platform != "linux":
     pytest.skip("changes are captured on Linux", allow_module_level=True)
 
-from capture_methods import only_tracking
-from captured_volume import PlainVolume, open_volume
-from fake_server import FakeServer
-from hardware_faults import flip_bit_silently
-from volume_replicas import VolumeHost, file, real_capture, three_hosts
+from support.cluster.hardware_faults import flip_bit_silently
+from support.volumes.capture_methods import only_tracking
+from support.volumes.captured_volume import PlainVolume, open_volume
+from support.volumes.fake_server import FakeServer
+from support.volumes.volume_replicas import VolumeHost, file, real_capture, three_hosts
 
 from colla.capture import protocol
 from colla.capture.fallback import comparison, inventory, stat_cache

@@ -17,11 +17,11 @@ import pytest
 if sys.platform != "linux":
     pytest.skip("changes are captured on Linux", allow_module_level=True)
 
-from captured_volume import PlainVolume, open_volume
-from hardware_faults import flip_bit_silently
-from stored_files import damage_all_content
-from volume_replicas import SERVICE, FakeSidecar, file, three_hosts
-from waiting import eventually
+from support.cluster.hardware_faults import flip_bit_silently
+from support.volumes.captured_volume import PlainVolume, open_volume
+from support.volumes.stored_files import damage_all_content
+from support.volumes.volume_replicas import SERVICE, FakeSidecar, file, three_hosts
+from support.waiting import eventually
 
 from colla.capture.fallback import scrub
 from colla.capture.fallback.sidecar import CaptureScheduler

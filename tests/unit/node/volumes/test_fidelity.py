@@ -18,15 +18,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from capture_methods import TRACKING, for_each_method, only_fallback, only_tracking
 from hypothesis import HealthCheck, Phase, example, given, settings
 from hypothesis import strategies as st
-from volume_replicas import SERVICE, real_capture, three_hosts
+from support.volumes.capture_methods import TRACKING, for_each_method, only_fallback, only_tracking
+from support.volumes.volume_replicas import SERVICE, real_capture, three_hosts
 
 if sys.platform != "linux":
     pytest.skip("changes are captured on Linux", allow_module_level=True)
 
-from captured_volume import CapturedVolume, open_volume
+from support.volumes.captured_volume import CapturedVolume, open_volume
 
 from colla.capture import protocol
 from colla.capture.fallback import engine, metadata

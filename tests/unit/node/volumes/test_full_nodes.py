@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from capture_methods import TRACKING
-from file_server import FileServer
-from volume_replicas import SERVICE, VolumeHost, file, real_capture, three_hosts
-from waiting import eventually
+from support.volumes.capture_methods import TRACKING
+from support.volumes.file_server import FileServer
+from support.volumes.volume_replicas import SERVICE, VolumeHost, file, real_capture, three_hosts
+from support.waiting import eventually
 
 from colla.capture import protocol
 from colla.core.contract.events import VolumeReplicaFailed

@@ -7,10 +7,10 @@ from pathlib import Path
 from random import randbytes
 
 import pytest
-from capture_methods import METHODS
-from file_server import FileServer
-from volume_replicas import real_capture, three_hosts
-from waiting import eventually
+from support.volumes.capture_methods import METHODS
+from support.volumes.file_server import FileServer
+from support.volumes.volume_replicas import real_capture, three_hosts
+from support.waiting import eventually
 
 from colla.capture.protocol import CAPTURE_MEMORY_FILE, SIZE_LIMIT_FILE
 from colla.model.volume import DiskOffer, add_reserve, choose_default_size, compute_space_needed

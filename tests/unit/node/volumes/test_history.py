@@ -11,7 +11,15 @@ from typing import NamedTuple
 
 import pytest
 from msgspec.structs import replace
-from volume_replicas import DEFINITION, SERVICE, SPECIFICATION, FakeSidecar, VolumeHost, file, three_hosts
+from support.volumes.volume_replicas import (
+    DEFINITION,
+    SERVICE,
+    SPECIFICATION,
+    FakeSidecar,
+    VolumeHost,
+    file,
+    three_hosts,
+)
 
 from colla.api.snapshots import SnapshotReason
 from colla.capture.protocol import FileChange, PageWrite, PathDeletion

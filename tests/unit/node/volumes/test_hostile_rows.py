@@ -11,9 +11,9 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from equal_sums import ZERO_SUM_PARTS, build_part, read_rows
-from link_streams import stream_pair
-from volume_replicas import DEFINITION, SERVICE, VolumeHost, file, three_hosts
+from support.node.link_streams import stream_pair
+from support.volumes.equal_sums import ZERO_SUM_PARTS, build_part, read_rows
+from support.volumes.volume_replicas import DEFINITION, SERVICE, VolumeHost, file, three_hosts
 
 from colla.capture.protocol import FILE, FileChange, FileEntry
 from colla.core.contract.effects import FenceVolume, ReplicateFromPrimary

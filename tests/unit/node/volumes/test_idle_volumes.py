@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from volume_replicas import VolumeHost, three_hosts
-from waiting import eventually
+from support.volumes.volume_replicas import VolumeHost, three_hosts
+from support.waiting import eventually
 
 from colla.node.volumes.replication import sessions
 from colla.ticks import sleep_until_tick

@@ -9,7 +9,7 @@ from pathlib import Path
 from random import randbytes
 
 import pytest
-from volume_replicas import SERVICE, VolumeHost, three_hosts
+from support.volumes.volume_replicas import SERVICE, VolumeHost, three_hosts
 
 from colla.api.volumes import DirectoryImportProgress, InitialImportSource
 from colla.capture.fallback.materialize import VolumeMaterializer

@@ -12,10 +12,10 @@ from random import randbytes
 from unittest.mock import patch
 
 import pytest
-from fake_server import FakeServer, file_rows
-from stored_files import damage_content
-from volume_replicas import DEFINITION, SERVICE, VolumeHost, three_hosts
-from waiting import eventually
+from support.volumes.fake_server import FakeServer, file_rows
+from support.volumes.stored_files import damage_content
+from support.volumes.volume_replicas import DEFINITION, SERVICE, VolumeHost, three_hosts
+from support.waiting import eventually
 
 from colla.capture.protocol import FlushBarrierAck, FlushBarrierFailed
 from colla.core.contract.effects import FenceVolume, SaveBranch

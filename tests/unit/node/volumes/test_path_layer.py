@@ -14,8 +14,8 @@ from random import Random
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from stored_files import plan_long_paths, plan_rename
-from volume_replicas import file
+from support.volumes.stored_files import plan_long_paths, plan_rename
+from support.volumes.volume_replicas import file
 
 from colla.capture.protocol import DIRECTORY, FILE, SYMLINK, FileCopy, FileEntry, PageWrite, PathDeletion
 from colla.model.errors import CollaError

@@ -14,13 +14,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from capture_methods import for_each_method, only_fallback, only_tracking
-from waiting import eventually
+from support.volumes.capture_methods import for_each_method, only_fallback, only_tracking
+from support.waiting import eventually
 
 if sys.platform != "linux":
     pytest.skip("changes are captured on Linux", allow_module_level=True)
 
-from captured_volume import CapturedVolume, open_volume
+from support.volumes.captured_volume import CapturedVolume, open_volume
 
 from colla.capture.fallback import comparison
 from colla.capture.fallback.inotify import SUSPECT

@@ -18,10 +18,10 @@ from functools import partial
 from pathlib import Path
 from random import Random
 
-import power
 import pytest
-from fake_server import file_rows
-from volume_replicas import DEFINITION
+from support.volumes import power
+from support.volumes.fake_server import file_rows
+from support.volumes.volume_replicas import DEFINITION
 
 from colla.model.volume import NO_POSITION, VolumeBallot, VolumePosition
 from colla.node.volumes.replica.rebuild import LossDecision, salvage_store

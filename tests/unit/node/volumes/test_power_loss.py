@@ -10,10 +10,10 @@ import sys
 from pathlib import Path
 from random import Random
 
-import power
 import pytest
-from fake_server import FakeServer, file_rows
-from volume_replicas import FakeSidecar, VolumeHost, file, three_hosts
+from support.volumes import power
+from support.volumes.fake_server import FakeServer, file_rows
+from support.volumes.volume_replicas import FakeSidecar, VolumeHost, file, three_hosts
 
 from colla.capture.protocol import PathDeletion
 from colla.core.contract.effects import FenceVolume

@@ -6,9 +6,9 @@ import contextlib
 import tarfile
 from pathlib import Path
 
-import oci
 import pytest
-from snapshot_nodes import start_wiki
+from support.environments import oci
+from support.volumes.snapshot_nodes import start_wiki
 
 from colla.capture.file_tree import VolumeScope
 from colla.capture.protocol import DIRECTORY, FILE, FileEntry

@@ -7,8 +7,8 @@ from pathlib import Path
 from random import randbytes
 
 import pytest
-from volume_replicas import SERVICE, file, three_hosts
-from waiting import eventually
+from support.volumes.volume_replicas import SERVICE, file, three_hosts
+from support.waiting import eventually
 
 from colla.capture.fallback import materialize
 from colla.capture.fallback.inventory import VolumeInventory

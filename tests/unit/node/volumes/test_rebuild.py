@@ -13,9 +13,9 @@ from typing import IO, NamedTuple
 from unittest.mock import Mock, patch
 
 import pytest
-from stored_files import destroy_rows, overwrite
-from volume_replicas import DEFINITION, SERVICE, Tree, VolumeHost, file, three_hosts
-from waiting import eventually
+from support.volumes.stored_files import destroy_rows, overwrite
+from support.volumes.volume_replicas import DEFINITION, SERVICE, Tree, VolumeHost, file, three_hosts
+from support.waiting import eventually
 
 from colla.capture.protocol import PageWrite, PathDeletion
 from colla.core.contract.effects import BecomePrimary, DropVolumeReplica, FenceVolume, SaveBranch

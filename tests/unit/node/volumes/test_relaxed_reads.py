@@ -8,9 +8,9 @@ from pathlib import Path
 from random import randbytes
 
 import pytest
-from link_streams import MemoryStream, stream_pair
-from volume_replicas import SERVICE, FakeSidecar, VolumeHost, file, three_hosts
-from waiting import eventually
+from support.node.link_streams import MemoryStream, stream_pair
+from support.volumes.volume_replicas import SERVICE, FakeSidecar, VolumeHost, file, three_hosts
+from support.waiting import eventually
 
 from colla.capture.protocol import ConsistencyPoint, FlushBarrierAck
 from colla.gateway.identity_proxy import IdentityProxyStream

@@ -14,14 +14,14 @@ from pathlib import Path
 from random import Random, randbytes
 
 import pytest
-from capture_methods import only_tracking
-from volume_replicas import Tree, VolumeHost, apply_changes, real_capture, three_hosts
-from waiting import eventually
+from support.volumes.capture_methods import only_tracking
+from support.volumes.volume_replicas import Tree, VolumeHost, apply_changes, real_capture, three_hosts
+from support.waiting import eventually
 
 if sys.platform != "linux":
     pytest.skip("changes are captured on Linux", allow_module_level=True)
 
-from captured_volume import open_volume
+from support.volumes.captured_volume import open_volume
 
 from colla.capture import protocol
 from colla.capture.fallback.metadata import NOTES

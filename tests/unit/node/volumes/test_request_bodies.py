@@ -14,10 +14,10 @@ from random import Random, randbytes
 from unittest.mock import Mock
 
 import pytest
-from fake_server import FakeServer
-from link_streams import PIPE_BYTES_MAX, MemoryStream, stream_pair
-from volume_replicas import DEFINITION, SERVICE, FakeSidecar, VolumeHost, file, three_hosts
-from waiting import eventually
+from support.node.link_streams import PIPE_BYTES_MAX, MemoryStream, stream_pair
+from support.volumes.fake_server import FakeServer
+from support.volumes.volume_replicas import DEFINITION, SERVICE, FakeSidecar, VolumeHost, file, three_hosts
+from support.waiting import eventually
 
 from colla.capture.protocol import (
     DIRECTORY,

@@ -11,12 +11,12 @@ from pathlib import Path
 from random import randbytes
 
 import pytest
-import stored_files
-from link_streams import MemoryStream
 from msgspec.structs import replace
-from snapshot_nodes import SnapshotNode, Wiki, start_wiki
-from volume_replicas import file
-from waiting import eventually
+from support.node.link_streams import MemoryStream
+from support.volumes import stored_files
+from support.volumes.snapshot_nodes import SnapshotNode, Wiki, start_wiki
+from support.volumes.volume_replicas import file
+from support.waiting import eventually
 
 from colla.api.snapshots import SnapshotRestoreRequest
 from colla.capture.protocol import FileChange, PathDeletion

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from hardware_faults import flip_bit
-from volume_replicas import file, three_hosts
-from waiting import eventually
+from support.cluster.hardware_faults import flip_bit
+from support.volumes.volume_replicas import file, three_hosts
+from support.waiting import eventually
 
 from colla.node.volumes.replica import scrubber
 from colla.node.volumes.storage.errors import CorruptStoreError

@@ -8,10 +8,10 @@ from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from capture_methods import for_each_method
 from msgspec.structs import replace
-from snapshot_nodes import SnapshotNode, Wiki, start_wiki
-from volume_replicas import file, real_capture
+from support.volumes.capture_methods import for_each_method
+from support.volumes.snapshot_nodes import SnapshotNode, Wiki, start_wiki
+from support.volumes.volume_replicas import file, real_capture
 
 from colla.api.services import OwnLoginInfo, OwnLoginRequest
 from colla.api.snapshots import SnapshotRestoreRequest

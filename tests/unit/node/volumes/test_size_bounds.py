@@ -12,11 +12,11 @@ from pathlib import Path
 from random import randbytes
 
 import pytest
-from capture_methods import TRACKING, only_tracking
-from file_server import FileServer
 from msgspec.structs import replace
-from volume_replicas import DEFINITION, SERVICE, VolumeHost, file, real_capture, three_hosts
-from waiting import eventually
+from support.volumes.capture_methods import TRACKING, only_tracking
+from support.volumes.file_server import FileServer
+from support.volumes.volume_replicas import DEFINITION, SERVICE, VolumeHost, file, real_capture, three_hosts
+from support.waiting import eventually
 
 from colla.capture.protocol import DIRECTORY, FILE, SYMLINK, FileChange, FileEntry, PageWrite
 from colla.model.errors import CollaError

@@ -12,7 +12,7 @@ from random import Random
 import aiohttp
 import pytest
 from aiohttp.test_utils import RawTestServer
-from snapshot_nodes import start_wiki
+from support.volumes.snapshot_nodes import start_wiki
 
 from colla.api.paths import VOLUMES_NAME
 from colla.api.snapshots import SnapshotExportRequest, SnapshotFilesQuery

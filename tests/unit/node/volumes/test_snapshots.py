@@ -13,7 +13,7 @@ from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from rpc_network import RpcNetwork
+from support.node.rpc_network import RpcNetwork
 
 from colla.capture.protocol import DIRECTORY, FILE, SYMLINK, FileEntry, PageWrite, PathDeletion, encode
 from colla.core.contract.roles import Role

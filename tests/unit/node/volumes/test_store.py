@@ -18,8 +18,8 @@ from random import Random
 from types import SimpleNamespace
 
 import pytest
-from sandboxes import needs_bubblewrap
-from stored_files import damage_all_content
+from support.sandboxes import needs_bubblewrap
+from support.volumes.stored_files import damage_all_content
 
 from colla.model.errors import CollaError
 from colla.model.volume import NO_POSITION

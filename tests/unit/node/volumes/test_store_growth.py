@@ -13,7 +13,7 @@ from pathlib import Path
 from unittest.mock import DEFAULT, Mock
 
 import pytest
-from volume_replicas import SERVICE, file, three_hosts
+from support.volumes.volume_replicas import SERVICE, file, three_hosts
 
 from colla.capture.protocol import DIRECTORY, FILE, FileEntry
 from colla.model.volume import NO_POSITION

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
-from snapshot_nodes import SnapshotNode, Wiki, start_wiki
+from support.volumes.snapshot_nodes import SnapshotNode, Wiki, start_wiki
 
 from colla.api.snapshots import (
     SnapshotCreateRequest,

@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 from msgspec.structs import replace
-from snapshot_nodes import Wiki, start_wiki
+from support.volumes.snapshot_nodes import Wiki, start_wiki
 
 from colla.api.snapshots import SnapshotCreateRequest, SnapshotRestoreRequest, SnapshotsQuery
 from colla.cli.snapshot_selection import resolve_snapshot, select_snapshot

@@ -14,9 +14,9 @@ from random import Random
 from typing import Literal, get_args
 
 import pytest
-from fake_server import file_rows
-from volume_replicas import SERVICE, VolumeHost, file, three_hosts
-from waiting import eventually
+from support.volumes.fake_server import file_rows
+from support.volumes.volume_replicas import SERVICE, VolumeHost, file, three_hosts
+from support.waiting import eventually
 
 from colla.core.contract.effects import FenceVolume
 from colla.core.contract.events import StoreCheckStarted

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from capture_methods import for_each_method
-from volume_replicas import SERVICE, VolumeHost, real_capture, three_hosts
+from support.volumes.capture_methods import for_each_method
+from support.volumes.volume_replicas import SERVICE, VolumeHost, real_capture, three_hosts
 
 from colla.core.contract.effects import LaunchReplica
 from colla.model.errors import CollaError

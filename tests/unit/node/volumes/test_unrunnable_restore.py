@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from snapshot_nodes import SnapshotNode, Wiki, start_wiki
+from support.volumes.snapshot_nodes import SnapshotNode, Wiki, start_wiki
 
 from colla.api.services import RollbackRequest
 from colla.api.snapshots import SnapshotRestoreRequest

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from link_streams import stream_pair
+from support.node.link_streams import stream_pair
 
 from colla.node.volumes.replica.upload_limiter import BURST_S, UploadLimiter
 

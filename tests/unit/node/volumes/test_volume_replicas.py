@@ -16,9 +16,9 @@ from random import randbytes
 from unittest.mock import Mock
 
 import pytest
-from capture_methods import for_each_method
-from stored_files import damage_content
-from volume_replicas import (
+from support.volumes.capture_methods import for_each_method
+from support.volumes.stored_files import damage_content
+from support.volumes.volume_replicas import (
     DEFINITION,
     SERVICE,
     FakeSidecar,
@@ -28,7 +28,7 @@ from volume_replicas import (
     real_capture,
     three_hosts,
 )
-from waiting import eventually
+from support.waiting import eventually
 
 from colla.capture import protocol
 from colla.capture.fallback.inventory import diff_inventories

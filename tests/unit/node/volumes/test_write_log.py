@@ -16,7 +16,8 @@ from random import Random
 from unittest.mock import Mock, patch
 
 import pytest
-from bad_sectors import (
+from msgspec.structs import replace
+from support.volumes.bad_sectors import (
     UNAVAILABLE_REASON,
     SectorFault,
     count_sectors,
@@ -24,10 +25,9 @@ from bad_sectors import (
     fail_reads,
     run_preloaded,
 )
-from fake_server import FakeServer, file_rows
-from msgspec.structs import replace
-from volume_replicas import DEFINITION, SERVICE, SPECIFICATION, VolumeHost, three_hosts
-from waiting import eventually
+from support.volumes.fake_server import FakeServer, file_rows
+from support.volumes.volume_replicas import DEFINITION, SERVICE, SPECIFICATION, VolumeHost, three_hosts
+from support.waiting import eventually
 
 from colla.core.contract.effects import FenceVolume
 from colla.model.volume import NO_POSITION, VolumeBallot, VolumePosition

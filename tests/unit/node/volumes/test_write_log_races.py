@@ -14,11 +14,18 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from capture_methods import only_tracking
-from file_program import FileOperations
-from reference_directory import EXCLUDED, KEYS, ReferenceDirectory, Tree, compare_trees, is_excluded
-from volume_replicas import DEFINITION, SERVICE, VolumeHost, real_capture, three_hosts
-from volume_scenarios import SEED
+from support.programs.file_program import FileOperations
+from support.sim.volume_scenarios import SEED
+from support.volumes.capture_methods import only_tracking
+from support.volumes.reference_directory import (
+    EXCLUDED,
+    KEYS,
+    ReferenceDirectory,
+    Tree,
+    compare_trees,
+    is_excluded,
+)
+from support.volumes.volume_replicas import DEFINITION, SERVICE, VolumeHost, real_capture, three_hosts
 
 from colla.capture.protocol import FILE
 from colla.core.contract.effects import FenceVolume, FetchVolumeState

@@ -10,7 +10,7 @@
 //    `ADVANCED_PANELS`. `when` hides it where it does not apply. A read-only dashboard shows only the panels
 //    that are marked `readable`, and those may use only routes declared with `dashboard="read"`.
 // 3. Give each route that it calls a `dashboard` argument (see `DashboardAccess` in `node/api/routes.py`).
-// 4. Test it with `open_dashboard` of `tests/support/dashboard_browser.py`.
+// 4. Test it with `open_dashboard` of `tests/support/dashboard/dashboard_browser.py`.
 
 import { session } from './api.js'
 

@@ -1,0 +1,1 @@
+"""Helpers for tests and benchmarks. Any test may need the modules here; each package serves one area."""

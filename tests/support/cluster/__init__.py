@@ -1,0 +1,1 @@
+"""Groups of real nodes, their clients, and faults of a single node."""

@@ -1,0 +1,1 @@
+"""Reads the project's own source and documentation for the tests of conventions."""

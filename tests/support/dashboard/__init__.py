@@ -1,0 +1,1 @@
+"""Real browsers for the dashboard and for the pages of the starter apps."""

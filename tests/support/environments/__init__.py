@@ -1,0 +1,1 @@
+"""Images, packages and container engines for the tests of the execution environments."""

@@ -1,0 +1,1 @@
+"""The types that are stored or sent, and sample values of them."""

@@ -1,0 +1,1 @@
+"""Other computers: a virtual machine, an emulated arm64 computer, and Windows under Wine."""

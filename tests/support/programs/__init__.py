@@ -1,0 +1,1 @@
+"""Programs that tests deploy, both ours and other people's, and clients for them."""

@@ -1,0 +1,1 @@
+"""Simulated groups, probes and deliberate bugs for the tests of the core."""

@@ -1,0 +1,1 @@
+"""Stores, mounts and volume replicas without a daemon, and faults of their disks."""
