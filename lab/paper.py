@@ -49,8 +49,9 @@ from lab.results import (
 )
 from sim.consistency import find_failing_conditions
 from sim.group import SimGroup, populate_group
-from sim.host import SimHost, SimRequest
+from sim.host import SimHost
 from sim.network import BROADBAND, NetworkRule, PartitionRule
+from sim.node_process import SimRequest
 
 STALE_ITERATIONS = 2.5
 """Information that is refreshed once per iteration expires after this many iterations."""

@@ -6,13 +6,14 @@ A message reaches its server some time before the sender learns of that, so a no
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple, Protocol
 
 from msgspec.structs import replace
 
 from colla.core.alerts.conditions import check_spare, make_service_subject
 from colla.core.contract.effects import DeliverAlert, SurveyServices
-from colla.core.contract.events import AlertDeliveryEnded, ServicesSurveyed
+from colla.core.contract.events import AlertDeliveryEnded, CoreRequest, ServicesSurveyed
+from colla.core.node import Core
 from colla.core.services.fault_tolerance import (
     GroupObservation,
     forecast_failure,
@@ -23,10 +24,8 @@ from colla.core.volumes.requests import DescribeVolume
 from colla.model import finding_kinds as kinds
 from colla.model.ids import NodeId
 from colla.model.volume import VolumeStatus
-from sim.node_process import SimProcess
-
-if TYPE_CHECKING:
-    from sim.host import SimHost, SimRequest
+from sim.node_process import SimProcess, SimRequest
+from sim.world import SimClock, SimWorld
 
 DELIVERY_STEP_S = (0.2, 4.0)
 """The range of the time until a server has a message, and again until the sender knows that."""
@@ -43,10 +42,28 @@ class SimDelivery(NamedTuple):
     effect: DeliverAlert
 
 
+class AlertHost(Protocol):
+    """The part of a simulated host that its alert service uses."""
+
+    name: str
+    node: NodeId
+    world: SimWorld
+    clock: SimClock
+    process: SimProcess | None
+
+    @property
+    def core(self) -> Core: ...
+    @property
+    def is_awake(self) -> bool: ...
+    @property
+    def is_up(self) -> bool: ...
+    def submit(self, request: CoreRequest) -> SimRequest: ...
+
+
 class SimAlertService:
     """The deliveries and surveys of one host. While `error` is set, deliveries fail with that text."""
 
-    def __init__(self, host: SimHost, find_host: Callable[[NodeId], SimHost | None]) -> None:
+    def __init__(self, host: AlertHost, find_host: Callable[[NodeId], AlertHost | None]) -> None:
         self.delivered: list[SimDelivery] = []
         self.error = ""
         self._host = host

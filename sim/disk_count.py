@@ -32,7 +32,8 @@ from colla.model.volume import VolumeStatus
 from sim.consistency import get_live_members
 from sim.disk import DEFAULT_DISK_SPEED
 from sim.group import SimGroup
-from sim.host import HostObserver, SimHost, SimRequest
+from sim.host import HostObserver, SimHost
+from sim.node_process import SimRequest
 from sim.volumes import Notes, SimVolumeState
 
 GRACE_S = 5.0

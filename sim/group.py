@@ -58,8 +58,9 @@ from colla.model.record import (
     sign_record,
 )
 from colla.model.service import SignedSpecification, VolumeSpec
-from sim.host import DEFAULT_CONFIG, HostObserver, SimHost, SimNodeSettings, SimRequest
+from sim.host import DEFAULT_CONFIG, HostObserver, SimHost, SimNodeSettings
 from sim.network import BROADBAND, NatSite, NetworkProfile, NetworkRule, OneWayRule, PartitionRule, SimNetwork
+from sim.node_process import SimRequest
 from sim.world import SimClock, SimWorld
 
 ENVIRONMENT_KIND = "static"

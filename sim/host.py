@@ -80,7 +80,7 @@ from sim.network import (
     SimLinks,
     SimNetwork,
 )
-from sim.node_process import SimProcess
+from sim.node_process import SimProcess, SimRequest
 from sim.objects import SimObjectStore
 from sim.volumes import SimVolumeState, SimVolumeStore
 from sim.world import SimClock, SimWorld
@@ -198,23 +198,6 @@ class SimNodeSettings(msgspec.Struct):
     peers: tuple[tuple[NodeId, tuple[str, ...]], ...] = ()
     join: JoinGroup | None = None
     platform: NodePlatform = UNKNOWN_PLATFORM
-
-
-class SimRequest:
-    """An API request submitted to a simulated node.
-
-    Once `answered` is True, `result` holds the response. `refusal` is the response if it was an error, and
-    otherwise None.
-    """
-
-    def __init__(self, request: CoreRequest) -> None:
-        self.request = request
-        self.answered = False
-        self.result: Any = None
-
-    @property
-    def refusal(self) -> RequestRefusal | None:
-        return self.result if isinstance(self.result, RequestRefusal) else None
 
 
 class SimHost:

@@ -18,11 +18,11 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 from random import Random
-from typing import Protocol
+from typing import Any, Protocol
 
 from colla.core.contract.codec import Timer
-from colla.core.contract.effects import Effect, Persist, WakeAt
-from colla.core.contract.events import CoreEvent, NodeResumed, Persisted, PersistFailed, TimerDue
+from colla.core.contract.effects import Effect, Persist, RequestRefusal, WakeAt
+from colla.core.contract.events import CoreEvent, CoreRequest, NodeResumed, Persisted, PersistFailed, TimerDue
 from colla.core.contract.outbox import PersistBarrier, WriteOutcome
 from colla.core.node import Core
 from sim.world import SimClock, SimWorld
@@ -37,6 +37,23 @@ in the real runner.
 """
 TIMER_JITTER_S = 0.002
 """Timers fire up to this many seconds late, as in a busy event loop."""
+
+
+class SimRequest:
+    """An API request submitted to a simulated node.
+
+    Once `answered` is True, `result` holds the response. `refusal` is the response if it was an error, and
+    otherwise None.
+    """
+
+    def __init__(self, request: CoreRequest) -> None:
+        self.request = request
+        self.answered = False
+        self.result: Any = None
+
+    @property
+    def refusal(self) -> RequestRefusal | None:
+        return self.result if isinstance(self.result, RequestRefusal) else None
 
 
 class ProcessHost(Protocol):

@@ -66,8 +66,9 @@ from sim import network
 from sim.disk import DEFAULT_DISK_SPEED, DiskSpeed
 from sim.environment import WELL_BEHAVED, ReplicaBehavior
 from sim.group import SimGroup
-from sim.host import HostObserver, SimHost, SimRequest
+from sim.host import HostObserver, SimHost
 from sim.network import PASS, NetworkProfile, NetworkRule, PacketVerdict, PartitionRule, SimPacket
+from sim.node_process import SimRequest
 from sim.volume_clients import VolumeClients
 from sim.volumes import SimDelta
 

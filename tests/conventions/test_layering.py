@@ -69,7 +69,7 @@ def find_imports(tree: ast.Module, modules: dict[str, ast.Module]) -> list[str]:
 
 @pytest.fixture(scope="module")
 def modules(root: Path) -> dict[str, ast.Module]:
-    files = [*(root / "src").rglob("*.py"), *(root / "lab").rglob("*.py")]
+    files = [*(root / "src").rglob("*.py"), *(root / "lab").rglob("*.py"), *(root / "sim").rglob("*.py")]
     names = {file: file.relative_to(root).with_suffix("").as_posix().removeprefix("src/") for file in files}
     return {
         name.replace("/", ".").removesuffix(".__init__"): ast.parse(file.read_text("utf-8"))

@@ -11,7 +11,8 @@ from colla.core.objects.requests import PlaceObject
 from colla.core.services.requests import CreateService, ServiceWritten
 from colla.model.contribution import NO_CONTRIBUTION, AgentKind
 from sim.group import DEFAULT_CONTRIBUTION, SimGroup
-from sim.host import SimHost, SimRequest
+from sim.host import SimHost
+from sim.node_process import SimRequest
 
 
 @pytest.mark.standard
