@@ -27,7 +27,8 @@ from colla.core.contract.outbox import Outbox
 from colla.core.contract.time import Instant
 from colla.core.contract.views import NodeIdentity
 from colla.core.records.anti_entropy import AntiEntropySessions
-from colla.core.records.record_set import RecordSet
+from colla.core.records.record_set import AuthorLimits, RecordSet
+from colla.core.records.topic import UNLIMITED
 from colla.model.ids import GroupId, LogId, NodeId, digest
 from colla.model.keys import SecretKey, verify
 from colla.model.record import LogName, Record, RecordKey, RecordPayload, Stamp, sign_record, verify_record
@@ -61,6 +62,7 @@ def make_record_set(
     rng = Random(number)
     record_set = RecordSet(identity, RecordConfig(), rng, outbox, durable or DurableState({}, {}))
     record_set.register(TOPIC, lambda record: None)
+    record_set.limit_authors(AuthorLimits(lambda node: True, lambda node: (node,), UNLIMITED))
     return record_set, outbox, AntiEntropySessions(identity, RecordConfig(), rng, outbox, record_set)
 
 

@@ -59,6 +59,7 @@ from colla.core.members.membership import Membership
 from colla.core.members.resolution import NODE_UNCONFIRMED, MembershipResolver, Roster
 from colla.core.node import Core
 from colla.core.records.gossip import RecordsPush
+from colla.core.records.record_set import NO_QUARANTINE
 from colla.core.records.topic import log_name
 from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.errors import CollaError
@@ -550,7 +551,7 @@ def _check_views_agree(
         order = list(records)
         Random(f"{world.case.seed}/{number}").shuffle(order)
         held = _RecordList()
-        newcomer = Membership(world.group, held)
+        newcomer = Membership(world.group, held, NO_QUARANTINE)
         for count, record in enumerate(order):
             held.records.append(record)
             if count % 7 == number:

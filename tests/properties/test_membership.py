@@ -22,6 +22,7 @@ from colla.core.members.facts import (
 )
 from colla.core.members.join_tokens import JoinContact, JoinTokenPayload, decode_join_token, encode_join_token
 from colla.core.members.membership import Membership
+from colla.core.records.record_set import NO_QUARANTINE
 from colla.model.errors import CollaError
 from colla.model.ids import GroupId, LogId, NodeId
 from colla.model.keys import SecretKey
@@ -118,7 +119,7 @@ def history() -> tuple[GroupId, tuple[Record, ...], bytes]:
 def test_any_order_of_arrival_gives_the_same_members(order: list[int], refresh_every: int) -> None:
     group, records, loser = history()
     held = RecordList()
-    membership = Membership(group, held)
+    membership = Membership(group, held, NO_QUARANTINE)
     for count, index in enumerate(order):
         held.records.append(records[index])
         if refresh_every and count % refresh_every == 0:
@@ -128,7 +129,7 @@ def test_any_order_of_arrival_gives_the_same_members(order: list[int], refresh_e
     assert loser in membership.former_node_ids()
     reference = RecordList()
     reference.records = list(records)
-    expected = Membership(group, reference)
+    expected = Membership(group, reference, NO_QUARANTINE)
     assert membership.nodes() == expected.nodes()
     assert membership.members() == expected.members()
     assert membership.fingerprint() == expected.fingerprint()
@@ -140,11 +141,11 @@ def test_membership_proofs_verify_for_any_subset_of_records(chosen: set[int]) ->
     group, records, _ = history()
     held = RecordList()
     held.records = [records[index] for index in sorted(chosen)]
-    membership = Membership(group, held)
+    membership = Membership(group, held, NO_QUARANTINE)
     for node in membership.nodes():
         alone = RecordList()
         alone.records = list(membership.membership_proof(node.id))
-        assert Membership(group, alone).node(node.id) is not None
+        assert Membership(group, alone, NO_QUARANTINE).node(node.id) is not None
     if 0 not in chosen:
         assert membership.nodes() == ()
 

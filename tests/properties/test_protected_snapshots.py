@@ -501,7 +501,7 @@ async def test_only_the_node_itself_may_restore_for_an_owner_who_was_removed(
 async def test_a_fetched_program_counts_against_the_contribution(
     siege: Siege, snapshots: held.HeldSnapshots
 ) -> None:
-    holdings = LocalObjects(())
+    holdings = LocalObjects((), volume_bytes=lambda: 0)
     fetched = asyncio.Event()
 
     async def ensure_local(program: ObjectId, author: bytes, *, is_own: bool = True) -> None:
@@ -549,7 +549,7 @@ async def test_programs_count_with_their_real_size_unless_the_core_counts_them(
         await siege.purge()
     core = snapshots._core()
     core.volumes = SimpleNamespace(controllers={} if is_purged else {SERVICE: None}, snapshot_usages=())
-    core.holdings = LocalObjects([(SPECIFICATION.object, 700), (forged.object, 20)])
+    core.holdings = LocalObjects([(SPECIFICATION.object, 700), (forged.object, 20)], volume_bytes=lambda: 0)
     posted: list[Any] = []
     snapshots._post = posted.append
     siege.victim.background_tasks.spawn(snapshots.report_usage())
@@ -578,7 +578,7 @@ async def test_values_are_fetched_within_the_share_and_kept_for_a_week(
     await siege.purge()
     real_sizes = {b"a" * 32: 100, b"b" * 32: 150, b"c" * 32: 100}
     core = snapshots._core()
-    holdings = core.holdings = LocalObjects(())
+    holdings = core.holdings = LocalObjects((), volume_bytes=lambda: 0)
     core.volumes = SimpleNamespace(controllers={})
     core.contribution = SimpleNamespace(disk_bytes=1000)
     core.shares = SimpleNamespace(fits=lambda value, size, member: holdings.bytes_given() + size <= 300)

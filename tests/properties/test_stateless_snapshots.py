@@ -32,7 +32,7 @@ class StoringNode:
         self.definition: ServiceDefinition | None = None
         self.core: Any = SimpleNamespace(
             catalog=SimpleNamespace(services=self._list_services),
-            holdings=LocalObjects(()),
+            holdings=LocalObjects((), volume_bytes=lambda: 0),
             contribution=SimpleNamespace(disk_bytes=1000),
         )
 

@@ -98,7 +98,7 @@ from colla.core.presence.presence import Presence
 from colla.core.presence.upgrade_lock import UpgradeLock
 from colla.core.records.anti_entropy import AntiEntropyScheduler, AntiEntropySessions
 from colla.core.records.gossip import Multicast, RecordsPush, RecordWriter
-from colla.core.records.record_set import RecordSet
+from colla.core.records.record_set import AuthorLimits, RecordSet
 from colla.core.records.topic import RecordQuota, subjects_quota
 from colla.core.services.authorship import VersionSigner
 from colla.core.services.ballots import ServiceReactivator
@@ -211,7 +211,7 @@ class Core:
         self.outbox = Outbox(start_number, disk_full=disk_full)
         self.outbox.persist(StoreLocalEntry(START_ENTRY, start_number.to_bytes(4)))
         self._build_replicated_state(rng, durable, version)
-        self.context = Context(
+        self.context: Context = Context(
             identity,
             config,
             rng,
@@ -225,9 +225,10 @@ class Core:
             self.presence,
             self.admission.find_peer_protocol,
         )
-        self.catalog.is_protocol_unused = self.context.is_protocol_unused
         self._flush_meter = FlushMeter(self.context)
-        self._build_agents(LocalObjects(held, partial_objects))
+        self._build_agents(
+            LocalObjects(held, partial_objects, volume_bytes=lambda: self.volumes.disk_bytes())
+        )
         self._handlers = build_dispatch_table(self.subsystems)
         messages = [kind for kind in self._handlers if issubclass(kind, PeerMessage)]
         self.codec = MessageCodec(messages, config.frame_bytes_max)
@@ -244,11 +245,19 @@ class Core:
             identity.group, record_set, record_set.quarantine, config.records.protocol_version
         )
         per_member_max = config.membership.nodes_per_member_max
-        record_set.limit_unknown_authors(
-            lambda author: self.membership.is_within_node_limit(author, per_member_max)
+        record_set.limit_authors(
+            AuthorLimits(
+                lambda author: self.membership.is_within_node_limit(author, per_member_max),
+                self.membership.nodes_sharing_quota,
+                config.quotas.member_bytes,
+            )
         )
-        record_set.limit_members(self.membership.nodes_sharing_quota, config.quotas.member_bytes)
-        self.catalog = ServiceCatalog(record_set, self.membership, record_set.quarantine)
+        self.catalog = ServiceCatalog(
+            record_set,
+            self.membership,
+            record_set.quarantine,
+            lambda needed: self.context.is_protocol_unused(needed),
+        )
         self.names = ObjectNames(record_set, self.membership, self.catalog, record_set.quarantine)
         self.signer = VersionSigner(self.identity, self.membership)
         self.catalog_editor = CatalogEditor(
@@ -412,7 +421,13 @@ class Core:
         self.keyring = SecretKeyring(context)
         self.volume_status = VolumeStatusCollector(context)
         self.user = UserAgent(context, self.volume_status)
-        self.executor = Executor(context, shares, self.keyring, lambda: self.volumes)
+        self.executor = Executor(
+            context,
+            shares,
+            self.keyring,
+            lambda: self.volumes,
+            lambda changes, now: self.release_phases.on_replicas_changed(changes, now),
+        )
         self.dispatcher = Dispatcher(context, self.volume_status)
         masters = (self.dispatcher.master_of, self.executor.master_of)
         key_distributor = KeyDistributor(context, self.keyring, masters, self.user.look_for_master)
@@ -428,8 +443,7 @@ class Core:
         self.moves = MoveRequester(context, self.catalog, self.user, self.executor, self.volumes)
         self.jobs = JobRunRegistry(context, self.catalog, self.writes, self.sessions)
         self.manual_snapshots = ManualSnapshotRegistry(context, self.catalog, self.writes)
-        holdings.volume_bytes = self.volumes.disk_bytes
-        self.release_phases = ReleasePhaseCoordinator(
+        self.release_phases: ReleasePhaseCoordinator = ReleasePhaseCoordinator(
             context,
             self.writes,
             self.keyring,
@@ -437,7 +451,6 @@ class Core:
             self.executor.check_release_command,
             self.executor.get_replica,
         )
-        self.executor.on_replicas_changed = self.release_phases.on_replicas_changed
         return (
             ServiceRequests(context, self.catalog_editor, self.writes, self.keyring, self.volumes),
             VariableKeyFetcher(context, self.keyring),

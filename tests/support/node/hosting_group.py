@@ -47,7 +47,7 @@ class HostingGroup:
         self.network = RpcNetwork()
         self.role = "member"
         core = self.core = self._make_core(BEN)
-        core.holdings = LocalObjects([])
+        core.holdings = LocalObjects([], volume_bytes=lambda: 0)
         core.context.quota_member = lambda member: member
         core.contribution = full_contribution(1, MB, 10 * MB, ())
         self.store = HostedRepositoryStore(base / "hosted")

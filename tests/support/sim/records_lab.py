@@ -32,8 +32,8 @@ from colla.core.contract.time import Instant
 from colla.core.contract.views import NodeIdentity
 from colla.core.records.anti_entropy import AntiEntropySessions
 from colla.core.records.gossip import Multicast, RecordsAck, RecordsAckPending, RecordsPush, RecordWriter
-from colla.core.records.record_set import RecordSet
-from colla.core.records.topic import NO_QUOTA, RecordQuota, StreamRetention, log_name
+from colla.core.records.record_set import AuthorLimits, RecordSet
+from colla.core.records.topic import NO_QUOTA, UNLIMITED, RecordQuota, StreamRetention, log_name
 from colla.model.ids import GroupId, LogId, NodeId, digest
 from colla.model.keys import SecretKey
 from colla.model.record import (
@@ -48,6 +48,7 @@ from colla.model.record import (
     sign_record,
 )
 
+NO_AUTHOR_LIMITS = AuthorLimits(lambda node: True, lambda node: (node,), UNLIMITED)
 TOPIC = "notes"
 GROUP = GroupId(digest(b"the group of the tests"))
 TOMBSTONE = "gone"
@@ -111,12 +112,14 @@ def make_book(
     config: RecordConfig | None = None,
     retention: StreamRetention | None = None,
     quota: RecordQuota = NO_QUOTA,
+    authors: AuthorLimits = NO_AUTHOR_LIMITS,
 ) -> RecordSet:
     """Return a writable record set with its own outbox. Its random seed varies with the stored state."""
     identity = NodeIdentity(GROUP, secret(number))
     rng = Random(f"{number} {len(durable.local_entries) if durable else 0}")
     book = RecordSet(identity, config or RecordConfig(), rng, Outbox(1), durable or DurableState({}, {}))
     book.register(TOPIC, accept, tombstone=TOMBSTONE, retention=retention, quota=quota)
+    book.limit_authors(authors)
     book.allow_writes()
     return book
 
@@ -149,6 +152,7 @@ class Box:
         on_disk = DurableState(dict(durable.records), dict(durable.local_entries))
         self.book = RecordSet(self.identity, lab.config, rng, self.outbox, on_disk)
         self.book.register(TOPIC, accept, tombstone=TOMBSTONE, retention=lab.retention, quota=lab.quota)
+        self.book.limit_authors(lab.authors)
         self.sessions = AntiEntropySessions(self.identity, lab.config, rng, self.outbox, self.book)
         carried = MessageCodec((RecordsPush,), FRAME_BYTES_MAX)
         self.multicast = Multicast(self.identity, lab.config, rng, self.outbox, carried)
@@ -159,6 +163,7 @@ class Box:
             self.book,
             self.multicast,
             lambda: [box.id for box in lab.boxes if box.id != self.id],
+            lambda node: False,
         )
         self.heard = build_dispatch_table((self.sessions, self.multicast, self.writes))
         self.concluded: list[tuple[int, int]] = []
@@ -244,10 +249,12 @@ class Lab:
         opened: bool = True,
         retention: StreamRetention | None = None,
         quota: RecordQuota = NO_QUOTA,
+        authors: AuthorLimits = NO_AUTHOR_LIMITS,
     ) -> None:
         self.seed = seed
         self.retention = retention
         self.quota = quota
+        self.authors = authors
         self.rng = Random(seed)
         self.config = config or RecordConfig()
         self.codec = MessageCodec(MESSAGES, FRAME_BYTES_MAX)

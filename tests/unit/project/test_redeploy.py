@@ -9,6 +9,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 from support.sim import records_lab
+from support.sim.catalogs import make_editor
+from support.sim.records_lab import NO_AUTHOR_LIMITS
 
 from colla.api.services import DeployRequest
 from colla.api.variables import ChangeVariablesRequest
@@ -18,8 +20,6 @@ from colla.core.contract.outbox import Outbox
 from colla.core.contract.roles import Role
 from colla.core.contract.views import MemberInfo, NodeIdentity, RecordAuthor
 from colla.core.records.record_set import RecordSet
-from colla.core.services.catalog import ServiceCatalog
-from colla.core.services.catalog_editor import CatalogEditor
 from colla.core.services.catalog_records import RecordItems, register_catalog
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId
@@ -73,9 +73,10 @@ class DeployedProject:
         identity = NodeIdentity(records_lab.GROUP, records_lab.secret(0))
         self.records = RecordSet(identity, RecordConfig(), Random(0), Outbox(1), DurableState({}, {}))
         register_catalog(self.records)
+        self.records.limit_authors(NO_AUTHOR_LIMITS)
         self.records.allow_writes()
-        self.catalog = ServiceCatalog(self.records, SingleMember())
-        self.editor = CatalogEditor(self.catalog, SingleMember())
+        self.editor = make_editor(self.records, SingleMember())
+        self.catalog = self.editor.catalog
         self.secrets: dict[str, str | None] = {}
 
     @property

@@ -188,7 +188,7 @@ class Context:
     catalog: CatalogView
     own: LocalNodeState
     partners: HeartbeatPartners
-    find_peer_protocol: Callable[[NodeId], int | None] = lambda node: None
+    find_peer_protocol: Callable[[NodeId], int | None]
 
     @property
     def me(self) -> NodeId:

@@ -41,7 +41,7 @@ from colla.core.members.facts import (
 )
 from colla.core.members.proofs import build_proof, list_in_proof_order
 from colla.core.members.resolution import Departure, JoinTokenStatus, Roster, resolve_membership
-from colla.core.records.record_set import NO_QUARANTINE, RecordQuarantine, RecordSet
+from colla.core.records.record_set import RecordQuarantine, RecordSet
 from colla.core.records.topic import NUMBER_MAX
 from colla.model.errors import CollaError
 from colla.model.formats import PEER_PROTOCOL_VERSION
@@ -70,7 +70,7 @@ class Membership:
         self,
         group: GroupId,
         records: RecordSource,
-        quarantine: RecordQuarantine = NO_QUARANTINE,
+        quarantine: RecordQuarantine,
         protocol: int = PEER_PROTOCOL_VERSION,
     ) -> None:
         self.group = group

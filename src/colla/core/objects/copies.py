@@ -133,14 +133,22 @@ class LocalObjects:
     An object is *partial* after an interrupted fetch or when a chunk is corrupted. An object that a local
     user put or downloaded does not count against the contributed disk space until the group relies on that
     copy. After a restart, all objects count against it.
+
+    Args:
+        volume_bytes: Returns the bytes that volume replicas use of the same contributed disk space.
     """
 
-    def __init__(self, stored: Iterable[tuple[ObjectId, int]], remnants: Iterable[ObjectId] = ()) -> None:
+    def __init__(
+        self,
+        stored: Iterable[tuple[ObjectId, int]],
+        remnants: Iterable[ObjectId] = (),
+        *,
+        volume_bytes: Callable[[], int],
+    ) -> None:
         self._sizes: dict[ObjectId, int] = dict(stored)
-        self.volume_bytes: Callable[[], int] = lambda: 0
-        """Returns the bytes that volume replicas use of the same contributed disk space."""
+        self._volume_bytes = volume_bytes
         self.backup_bytes = 0
-        """The bytes that other members' backups use of it."""
+        """The bytes that other members' backups use of the contributed disk space."""
         self._remnants: dict[ObjectId, None] = dict.fromkeys(remnants)
         self._own: dict[ObjectId, None] = {}
 
@@ -165,7 +173,7 @@ class LocalObjects:
 
         This is an upper bound, because a shared chunk counts once per object.
         """
-        return self.volume_bytes() + self.count_bytes_besides_volumes()
+        return self._volume_bytes() + self.count_bytes_besides_volumes()
 
     def count_bytes_besides_volumes(self) -> int:
         """Return how many bytes of the contributed disk space objects and backups use."""
@@ -279,7 +287,7 @@ class CopyPlacer:
         config: CopiesConfig,
         outbox: Outbox,
         is_present: Callable[[NodeId], bool],
-        name: Callable[[NodeId], str] = short_id,
+        name: Callable[[NodeId], str],
     ) -> None:
         self._config = config
         self._outbox = outbox

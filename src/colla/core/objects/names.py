@@ -36,7 +36,7 @@ from colla.core.contract.events import (
 from colla.core.contract.roles import Permission
 from colla.core.contract.time import Instant
 from colla.core.contract.views import CatalogView, MembershipView, RecordChange, RecordsView
-from colla.core.records.record_set import NO_QUARANTINE, RecordQuarantine, RecordSet
+from colla.core.records.record_set import RecordQuarantine, RecordSet
 from colla.core.records.topic import NO_QUOTA, RecordQuota, log_name, undominated
 from colla.core.services.catalog_records import FRONTIERS_MAX, Frontiers
 from colla.model.compatibility import too_new_error
@@ -163,7 +163,7 @@ class ObjectNames:
         records: RecordsView,
         membership: MembershipView,
         catalog: CatalogView,
-        quarantine: RecordQuarantine = NO_QUARANTINE,
+        quarantine: RecordQuarantine,
     ) -> None:
         self._records = records
         self._quarantine = quarantine

@@ -314,7 +314,7 @@ class ObjectReferences:
         membership: MembershipView,
         catalog: CatalogView,
         names: ObjectNames,
-        release_objects: Callable[[], Sequence[tuple[ObjectId, int, MemberId]]] = tuple,
+        release_objects: Callable[[], Sequence[tuple[ObjectId, int, MemberId]]],
     ) -> None:
         """`release_objects` returns (object, size in bytes, publisher) for the files of releases."""
         self._release_objects = release_objects

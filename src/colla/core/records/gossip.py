@@ -215,7 +215,7 @@ class RecordWriter:
         record_set: RecordSet,
         multicast: Multicast,
         others: Callable[[], Sequence[NodeId]],
-        disk_full: Callable[[NodeId], bool] = lambda node: False,
+        disk_full: Callable[[NodeId], bool],
     ) -> None:
         """`others` returns the other online nodes."""
         self._disk_full = disk_full

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from random import Random
 from typing import Literal, TypeVar
 
@@ -39,7 +40,6 @@ from colla.core.records.topic import (
     ENVELOPE_BYTES_MAX,
     NO_QUOTA,
     NUMBER_MAX,
-    UNLIMITED,
     BodyTypes,
     InventoryPage,
     LogFrontier,
@@ -56,6 +56,7 @@ from colla.core.records.topic import (
     parse_and_check_bounds,
     undominated,
 )
+from colla.late_binding import LateBound
 from colla.model.compatibility import too_new_error
 from colla.model.errors import CollaError, InvariantViolationError, disk_full_error
 from colla.model.ids import RANDOM_ID_BYTES, LogId, NodeId, digest, random_id, short_id
@@ -75,6 +76,22 @@ RecordFault = Literal[
     "other_topic", "too_many_logs", "bad_signature", "over_quota", "invalid_body", "unknown_author"
 ]
 """Why a received record is not stored."""
+
+
+@dataclass(frozen=True, slots=True)
+class AuthorLimits:
+    """Decides against which size limit the records of each node count.
+
+    Attributes:
+        is_known: Returns whether a node belongs to the group. All other nodes share one small limit. That
+            lets a node's records arrive before the record that admits it, but no outsider can fill the disk.
+        nodes_of_member: Returns the nodes that share a quota with the given node.
+        member_bytes_max: The size of that quota.
+    """
+
+    is_known: Callable[[NodeId], bool]
+    nodes_of_member: Callable[[NodeId], Sequence[NodeId]]
+    member_bytes_max: int
 
 
 class RecordSet:
@@ -199,21 +216,13 @@ class RecordSet:
             elif value is not None:
                 held.advance(0, int.from_bytes(value))
 
-    def limit_unknown_authors(self, known: Callable[[NodeId], bool]) -> None:
-        """From now on, make records of all nodes for which `known` returns False share one size limit.
+    def limit_authors(self, limits: AuthorLimits) -> None:
+        """Set how much each author may store. Call it once, before any record is written or received.
 
-        A node's records can arrive before the record that admits it to the group. The limit allows that,
-        without letting outsiders fill the disk.
+        The constructor cannot take the limits, because they follow from the membership, which is read from
+        the records that `register` loads.
         """
-        self._byte_quotas.limit_unknown_authors(known)
-
-    def limit_members(self, nodes_of_member: Callable[[NodeId], Sequence[NodeId]], bytes_max: int) -> None:
-        """From now on, limit the records of all nodes of one member to `bytes_max` in total.
-
-        Args:
-            nodes_of_member: Returns the nodes that share a quota with the given node.
-        """
-        self._byte_quotas.limit_members(nodes_of_member, bytes_max)
+        self._byte_quotas.limit_authors(limits)
 
     def recheck_quotas(self) -> None:
         """Forget which authors were over their storage quota, so that syncs request their records again.
@@ -1003,35 +1012,21 @@ class RecordByteQuotas:
     """Limits the total size of stored records per member, with a small shared limit for unknown authors.
 
     Unlike `RecordQuota`, these limits depend on the order of arrival: an older, smaller record may fit where
-    a newer one did not. They are a last resort against attempts to exhaust disk or memory. No limit applies
-    until `limit_unknown_authors` and `limit_members` are called.
+    a newer one did not. They are a last resort against attempts to exhaust disk or memory.
     """
 
     def __init__(self, topics: dict[str, TopicRecords], unknown_bytes_max: int) -> None:
         self._topics = topics
         self._unknown_bytes_max = unknown_bytes_max
-        self._knows_author: Callable[[NodeId], bool] | None = None
         self._unknown_bytes: dict[NodeId, int] = {}
-        self._nodes_of_member: Callable[[NodeId], Sequence[NodeId]] = lambda node: (node,)
-        self._member_bytes_max = UNLIMITED
+        self._limits: LateBound[AuthorLimits] = LateBound("the limits of the records' authors")
 
-    def limit_unknown_authors(self, known: Callable[[NodeId], bool]) -> None:
-        """From now on, make records of all nodes for which `known` returns False share one size limit.
-
-        Records that are already stored count against the limit, but are not deleted.
-        """
-        self._knows_author = known
+    def limit_authors(self, limits: AuthorLimits) -> None:
+        """Set the limits. Records that are already stored count against them, but are not deleted."""
+        self._limits.bind(limits)
         for topic in self._topics.values():
             for record in topic.records():
                 self.charge_unknown_author(record)
-
-    def limit_members(self, nodes_of_member: Callable[[NodeId], Sequence[NodeId]], bytes_max: int) -> None:
-        """From now on, limit the records written by all nodes of one member to `bytes_max` in total.
-
-        `nodes_of_member` returns all nodes that share a quota with the given node.
-        """
-        self._nodes_of_member = nodes_of_member
-        self._member_bytes_max = bytes_max
 
     @property
     def reserve_bytes(self) -> int:
@@ -1039,7 +1034,7 @@ class RecordByteQuotas:
 
         It ensures that a member who has filled the quota can still update or delete existing items.
         """
-        return self._member_bytes_max // RESERVE_DIVISOR
+        return self._limits.get().member_bytes_max // RESERVE_DIVISOR
 
     def has_capacity(self, node: NodeId, size: int, target: TopicRecords) -> bool:
         """Return whether the owner of `node` stays within its quota with `size` more bytes in `target`.
@@ -1052,11 +1047,12 @@ class RecordByteQuotas:
             for other_topic in self._topics.values()
             if other_topic.quota.family_bytes == target.quota.family_bytes
         ]
-        if sum(topic.bytes_held for topic in topics) + size <= self._member_bytes_max:
+        limits = self._limits.get()
+        if sum(topic.bytes_held for topic in topics) + size <= limits.member_bytes_max:
             return True
-        nodes = self._nodes_of_member(node)
+        nodes = limits.nodes_of_member(node)
         held = sum(topic.bytes_of.get(sharing_node, 0) for topic in topics for sharing_node in nodes)
-        return held + size <= self._member_bytes_max
+        return held + size <= limits.member_bytes_max
 
     def charge_unknown_author(self, record: Record) -> bool:
         """Count a record by a node not known to be in the group against the size limit for such nodes.
@@ -1064,8 +1060,8 @@ class RecordByteQuotas:
         Returns False, and counts nothing, if the record does not fit and must be rejected. A record by a
         known node is not counted, and the result is True.
         """
-        known = self._knows_author
-        if known is None or known(record.log.node):
+        known = self._limits.get().is_known
+        if known(record.log.node):
             return True
         bytes_max = self._unknown_bytes_max
         if sum(self._unknown_bytes.values()) + record.size > bytes_max:
@@ -1120,3 +1116,4 @@ class RecordQuarantine:
 
 
 NO_QUARANTINE = RecordQuarantine()
+"""Lets every exception propagate, for code that reads records outside a core."""

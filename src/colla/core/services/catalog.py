@@ -27,7 +27,7 @@ from colla.core.contract.events import (
 from colla.core.contract.roles import Permission
 from colla.core.contract.time import Instant
 from colla.core.contract.views import MembershipView, RecordChange, RecordsView
-from colla.core.records.record_set import NO_QUARANTINE, RecordQuarantine
+from colla.core.records.record_set import RecordQuarantine
 from colla.core.services.authority import ServiceRecords, authorized_records
 from colla.core.services.catalog_merge import (
     MergedService,
@@ -84,10 +84,18 @@ def may_change(membership: MembershipView, member: MemberId, *owners: MemberId) 
 
 
 class ServiceCatalog:
-    """The group's services by id, name and domain, kept up to date with the records and the membership."""
+    """The group's services by id, name and domain, kept up to date with the records and the membership.
+
+    Args:
+        is_protocol_unused: Returns whether it is certain that no node of the group speaks a protocol.
+    """
 
     def __init__(
-        self, records: RecordsView, membership: MembershipView, quarantine: RecordQuarantine = NO_QUARANTINE
+        self,
+        records: RecordsView,
+        membership: MembershipView,
+        quarantine: RecordQuarantine,
+        is_protocol_unused: Callable[[int], bool],
     ) -> None:
         self._records = records
         self._quarantine = quarantine
@@ -99,8 +107,7 @@ class ServiceCatalog:
         self._gone: dict[ServiceId, None] = {}
         self._sorted: tuple[Service, ...] | None = None
         self._now_s = 0.0
-        self.is_protocol_unused: Callable[[int], bool] = lambda protocol: False
-        """Returns whether it is certain that no node of the group speaks a protocol. The core sets it."""
+        self._is_protocol_unused = is_protocol_unused
         self._refresh(self.list_known_ids())
 
     def start(self, now: Instant) -> None:
@@ -324,7 +331,7 @@ class ServiceCatalog:
         """
         if not service.is_too_new:
             return
-        is_stuck = self.is_protocol_unused(service.min_protocol)
+        is_stuck = self._is_protocol_unused(service.min_protocol)
         if not (is_stuck and may_change(self._membership, author, service.owner)):
             raise too_new_error(f"The service {service.name}")
 

@@ -111,17 +111,17 @@ class CatalogEditor:
 
     Args:
         frontiers_of: Returns how far a service's object names extend in each log.
-        signer: Signs the parts that a change writes. Without it, they have an unknown author.
+        signer: Signs the parts that a change writes.
     """
 
     def __init__(
         self,
         catalog: ServiceCatalog,
         membership: MembershipView,
-        frontiers_of: Callable[[ServiceId], Frontiers] = lambda service: (),
-        signer: VersionSigner | None = None,
+        frontiers_of: Callable[[ServiceId], Frontiers],
+        signer: VersionSigner,
     ) -> None:
-        self.signer = signer
+        self._signer = signer
         self.catalog = catalog
         self._membership = membership
         self._frontiers_of = frontiers_of
@@ -139,7 +139,7 @@ class CatalogEditor:
         self, service: Service, specification: SignedSpecification, restored: Sequence[Author] = ()
     ) -> SignedSpecification:
         """Return the service's next version with its changes signed. See `VersionSigner.sign_change`."""
-        return self.signer.sign_change(service, specification, restored) if self.signer else specification
+        return self._signer.sign_change(service, specification, restored)
 
     def create(
         self,
@@ -168,8 +168,7 @@ class CatalogEditor:
         service, nonce = self._choose_id(rng, specification.owner)
         if encrypt is not None:
             specification = encrypt(Service(service, specification, active, replicas), specification)
-        if self.signer is not None:
-            specification = self.signer.sign_new_service(service, specification)
+        specification = self._signer.sign_new_service(service, specification)
         allowed_nodes = AllowedNodesBody(specification.runs_on, (), origins.runs_on)
         specification = msgspec.structs.replace(specification, runs_on=AllowedNodes())
         body = SpecificationBody(
@@ -604,9 +603,7 @@ class CatalogEditor:
             # The new owner's record could not overwrite all of them, so one could outrank it later.
             message = f"Too many nodes have written a version of {existing.name} to accept it safely."
             raise CollaError("not_allowed", message, "Deploy it as a new service.")
-        same = existing.specification
-        if self.signer is not None:
-            same = self.signer.sign_acceptance(existing, entry.secret_authors, is_trusted=is_trusted)
+        same = self._signer.sign_acceptance(existing, entry.secret_authors, is_trusted=is_trusted)
         same = msgspec.structs.replace(same, version=entry.version, runs_on=AllowedNodes())
         bodies = {
             kind: record.body

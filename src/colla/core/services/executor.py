@@ -789,7 +789,8 @@ class Executor:
     """The part of a node that runs replicas, as the services' schedulers request and the node's owner allows.
 
     `holdings` tells which service files are on disk, `secrets` decrypts service secrets, and `volumes`
-    returns the subsystem that replicates volumes.
+    returns the subsystem that replicates volumes. `on_replicas_changed` receives each batch of changes to the
+    local replicas.
     """
 
     def __init__(
@@ -798,6 +799,7 @@ class Executor:
         holdings: ObjectAvailability,
         secrets: LocalSecrets,
         volumes: Callable[[], LocalVolumes],
+        on_replicas_changed: Callable[[ReplicaChanges, Instant], None],
     ) -> None:
         self._volumes = volumes
         self._secrets = secrets
@@ -808,8 +810,7 @@ class Executor:
         self._orders = OrderHandler(context, self._lifecycle)
         durable_ballot = self._orders.floors.durable_ballot
         self._key_fetcher = SecretKeyFetcher(context, self._lifecycle, secrets, durable_ballot)
-        self.on_replicas_changed: Callable[[ReplicaChanges, Instant], None] = lambda changes, now: None
-        """Receives each batch of changes to the local replicas. The core sets it."""
+        self._on_replicas_changed = on_replicas_changed
         self._partners: list[NodeId] = []
         self._served: dict[ServiceId, int] = {}
         self._serial = 0
@@ -1264,7 +1265,7 @@ class Executor:
         if changes.services:
             self._served |= self._list_ready_versions()
         self._orders.report(changes, now)
-        self.on_replicas_changed(changes, now)
+        self._on_replicas_changed(changes, now)
         for service in changes.services:
             self._volumes().on_program_changed(service, now)
         partners = self._orders.partners()

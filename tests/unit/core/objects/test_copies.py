@@ -65,7 +65,7 @@ class PlacementHarness:
     ) -> None:
         self.gone: list[NodeId] = []
         self.placed: list[CopyPlacementResult] = []
-        self.all = CopyPlacer(CONFIG, outbox, lambda other: other not in self.gone)
+        self.all = CopyPlacer(CONFIG, outbox, lambda other: other not in self.gone, short_id)
         self.all.begin(OBJECT, 10, wanted, candidates, list(kept), (node(0),), self.placed.append, NOW)
         # IDs are sequential, and the placement took the first one.
         self.nonce = Outbox(1).new_id()
@@ -183,7 +183,7 @@ def test_placement_completes_once_with_as_many_copies_as_possible(fates: list[st
 
 def test_concurrent_copy_requests_share_one_fetch() -> None:
     outbox = Outbox(1)
-    holdings = LocalObjects([])
+    holdings = LocalObjects([], volume_bytes=lambda: 0)
     keeping = CopyReceiver(CONFIG, outbox, holdings, lambda: 1000)
     keeping.on_request(node(1), StoreCopyRequest(OBJECT, 10, (node(1),), 7), NOW)
     keeping.on_request(node(2), StoreCopyRequest(OBJECT, 10, (node(1),), 8), NOW)
@@ -198,7 +198,7 @@ def test_concurrent_copy_requests_share_one_fetch() -> None:
 
 def test_failed_fetch_is_reported_and_can_be_retried() -> None:
     outbox = Outbox(1)
-    keeping = CopyReceiver(CONFIG, outbox, LocalObjects([]), lambda: 1000)
+    keeping = CopyReceiver(CONFIG, outbox, LocalObjects([], volume_bytes=lambda: 0), lambda: 1000)
     keeping.on_request(node(1), StoreCopyRequest(OBJECT, 10, (node(1),), 7), NOW)
     (fetch,) = drain_fetches(outbox)
     deliver_outcome(outbox, FetchFailed(fetch.id, OBJECT, "nobody has it"))
@@ -211,7 +211,7 @@ def test_failed_fetch_is_reported_and_can_be_retried() -> None:
 
 def test_pending_copies_count_against_disk_quota() -> None:
     outbox = Outbox(1)
-    keeping = CopyReceiver(CONFIG, outbox, LocalObjects([]), lambda: 25)
+    keeping = CopyReceiver(CONFIG, outbox, LocalObjects([], volume_bytes=lambda: 0), lambda: 25)
     for number in range(3):
         keeping.on_request(
             node(1), StoreCopyRequest(ObjectId(bytes([number]) * 32), 10, (node(1),), number), NOW
@@ -228,7 +228,7 @@ def test_pending_copies_count_against_disk_quota() -> None:
 
 def test_own_objects_count_against_quota_only_once_group_relies_on_them() -> None:
     outbox = Outbox(1)
-    holdings = LocalObjects([])
+    holdings = LocalObjects([], volume_bytes=lambda: 0)
     keeping = CopyReceiver(CONFIG, outbox, holdings, lambda: 25)
     holdings.add(OBJECT, 20, own=True)
     large = ObjectId(b"l" * 32)
@@ -253,7 +253,7 @@ def test_own_objects_count_against_quota_only_once_group_relies_on_them() -> Non
 
 def test_object_is_deleted_only_after_continuous_unreferenced_period() -> None:
     outbox = Outbox(1)
-    holdings = LocalObjects([(OBJECT, 10)])
+    holdings = LocalObjects([(OBJECT, 10)], volume_bytes=lambda: 0)
     upkeep = ObjectGarbageCollector(CONFIG, outbox, holdings)
     upkeep.collect([], NOW)
     upkeep.collect([OBJECT], NOW.later(CONFIG.unreferenced_kept_s - 1))
@@ -282,8 +282,10 @@ class RepairHarness:
     def __init__(self, me: NodeId = A, holds: bool = True) -> None:
         self.outbox = Outbox(1)
         self.gone: tuple[NodeId, ...] = ()
-        self.placing = CopyPlacer(REPAIR, self.outbox, lambda other: other not in self.gone)
-        self.holdings = LocalObjects([(OBJECT, SIZE)] if holds else [], () if holds else (OBJECT,))
+        self.placing = CopyPlacer(REPAIR, self.outbox, lambda other: other not in self.gone, short_id)
+        self.holdings = LocalObjects(
+            [(OBJECT, SIZE)] if holds else [], () if holds else (OBJECT,), volume_bytes=lambda: 0
+        )
         self.excess_bytes = 0
         self.repair = CopyRepair(
             me, REPAIR, self.outbox, self.holdings, self.placing, lambda: self.excess_bytes

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.sim.records_lab import NO_AUTHOR_LIMITS
 
 from colla.core.contract.config import RecordConfig
 from colla.core.contract.effects import DurableState
@@ -27,7 +28,7 @@ from colla.core.objects.names import (
     normalize_path,
     register_names,
 )
-from colla.core.records.record_set import RecordSet
+from colla.core.records.record_set import NO_QUARANTINE, RecordSet
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId, digest
 from colla.model.record import TOPIC_OBJECTS, Record, RecordKey
@@ -69,8 +70,9 @@ class NamesNode:
         identity = NodeIdentity(lab.GROUP, lab.secret(number))
         self.book = RecordSet(identity, RecordConfig(), Random(number), Outbox(1), DurableState({}, {}))
         register_names(self.book)
+        self.book.limit_authors(NO_AUTHOR_LIMITS)
         self.book.allow_writes()
-        self.names = ObjectNames(self.book, members, None)  # type: ignore[arg-type]
+        self.names = ObjectNames(self.book, members, None, NO_QUARANTINE)  # type: ignore[arg-type]
         self.me = members.owners[identity.node]
 
     def put(self, path: str, content: str, seconds: float = 0.0, **more: Any) -> None:

@@ -58,12 +58,16 @@ class ObjectRequestHarness:
         self.written: list[Any] = []
         self.refuse = False
         self.contribution = Contribution()
-        self.holdings = LocalObjects([])
+        self.holdings = LocalObjects([], volume_bytes=lambda: 0)
         self.holdings.add(OBJECT, 10, own=True)
         config = CoreConfig()
-        self.placing = CopyPlacer(config.copies, self.outbox, lambda node: node in self.here)
+        self.placing = CopyPlacer(config.copies, self.outbox, lambda node: node in self.here, short_id)
         self.counting = CopyCounter(
-            NodeId(ME.public), config.copies, self.outbox, LocalObjects([]), lambda object_id: list(self.here)
+            NodeId(ME.public),
+            config.copies,
+            self.outbox,
+            LocalObjects([], volume_bytes=lambda: 0),
+            lambda object_id: list(self.here),
         )
         context = Context(
             identity=NodeIdentity(cast(Any, b"g" * 32), ME),
@@ -77,6 +81,7 @@ class ObjectRequestHarness:
             catalog=cast(Any, None),
             own=cast(Any, self),
             partners=cast(Any, None),
+            find_peer_protocol=lambda node: None,
         )
         self.agent = ObjectRequests(
             context,

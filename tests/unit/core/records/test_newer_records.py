@@ -8,6 +8,7 @@ from typing import Annotated, Literal
 
 import msgspec
 import pytest
+from support.sim.records_lab import NO_AUTHOR_LIMITS
 
 from colla.core.contract.config import RecordConfig
 from colla.core.contract.effects import DurableState
@@ -41,6 +42,7 @@ def start(lab: ModuleType, number: int, kind: type, durable: DurableState | None
     identity = NodeIdentity(lab.GROUP, lab.secret(number))
     records = RecordSet(identity, config, Random(number), Outbox(1), durable or DurableState({}, {}))
     records.register(NOTES, validate, body_types={"note": kind})
+    records.limit_authors(NO_AUTHOR_LIMITS)
     records.allow_writes()
     return records
 

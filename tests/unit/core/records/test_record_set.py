@@ -11,8 +11,8 @@ import pytest
 from colla.core.contract.config import RecordConfig
 from colla.core.contract.effects import DurableState, Notify, Persist, StoreLocalEntry, StoreRecord
 from colla.core.contract.time import Instant
-from colla.core.records.record_set import RecordSet, storage_key
-from colla.core.records.topic import LogSegment, log_name
+from colla.core.records.record_set import AuthorLimits, RecordSet, storage_key
+from colla.core.records.topic import UNLIMITED, LogSegment, log_name
 from colla.model.errors import CollaError, InvariantViolationError
 from colla.model.ids import GroupId
 from colla.model.record import Record, SignedRecord, Stamp, sign_record
@@ -366,9 +366,9 @@ def test_unknown_kinds_are_stored_and_forwarded(lab: ModuleType) -> None:
 
 
 def test_storage_for_unknown_authors_is_bounded(lab: ModuleType) -> None:
-    book = lab.make_book(config=RecordConfig(unknown_authors_bytes_max=600))
     members = {lab.secret(1).public}
-    book.limit_unknown_authors(lambda node: node in members)
+    authors = AuthorLimits(lambda node: node in members, lambda node: (node,), UNLIMITED)
+    book = lab.make_book(config=RecordConfig(unknown_authors_bytes_max=600), authors=authors)
     unknown_records = [lab.forge(2, number, lab.key(str(number)), b"x" * 40) for number in range(1, 8)]
     received = book.receive([record.signed for record in unknown_records])
     assert 0 < received.rejected < 7

@@ -10,6 +10,7 @@ import pytest
 
 from colla.core.contract.config import RecordConfig
 from colla.core.contract.effects import DropRecord, DurableState, Notify, Persist, StoreRecord
+from colla.core.records.record_set import AuthorLimits
 from colla.core.records.topic import RecordQuota, StreamRetention
 from colla.model.errors import CollaError
 from colla.model.record import Record
@@ -172,10 +173,9 @@ def test_forged_signature_does_not_count_against_quota(lab: ModuleType) -> None:
 
 
 def test_member_quota_covers_all_nodes_of_member(lab: ModuleType) -> None:
-    pair = lab.Lab(2)
-    first, second = (lab.secret(number).public for number in (5, 6))
-    for box in pair.boxes:
-        box.book.limit_members(lambda node: (first, second) if node in (first, second) else (node,), 20_000)
+    owned = (lab.secret(5).public, lab.secret(6).public)
+    authors = AuthorLimits(lambda node: True, lambda node: owned if node in owned else (node,), 20_000)
+    pair = lab.Lab(2, authors=authors)
     records = [
         lab.forge(5 + number % 2, number, lab.key(f"k{number}"), bytes(1000)) for number in range(1, 31)
     ]

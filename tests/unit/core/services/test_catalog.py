@@ -9,6 +9,8 @@ from typing import Any
 
 import msgspec
 import pytest
+from support.sim.catalogs import make_editor
+from support.sim.records_lab import NO_AUTHOR_LIMITS
 
 from colla.core.contract.config import RecordConfig
 from colla.core.contract.effects import DurableState
@@ -17,8 +19,6 @@ from colla.core.contract.roles import Role
 from colla.core.contract.time import Instant
 from colla.core.contract.views import ElectionKind, MemberInfo, NodeIdentity, NodeInfo, RecordAuthor
 from colla.core.records.record_set import RecordSet
-from colla.core.services.catalog import ServiceCatalog
-from colla.core.services.catalog_editor import CatalogEditor
 from colla.core.services.catalog_records import (
     ActivationBody,
     ReplicaCountBody,
@@ -90,9 +90,10 @@ class CatalogNode:
         identity = NodeIdentity(lab.GROUP, lab.secret(number))
         self.book = RecordSet(identity, RecordConfig(), Random(number), Outbox(1), DurableState({}, {}))
         register_catalog(self.book)
+        self.book.limit_authors(NO_AUTHOR_LIMITS)
         self.book.allow_writes()
-        self.catalog = ServiceCatalog(self.book, members)
-        self.editor = CatalogEditor(self.catalog, members)
+        self.editor = make_editor(self.book, members)
+        self.catalog = self.editor.catalog
         self.me = members.owners.get(identity.node, EVE)
 
     def write(self, items: Any, seconds: float = 0.0) -> list[ServiceId]:

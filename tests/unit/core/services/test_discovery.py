@@ -69,6 +69,7 @@ class UserAgentHarness:
             catalog=cast(Any, self),
             own=cast(Any, None),
             partners=cast(Any, None),
+            find_peer_protocol=lambda node: None,
         )
         self.agent = UserAgent(context, VolumeStatusCollector(context))
         self.handlers = build_dispatch_table([self.agent])

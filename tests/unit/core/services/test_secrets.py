@@ -8,6 +8,8 @@ from typing import Any
 
 import msgspec
 import pytest
+from support.sim.catalogs import make_editor
+from support.sim.records_lab import NO_AUTHOR_LIMITS
 
 from colla.core.contract.config import CoreConfig, RecordConfig, SecretsConfig
 from colla.core.contract.effects import DurableState, Persist
@@ -16,8 +18,6 @@ from colla.core.contract.roles import Role
 from colla.core.contract.time import Instant
 from colla.core.contract.views import MemberInfo, NodeIdentity, NodeInfo, RecordAuthor, RecordChange
 from colla.core.records.record_set import RecordSet
-from colla.core.services.catalog import ServiceCatalog
-from colla.core.services.catalog_editor import CatalogEditor
 from colla.core.services.catalog_records import (
     KIND_SECRET,
     SecretBody,
@@ -78,9 +78,10 @@ class SecretsNode:
         rng = Random(number)
         self.book = RecordSet(identity, RecordConfig(), rng, self.outbox, DurableState({}, {}))
         register_catalog(self.book)
+        self.book.limit_authors(NO_AUTHOR_LIMITS)
         self.book.allow_writes()
-        self.catalog = ServiceCatalog(self.book, self.members)  # type: ignore[arg-type]
-        self.editor = CatalogEditor(self.catalog, self.members)
+        self.editor = make_editor(self.book, self.members)  # type: ignore[arg-type]
+        self.catalog = self.editor.catalog
         context: Any = SimpleNamespace(
             identity=identity,
             config=CoreConfig(),
