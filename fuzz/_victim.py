@@ -87,8 +87,8 @@ class Victim:
             self.target.submit(ListMessages())
             self.target.submit(ListMessages(sent=True))
             self.target.submit(ListEvents())
-            for entry in core.names.entries():
-                core.names.find(entry.path)
+            for entry in core.objects.names.entries():
+                core.objects.names.find(entry.path)
 
     def _renew_group_if_due(self) -> None:
         if self._inputs_left > 0:

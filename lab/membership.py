@@ -114,7 +114,7 @@ class MembershipNode:
         identity = NodeIdentity(world.group, secret)
         rng = Random(f"{world.case.seed}/{name}")
         self.core = Core(identity, CoreConfig(), rng, DurableState({}, {}), (), NO_CONTRIBUTION)
-        self.core.sessions.topics = TOPICS
+        self.core.shared.sessions.topics = TOPICS
         self.core.record_set.allow_writes()
         self.core.membership.roster_cache = world.rosters
 
@@ -131,7 +131,7 @@ class MembershipNode:
         for _ in range(ROUNDS_MAX):
             if not self.membership.refresh():
                 break
-            self.core.admission.on_membership_changed(self.world.now)
+            self.core.shared.admission.on_membership_changed(self.world.now)
         self.drain()
 
     def write(self, body: MembershipBody) -> Record:
@@ -251,13 +251,13 @@ class MembershipWorld:
         if node is other or (not force and (node.side != other.side or not accepted)):
             return
         by_id = {node.id: node, other.id: other}
-        node.core.sessions.open(other.id, TOPICS, self.now)
+        node.core.shared.sessions.open(other.id, TOPICS, self.now)
         in_flight = [(node, messages) for messages in node.drain()]
         while in_flight:
             sender, (to, message) = in_flight.pop(0)
             receiver = by_id.get(to)
             if receiver is not None:
-                receiver.core.sessions.on_message(sender.id, self.round_trip(message), self.now)
+                receiver.core.shared.sessions.on_message(sender.id, self.round_trip(message), self.now)
                 in_flight += [(receiver, messages) for messages in receiver.drain()]
         node.refresh()
         other.refresh()
@@ -272,7 +272,7 @@ class MembershipWorld:
         for node in self.nodes:
             known = node.membership.node(author.id) is not None
             if node is not author and node.side == author.side and known and self.rng.random() < 0.6:
-                node.core.writes.on_records_push(author.id, news, self.now)
+                node.core.shared.writes.on_records_push(author.id, news, self.now)
                 node.refresh()
 
     def round_trip(self, message: PeerMessage) -> PeerMessage:
@@ -287,7 +287,7 @@ class MembershipWorld:
             member = self.rng.choice(actor.membership.members()).id
         try:
             if self.rng.random() >= self.case.byzantine_probability / 2:
-                actor.core.administering.check_may_invite(role, own_node, member)
+                actor.core.shared.membership_admin.check_may_invite(role, own_node, member)
             contacts = [JoinContact(actor.id, ("192.0.2.1:7000",))]
             invitation = make_invitation(
                 actor.core.identity,
@@ -338,7 +338,7 @@ class MembershipWorld:
         nodes = actor.membership.nodes()
         if not members or not nodes:
             return
-        administering = actor.core.administering
+        administering = actor.core.shared.membership_admin
         member = self.rng.choice(members).id
         node = self.rng.choice(nodes).id
         kind = self.rng.choices(("role", "remove", "retire", "revoke", "leave"), (9, 5, 3, 2, 1))[0]
@@ -418,7 +418,7 @@ class MembershipWorld:
         if nodes:
             try:
                 name = f"x{self.rng.randint(0, 3)}"
-                actor.write(actor.core.administering.rename_node(self.rng.choice(nodes).id, name))
+                actor.write(actor.core.shared.membership_admin.rename_node(self.rng.choice(nodes).id, name))
             except CollaError:
                 return
 

@@ -535,7 +535,7 @@ def measure_failover_s(case: FailoverCase) -> float:
             return False
         primary_node = clients.writes[-1][2].node
         return all(
-            any(at.node == primary_node for at in host.core.user.locations(clients.service))
+            any(at.node == primary_node for at in host.core.services.user.locations(clients.service))
             for host in group.get_up_hosts()
         )
 

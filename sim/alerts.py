@@ -101,7 +101,7 @@ class SimAlertService:
         active = [listed.id for listed in core.catalog.services() if listed.active]
         observed = GroupObservation(
             {
-                peer.node: peer.core.executor.report_readiness(peer.clock.now())
+                peer.node: peer.core.services.executor.report_readiness(peer.clock.now())
                 for peer in peers
                 if peer and peer.is_up
             },
@@ -110,7 +110,7 @@ class SimAlertService:
                 for request in requests
                 if isinstance(request.result, VolumeStatus)
             },
-            {service: tuple(at.node for at in core.user.locations(service)) for service in active},
+            {service: tuple(at.node for at in core.services.user.locations(service)) for service in active},
         )
         forecasts = [
             forecast
@@ -127,7 +127,7 @@ class SimAlertService:
             known = core.catalog.service(service)
             assert known is not None
             volume = observed.volumes.get(service)
-            state = core.user.get_state(known, self._host.clock.now(), volume)
+            state = core.services.user.get_state(known, self._host.clock.now(), volume)
             subject = make_service_subject(known, known.name)
             blockers = [blocker for outcome, blocker in own if outcome == "stops"]
             is_down = state.phase == "down" and not state.is_progressing

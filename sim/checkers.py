@@ -287,9 +287,9 @@ class SafetyChecker(HostObserver):
         """Run the expensive checks (master ballots, removed services, log frontiers) on a host that is up."""
         ledger = self._get_ledger(host)
         catalog = host.core.catalog
-        for service in host.core.dispatcher.mastered_services():
+        for service in host.core.services.dispatcher.mastered_services():
             self._check_master_ballot(
-                host, ledger, service, host.core.dispatcher.ballot_of(service) or NO_BALLOT
+                host, ledger, service, host.core.services.dispatcher.ballot_of(service) or NO_BALLOT
             )
         for service in ledger.removed:
             if catalog.service(service) is not None or not catalog.is_removed(service):

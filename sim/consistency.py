@@ -95,7 +95,7 @@ def _is_expelled(host: SimHost, others: list[SimHost]) -> bool:
     That is the case if it was told so and no other node considers it a member, or if a node that it considers
     a member knows of the removal. Nodes that were removed together still consider each other members.
     """
-    was_notified = bool(host.core.admission.exclusion_reason())
+    was_notified = bool(host.core.shared.admission.exclusion_reason())
     if was_notified and not any(other.core.membership.node(host.node) for other in others):
         return True
     return any(host.core.membership.node(other.node) and _knows_of_removal(other, host) for other in others)
@@ -131,7 +131,9 @@ def _get_dispatchers(members: list[SimHost]) -> list[SimHost]:
 
 def _check_masters(members: list[SimHost], service: Service) -> list[str]:
     dispatchers = _get_dispatchers(members)
-    masters = [host for host in dispatchers if service.id in host.core.dispatcher.mastered_services()]
+    masters = [
+        host for host in dispatchers if service.id in host.core.services.dispatcher.mastered_services()
+    ]
     if not service.active:
         return [f"(b) {host.name} is the master of {service.name}, which is not active" for host in masters]
     if not dispatchers:
@@ -142,7 +144,7 @@ def _check_masters(members: list[SimHost], service: Service) -> list[str]:
     others = [
         host.name
         for host in dispatchers
-        if host.core.dispatcher.master_of(service.id, host.clock.now()) != master
+        if host.core.services.dispatcher.master_of(service.id, host.clock.now()) != master
     ]
     return [f"(b) {', '.join(others)} do not know the master of {service.name}"] if others else []
 
@@ -215,15 +217,15 @@ def _check_locations(members: list[SimHost], service: Service, *, query_master: 
     for host in members:
         if not host.contribution.has_agent(AgentKind.USER):
             continue
-        handed_out = host.core.user.locations(service.id)
-        if query_master and not host.core.user.is_watching(service.id):
+        handed_out = host.core.services.user.locations(service.id)
+        if query_master and not host.core.services.user.is_watching(service.id):
             continue
         if any(location.replica not in alive for location in handed_out):
             found.append(f"(d) {host.name} returns a stale location of {service.name}")
         if alive and not handed_out:
             found.append(f"(d) {host.name} returns no location of {service.name}")
     for master in _get_dispatchers(members) if query_master else ():
-        answer = master.core.dispatcher.locations(service.id, master.clock.now())
+        answer = master.core.services.dispatcher.locations(service.id, master.clock.now())
         if answer is not None and (
             any(location.replica not in alive for location in answer) or (alive and not answer)
         ):
@@ -238,7 +240,7 @@ def watch_active_services(group: SimGroup, *, renew: bool) -> None:
     """
     for host in get_live_members(group):
         for service in host.core.catalog.services():
-            if service.active and (renew or not host.core.user.is_watching(service.id)):
+            if service.active and (renew or not host.core.services.user.is_watching(service.id)):
                 host.submit(LocateService(service.id))
 
 

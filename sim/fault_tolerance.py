@@ -42,16 +42,17 @@ def observe_group(group: SimGroup, viewer: SimHost) -> GroupObservation:
     ]
     observed = GroupObservation(
         {
-            host.node: host.core.executor.report_readiness(host.clock.now())
+            host.node: host.core.services.executor.report_readiness(host.clock.now())
             for host in group.get_up_hosts()
             if core.presence.has_link(viewer.node, host.node)
         },
         {status.service: status for status in volumes if isinstance(status, VolumeStatus)},
-        {service.id: tuple(at.node for at in core.user.locations(service.id)) for service in active},
+        {service.id: tuple(at.node for at in core.services.user.locations(service.id)) for service in active},
     )
     now = viewer.clock.now()
     states = {
-        service.id: core.user.get_state(service, now, observed.volumes.get(service.id)) for service in active
+        service.id: core.services.user.get_state(service, now, observed.volumes.get(service.id))
+        for service in active
     }
     return replace(observed, states=states)
 
@@ -142,7 +143,7 @@ class GeneratedGroup:
         return any(
             at.node in serving
             for master in self.group.get_masters(service)
-            for at in master.core.dispatcher.locations(service, master.clock.now()) or ()
+            for at in master.core.services.dispatcher.locations(service, master.clock.now()) or ()
         )
 
     def check_failure(self, *victims: SimHost) -> list[ServiceForecast]:

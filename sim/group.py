@@ -571,7 +571,7 @@ class SimGroup:
             host
             for host in self.get_up_hosts()
             if AgentKind.DISPATCHER in host.settings.contribution.agents
-            and service in host.core.dispatcher.mastered_services()
+            and service in host.core.services.dispatcher.mastered_services()
         ]
 
     def get_master(self, service: ServiceId) -> SimHost:
@@ -582,7 +582,7 @@ class SimGroup:
         masters = self.get_masters(service)
         if not masters:
             self.fail(f"{self.services.get(service, service.hex())} has no master")
-        return max(masters, key=lambda host: host.core.dispatcher.ballot_of(service) or NO_BALLOT)
+        return max(masters, key=lambda host: host.core.services.dispatcher.ballot_of(service) or NO_BALLOT)
 
     def get_catalog_fingerprints(self) -> list[bytes]:
         """Return the distinct catalog fingerprints of the hosts that are up.

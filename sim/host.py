@@ -366,7 +366,7 @@ class SimHost:
         if self.process is not None:
             handoff = (
                 self.submit(HandOverVolumes())
-                if self.is_up and self.core.volumes.controllers and not keep_replicas
+                if self.is_up and self.core.services.volumes.controllers and not keep_replicas
                 else None
             )
             self._shut_down_after_handoff(
@@ -614,7 +614,7 @@ class SimHost:
                 self.environment.launch(effect, has_object, process.post)
             case RunReleaseCommand():
                 known = process.core.catalog.service(effect.service)
-                if known is not None and not process.core.keyring.missing_secrets(known.id):
+                if known is not None and not process.core.services.keyring.missing_secrets(known.id):
                     self.environment.run_release_command(
                         effect, known.specification.release_command, self.submit
                     )

@@ -54,8 +54,9 @@ class LossWarningCheck:
         member = core.membership.owner_of(host.node)
         return [
             warning
-            for warning in core.set_aside.list_warnings()
-            if warning.subject.service == self._service and not core.dismissals.is_dismissed(warning, member)
+            for warning in core.findings.set_aside.list_warnings()
+            if warning.subject.service == self._service
+            and not core.findings.dismissals.is_dismissed(warning, member)
         ]
 
     def dismiss(self, host: SimHost, warning: Finding) -> None:

@@ -141,7 +141,7 @@ class MissingLinksCheck:
                 for near in self._linked_to(host, serving)
                 for replica in near.environment.get_replicas(service.id)
             }
-            returned = any(at.replica in live for at in host.core.user.locations(service.id))
+            returned = any(at.replica in live for at in host.core.services.user.locations(service.id))
             if live and not returned and host.contribution.has_agent(AgentKind.USER):
                 found.append(f"(g) {host.name} returns no reachable location of {service.name}")
         hubs = [host for host in members if self._linked_to(host, members) == members]
@@ -171,7 +171,7 @@ class MissingLinksCheck:
             return False
         if service.specification.volume is None:
             return True
-        controllers = [member.core.volumes.controllers.get(service.id) for member in members]
+        controllers = [member.core.services.volumes.controllers.get(service.id) for member in members]
         statuses = [
             controller.voter.state.configuration for controller in controllers if controller is not None
         ]

@@ -16,7 +16,9 @@ SPREAD_WITHIN_S = 300.0
 def get_configuration(clients: VolumeClients) -> VolumeConfiguration | None:
     """Return the configuration of the primary that can answer requests, or None if there is not one."""
     hosts = clients.get_open_hosts()
-    state = hosts[0].core.volumes.controllers[clients.service].primary_state if len(hosts) == 1 else None
+    state = (
+        hosts[0].core.services.volumes.controllers[clients.service].primary_state if len(hosts) == 1 else None
+    )
     return state.configuration if state else None
 
 

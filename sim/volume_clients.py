@@ -220,8 +220,8 @@ class VolumeClients(HostObserver):
 
     def _knows_of_exclusion(self, host: SimHost) -> bool:
         if not self.group.has_joined(host):
-            return host.is_running and bool(host.core.admission.exclusion_reason())
-        return bool(host.core.admission.exclusion_reason()) or self.disk_count.is_excluded(host, host)
+            return host.is_running and bool(host.core.shared.admission.exclusion_reason())
+        return bool(host.core.shared.admission.exclusion_reason()) or self.disk_count.is_excluded(host, host)
 
     def _get_history(self, ballot: VolumeBallot) -> EpochHistory:
         return self._histories.setdefault(ballot.epoch, EpochHistory())

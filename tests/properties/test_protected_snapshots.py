@@ -464,8 +464,11 @@ async def snapshots(siege: Siege) -> held.HeldSnapshots:
         identity=SimpleNamespace(node=siege.victim.node, group=b"g"),
         membership=SimpleNamespace(owner_of=lambda node: ANNA),
         context=SimpleNamespace(online_peers=list, find_share_holder=lambda service, creator: creator),
-        problems=SimpleNamespace(list_open=list),
-        set_aside=SimpleNamespace(list_all=list),
+        findings=SimpleNamespace(
+            problems=SimpleNamespace(list_open=list), set_aside=SimpleNamespace(list_all=list)
+        ),
+        objects=SimpleNamespace(),
+        services=SimpleNamespace(),
         node_name=bytes.hex,
     )
     made = make_service(siege, core)
@@ -509,7 +512,7 @@ async def test_a_fetched_program_counts_against_the_contribution(
         fetched.set()
 
     snapshots._object_service = SimpleNamespace(ensure_local=ensure_local)
-    snapshots._core().holdings = holdings
+    snapshots._core().objects.holdings = holdings
     await create_precious_state(siege)
     siege.victim.background_tasks.spawn(snapshots.fetch_programs())
     await eventually(fetched.is_set)
@@ -548,8 +551,12 @@ async def test_programs_count_with_their_real_size_unless_the_core_counts_them(
     if is_purged:
         await siege.purge()
     core = snapshots._core()
-    core.volumes = SimpleNamespace(controllers={} if is_purged else {SERVICE: None}, snapshot_usages=())
-    core.holdings = LocalObjects([(SPECIFICATION.object, 700), (forged.object, 20)], volume_bytes=lambda: 0)
+    core.services.volumes = SimpleNamespace(
+        controllers={} if is_purged else {SERVICE: None}, snapshot_usages=()
+    )
+    core.objects.holdings = LocalObjects(
+        [(SPECIFICATION.object, 700), (forged.object, 20)], volume_bytes=lambda: 0
+    )
     posted: list[Any] = []
     snapshots._post = posted.append
     siege.victim.background_tasks.spawn(snapshots.report_usage())
@@ -578,10 +585,12 @@ async def test_values_are_fetched_within_the_share_and_kept_for_a_week(
     await siege.purge()
     real_sizes = {b"a" * 32: 100, b"b" * 32: 150, b"c" * 32: 100}
     core = snapshots._core()
-    holdings = core.holdings = LocalObjects((), volume_bytes=lambda: 0)
-    core.volumes = SimpleNamespace(controllers={})
+    holdings = core.objects.holdings = LocalObjects((), volume_bytes=lambda: 0)
+    core.services.volumes = SimpleNamespace(controllers={})
     core.contribution = SimpleNamespace(disk_bytes=1000)
-    core.shares = SimpleNamespace(fits=lambda value, size, member: holdings.bytes_given() + size <= 300)
+    core.objects.shares = SimpleNamespace(
+        fits=lambda value, size, member: holdings.bytes_given() + size <= 300
+    )
     fetch = AsyncMock(side_effect=lambda value, node, is_own: holdings.add(value, real_sizes[value]))
     snapshots._object_service = AsyncMock(ensure_local=fetch)
     siege.victim.background_tasks.spawn(snapshots.fetch_values())

@@ -32,7 +32,7 @@ class StoringNode:
         self.definition: ServiceDefinition | None = None
         self.core: Any = SimpleNamespace(
             catalog=SimpleNamespace(services=self._list_services),
-            holdings=LocalObjects((), volume_bytes=lambda: 0),
+            objects=SimpleNamespace(holdings=LocalObjects((), volume_bytes=lambda: 0)),
             contribution=SimpleNamespace(disk_bytes=1000),
         )
 
@@ -58,7 +58,7 @@ class StoringNode:
         self.definition = ServiceDefinition(
             replace(SPECIFICATION, **changes), owner, SettingOrigins(), (), {}
         )
-        self.core.holdings.add(self.definition.specification.object, 1)
+        self.core.objects.holdings.add(self.definition.specification.object, 1)
         self.kept.update()
 
     async def wait(self, seconds: float) -> None:
@@ -66,8 +66,8 @@ class StoringNode:
         self.running_s += seconds
         self.kept.update()
         assert await self.kept.save()
-        for unused in set(self.core.holdings.object_ids()) - self.kept.programs:
-            self.core.holdings.remove(unused)
+        for unused in set(self.core.objects.holdings.object_ids()) - self.kept.programs:
+            self.core.objects.holdings.remove(unused)
 
 
 @pytest.mark.parametrize("seed", range(3))

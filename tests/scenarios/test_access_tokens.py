@@ -69,9 +69,9 @@ def test_token_proof_is_bound_to_gateway_and_service(monkeypatch: pytest.MonkeyP
     ):
         with pytest.raises(RequestRejectedError):
             build_identity_headers(ada.core, peer.node, TunnelHeader(service, b"r", TokenCaller(claim)))
-    (given,) = ada.core.access_tokens.list_all(EARLY)
+    (given,) = ada.core.members.access_tokens.list_all(EARLY)
     assert (
-        ada.core.access_tokens.verify_gateway_proof(
+        ada.core.members.access_tokens.verify_gateway_proof(
             shown, eve.node, wiki, Instant(0.0, given.grant.expires_s)
         )
         is None
@@ -91,7 +91,9 @@ def test_only_authorized_members_can_revoke_a_token() -> None:
         group.run(2.0)
         return "".join(
             sorted(
-                token.grant.name for token in ada.core.access_tokens.list_all(EARLY) if token.state == "valid"
+                token.grant.name
+                for token in ada.core.members.access_tokens.list_all(EARLY)
+                if token.state == "valid"
             )
         )
 
@@ -110,7 +112,7 @@ def test_only_authorized_members_can_revoke_a_token() -> None:
     assert group.call(eve, RevokeAccessToken(keys["a"].public)).code == "not_allowed"
     assert group.call(eve, CreateAccessToken(keys["a"], "two\nlines", (), 60)).code == "bad_token"
     forge(1, KIND_REVOKED, "a", b"")
-    forge(2, KIND_ISSUED, "b", ada.core.access_tokens.find_valid(keys["b"].public, EARLY).record.body)
+    forge(2, KIND_ISSUED, "b", ada.core.members.access_tokens.find_valid(keys["b"].public, EARLY).record.body)
     assert valid() == "abcde"
     forge(
         2,
@@ -148,7 +150,7 @@ def use(group: SimGroup, gateway: SimHost, *tokens: bytes) -> None:
 
 
 def list_tokens(host: SimHost) -> dict[str, AccessToken]:
-    return {token.grant.name: token for token in host.core.access_tokens.list_all(host.clock.now())}
+    return {token.grant.name: token for token in host.core.members.access_tokens.list_all(host.clock.now())}
 
 
 def list_states(host: SimHost) -> dict[str, str]:
@@ -156,7 +158,7 @@ def list_states(host: SimHost) -> dict[str, str]:
 
 
 def list_warnings(host: SimHost) -> dict[str, str]:
-    warnings = host.core.access_tokens.list_warnings(host.clock.now())
+    warnings = host.core.members.access_tokens.list_warnings(host.clock.now())
     return {token.grant.name: warning.code for token, warning in warnings}
 
 
@@ -209,7 +211,7 @@ def test_other_members_can_neither_renew_a_token_nor_make_it_last_forever() -> N
         (RecordKey(KIND_RENEWED, phone), encode_body(renewal)),
         (make_use_key(phone), encode_body(TokenUseBody(10**10))),
     ]
-    ada.core.writes.submit(TOPIC_ACCESS_TOKENS, forged, ada.clock.now())
+    ada.core.shared.writes.submit(TOPIC_ACCESS_TOKENS, forged, ada.clock.now())
     group.run(5.0)
     assert len(bob.core.record_set.all_records(TOPIC_ACCESS_TOKENS)) == 3
     pass_days(group, 91)
@@ -257,7 +259,7 @@ def test_a_renewal_does_not_cover_what_a_stolen_node_makes_of_the_token() -> Non
     phone = issue(group, laptop, "phone")
     group.call(desk, RenewAccessToken(phone))
     widened = encode_body(replace(list_tokens(laptop)["phone"].grant, personal=True))
-    laptop.core.writes.submit(
+    laptop.core.shared.writes.submit(
         TOPIC_ACCESS_TOKENS, [(RecordKey(KIND_ISSUED, phone), widened)], laptop.clock.now()
     )
     group.run(5.0)

@@ -141,7 +141,7 @@ def expect_silence(group: SimGroup, seconds: float = BOUND_S) -> None:
 
 def find_sender(group: SimGroup, subscription: bytes) -> SimHost:
     core = group.get_first_up_host().core
-    return group.get_host(core.alerts.rank_senders(core.subscriptions.get(subscription))[0])
+    return group.get_host(core.alerts.notifier.rank_senders(core.alerts.subscriptions.get(subscription))[0])
 
 
 def fail_deliveries(group: SimGroup, error: str = "the server refused the connection") -> None:
@@ -323,9 +323,9 @@ def test_only_allowed_nodes_can_read_and_use_the_url() -> None:
     senders = AllowedNodes(nodes=(group[1].node.hex(), group[2].node.hex()))
     subscription = subscribe(group, group[0], allows_any_node=False, senders=senders)
     group.run(6.0)
-    known = group[3].core.subscriptions.get(subscription)
+    known = group[3].core.alerts.subscriptions.get(subscription)
     assert {key.node for key in known.body.keys} == {host.node for host in group.hosts[:3]}
-    assert group[3].core.subscriptions.decrypt_url(known) is None
+    assert group[3].core.alerts.subscriptions.decrypt_url(known) is None
     assert all(b"secret-topic" not in record.payload for record in group[0].disk.snapshot().records.values())
     answers = [group.call(group[0], SendTestAlert(subscription, host.node)) for host in group.hosts]
     assert answers == ["", "", "its owner does not allow egress", "it does not know the subscription yet"]
@@ -580,7 +580,7 @@ def test_member_cannot_change_copy_or_silence_the_subscription_of_another() -> N
     deploy_on(group, "pinned", group[2])
     subscription = subscribe(group, group[0], allows_any_node=False)
     attacker = group[1]
-    body = attacker.core.subscriptions.get(subscription).body
+    body = attacker.core.alerts.subscriptions.get(subscription).body
     opened = encode_body(replace(body, options=replace(body.options, allows_any_node=True)))
     problem = ProblemBody("node_nearly_full", group[0].node, "", "It is full.")
     key = ProblemBody("service_down", attacker.core.catalog.by_name("pinned").id).key
@@ -593,9 +593,9 @@ def test_member_cannot_change_copy_or_silence_the_subscription_of_another() -> N
         (RecordKey(logs.KIND_LOG, subscription), encode_body(logs.NotificationLogBody((sent,)))),
         (RecordKey(KIND_PROBLEM, problem.key), encode_body(problem)),
     ]
-    attacker.core.writes.submit(TOPIC_ALERTS, forged, attacker.clock.now())
+    attacker.core.shared.writes.submit(TOPIC_ALERTS, forged, attacker.clock.now())
     group.run(5.0)
-    registry = group[0].core.subscriptions
+    registry = group[0].core.alerts.subscriptions
     assert [registry.decrypt_url(listed) for listed in registry.list_all() if listed.id != subscription] == [
         None
     ]
@@ -664,7 +664,7 @@ def test_long_failure_of_the_server_does_not_delay_the_next_message() -> None:
     subscribe(group, group[0])
     fail_deliveries(group)
     group[0].post(NodeInspected((make_problem("node_nearly_full"),)))
-    (state,) = group[0].core.alerts._states.values()
+    (state,) = group[0].core.alerts.notifier._states.values()
     while state.failures < 12:
         group.run(5.0)
     fail_deliveries(group, "")
@@ -729,7 +729,7 @@ def test_subscriber_with_one_sender_is_told_what_to_do() -> None:
     group[1].contribute(DEFAULT_CONTRIBUTION)
 
     def list_fixes(**options: Any) -> list[tuple[str, str, str]]:
-        subscription = group[0].core.subscriptions.get(subscribe(group, group[0], **options))
+        subscription = group[0].core.alerts.subscriptions.get(subscribe(group, group[0], **options))
         findings = describe_subscription(group[0].core, subscription).findings
         return [(finding.code, fix.action, fix.node) for finding in findings for fix in finding.fixes]
 
@@ -748,7 +748,7 @@ def test_private_address_needs_a_second_node_of_the_subscriber(has_egress: bool)
 
     def describe() -> tuple[list[str], str]:
         group.run(15.0)
-        info = describe_subscription(group[0].core, group[0].core.subscriptions.get(subscription))
+        info = describe_subscription(group[0].core, group[0].core.alerts.subscriptions.get(subscription))
         return [sender.state for sender in info.senders], join_findings(info.findings)
 
     states, advice = describe()
@@ -769,7 +769,7 @@ def test_sender_is_ready_only_while_it_can_reach_the_server() -> None:
 
     def list_states(after_s: float) -> list[str]:
         group.run(after_s)
-        info = describe_subscription(group[0].core, group[0].core.subscriptions.get(subscription))
+        info = describe_subscription(group[0].core, group[0].core.alerts.subscriptions.get(subscription))
         return [sender.state for sender in info.senders]
 
     assert list_states(10.0) == ["ready", "failing"]
@@ -894,7 +894,10 @@ def is_shown_as_starting(group: SimGroup, service: ServiceId) -> bool:
     """Return whether the API of the first node would report the service as starting."""
     host = group[0]
     group.call(host, LocateService(service))
-    return host.core.user.get_state(host.core.catalog.service(service), host.clock.now()).phase == "starting"
+    return (
+        host.core.services.user.get_state(host.core.catalog.service(service), host.clock.now()).phase
+        == "starting"
+    )
 
 
 @pytest.mark.parametrize("step", ["program", "volume", "release"])
@@ -907,7 +910,8 @@ def test_slow_first_start_is_neither_an_alert_nor_an_incident(step: str) -> None
     expect_silence(group, 60.0)
     assert not is_shown_as_starting(group, new)
     assert [
-        observation.state for observation in group.get_master(new).core.dispatcher.list_observations(new)
+        observation.state
+        for observation in group.get_master(new).core.services.dispatcher.list_observations(new)
     ] == ["up"]
 
 
@@ -936,7 +940,8 @@ def test_end_of_the_first_release_command_is_no_incident(release_s: int) -> None
         host.environment.behavior = ReplicaBehavior(release_s=release_s)
     group.run(release_s + 8.0)
     assert [
-        observation.state for observation in group.get_master(new).core.dispatcher.list_observations(new)
+        observation.state
+        for observation in group.get_master(new).core.services.dispatcher.list_observations(new)
     ] == ["up"]
 
 
@@ -986,7 +991,9 @@ def test_backup_is_overdue_while_the_only_node_of_its_owner_is_gone() -> None:
     schedule_backup(group[2], web, 100.0)
     group.run(2.0)
     disabled = RecordKey(KIND_BACKUP_DEADLINE, web), encode_body(BackupDeadlineBody(2, 0, 0, 0))
-    group[1].core.writes.submit(TOPIC_ALERTS, [disabled], group[1].clock.now())  # It is not the owner's.
+    group[1].core.shared.writes.submit(
+        TOPIC_ALERTS, [disabled], group[1].clock.now()
+    )  # It is not the owner's.
     group.run(3.0)
     group.crash(group[2])
     expect_silence(group, 150.0)
@@ -1044,7 +1051,7 @@ def test_lasting_failure_to_publish_a_backup_schedule_is_reported_once(
 
     group = start_group(2)
     web = group.deploy("web", 1, at=group[0], active=False)
-    monkeypatch.setattr(group[0].core.writes, "submit", refuse)
+    monkeypatch.setattr(group[0].core.shared.writes, "submit", refuse)
     for _ in range(3):
         schedule_backup(group[0], web, 100.0)
         group.run(1.0)

@@ -16,7 +16,7 @@ def event_texts(node, kind):
 
 
 def skewed_nodes(node):
-    return list(node.core.clocks.find_skewed(node.clock.now()))
+    return list(node.core.members.clocks.find_skewed(node.clock.now()))
 
 
 @pytest.mark.standard
@@ -27,7 +27,9 @@ def test_clock_that_differs_from_majority_is_reported_until_fixed(new_scenario):
     assert all(skewed_nodes(node) == [group[2].node] for node in group.hosts)
     (text,) = event_texts(group[2], "clock_skew")
     assert "This node's clock is 7 days ahead" in text
-    assert group[2].core.clocks.measure_offset_s(group[2].clock.now()) == pytest.approx(-7 * 86400, abs=60)
+    assert group[2].core.members.clocks.measure_offset_s(group[2].clock.now()) == pytest.approx(
+        -7 * 86400, abs=60
+    )
     group[2].clock.jump(-7 * 86400.0)
     group.run_until(lambda: not any(map(skewed_nodes, group.hosts)), 15.0, "all agree")
     late = ClockResponse(int(group[0].clock.boot_s() * 1000) - 30_000, 0)
@@ -65,4 +67,4 @@ def test_object_is_reported_lost_only_while_no_online_node_has_it(new_scenario):
     (text,) = event_texts(here, "object_lost")
     assert "the service web" in text and other.name in text
     group.restart(other)
-    group.run_until(lambda: not here.core.repository.lost_objects(), 30.0, "it is back")
+    group.run_until(lambda: not here.core.objects.repository.lost_objects(), 30.0, "it is back")

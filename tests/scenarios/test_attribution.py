@@ -37,7 +37,7 @@ def silence(host: SimHost) -> None:
 
 def usurp(wiki: SimulatedWiki, attacker: SimHost) -> None:
     """Send every other node one lease renewal with a higher term, without an election."""
-    promised = wiki.primary.core.volumes.controllers[wiki.service].voter.state.promised
+    promised = wiki.primary.core.services.volumes.controllers[wiki.service].voter.state.promised
     ballot = VolumeBallot(promised.epoch, promised.term + 1, attacker.node)
     for victim in wiki.group.hosts[:-1]:
         inject_message(victim, attacker.node, LeaseRenew(0, wiki.service, BallotRange(ballot, 0), 0, 0, ()))
@@ -80,7 +80,7 @@ def test_a_renewal_from_a_node_that_may_not_run_the_service_changes_nothing() ->
     wiki.group.call(wiki.group[0], SetAllowedNodes(wiki.service, allowed))
     (attacker,) = wiki.group.grow(4)
     wiki.group.run(10.0)
-    voters = [host.core.volumes.controllers[wiki.service].voter for host in wiki.group.hosts[:-1]]
+    voters = [host.core.services.volumes.controllers[wiki.service].voter for host in wiki.group.hosts[:-1]]
     before = [voter.state.promised for voter in voters]
     usurp(wiki, attacker)
     assert [voter.state.promised for voter in voters] == before
@@ -151,7 +151,9 @@ def test_a_takeover_that_makes_the_service_vanish_is_an_event(is_purged: bool) -
     specification = thief.core.catalog.entry(service.id).record.body
 
     def forge(kind: str, body: bytes) -> None:
-        thief.core.writes.submit(TOPIC_CATALOG, [(RecordKey(kind, service.id), body)], thief.clock.now())
+        thief.core.shared.writes.submit(
+            TOPIC_CATALOG, [(RecordKey(kind, service.id), body)], thief.clock.now()
+        )
         group.run(15.0)
 
     # It accepts none of the owner's records, which leaves the service without a specification.

@@ -36,7 +36,7 @@ def test_the_output_that_a_failure_quotes_shows_no_variable_and_no_secret():
     (running,) = owner.environment.get_replicas(shop)
     owner.post(ReplicaUnhealthy(running.replica, OUTPUT))
     group.run(0.1)
-    assert [replica.detail for replica in owner.core.executor.replicas()] == [MASKED]
+    assert [replica.detail for replica in owner.core.services.executor.replicas()] == [MASKED]
 
     owner.post(ReplicaExited(running.replica, OUTPUT, is_crash=True, code="failed"))
     group.run(5.0)

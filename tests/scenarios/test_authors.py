@@ -103,12 +103,12 @@ class Shop:
         body = catalog_records.decode_spec(host.core.catalog.entry(self.id).record.body)
         forged = replace(self.read(host), version=body.specification.version + 1, **settings)
         items = [(RecordKey(kind, self.id), encode_body(replace(body, specification=forged)))]
-        host.core.writes.submit(TOPIC_CATALOG, items, host.clock.now())
+        host.core.shared.writes.submit(TOPIC_CATALOG, items, host.clock.now())
         self.group.run(40.0)
 
     def is_running(self, host: SimHost) -> bool:
         """Return whether the node runs the latest version."""
-        local = host.core.executor.get_replica(self.id)
+        local = host.core.services.executor.get_replica(self.id)
         return local is not None and local.version == self.read(host).version
 
     def explain(self, host: SimHost) -> str:
@@ -142,11 +142,11 @@ CHANGES: dict[str, Callable[[Shop, SimHost], None]] = {
 @pytest.mark.standard
 def test_the_next_owner_gets_neither_a_program_nor_a_shell_onto_the_creators_node(shop: Shop) -> None:
     shop.transfer(shop.owner, shop.eve)
-    assert shop.owner.core.executor.get_replica(shop.id) is None
+    assert shop.owner.core.services.executor.get_replica(shop.id) is None
     assert f"it now belongs to {shop.get_name(shop.eve)}" in shop.explain(shop.owner)
     shop.set_rules(shop.owner, own_only=False, denied_members=(shop.get_member(shop.eve).hex(),))
     shop.change(shop.eve, command=("theirs",))
-    assert shop.is_running(shop.other) and shop.owner.core.executor.get_replica(shop.id) is None
+    assert shop.is_running(shop.other) and shop.owner.core.services.executor.get_replica(shop.id) is None
     with pytest.raises(CollaError, match="denies"):
         check_exec_permission(shop.owner.core, shop.eve.core.identity.node, shop.id)
 
@@ -158,7 +158,9 @@ def test_a_takeover_leaves_the_creators_node_and_adopts_nothing(shop: Shop) -> N
     assert not shop.is_running(shop.owner) and not shop.is_running(shop.administrator)
     assert f"{shop.get_name(shop.owner)} wrote its program" in shop.explain(shop.administrator)
     core = shop.administrator.core
-    deployed = core.signer.sign_deploy(core.catalog.service(shop.id), shop.read(shop.administrator), ())
+    deployed = core.services.signer.sign_deploy(
+        core.catalog.service(shop.id), shop.read(shop.administrator), ()
+    )
     shop.write(shop.administrator, ModifyService(shop.id, deployed))
     assert shop.is_running(shop.administrator) and not shop.is_running(shop.owner)
 
@@ -239,7 +241,7 @@ def test_a_deploy_does_not_adopt_a_variable_that_it_keeps(shop: Shop) -> None:
     CHANGES["variable"](shop, shop.eve)
     core = shop.owner.core
     service = core.catalog.service(shop.id)
-    deployed = core.signer.sign_deploy(service, service.specification, ["env.LD_PRELOAD"])
+    deployed = core.services.signer.sign_deploy(service, service.specification, ["env.LD_PRELOAD"])
     shop.write(shop.owner, ModifyService(shop.id, deployed))
     assert "wrote its env.LD_PRELOAD" in shop.explain(shop.owner)
     shop.change(shop.owner, env={})
@@ -313,7 +315,7 @@ def test_a_replica_of_an_admitted_version_runs_no_job_of_a_refused_one(shop: Sho
     shop.write(shop.owner, SetJob(shop.id, "own", JobSpec("@daily", ("mine",))))
     shop.change(shop.eve, jobs=shop.read(shop.eve).jobs | jobs)
     service = shop.owner.core.catalog.service(shop.id)
-    check_job = partial(shop.owner.core.executor.check_job, service, service.specification)
+    check_job = partial(shop.owner.core.services.executor.check_job, service, service.specification)
     assert check_job("own") is None and "wrote its jobs.extra" in check_job("extra").reason
 
 
@@ -355,7 +357,7 @@ def test_an_offer_says_that_the_service_would_lose_its_nodes(shop: Shop, spares:
 def test_the_only_copy_of_a_volume_stays_on_a_node_that_no_longer_admits_it() -> None:
     shop = Shop(VolumeSpec(replicas=1))
     (holder,) = shop.group.get_serving_hosts(shop.id)
-    stored = holder.core.volumes.controllers[shop.id].voter.contents
+    stored = holder.core.services.volumes.controllers[shop.id].voter.contents
     assert stored != type(stored)()
     receiver = shop.other if holder is shop.eve else shop.eve
     for host in shop.group.hosts:
@@ -363,7 +365,7 @@ def test_the_only_copy_of_a_volume_stays_on_a_node_that_no_longer_admits_it() ->
     shop.transfer(shop.owner, receiver)
     shop.group.run(900.0)
     assert shop.group.count_serving(shop.id) == 0
-    assert holder.core.volumes.controllers[shop.id].voter.contents == stored
+    assert holder.core.services.volumes.controllers[shop.id].voter.contents == stored
 
 
 def set_variables(shop: Shop, host: SimHost, monkeypatch: pytest.MonkeyPatch, **values: str) -> None:
@@ -421,7 +423,8 @@ def test_a_deploy_adopts_a_volume_path_only_if_it_names_it() -> None:
     for kept, is_adopted in ((["volume.paths"], False), ([], True)):
         service = core.catalog.service(shop.id)
         shop.write(
-            shop.owner, ModifyService(shop.id, core.signer.sign_deploy(service, service.specification, kept))
+            shop.owner,
+            ModifyService(shop.id, core.services.signer.sign_deploy(service, service.specification, kept)),
         )
         members = {author.member for author in shop.read(shop.owner).authors}
         assert (members == {shop.get_member(shop.owner)}) == is_adopted

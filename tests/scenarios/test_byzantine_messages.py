@@ -330,14 +330,14 @@ def test_ballots_of_removed_member_are_void(election: ElectionKind, monkeypatch:
     group.run(10.0)
     group.call(honest[0], RemoveMember(group.get_owner(attacker).id))
     assert_master_can_scale(group, web, honest)
-    assert group.get_master(web).core.dispatcher.ballot_of(web).epoch == 1
+    assert group.get_master(web).core.services.dispatcher.ballot_of(web).epoch == 1
 
 
 @pytest.mark.parametrize("term", [1000, TERM_MAX])
 def test_third_party_reports_of_ballots_are_ignored(election: ElectionKind, term: int) -> None:
     group, web, honest, attacker = make_unrestricted_service(election)
     master = group.get_master(web)
-    before = master.core.dispatcher.ballot_of(web)
+    before = master.core.services.dispatcher.ballot_of(web)
     for node in (*(host.node for host in honest), NodeId(b"x" * 32)):
         ballot = Ballot(1, term, 2**64 - 1, node)
         entries = (MastershipEntry(web, ballot),)
@@ -349,11 +349,13 @@ def test_third_party_reports_of_ballots_are_ignored(election: ElectionKind, term
             report = ReplicaReport((), True, (SupervisionEntry(web, ballot),), False, b"", CAPACITY)
             inject_messages(attacker, honest, ClaimResponse(web, ballot, False, True), report)
         group.run(1.0)
-        assert {host.core.dispatcher.master_of(web, host.clock.now()) for host in honest} == {master.node}
-        assert master.core.dispatcher.ballot_of(web) == before
+        assert {host.core.services.dispatcher.master_of(web, host.clock.now()) for host in honest} == {
+            master.node
+        }
+        assert master.core.services.dispatcher.ballot_of(web) == before
     group.crash(master)
     group.run_until(lambda: len(group.get_masters(web)) == 1, 30.0, "a successor")
-    assert group.get_master(web).core.dispatcher.ballot_of(web).term == before.term + 1
+    assert group.get_master(web).core.services.dispatcher.ballot_of(web).term == before.term + 1
 
 
 def test_departures_and_heartbeats_cannot_be_forged() -> None:
@@ -393,7 +395,7 @@ def test_guest_node_runs_nothing_whatever_it_announces(election: ElectionKind) -
         for service in services:
             # The guest claims mastership of the service and advertises a replica of it.
             ballot = Ballot(1, 9, 2**64 - 1, guest.node)
-            node.core.user.watch(service, node.clock.now())
+            node.core.services.user.watch(service, node.clock.now())
             for message in (
                 MasterClaim(service, ballot, 64),
                 LocateResponse(
@@ -408,10 +410,13 @@ def test_guest_node_runs_nothing_whatever_it_announces(election: ElectionKind) -
             AgentKind.USER
         ]
         for service in services:
-            assert guest.node not in [item.node for item in node.core.user.locations(service)]
+            assert guest.node not in [item.node for item in node.core.services.user.locations(service)]
     for service in services:
         assert group.get_serving_hosts(service) == honest
-        assert len([host for host in honest if service in host.core.dispatcher.mastered_services()]) == 1
+        assert (
+            len([host for host in honest if service in host.core.services.dispatcher.mastered_services()])
+            == 1
+        )
     # Its announcements count again as soon as its role allows it.
     assert isinstance(group.call(honest[0], SetMemberRole(member, Role.MEMBER)), GroupChanged)
     group.run_until(lambda: group.count_serving(services[0]) == 4, RECOVERED_S, "it may carry replicas again")
@@ -464,25 +469,32 @@ def test_byzantine_member_cannot_take_over_restricted_service(
     owner, friend, *others, attacker = group.hosts
     shop = deploy_restricted_service(group, friend)
     group.run_until(lambda: group.count_serving(shop) == 2, 30.0, "it runs where it may")
-    replicas = {host.core.executor.replicas()[0].id for host in (owner, friend)}
+    replicas = {host.core.services.executor.replicas()[0].id for host in (owner, friend)}
     object.__setattr__(attacker.core.context, "__class__", PermissiveContext)
     for node in group.hosts:
-        node.core.user.watch(shop, node.clock.now())
+        node.core.services.user.watch(shop, node.clock.now())
     for turn in range(20):
         for victim in group.hosts[:-1]:
             for message in forge_takeover_messages(attacker, shop, 100 + turn):
                 victim.post(MessageReceived(attacker.node, message))
         group.run(1.0)
-        assert attacker.core.keyring.decrypt_all(shop) == ()
+        assert attacker.core.services.keyring.decrypt_all(shop) == ()
         for node in (owner, friend, *others):
-            found = {item.node for item in node.core.user.locations(shop)}
+            found = {item.node for item in node.core.services.user.locations(shop)}
             assert found == {owner.node, friend.node}, (turn, node.name)
-            assert node.core.user.master_of(shop) in (owner.node, friend.node)
+            assert node.core.services.user.master_of(shop) in (owner.node, friend.node)
         assert (
-            len([host for host in (owner, friend) if shop in host.core.dispatcher.mastered_services()]) == 1
+            len(
+                [
+                    host
+                    for host in (owner, friend)
+                    if shop in host.core.services.dispatcher.mastered_services()
+                ]
+            )
+            == 1
         )
     # No replica was stopped or replaced.
-    assert {host.core.executor.replicas()[0].id for host in (owner, friend)} == replicas
+    assert {host.core.services.executor.replicas()[0].id for host in (owner, friend)} == replicas
 
 
 @pytest.mark.parametrize("election", list(ElectionKind))
@@ -495,7 +507,12 @@ def test_change_of_allowed_nodes_takes_effect_at_once(election: ElectionKind) ->
     only = AllowedNodes(nodes=(others[0].node.hex(),))
     assert isinstance(group.call(owner, SetAllowedNodes(shop, only)), ServiceWritten)
     group.run_until(lambda: group.get_serving_hosts(shop) == [owner, others[0]], 30.0, "it moved")
-    assert len([host for host in (owner, others[0]) if shop in host.core.dispatcher.mastered_services()]) == 1
+    assert (
+        len(
+            [host for host in (owner, others[0]) if shop in host.core.services.dispatcher.mastered_services()]
+        )
+        == 1
+    )
     # While the owner's nodes are offline, another allowed node becomes master.
     group.crash(owner)
     group.run_until(lambda: group.get_masters(shop) == [others[0]], 30.0, "who may masters it")
@@ -510,7 +527,9 @@ def test_backdated_name_claim_does_not_take_the_short_name() -> None:
     shop = deploy_restricted_service(group, owner)
     rival, nonce = new_service_id(Random(1), group.get_owner(attacker).id)
     body = encode_body(SpecificationBody(nonce, Stamp(1, 0), group.make_specification("shop", attacker)))
-    attacker.core.writes.submit(TOPIC_CATALOG, [(RecordKey(KIND_SPEC, rival), body)], attacker.clock.now())
+    attacker.core.shared.writes.submit(
+        TOPIC_CATALOG, [(RecordKey(KIND_SPEC, rival), body)], attacker.clock.now()
+    )
     by_name = owner.core.catalog.by_name
     group.run_until(lambda: by_name("shop--m1") is not None, 10.0, "the rival is known")
     assert by_name("shop").id == by_name("shop--m0").id == shop

@@ -41,7 +41,7 @@ class ByzantineAttack(HostObserver):
         self.named = self.honest[:3]
         self.shop = self._deploy()
         for node in group.hosts:
-            node.core.user.watch(self.shop, node.clock.now())
+            node.core.services.user.watch(self.shop, node.clock.now())
         group.run_until(self.is_healthy, REPAIRED_S, "it runs where it may")
         self.rng = group.world.random("liar")
         self.changed = ByzantineNode(
@@ -74,7 +74,7 @@ class ByzantineAttack(HostObserver):
             self.group.fail(f"does not hold: {what}", self.honest)
 
     def found_by(self, node: SimHost) -> set[bytes]:
-        return {item.node for item in node.core.user.locations(self.shop)}
+        return {item.node for item in node.core.services.user.locations(self.shop)}
 
     def is_healthy(self) -> bool:
         """Return whether two replicas serve and every honest node knows exactly their locations."""
@@ -88,10 +88,12 @@ class ByzantineAttack(HostObserver):
         for send in self.changed.forge_messages(self.attacker.clock.now()):
             self.attacker.perform(send)
         self.group.run(TURN_S)
-        self.require(not self.attacker.core.keyring.decrypt_all(self.shop), "the liar reads no secret")
+        self.require(
+            not self.attacker.core.services.keyring.decrypt_all(self.shop), "the liar reads no secret"
+        )
         for host in (candidate for candidate in self.honest if candidate.is_up):
             called = host.core.catalog.by_name("shop")
-            ballot = host.core.dispatcher.ballot_of(self.shop)
+            ballot = host.core.services.dispatcher.ballot_of(self.shop)
             self.require(called is not None and called.id == self.shop, "it keeps its name")
             self.require(host.core.catalog.by_domain(DOMAIN) == called, "it keeps its domain")
             full = host.core.catalog.by_name("shop--m0")

@@ -87,7 +87,7 @@ def test_pause_does_not_start_queued_replicas(new_scenario):
     for number in range(6):
         group.deploy(f"s{number}", replicas=1, at=group[0 if number < 2 else 1])
         group.run(2.0)
-    assert group[1].core.executor._lifecycle.table.next_queued() is not None
+    assert group[1].core.services.executor._lifecycle.table.next_queued() is not None
     change(group[1], paused=True)
     group.run(0.01)
     assert not group[1].environment.replicas
@@ -119,7 +119,9 @@ def test_drain_without_target_keeps_replica_running(new_scenario):
     change(draining, draining=True)
     group.run(30.0)
     assert draining in group.get_serving_hosts(web)
-    assert [replica.phase for replica in draining.core.executor.replicas()] == [ReplicaPhase.DRAINING]
+    assert [replica.phase for replica in draining.core.services.executor.replicas()] == [
+        ReplicaPhase.DRAINING
+    ]
     change(draining, draining=False)
     scenario.settle(30.0)
 

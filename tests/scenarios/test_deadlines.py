@@ -126,13 +126,13 @@ def test_only_progress_extends_the_time_for_fetching_a_volume(progress: bool) ->
     wiki.group.run(1.0)
     first.power_off()
     wiki.group.run(10.0)
-    (waiting,) = fetching.core.executor.replicas()
+    (waiting,) = fetching.core.services.executor.replicas()
     assert waiting.detail.startswith("fetching its volume")
     for _ in range(8):
         if progress:
             fetching.post(VolumeTransferProgressed(wiki.service, source.node))
         wiki.group.run(10.0)
-    assert (waiting.id in [replica.id for replica in fetching.core.executor.replicas()]) == progress
+    assert (waiting.id in [replica.id for replica in fetching.core.services.executor.replicas()]) == progress
 
 
 def test_primary_whose_program_cannot_be_stopped_gives_up_the_lease() -> None:

@@ -136,7 +136,7 @@ def test_single_node_with_full_disk_keeps_serving(new_scenario):
     group.run(300.0)
     assert answer(group, full, AuditExec(full.node, web, ("env",))).code == "disk_full"
     answer(group, full, LocateService(web))
-    assert [location.replica for location in full.core.user.locations(web)] == running
+    assert [location.replica for location in full.core.services.user.locations(web)] == running
     full.disk.free_space()
     scenario.settle(30.0)
     assert list(full.environment.replicas) == running
@@ -149,7 +149,7 @@ def test_full_disk_never_counts_as_a_copy(new_scenario):
     assert answer(group, group[0], group.make_create_request("first", group[0])).copies == 1
     group.run(10.0)
     assert answer(group, group[0], group.make_create_request("unasked", group[0]), 1.0).copies == 1
-    group[0].core.writes._disk_full = lambda node: False
+    group[0].core.shared.writes._disk_full = lambda node: False
     assert answer(group, group[0], group.make_create_request("asked", group[0])).copies == 1
     assert group[1].core.catalog.by_name("asked") is not None
 
@@ -165,7 +165,7 @@ def test_slow_disk_delays_writes_but_not_lookups(new_scenario, slow, slow_s, cop
     group.run(5.0)
     for node in group.hosts:
         assert answer(group, node, LocateService(web), 0.5).fresh
-        assert len(node.core.user.locations(web)) == 2
+        assert len(node.core.services.user.locations(web)) == 2
     group.run_until(lambda: written.answered, 30.0, "the write is answered")
     assert written.result.copies == copies
 
@@ -187,7 +187,7 @@ def test_full_disk_makes_only_that_node_read_only(new_scenario):
     assert all(node.core.presence.is_present(full.node) for node in writers)
     assert full.core.catalog.fingerprint() == writers[0].core.catalog.fingerprint()
     answer(group, full, LocateService(web))
-    assert len({location.node for location in full.core.user.locations(web)} - {full.node}) >= 3
+    assert len({location.node for location in full.core.services.user.locations(web)} - {full.node}) >= 3
     assert group.count_serving(web) >= 3
     full.disk.free_space()
     scenario.settle(90.0)

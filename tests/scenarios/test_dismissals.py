@@ -93,7 +93,7 @@ def test_a_forged_dismissal_hides_nothing(group: SimGroup) -> None:
         key = RecordKey(KIND_DISMISSAL, make_alert_key(KIND_DISMISSAL, holder, risk.dismissal))
         body = encode_body(DismissalBody(((risk.subject.id, Extent(0, 0)),)))
         for author in (forger, owner):
-            author.core.writes.submit(TOPIC_ALERTS, [(key, body)], author.clock.now())
+            author.core.shared.writes.submit(TOPIC_ALERTS, [(key, body)], author.clock.now())
             group.run(30.0)
             assert owner.core.context.records.versions(TOPIC_ALERTS, key)
             assert is_shown(owner, finding) == (author is forger)
@@ -169,7 +169,7 @@ def test_the_planned_end_of_a_token_is_dismissed_until_it_is_renewed(group: SimG
     for request in (CreateAccessToken(key, "visitor", (), 100), RenewAccessToken(key.public)):
         group.call(host, request)
         group.run(80.0)
-        ((_, warning),) = host.core.access_tokens.list_warnings(host.clock.now())
+        ((_, warning),) = host.core.members.access_tokens.list_warnings(host.clock.now())
         assert is_shown(host, warning)
         dismiss(group, host, warning)
         assert not is_shown(host, warning)

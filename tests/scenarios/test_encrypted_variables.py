@@ -47,13 +47,13 @@ def change(group, host, service, **env):
 def read(host, service):
     """Return the variables that the host can decrypt."""
     stored = host.core.catalog.service(service).specification
-    revealed = host.core.keyring.reveal_variables(service, stored)
+    revealed = host.core.services.keyring.reveal_variables(service, stored)
     return {name: value for name, value in revealed.env.items() if value != stored.env[name]}
 
 
 def demand_keys(group, thief, service):
     """Let `thief` ask every node for all keys of the service, as a modified node would."""
-    ids = tuple(secret.id for secret in thief.core.keyring.missing_secrets(service))
+    ids = tuple(secret.id for secret in thief.core.services.keyring.missing_secrets(service))
     assert ids
     for host in group.hosts:
         if host is not thief:
@@ -111,7 +111,7 @@ def test_the_key_of_variables_opens_no_secret_and_no_other_service():
     group.call(owner, SetSecrets(service, (("TOKEN", SecretText("sesame")),)))
     group.run(2.0)
     demand_keys(group, thief, service)
-    assert thief.core.keyring.decrypt_all(service) == ()
+    assert thief.core.services.keyring.decrypt_all(service) == ()
 
     stolen = thief.core.catalog.service(service).specification
     copy = create(group, thief, "copy", env=stolen.env, encrypted_variables=stolen.encrypted_variables)
@@ -211,7 +211,7 @@ def test_a_node_that_missed_an_exclusion_gives_out_no_later_value(exclusion, mon
     demand_keys(group, thief, service)
     assert read(thief, service) == {}
     known = stale.core.catalog.service(service)
-    assert stale.core.keyring.export_keys(known, [known.secrets[0].id], thief.node) is None
+    assert stale.core.services.keyring.export_keys(known, [known.secrets[0].id], thief.node) is None
 
     monkeypatch.undo()
     group.transfer(service, owner, thief)

@@ -59,7 +59,7 @@ class SharedWiki:
         return status
 
     def controller(self, host: SimHost) -> VolumeController:
-        return host.core.volumes.controllers[self.service]
+        return host.core.services.volumes.controllers[self.service]
 
     def cut_off(self, *hosts: SimHost) -> None:
         self.group.partition([host for host in self.group.hosts if host not in hosts], hosts)
@@ -273,9 +273,9 @@ actions = [
 def laptop_meets_disallowed_node_first(checker, host, *_):
     """The laptop could give its vote to a node that has caught up, and has not heard of its exclusion."""
     owner, laptop, excluded = checker.group.hosts
-    if host is not laptop or not laptop.core.volumes.controllers:
+    if host is not laptop or not laptop.core.services.volumes.controllers:
         return False
-    ((service, controller),) = laptop.core.volumes.controllers.items()
+    ((service, controller),) = laptop.core.services.volumes.controllers.items()
     primary = controller.primary_state
     return (
         primary is not None

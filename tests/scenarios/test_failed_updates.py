@@ -59,7 +59,7 @@ class UpdatedService:
                 replica.specification for host in hosts for replica in host.environment.get_replicas(self.id)
             ]
             is_wanted = "".join(service.specification.command) == command
-            launched = self.group.get_up_hosts()[0].core.keyring.reveal_variables(
+            launched = self.group.get_up_hosts()[0].core.services.keyring.reveal_variables(
                 self.id, service.specification
             )
             return is_wanted and service.release.is_proven and found == [launched]
@@ -190,7 +190,7 @@ def test_version_that_never_served_is_not_restored():
     shop.update("false", env={"STEP": "2"})
     shop.group.run(20.0)
     stored = shop.get_service().specification
-    assert shop.group[0].core.keyring.reveal_variables(shop.id, stored).env == {"STEP": "2"}
+    assert shop.group[0].core.services.keyring.reveal_variables(shop.id, stored).env == {"STEP": "2"}
     shop.update("fixed")
     shop.wait_for("fixed")
 

@@ -146,7 +146,7 @@ def test_the_grace_period_ends_early(group: SimGroup, ending: str) -> None:
 
 def forge_withdrawal(group: SimGroup, host: SimHost, service: ServiceId, owner: MemberId) -> None:
     items = [(RecordKey(KIND_OFFERED, service), encode_body(TransferOfferBody(owner, 1)))]
-    host.core.writes.submit(TOPIC_CATALOG, items, host.clock.now())
+    host.core.shared.writes.submit(TOPIC_CATALOG, items, host.clock.now())
     group.run(ROUND_S)
 
 
@@ -341,9 +341,9 @@ def test_a_forged_former_owner_does_not_get_the_name_of_a_transferred_service(gr
     trap = create(group, dan, "database")
     offer(group, trap, dan, eve)
     code = group.wait_for_offer(trap, eve)
-    *items, (key, body) = eve.core.catalog_editor.accept_transfer(trap, code, get_member(group, eve))
+    *items, (key, body) = eve.core.services.editor.accept_transfer(trap, code, get_member(group, eve))
     forged = replace(decode_transfer(body), former_owner=get_member(group, ada))
-    eve.core.writes.submit(TOPIC_CATALOG, [*items, (key, encode_body(forged))], eve.clock.now())
+    eve.core.shared.writes.submit(TOPIC_CATALOG, [*items, (key, encode_body(forged))], eve.clock.now())
     group.run(ROUND_S)
     database = create_namesake(group, ada, "database")
     group.transfer(database, ada, ben)

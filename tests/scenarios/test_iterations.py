@@ -165,7 +165,7 @@ def test_records_learned_by_one_node_spread_to_its_side() -> None:
 def test_anti_entropy_picks_each_of_several_returning_nodes() -> None:
     """Regression: all nodes chose the first returning node, so the others waited an extra iteration."""
     group = begin(12)
-    meetings = group[0].core.meetings
+    meetings = group[0].core.shared.anti_entropy
     came = [group[number].node for number in (3, 6, 9)]
     met: Counter[NodeId] = Counter()
     for _ in range(60):
@@ -188,7 +188,7 @@ def test_indirectly_known_master_is_queried_before_it_is_forgotten(election: Ele
 
     def known() -> dict[bytes, SimHost]:
         now = deaf.clock.now()
-        found = {service: deaf.core.dispatcher.master_of(service, now) for service in services}
+        found = {service: deaf.core.services.dispatcher.master_of(service, now) for service in services}
         return {service: group.get_host(node) for service, node in found.items() if node}
 
     group.run_until(lambda: len(known()) == len(services), 3 * ITERATION_S)
@@ -211,7 +211,9 @@ def test_reactivated_service_ignores_ballots_of_earlier_activation(election: Ele
             group.restart(*[host for host in group.hosts if not host.is_running])
         next_iteration(group)
         for service in services:
-            terms = [host.core.executor._orders.floors.promised(service).term for host in group.hosts]
+            terms = [
+                host.core.services.executor._orders.floors.promised(service).term for host in group.hosts
+            ]
             assert max(terms) > 1, "an executor must hold a higher term than a new activation begins with"
             group.set_active(service, False)
         next_iteration(group)

@@ -68,7 +68,7 @@ async def run_until_due(jobs: SimJobs, offset_s: float) -> None:
 
 
 def read_history(jobs: SimJobs) -> JobHistory:
-    return jobs.group.get_first_up_host().core.jobs.read_history(jobs.service, JOB)
+    return jobs.group.get_first_up_host().core.services.jobs.read_history(jobs.service, JOB)
 
 
 def list_states(jobs: SimJobs) -> list[str]:
@@ -76,7 +76,7 @@ def list_states(jobs: SimJobs) -> list[str]:
 
 
 def list_alerts(jobs: SimJobs) -> list[str]:
-    return [problem.text for problem in jobs.group.get_first_up_host().core.problems.list_open()]
+    return [problem.text for problem in jobs.group.get_first_up_host().core.findings.problems.list_open()]
 
 
 def get_replica_host(jobs: SimJobs) -> SimHost:
@@ -285,7 +285,9 @@ def test_a_run_is_on_every_online_node_before_it_may_start() -> None:
     jobs.group[5].network_profile = SLOW_LINE
     request = BeginJobRun(jobs.service, JOB, JobRun(1, DUE_S, jobs.group[0].node, 0))
     assert jobs.group.call(jobs.group[0], request) is None
-    assert all(host.core.jobs.read_history(jobs.service, JOB).is_spent(DUE_S) for host in jobs.group.hosts)
+    assert all(
+        host.core.services.jobs.read_history(jobs.service, JOB).is_spent(DUE_S) for host in jobs.group.hosts
+    )
 
 
 def test_a_stall_does_not_delay_a_run_if_the_other_nodes_are_online() -> None:
@@ -304,7 +306,7 @@ def test_a_node_that_may_not_run_the_service_cannot_hold_up_its_job() -> None:
         group.call(group[0], SetAllowedNodes(jobs.service, AllowedNodes(nodes=(group[1].node.hex(),))))
         forged = JobHistory(((0, 2 * DUE_S),), (JobRun(1, 0, group[1].node, 0, number=10**6),))
         item = (RecordKey(JOB, jobs.service), encode_body(forged))
-        group[2].core.writes.submit(TOPIC_JOBS, [item], group[2].clock.now())
+        group[2].core.shared.writes.submit(TOPIC_JOBS, [item], group[2].clock.now())
         await run_until_due(jobs, 70.0)
         assert list_states(jobs) == ["lost", "succeeded"]
 
@@ -321,7 +323,7 @@ def test_a_node_that_may_not_run_the_service_cannot_end_another_nodes_run(state:
         (run,) = read_history(jobs).running
         forged = JobHistory((), (JobRun(run.token, 0, group[2].node, 0, state),))
         item = (RecordKey(JOB, jobs.service), encode_body(forged))
-        group[2].core.writes.submit(TOPIC_JOBS, [item], group[2].clock.now())
+        group[2].core.shared.writes.submit(TOPIC_JOBS, [item], group[2].clock.now())
         await jobs.run(5.0)
         assert read_history(jobs).runs == (run,)
         await jobs.run(20.0)

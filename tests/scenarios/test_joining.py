@@ -57,7 +57,7 @@ def test_join_token_used_on_both_sides_of_partition_admits_one(new_scenario):
         assert winner.node in names, "the inviter's log names the holder"
         assert loser.node not in names
     assert len({node.core.membership.fingerprint() for node in members}) == 1
-    assert "invite was used too many times" in loser.core.admission.exclusion_reason()
+    assert "invite was used too many times" in loser.core.shared.admission.exclusion_reason()
     loser.power_off()
     scenario.settle(90.0)
 

@@ -222,7 +222,7 @@ def test_closing_the_last_lid_raises_no_alarm_about_unsent_writes() -> None:
     family.close_lids(second)
     family.group.run(30.0)
     family.close_lids(first)
-    controller = first.core.volumes.controllers[family.service]
+    controller = first.core.services.volumes.controllers[family.service]
     assert controller.voter.has_unsent_writes
     assert not controller.has_abandoned_writes
 

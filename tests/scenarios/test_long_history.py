@@ -160,7 +160,7 @@ def test_a_node_proves_that_it_joined_with_the_file_of_a_retired_node(count: int
     founder.kill()
     sleeper.settings.peers = ((recovered.node, (recovered.address,)),)
     sleeper.start()
-    group.run_until(lambda: sleeper.core.admission.is_accepted(recovered.node), 60.0)
+    group.run_until(lambda: sleeper.core.shared.admission.is_accepted(recovered.node), 60.0)
     assert sleeper.core.membership.owner_of(recovered.node) == owner.id
     assert sleeper.core.membership.node(old.node) is None
     assert group.has_joined(group.join(inviter=recovered))
@@ -190,7 +190,7 @@ def test_a_node_that_was_offline_through_all_changes_reconnects(count: int) -> N
     successor, _ = hand_over(group, continue_history(group), count)
     sleeper.settings.peers = ((successor.node, (successor.address,)),)
     sleeper.start()
-    group.run_until(lambda: sleeper.core.admission.is_accepted(successor.node), 60.0)
+    group.run_until(lambda: sleeper.core.shared.admission.is_accepted(successor.node), 60.0)
     wait_for_same_records(group, successor, sleeper)
     assert {node.id for node in sleeper.core.membership.nodes()} == {successor.node, sleeper.node}
 
@@ -208,7 +208,7 @@ def test_a_node_that_is_removed_while_offline_learns_of_it(count: int) -> None:
     group.call(founder, RemoveMember(group.get_owner(other).id))
     other.start()
     group.run_until(lambda: other.core.membership.former_node(other.node) is not None, 60.0)
-    assert not founder.core.admission.is_accepted(other.node)
+    assert not founder.core.shared.admission.is_accepted(other.node)
 
 
 @pytest.mark.standard
@@ -315,7 +315,7 @@ def test_members_stay_when_an_inviter_of_more_than_a_thousand_leaves() -> None:
         history.admit(history.founder, by=contact)
     restart_with(founder, history.records)
     core = founder.core
-    departure = history.write(history.founder, core.administering.leave(founder.clock.now()))
+    departure = history.write(history.founder, core.shared.membership_admin.leave(founder.clock.now()))
     assert len(core.membership.resolve_with([departure]).members) == 1101
 
 

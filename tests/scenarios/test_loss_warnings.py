@@ -136,7 +136,7 @@ class TwoComputers:
 
     def forge_report(self, author: SimHost, about: SimHost, body: bytes) -> None:
         item = RecordKey(KIND_SET_ASIDE, self.service + about.node), body
-        author.core.writes.submit(TOPIC_ALERTS, [item], author.clock.now())
+        author.core.shared.writes.submit(TOPIC_ALERTS, [item], author.clock.now())
         self.group.run(5.0)
 
 
@@ -239,8 +239,8 @@ def test_nobody_but_the_owner_ends_the_warning_by_taking_the_snapshot_away(
     assert "They were in a snapshot" in warning.text and not warning.fixes
     home.clients.losses.dismiss(home.desktop, warning)
     home.group.run(10.0)
-    assert not home.desktop.core.set_aside.list_warnings()
-    assert fate == "removed" or not home.desktop.core.set_aside.list_all()
+    assert not home.desktop.core.findings.set_aside.list_warnings()
+    assert fate == "removed" or not home.desktop.core.findings.set_aside.list_all()
 
 
 def test_the_warning_follows_the_app_to_a_new_owner_and_ends_with_a_purge(home: TwoComputers) -> None:
@@ -290,7 +290,7 @@ def test_a_snapshot_that_expires_causes_no_warning(home: TwoComputers) -> None:
     home.laptop.volumes.restore({home.service: state})
     home.laptop.start()
     home.reunite()
-    assert home.laptop.core.volumes.controllers[home.service].voter.contents.branches == (expiring,)
+    assert home.laptop.core.services.volumes.controllers[home.service].voter.contents.branches == (expiring,)
     assert not any(map(home.list_warnings, home.group.hosts))
 
 
@@ -327,8 +327,8 @@ def test_a_hostile_node_speaks_only_for_itself_and_within_bounds(home: TwoComput
     assert all(f"{guest.name} may not store this app" in warning.hint for warning in invented)
     other = home.group.deploy("notes", 1, home.desktop, active=False)
     item = RecordKey(KIND_SET_ASIDE, other + guest.node), make_report(5)
-    guest.core.writes.submit(TOPIC_ALERTS, [item], guest.clock.now())
+    guest.core.shared.writes.submit(TOPIC_ALERTS, [item], guest.clock.now())
     home.group.run(5.0)
-    assert len(home.desktop.core.set_aside.list_warnings()) == 1 + BRANCHES_REPORTED_MAX + 5
-    alerts = list(home.desktop.core.set_aside.list_alerts())
+    assert len(home.desktop.core.findings.set_aside.list_warnings()) == 1 + BRANCHES_REPORTED_MAX + 5
+    alerts = list(home.desktop.core.findings.set_aside.list_alerts())
     assert len(alerts) == 1 + PROBLEMS_PER_NODE_MAX and real.subject in [alert.subject for alert in alerts]

@@ -56,7 +56,7 @@ def test_master_that_shuts_down_does_not_outbid_its_successor(new_scenario):
     scenario = new_scenario(5)
     web = scenario.services["web"]
     master = scenario.group.get_master(web)
-    dispatcher = master.core.dispatcher
+    dispatcher = master.core.services.dispatcher
     mine = dispatcher._masterships.mine[web]
     successor = mine.secondaries[0]
     ballot = mine.ballot.next(0, successor)
@@ -70,7 +70,7 @@ def test_master_and_secondaries_die(new_scenario):
     group = scenario.group
     web = scenario.services["web"]
     master = group.get_master(web)
-    secondaries = master.core.dispatcher._masterships.mine[web].secondaries
+    secondaries = master.core.services.dispatcher._masterships.mine[web].secondaries
     assert len(secondaries) == 2
     group.crash(master, *map(group.get_host, secondaries))
     group.run_until(lambda: group.get_masters(web), 15.0, "somebody masters web")
@@ -97,12 +97,12 @@ def test_node_with_dead_masters_higher_ballot_accepts_live_master(new_scenario):
     apart = group.partition(few, many)
 
     def master_at(node):
-        return node.core.dispatcher.master_of(web, node.clock.now())
+        return node.core.services.dispatcher.master_of(web, node.clock.now())
 
     group.run_until(lambda: master_at(few[0]) == master_at(few[1]) in [host.node for host in few], 60.0)
     rival = group.get_host(master_at(few[0]))
     [bystander] = [host for host in few if host is not rival]
-    assert rival.core.dispatcher.ballot_of(web) > master.core.dispatcher.ballot_of(web)
+    assert rival.core.services.dispatcher.ballot_of(web) > master.core.services.dispatcher.ballot_of(web)
     group.partition([rival], many)
     group.network.remove_rule(apart)
     group.run_until(lambda: bystander.core.presence.is_present(master.node), 60.0, "the bystander is back")

@@ -21,7 +21,7 @@ def belongs(at, node):
 
 
 def linked(node):
-    return node.core.admission.accepted_peers()
+    return node.core.shared.admission.accepted_peers()
 
 
 @pytest.mark.standard
@@ -37,7 +37,7 @@ def test_removed_member_is_disconnected_and_services_await_transfer(new_scenario
     assert not any(belongs(host, removed) for host in group.hosts)
     assert not any(host.core.presence.is_present(removed.node) for host in group.hosts if host is not removed)
     group.run_until(lambda: group.count_serving(his) == 0, 5.0, "its service stops, on its own node too")
-    assert "moved away" in removed.core.admission.exclusion_reason()
+    assert "moved away" in removed.core.shared.admission.exclusion_reason()
     group.transfer(his, group[0], group[1])
     removed.power_off()
     group.run(20.0)
@@ -85,7 +85,7 @@ def test_guest_cannot_deploy_and_removed_node_learns_the_reason(new_scenario):
     group.run(1.0)
     group.restart(away)
     group.run_until(lambda: not belongs(away, away), 30.0, "it gets the records that say so")
-    assert "stolen" in away.core.admission.exclusion_reason()
+    assert "stolen" in away.core.shared.admission.exclusion_reason()
     group.run_until(lambda: not linked(away), 10.0, "nobody lets it in")
     away.power_off()
     scenario.settle(60.0)

@@ -100,11 +100,11 @@ def test_master_outbids_the_higher_ballot_of_an_unreachable_former_master() -> N
     group.run_until(lambda: former.node in context.dispatchers_for(web), 30.0)
     assert not context.can_reach(former.node)
 
-    own = master.core.dispatcher.ballot_of(web)
+    own = master.core.services.dispatcher.ballot_of(web)
     higher = replace(own, term=own.term + 1, node=former.node)
     master.post(MessageReceived(hub.node, ClaimResponse(web, ballot=higher, mastering=False, counted=True)))
     group.run(1.0)
-    assert master.core.dispatcher.ballot_of(web) > higher
+    assert master.core.services.dispatcher.ballot_of(web) > higher
 
 
 def test_one_of_two_primaries_without_a_common_neighbor_stops() -> None:

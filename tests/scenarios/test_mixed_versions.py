@@ -116,7 +116,7 @@ class Club:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(record_set, "sign_record", lambda *arguments: topic.read(sign_record(*arguments)))
             patch.setattr(TopicRecords, "find_min_protocol", lambda *_: protocol)
-            host.core.writes.submit(TOPIC_CATALOG, [(key, body)], host.clock.now())
+            host.core.shared.writes.submit(TOPIC_CATALOG, [(key, body)], host.clock.now())
         self.group.run(20.0)
 
     def claim(self, host: SimHost, kind: str, protocol: int) -> None:
@@ -135,7 +135,10 @@ class Club:
         """Assert that exactly these nodes serve the latest version, and that one of them is the master."""
         assert self.group.get_serving_hosts(self.id) == list(hosts)
         for host in hosts:
-            assert host.core.executor.get_replica(self.id).version == self.read(host).specification.version
+            assert (
+                host.core.services.executor.get_replica(self.id).version
+                == self.read(host).specification.version
+            )
         assert self.group.get_master(self.id) in hosts
 
 
@@ -207,7 +210,7 @@ def test_only_a_new_node_replaces_a_lost_master(election: ElectionKind, lost: in
     club.group.run(60.0)
     old = club.administrator
     assert not club.group.get_masters(club.id) and not club.group.count_serving(club.id)
-    assert old.core.user.get_state(club.read(old), old.clock.now()).reason == "nodes_too_old"
+    assert old.core.services.user.get_state(club.read(old), old.clock.now()).reason == "nodes_too_old"
     upgrade(club.group, old)
     club.expect_on([old])
 
@@ -235,7 +238,7 @@ def test_a_volume_keeps_its_writes_and_its_old_voters(writes: Consistency, upgra
     group.crash(lost)
     group.run(1.0)
     assert wiki.confirming_nodes(40.0) == [host for host in new if host is not lost]
-    assert not any(host.core.volumes.controllers[wiki.service].primary_state for host in old)
+    assert not any(host.core.services.volumes.controllers[wiki.service].primary_state for host in old)
     upgrade(group, *old)
     wiki.recover_without_loss()
 
@@ -276,8 +279,8 @@ def test_an_old_node_obeys_runs_on_and_can_stop_and_purge() -> None:
     club.use_new_setting(club.owner)
     allowed = AllowedNodes(nodes=(club.administrator.node.hex(),))
     club.write(club.owner, requests.SetAllowedNodes(club.id, allowed))
-    assert club.other.core.volumes.controllers[club.id].hosted_service() is None
-    assert club.administrator.core.volumes.controllers[club.id].hosted_service() is not None
+    assert club.other.core.services.volumes.controllers[club.id].hosted_service() is None
+    assert club.administrator.core.services.volumes.controllers[club.id].hosted_service() is not None
     club.write(club.administrator, requests.SetActive(club.id, False))
     assert not club.group.count_serving(club.id)
     assert club.read(club.owner).specification.request_timeout_s == 7.0

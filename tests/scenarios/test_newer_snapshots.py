@@ -57,7 +57,9 @@ def use_new_settings(wiki: Wiki, volume: dict[str, object], **settings: object) 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(record_set, "sign_record", lambda *arguments: topic.read(sign_record(*arguments)))
         patch.setattr(TopicRecords, "find_min_protocol", lambda *_: NEXT)
-        host.core.writes.submit(TOPIC_CATALOG, [(record.key, msgspec.msgpack.encode(body))], host.clock.now())
+        host.core.shared.writes.submit(
+            TOPIC_CATALOG, [(record.key, msgspec.msgpack.encode(body))], host.clock.now()
+        )
     wiki.group.run(20.0)
     for node in wiki.nodes:
         node.follow_catalog()

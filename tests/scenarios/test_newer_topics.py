@@ -115,7 +115,7 @@ def test_an_unknown_role_is_the_lowest_also_in_a_proof_and_after_a_restart(
 ) -> None:
     ada, bob, eve = group.hosts
     member = group.get_owner(bob).id
-    change = replace(ada.core.administering.build_role_change(member, Role.GUEST), role="auditor")
+    change = replace(ada.core.shared.membership_admin.build_role_change(member, Role.GUEST), role="auditor")
     record = sign_fact(ada, change, protocol)
     assert eve.core.membership.resolve_with([record]).members[member].role == Role.GUEST
     spread(group, record)
@@ -128,7 +128,9 @@ def test_an_unknown_role_is_the_lowest_also_in_a_proof_and_after_a_restart(
 def test_a_newer_promotion_counts_only_after_the_upgrade(group: SimGroup) -> None:
     ada, bob, eve = group.hosts
     member = group.get_owner(bob).id
-    spread(group, sign_fact(ada, ada.core.administering.build_role_change(member, Role.ADMINISTRATOR)))
+    spread(
+        group, sign_fact(ada, ada.core.shared.membership_admin.build_role_change(member, Role.ADMINISTRATOR))
+    )
     upgrade(group, eve)
     assert ada.core.membership.role(member) is Role.GUEST
     assert eve.core.membership.role(member) is Role.ADMINISTRATOR
@@ -136,7 +138,7 @@ def test_a_newer_promotion_counts_only_after_the_upgrade(group: SimGroup) -> Non
 
 def test_a_newer_removal_counts_only_if_its_author_may_write_it(group: SimGroup) -> None:
     ada, bob, eve = group.hosts
-    removal = ada.core.administering.remove_member(group.get_owner(bob).id, "", EARLY)
+    removal = ada.core.shared.membership_admin.remove_member(group.get_owner(bob).id, "", EARLY)
     spread(group, sign_fact(eve, removal))
     assert eve.core.membership.node(bob.node) is not None
     spread(group, sign_fact(ada, removal))
@@ -161,10 +163,10 @@ def test_a_newer_token_opens_nothing_and_can_only_be_revoked(group: SimGroup, ki
     group.call(bob, CreateAccessToken(key, "phone", (), 3600))
     group.call(bob, RenewAccessToken(key.public))
     rewrite_as_newer(group, bob, topics.TOPIC_ACCESS_TOKENS, kind)
-    assert ada.core.access_tokens.find_valid(key.public, EARLY) is None
+    assert ada.core.members.access_tokens.find_valid(key.public, EARLY) is None
     assert group.call(bob, RenewAccessToken(key.public)).code == TOO_NEW
     group.call(bob, RevokeAccessToken(key.public))
-    assert [token.state for token in bob.core.access_tokens.list_all(EARLY)] == ["revoked"]
+    assert [token.state for token in bob.core.members.access_tokens.list_all(EARLY)] == ["revoked"]
 
 
 def test_a_newer_revocation_ends_a_token(group: SimGroup) -> None:
@@ -173,9 +175,9 @@ def test_a_newer_revocation_ends_a_token(group: SimGroup) -> None:
     group.call(bob, CreateAccessToken(key, "phone", (), 3600))
     revocation = (topics.TOPIC_ACCESS_TOKENS, RecordKey(KIND_REVOKED, key.public), b"a new body")
     spread(group, sign_newer(eve, *revocation))
-    assert ada.core.access_tokens.find_valid(key.public, EARLY) is not None
+    assert ada.core.members.access_tokens.find_valid(key.public, EARLY) is not None
     spread(group, sign_newer(bob, *revocation))
-    assert ada.core.access_tokens.find_valid(key.public, EARLY) is None
+    assert ada.core.members.access_tokens.find_valid(key.public, EARLY) is None
 
 
 def test_a_newer_domain_leads_nowhere_and_can_only_be_removed(group: SimGroup) -> None:
@@ -202,9 +204,9 @@ def test_a_newer_release_is_not_offered(group: SimGroup) -> None:
     bundle = ReleaseFile("colla", ObjectId(bytes(32)), 10, 10, "0" * 64)
     ada.put_object(bundle.object, 10)
     group.call(ada, PublishRelease((ReleaseBody("9.0.0", "linux-x86_64", bundle, ada.node),)))
-    assert ada.core.releases.list_valid()
+    assert ada.core.members.releases.list_valid()
     rewrite_as_newer(group, ada, topics.TOPIC_RELEASES, KIND_RELEASE)
-    assert not bob.core.releases.list_valid()
+    assert not bob.core.members.releases.list_valid()
 
 
 def test_a_newer_list_of_relays_is_not_used_and_can_only_be_emptied(group: SimGroup) -> None:
@@ -212,11 +214,11 @@ def test_a_newer_list_of_relays_is_not_used_and_can_only_be_emptied(group: SimGr
     relays = ("https://relay.example",)
     group.call(ada, SetPublicRelays(relays))
     rewrite_as_newer(group, ada, topics.TOPIC_SETTINGS, RELAYS_KEY.kind)
-    assert bob.core.public_relays.find_relays() == ()
+    assert bob.core.members.public_relays.find_relays() == ()
     assert group.call(ada, SetPublicRelays(relays)).code == TOO_NEW
     group.call(ada, SetPublicRelays(()))
     group.call(ada, SetPublicRelays(relays))
-    assert ada.core.public_relays.find_relays() == relays
+    assert ada.core.members.public_relays.find_relays() == relays
 
 
 def test_a_newer_subscription_gives_its_url_to_nobody(group: SimGroup) -> None:
@@ -224,10 +226,10 @@ def test_a_newer_subscription_gives_its_url_to_nobody(group: SimGroup) -> None:
     options = SubscriptionOptions("phone", "ntfy", allows_any_node=True)
     group.call(ada, AddSubscription(SecretText("ntfy://topic"), options))
     rewrite_as_newer(group, ada, topics.TOPIC_ALERTS, KIND_SUBSCRIPTION)
-    (subscription,) = ada.core.subscriptions.list_all()
-    assert ada.core.subscriptions.decrypt_url(subscription) is None
+    (subscription,) = ada.core.alerts.subscriptions.list_all()
+    assert ada.core.alerts.subscriptions.decrypt_url(subscription) is None
     group.call(ada, RemoveSubscription("phone"))
-    assert not ada.core.subscriptions.list_all()
+    assert not ada.core.alerts.subscriptions.list_all()
 
 
 def test_a_run_in_an_unknown_state_still_spends_its_time(group: SimGroup) -> None:
@@ -235,7 +237,7 @@ def test_a_run_in_an_unknown_state_still_spends_its_time(group: SimGroup) -> Non
     wiki = group.call(ada, group.make_create_request("wiki", ada, 1)).service
     history = JobHistory(((60, 60),), (JobRun(1, 60, ada.node, 60_000, "canceled"),))
     spread(group, sign_newer(ada, topics.TOPIC_JOBS, RecordKey("mail", wiki), encode_body(history), 0))
-    read = bob.core.jobs.read_history(wiki, "mail")
+    read = bob.core.services.jobs.read_history(wiki, "mail")
     assert (read.is_spent(60), read.runs[0].state) == (True, "lost")
 
 
@@ -246,7 +248,7 @@ def test_a_newer_list_of_snapshots_is_read_but_not_rewritten(group: SimGroup) ->
     group.call(ada, SetManualSnapshot(wiki, first.id, first))
     rewrite_as_newer(group, ada, topics.TOPIC_SNAPSHOTS, KIND_MANUAL)
     assert group.call(ada, SetManualSnapshot(wiki, second.id, second)).code == TOO_NEW
-    assert ada.core.manual_snapshots.read(wiki).listed == (first,)
+    assert ada.core.services.manual_snapshots.read(wiki).listed == (first,)
 
 
 def test_a_newer_name_keeps_its_object_and_can_only_be_removed(group: SimGroup) -> None:
@@ -254,16 +256,16 @@ def test_a_newer_name_keeps_its_object_and_can_only_be_removed(group: SimGroup) 
     member = group.get_owner(ada).id
     binding = ObjectNameBody("photo", ObjectId(bytes(32)), 10, 10, 1, False)
     spread(group, sign_newer(ada, topics.TOPIC_OBJECTS, name_key("photo"), extend(encode_body(binding))))
-    assert binding.object in ada.core.names.referenced()
+    assert binding.object in ada.core.objects.names.referenced()
     with pytest.raises(CollaError, match="Upgrade colla"):
-        ada.core.names.bind(binding, member)
-    assert ada.core.names.remove("photo", member)
+        ada.core.objects.names.bind(binding, member)
+    assert ada.core.objects.names.remove("photo", member)
 
 
 def test_nobody_stands_in_for_an_administrator_with_a_newer_role(group: SimGroup) -> None:
     ada, bob, _ = group.hosts
     change = replace(
-        ada.core.administering.build_role_change(group.get_owner(ada).id, Role.GUEST), role="owner"
+        ada.core.shared.membership_admin.build_role_change(group.get_owner(ada).id, Role.GUEST), role="owner"
     )
     spread(group, sign_fact(ada, change))
     assert all(member.role != Role.ADMINISTRATOR for member in bob.core.membership.members())
@@ -277,7 +279,7 @@ def test_a_newer_dismissal_hides_nothing_and_is_not_overwritten(group: SimGroup)
     member = group.get_owner(ada).id
     finding = Finding("warning", "risk", "A risk.", dismissal=TOKEN_EXPIRY_DISMISSAL.name)
     group.call(ada, DismissFindings((finding,)))
-    assert ada.core.dismissals.is_dismissed(finding, member)
+    assert ada.core.findings.dismissals.is_dismissed(finding, member)
     rewrite_as_newer(group, ada, topics.TOPIC_ALERTS, KIND_DISMISSAL)
-    assert not ada.core.dismissals.is_dismissed(finding, member)
+    assert not ada.core.findings.dismissals.is_dismissed(finding, member)
     assert group.call(ada, DismissFindings((finding,))).code == TOO_NEW

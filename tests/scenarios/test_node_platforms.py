@@ -45,7 +45,7 @@ def deploy_then_add(
 
 
 def list_running(group: SimGroup, service: Service) -> set[bytes]:
-    return {location.node for location in group[0].core.user.locations(service.id)}
+    return {location.node for location in group[0].core.services.user.locations(service.id)}
 
 
 @pytest.mark.standard

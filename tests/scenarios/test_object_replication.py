@@ -196,7 +196,7 @@ def test_concurrent_writes_of_a_name_keep_the_loser(new_scenario):
     put(group, right[0], "film", other)
     group.run(60.0)
     group.heal()
-    names = [host.core.names for host in group.hosts]
+    names = [host.core.objects.names for host in group.hosts]
     group.run_until(
         lambda: all(registry.find("film") == names[0].find("film") for registry in names),
         60.0,

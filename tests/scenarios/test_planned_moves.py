@@ -64,7 +64,7 @@ class SavingWiki(SimulatedWiki):
     def expect_handover(self) -> None:
         """Assert that `first` could be switched off as soon as it has stepped down."""
         if self.first.is_up:
-            controller = self.first.core.volumes.controllers[self.service]
+            controller = self.first.core.services.volumes.controllers[self.service]
             self.group.run_until(lambda: controller.primary_state is None, SENT_S, "it steps down")
         saved = {note for note in self.stored_notes(self.first) if note < 0}
         assert any(saved.issubset(self.stored_notes(host)) for host in self.others)
@@ -100,7 +100,7 @@ def test_successor_starts_with_the_last_writes(writes: Consistency, how: str) ->
     assert saved in wiki.wait_for_program(wiki.others)
     wiki.recover_without_loss()
     assert not wiki.clients.get_branches() and not wiki.count_warnings()
-    assert not wiki.first.core.volumes.controllers[wiki.service].has_abandoned_writes
+    assert not wiki.first.core.services.volumes.controllers[wiki.service].has_abandoned_writes
 
 
 @pytest.mark.standard
@@ -131,7 +131,7 @@ def test_successor_dies_during_the_wait(writes: Consistency) -> None:
     saved = wiki.wait_until_saved()
     wiki.group.run(10.0)
     (successor,) = [
-        host for host in wiki.others if host.core.executor.program_phase(wiki.service).name != "NONE"
+        host for host in wiki.others if host.core.services.executor.program_phase(wiki.service).name != "NONE"
     ]
     successor.power_off()
     wiki.expect_handover()
@@ -162,7 +162,7 @@ def test_writes_that_cannot_be_sent_become_a_lasting_branch(writes: Consistency,
         wiki.apply(acts.PowerOff(at_s=0, node=wiki.first.name))
     elif how == "sleep":
         wiki.group.run(2.0)
-        assert wiki.first.core.volumes.controllers[wiki.service].has_abandoned_writes
+        assert wiki.first.core.services.volumes.controllers[wiki.service].has_abandoned_writes
         wiki.apply(acts.Suspend(at_s=0, node=wiki.first.name))
     else:
         wiki.shut_down()
@@ -198,7 +198,7 @@ def test_disallowed_node_keeps_and_reports_the_last_writes() -> None:
     wiki.wait_for_program([owner, other])
     wiki.group.run_until(lambda: bool(wiki.count_warnings()), 10.0, "the writes are reported")
     assert sum(note < 0 for note in wiki.stored_notes(wiki.first)) == 2
-    controller = wiki.first.core.volumes.controllers[wiki.service]
+    controller = wiki.first.core.services.volumes.controllers[wiki.service]
     assert controller.has_abandoned_writes and not controller.deleted_ms
 
 

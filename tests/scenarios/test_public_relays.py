@@ -15,7 +15,7 @@ OWN_RELAY = ("https://relay.example.org/",)
 
 def list_views(group: SimGroup) -> list[tuple[str, ...] | None]:
     group.run(5.0)
-    return [host.core.public_relays.find_relays() for host in group.hosts]
+    return [host.core.members.public_relays.find_relays() for host in group.hosts]
 
 
 def test_only_an_administrator_changes_the_list() -> None:
@@ -25,7 +25,7 @@ def test_only_an_administrator_changes_the_list() -> None:
     group.call(ada, SetPublicRelays((), is_initial=True))
     assert group.call(eve, SetPublicRelays(OWN_RELAY)).code == "not_allowed"
     forged = [(RELAYS_KEY, encode_body(PublicRelaysBody(OWN_RELAY)))]
-    eve.core.writes.submit(TOPIC_SETTINGS, forged, eve.clock.now())
+    eve.core.shared.writes.submit(TOPIC_SETTINGS, forged, eve.clock.now())
     assert list_views(group) == [()] * 3
     assert len(ada.core.record_set.versions(TOPIC_SETTINGS, RELAYS_KEY)) == 2
     group.call(ada, SetPublicRelays(DEFAULT_RELAYS))
@@ -44,4 +44,4 @@ def test_a_change_outlasts_the_administrator_who_made_it() -> None:
     assert list_views(group) == [()] * 3
     group.call(ada, RemoveMember(member))
     group.run(600.0)
-    assert [host.core.public_relays.find_relays() for host in (ada, eve)] == [(), ()]
+    assert [host.core.members.public_relays.find_relays() for host in (ada, eve)] == [(), ()]

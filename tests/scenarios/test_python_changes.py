@@ -101,7 +101,7 @@ def test_the_holder_of_the_lock_gives_up_if_it_cannot_count_on_a_node(change: st
         group.crash(bob)
     else:
         if change == "claims the lock":
-            bob.core.upgrade_lock.resume()
+            bob.core.members.upgrade_lock.resume()
         group.call(bob, SetContribution(replace(bob.core.contribution, cpus=3.0, paused=change == "pauses")))
     group.run(30.0)
     assert not group.call(ada, WantUpgradeLock(python=NEW.python))
@@ -149,7 +149,7 @@ def test_the_owner_is_told_of_a_release_with_another_python(
     ada, bob = group.hosts
 
     def list_told() -> list[tuple[bytes, ...]]:
-        warnings = list_unprepared_services(bob.core.context, bob.core.releases.list_valid())
+        warnings = list_unprepared_services(bob.core.context, bob.core.members.releases.list_valid())
         return [warning.subject.members for warning in warnings]
 
     bundle = ReleaseFile("colla", ObjectId(bytes(32)), 10, 10, "0" * 64)

@@ -81,7 +81,7 @@ def test_flood_is_dropped_consistently_and_others_keep_working() -> None:
         for topic in (TOPIC_OBJECTS, TOPIC_CATALOG):
             spam = [record for record in book.all_records(topic) if record.log.node == attacker.node]
             assert len(spam) == 8 and len({record.log for record in spam}) == 2
-        assert host.core.names.find("notes/mine") is not None
+        assert host.core.objects.names.find("notes/mine") is not None
         assert [notice.node for _, notice in host.notices if notice.kind == "quota_exceeded"] == [
             attacker.node
         ]

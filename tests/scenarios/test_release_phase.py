@@ -79,7 +79,7 @@ def list_runners(group):
 def forge(group, host, service, body):
     """Write a report as a modified node would, without the checks of `ReportReleasePhase`."""
     item = (RecordKey(KIND_RELEASE, service), encode_body(body))
-    host.core.writes.submit(TOPIC_CATALOG, [item], host.clock.now())
+    host.core.shared.writes.submit(TOPIC_CATALOG, [item], host.clock.now())
     group.run(3.0)
 
 
@@ -142,12 +142,12 @@ def test_failed_command_leaves_the_old_replicas_alone_and_lost_ones_are_replaced
 def test_nodes_may_decline_for_reasons_that_the_master_cannot_see(willing):
     group, service = start_shop()
     for host in group.hosts[1 : 4 - willing]:
-        host.core.release_phases._check_admission = lambda _: AdmissionRefusal(
+        host.core.services.release_phases._check_admission = lambda _: AdmissionRefusal(
             "unbounded", "it has no cgroup"
         )
     for host in group.hosts:  # The one that is willing is asked last.
-        rank = host.core.release_phases._rank_nodes
-        host.core.release_phases._rank_nodes = lambda *given, rank=rank: sorted(
+        rank = host.core.services.release_phases._rank_nodes
+        host.core.services.release_phases._rank_nodes = lambda *given, rank=rank: sorted(
             rank(*given), key=group[3].node.__eq__
         )
     deploy(group, service, "true")
@@ -220,7 +220,7 @@ def test_long_migrations_do_not_keep_other_services_from_starting():
 
     def migrate(seconds):
         for _ in range(seconds):
-            for replica in host.core.executor.replicas():
+            for replica in host.core.services.executor.replicas():
                 environment._post_if_attached(ReplicaProgressed(replica.id))
             group.run(1.0)
 
@@ -255,7 +255,7 @@ async def test_release_never_begins_without_the_secrets_of_its_deploy():
     wanted = replace(existing.specification, release_command=("true",))
 
     def record():
-        values = [value.text for _, value in core.keyring.decrypt_all(service)]
+        values = [value.text for _, value in core.services.keyring.decrypt_all(service)]
         seen.append((core.catalog.service(service).release.state, values))
 
     call = make_api_call(group, service, DeployRequest(wanted, "", 0), record)
@@ -287,7 +287,9 @@ async def test_rollback_skips_failed_releases(sequel):
 
     for _ in range(2 if sequel == "failure" else 1):
         deploy(group, service, "false")
-        references = ObjectReferences(core.record_set, core.membership, core.catalog, core.names, dict)
+        references = ObjectReferences(
+            core.record_set, core.membership, core.catalog, core.objects.names, dict
+        )
         assert first in references.service_objects(), "its files may still be needed"
         group.run_until(lambda: core.catalog.service(service).release.reverted, 30.0, "it fails")
     if sequel == "restart":
@@ -330,14 +332,16 @@ async def test_rollback_skips_a_version_that_never_replaced_the_one_before(repai
     await change("4", repair)
     await change("5", "rollback")
     stored = catalog.service(service).specification
-    assert group[0].core.keyring.reveal_variables(service, stored).env == {"STEP": target}
+    assert group[0].core.services.keyring.reveal_variables(service, stored).env == {"STEP": target}
 
 
 @pytest.mark.parametrize("cause", ["command", "refusal"])
 def test_group_gets_one_event_for_a_failed_release(cause):
     group, service = start_shop()
     for host in group.hosts if cause == "refusal" else ():
-        host.core.release_phases._check_admission = lambda _: AdmissionRefusal("unbounded", "it is full")
+        host.core.services.release_phases._check_admission = lambda _: AdmissionRefusal(
+            "unbounded", "it is full"
+        )
     deploy(group, service, "false")
     group.run(25.0)
     events = group.call(group[0], ListEvents()).events

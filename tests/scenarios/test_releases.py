@@ -50,7 +50,7 @@ def publish(group: SimGroup, host: SimHost, *releases: ReleaseBody) -> str:
 
 
 def list_versions(host: SimHost) -> list[str]:
-    return [release.body.version for release in host.core.releases.list_valid()]
+    return [release.body.version for release in host.core.members.releases.list_valid()]
 
 
 def sign(group: SimGroup, author: SimHost, release: ReleaseBody, number: int = 1) -> SignedRecord:
@@ -74,7 +74,7 @@ def test_only_newer_releases_are_published_and_three_are_kept() -> None:
     assert publish(group, ada, make_release("0.59", content="other")) == "release_exists"
     assert publish(group, ada, make_release("1", "../x")) == "bad_release"
     assert not publish(group, ada, make_release("0.59"), make_release("0.59", "linux-aarch64"))
-    assert bob.core.releases.find("linux-aarch64").body == replace(
+    assert bob.core.members.releases.find("linux-aarch64").body == replace(
         make_release("0.59", "linux-aarch64"), node=ada.node
     )
     assert list_versions(bob) == ["0.59", "0.59", "0.58", "0.57"]
@@ -140,11 +140,11 @@ def test_the_release_of_an_added_node_ends_unless_its_origin_is_retired(retire: 
     added = group.join_own_host(laptop)
     group.run(3.0)
     assert not publish(group, laptop, make_release("1")) and not publish(group, added, make_release("2"))
-    bodies = [release.body for release in ada.core.releases.list_valid()]
+    bodies = [release.body for release in ada.core.members.releases.list_valid()]
     assert [body.node for body in bodies] == [added.node, laptop.node]
     group.call(ada, RemoveNode(laptop.node, retire=retire))
     assert list_versions(ada) == (["2", "1"] if retire else [])
-    assert [ada.core.releases.is_in_force(body) for body in bodies] == [retire] * 2
+    assert [ada.core.members.releases.is_in_force(body) for body in bodies] == [retire] * 2
 
 
 def test_only_an_administrator_withdraws_a_release_and_that_is_final() -> None:
@@ -165,7 +165,7 @@ def test_only_an_administrator_withdraws_a_release_and_that_is_final() -> None:
     group.run(1.0)
     group.call(ada, RemoveMember(group.get_owner(bob).id))
     assert list_versions(ada) == list_versions(eve) == ["1"]
-    assert [version for *_, version in ada.core.releases.list_withdrawals()] == ["999"]
+    assert [version for *_, version in ada.core.members.releases.list_withdrawals()] == ["999"]
     assert publish(group, ada, make_release("999")) == "release_exists"
     assert not publish(group, ada, make_release("2"))
 
@@ -174,7 +174,7 @@ def test_the_files_of_a_release_are_in_use() -> None:
     group = start_sim_group(2, settle_s=3.0)
     release = make_release("1")
     publish(group, group[0], release)
-    references = group[1].core.repository._references
+    references = group[1].core.objects.repository._references
     assert references.objects() == {release.bundle.object: 10}
     owners = references.object_owners(group[0].core.context.find_share_holder)
     assert list(owners) == [(release.bundle.object, group.get_owner(group[0]).id)]
@@ -227,5 +227,7 @@ def test_an_incompatible_peer_is_remembered_until_it_is_compatible() -> None:
     ada, bob = group.hosts
     proof = compute_group_proof(group.group, bob.node, ada.node)
     inject_message(ada, bob.node, HandshakeHello(proof, ProtocolVersionRange(98, 99), 1, b""))
-    group.run_until(lambda: ada.core.admission.incompatible == {bob.node: True}, 1.0, "bob is incompatible")
-    group.run_until(lambda: not ada.core.admission.incompatible, 60.0, "bob has connected again")
+    group.run_until(
+        lambda: ada.core.shared.admission.incompatible == {bob.node: True}, 1.0, "bob is incompatible"
+    )
+    group.run_until(lambda: not ada.core.shared.admission.incompatible, 60.0, "bob has connected again")

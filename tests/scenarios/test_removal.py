@@ -152,7 +152,7 @@ def test_what_a_thief_added_is_removed_with_the_stolen_node(trick: str) -> None:
     for host, key in zip((laptop, first), keys, strict=True):
         group.call(host, CreateAccessToken(key, "phone", (), 3600))
     group.run(2.0)
-    assert all(anna.core.access_tokens.find_valid(key.public, EARLY) for key in keys)
+    assert all(anna.core.members.access_tokens.find_valid(key.public, EARLY) for key in keys)
     for host in (laptop, first) if trick != "none" else ():
         if trick == "leave":
             change(group, host, LeaveGroup())
@@ -161,7 +161,7 @@ def test_what_a_thief_added_is_removed_with_the_stolen_node(trick: str) -> None:
     assert second.name in list_nodes(anna)
     change(group, ben, RemoveNode(laptop.node))
     assert list_nodes(anna) == names(anna, ben)
-    assert not any(anna.core.access_tokens.find_valid(key.public, EARLY) for key in keys)
+    assert not any(anna.core.members.access_tokens.find_valid(key.public, EARLY) for key in keys)
 
 
 @pytest.mark.standard
@@ -172,7 +172,7 @@ def test_a_member_without_the_role_still_removes_her_own_stolen_node() -> None:
     planted = add_node_for(group, laptop, ben)
     own = group.join_own_host(laptop)
     change(group, laptop, SetMemberRole(group.get_owner(desktop).id, Role.MEMBER))
-    scope, _ = desktop.core.administration.prepare_removal(RemoveNode(laptop.node), EARLY)
+    scope, _ = desktop.core.members.requests.prepare_removal(RemoveNode(laptop.node), EARLY)
     assert (scope.nodes, scope.out_of_reach) == ((laptop.node, own.node), (planted.node,))
     change(group, desktop, RemoveNode(laptop.node))
     assert list_nodes(anna) == names(anna, desktop, planted)
@@ -215,9 +215,11 @@ def test_phones_stay_signed_in_when_their_member_replaces_her_computer() -> None
     token = derive_token_key(group.group, "phone")
     group.call(old, CreateAccessToken(token, "phone", (), 3600))
     change(group, old, LeaveGroup())
-    assert old.name not in list_nodes(anna) and anna.core.access_tokens.find_valid(token.public, EARLY)
+    assert old.name not in list_nodes(anna) and anna.core.members.access_tokens.find_valid(
+        token.public, EARLY
+    )
     change(group, new, LeaveGroup())
-    assert anna.core.access_tokens.find_valid(token.public, EARLY) is None
+    assert anna.core.members.access_tokens.find_valid(token.public, EARLY) is None
 
 
 @pytest.mark.parametrize("retire", [False, True])
@@ -231,14 +233,14 @@ def test_a_retired_node_keeps_what_it_made(retire: bool) -> None:
     group.run(2.0)
 
     def list_working() -> list[bool]:
-        has_token = anna.core.access_tokens.find_valid(token.public, EARLY) is not None
+        has_token = anna.core.members.access_tokens.find_valid(token.public, EARLY) is not None
         return [nas.name in list_nodes(anna), has_token]
 
     assert list_working() == [True] * 2
     change(group, new, RemoveNode(old.node, retire=retire))
     assert old.name not in list_nodes(anna) and list_working() == [retire] * 2
     change(group, anna, RemoveMember(group.get_owner(old).id))
-    assert anna.core.access_tokens.find_valid(token.public, EARLY) is None
+    assert anna.core.members.access_tokens.find_valid(token.public, EARLY) is None
 
 
 def test_a_node_cannot_hide_its_origin_by_admitting_itself_again() -> None:
@@ -275,7 +277,7 @@ def test_a_removed_administrator_cannot_strike_back_under_an_old_sequence_number
     group, anna, ben, eve = start_with_eve()
     group.invite(eve)
     group.run(2.0)
-    removal = eve.core.administering.remove_member(group.get_owner(anna).id, "", EARLY)
+    removal = eve.core.shared.membership_admin.remove_member(group.get_owner(anna).id, "", EARLY)
     if is_removed:
         change(group, anna, RemoveMember(group.get_owner(eve).id))
     deliver(group, [backdate(group, eve, removal)])
@@ -325,7 +327,7 @@ def test_an_invited_member_cannot_hide_its_inviter_by_inviting_itself() -> None:
     records, _ = forge_join(group, friend, SecretKey(b"g" * 32), group.get_owner(friend).secret, 1)
     deliver(group, records)
     assert "ghost" in list_nodes(anna)
-    scope, _ = anna.core.administration.prepare_removal(RemoveNode(laptop.node), EARLY)
+    scope, _ = anna.core.members.requests.prepare_removal(RemoveNode(laptop.node), EARLY)
     assert scope.invited == (group.get_owner(friend).id,)
     change(group, anna, RemoveNode(laptop.node, with_invited=True))
     assert list_nodes(anna) == names(anna)
@@ -348,7 +350,9 @@ def test_a_removed_member_cannot_admit_itself_again_with_an_expired_invite(is_re
 
 def list_notices(host: SimHost, later_s: float = 0.0) -> list[tuple[str, str]]:
     now = Instant(0.0, host.core.membership.admitted_s(host.node) + later_s)
-    warnings = host.core.recovery_uses.list_warnings(now) + host.core.new_nodes.list_warnings(now)
+    warnings = host.core.members.recovery_uses.list_warnings(now) + host.core.members.new_nodes.list_warnings(
+        now
+    )
     return [(warning.code, warning.node) for warning in warnings]
 
 
@@ -363,7 +367,7 @@ def test_a_node_for_another_member_joins_only_after_that_member_confirms_it() ->
     planted = add_node_for(group, eve, anna)
     retry_join(group, planted)
     assert list_nodes(ben) == names(anna, ben, eve) and not group.has_joined(planted)
-    assert not planted.core.admission.accepted_peers()
+    assert not planted.core.shared.admission.accepted_peers()
     (status,) = [
         token_status for *_, token_status in anna.core.membership.join_tokens() if token_status.unconfirmed
     ]
@@ -533,7 +537,7 @@ def test_a_thief_cannot_hide_the_use_of_a_recovery_file(trick: str) -> None:
     group.run(60.0)
     assert thief.name not in list_nodes(anna)
     assert list_notices(anna, 100 * NOTICE_S) == [("recovery_file_used", thief.name)]
-    assert key.hex()[:16] in anna.core.recovery_uses.list_warnings(EARLY)[0].text
+    assert key.hex()[:16] in anna.core.members.recovery_uses.list_warnings(EARLY)[0].text
     assert not list_notices(ben)
 
 

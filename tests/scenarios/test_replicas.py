@@ -217,7 +217,7 @@ def test_subscriber_receives_locations_and_updates(new_scenario):
         name: response for name, to, response in recorder.record_outbound(LocateResponse) if to == asker.node
     }
     running = sorted(host.node for host in group.get_serving_hosts(web))
-    secondaries = master.core.dispatcher._masterships.mine[web].secondaries
+    secondaries = master.core.services.dispatcher._masterships.mine[web].secondaries
     for node in others:
         response = answers[node.name]
         assert response.master == master.node and response.authoritative is (node is master)

@@ -57,7 +57,7 @@ def put(
 
 
 def contributed_bytes(node: SimHost) -> int:
-    return node.core.repository._local_objects.bytes_given()
+    return node.core.objects.repository._local_objects.bytes_given()
 
 
 @pytest.mark.standard
@@ -86,12 +86,12 @@ def test_snapshots_of_a_removed_volume_count_against_its_creators_share() -> Non
     service_id = group.deploy("wiki", 1, twin, 1000, active=False, volume=VolumeSpec(("/data",)))
     group.run(2.0)
     service = anna.core.catalog.service(service_id)
-    assert anna.core.volumes.storage_refusal(service, 5 * MB) is None
+    assert anna.core.services.volumes.storage_refusal(service, 5 * MB) is None
     before_bytes = contributed_bytes(anna)
     usage = SnapshotUsage(ServiceId(b"p" * 16), otto.core.context.require_member(), 4 * MB, 2 * MB)
     anna.post(SnapshotsMeasured((usage,)))
     group.run(0.1)
-    refusal = anna.core.volumes.storage_refusal(service, 5 * MB).describe()
+    refusal = anna.core.services.volumes.storage_refusal(service, 5 * MB).describe()
     assert "share" in refusal and "snapshots" in refusal
     assert contributed_bytes(anna) == before_bytes + 4 * MB
 
@@ -101,11 +101,11 @@ def test_old_programs_of_a_live_volume_count_against_its_creators_share() -> Non
     service_id = group.deploy("wiki", 1, twin, 1000, active=False, volume=VolumeSpec(("/data",)))
     group.run(2.0)
     service = anna.core.catalog.service(service_id)
-    anna.core.volumes._ensure_controller(service_id, anna.clock.now())
-    assert anna.core.volumes.storage_refusal(service, 5 * MB) is None
+    anna.core.services.volumes._ensure_controller(service_id, anna.clock.now())
+    assert anna.core.services.volumes.storage_refusal(service, 5 * MB) is None
     usage = SnapshotUsage(service_id, otto.core.context.require_member(), 0, 6 * MB)
-    anna.core.volumes.on_snapshots_measured((usage,), anna.clock.now())
-    refusal = anna.core.volumes.storage_refusal(service, 5 * MB).describe()
+    anna.core.services.volumes.on_snapshots_measured((usage,), anna.clock.now())
+    refusal = anna.core.services.volumes.storage_refusal(service, 5 * MB).describe()
     assert "share" in refusal and "snapshots" in refusal
 
 
@@ -159,7 +159,7 @@ def test_invitees_share_a_quota_and_are_found_through_removed_members() -> None:
 def test_the_program_of_a_removed_service_counts_against_its_creators_share() -> None:
     group, anna, otto, _ = trio()
     program = ObjectId(digest(b"old"))
-    anna.core.holdings.add(program, 6 * MB)
+    anna.core.objects.holdings.add(program, 6 * MB)
     creator = otto.core.context.require_member()
     anna.post(SnapshotsMeasured((SnapshotUsage(ServiceId(b"p" * 16), creator, 0, 6 * MB, (program,)),)))
     assert not put(group, otto, "new", 6 * MB)

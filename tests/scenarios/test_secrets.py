@@ -65,7 +65,7 @@ def all_have(group, service, replicas=2, **values):
 
 def can_read(group, service):
     """Return the running nodes that can decrypt the service's secrets."""
-    return [host for host in group.get_up_hosts() if host.core.keyring.decrypt_all(service)]
+    return [host for host in group.get_up_hosts() if host.core.services.keyring.decrypt_all(service)]
 
 
 def why(group, service, at=None):
@@ -140,7 +140,7 @@ def test_node_that_was_not_chosen_cannot_get_keys():
     for holder in holders:
         holder.post(MessageReceived(master.node, KeyDeliveryOrder(service, wanted, curious.node)))
     group.run(5.0)
-    assert not curious.core.keyring.decrypt_all(service), "a member's that was removed"
+    assert not curious.core.services.keyring.decrypt_all(service), "a member's that was removed"
 
     other = next(host for host in group.hosts if host not in (owner, curious))
     refused = set_secrets(group, service, at=other, PASSWORD="mine")
@@ -172,7 +172,7 @@ def test_keys_from_a_recovery_file_stay_and_start_the_service_on_another_node():
     lost = group[0]
     group.call(lost, SetActive(service, False))
     set_secrets(group, service, PASSWORD="one")
-    keys = lost.core.keyring.list_content_keys(service)
+    keys = lost.core.services.keyring.list_content_keys(service)
     new = group.join_own_host(lost)
     new.contribute(msgspec.structs.replace(new.settings.contribution, paused=True))
     # The new node would otherwise fetch the key.

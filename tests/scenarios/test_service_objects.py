@@ -79,17 +79,17 @@ class ServiceObjectScenario:
         return answer.code if isinstance(answer, RequestRefusal) else "kept"
 
     def read(self, node: SimHost, name: str) -> str | None:
-        entry = node.core.names.find(self.path(name))
+        entry = node.core.objects.names.find(self.path(name))
         if entry is None or entry.current.binding is None:
             return None
         try:
-            return node.core.programs.decrypt_content_key(entry.current.binding).decode().strip()
+            return node.core.objects.programs.decrypt_content_key(entry.current.binding).decode().strip()
         except CollaError as error:
             return error.code
 
     def key_holders(self, name: str) -> set[SimHost]:
         """Return the nodes for which the object's key is encrypted, regardless of access checks."""
-        entry = self.owner.core.names.find(self.path(name))
+        entry = self.owner.core.objects.names.find(self.path(name))
         assert entry and entry.current.binding and entry.current.binding.service_key
         about = RecordKey(KIND_KEY, self.service + entry.current.binding.service_key.key_id)
         records = self.owner.core.record_set.versions(TOPIC_PROGRAMS, about)
@@ -195,7 +195,9 @@ def test_objects_are_transferred_with_service_to_offline_owner() -> None:
     code = scenario.group.wait_for_offer(scenario.service, scenario.other)
     scenario.group.call(scenario.other, AcceptTransfer(scenario.service, code))
     scenario.settle()
-    scenario.group.run_until(lambda: not scenario.runner.core.names.open_frontiers(scenario.service), 60.0)
+    scenario.group.run_until(
+        lambda: not scenario.runner.core.objects.names.open_frontiers(scenario.service), 60.0
+    )
     scenario.settle()
     assert scenario.read(scenario.runner, "a") == scenario.read(scenario.other, "a") == "text"
 
@@ -215,7 +217,7 @@ def test_service_quota_is_separate_and_freed_on_removal(quota: dict[str, int]) -
     assert not isinstance(group.call(scenario.runner, NameObject(own)), RequestRefusal)
     group.crash(scenario.runner)
     group.call(scenario.owner, RemoveService(scenario.service))
-    assert not list(scenario.owner.core.names.entries(".services"))
+    assert not list(scenario.owner.core.objects.names.entries(".services"))
     group.restart(scenario.runner)
     group.run_until(
         lambda: all(

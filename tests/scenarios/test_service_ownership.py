@@ -75,7 +75,7 @@ def set_domains(group: SimGroup, host: SimHost, service: ServiceId, *domains: st
 
 
 def forge(host: SimHost, kind: str, subject: bytes, body: bytes) -> None:
-    host.core.writes.submit(TOPIC_CATALOG, [(RecordKey(kind, subject), body)], host.clock.now())
+    host.core.shared.writes.submit(TOPIC_CATALOG, [(RecordKey(kind, subject), body)], host.clock.now())
 
 
 def forge_domains(host: SimHost, service: ServiceId, *domains: str) -> None:
@@ -274,11 +274,11 @@ def test_a_service_that_a_guest_signs_does_not_exist(group: SimGroup, role: Role
     author = group[3]
     member = get_member(group, author)
     specification = group.make_specification("shop", author)
-    shop, records = author.core.catalog_editor.create(Random(1), specification, False, 1, member)
+    shop, records = author.core.services.editor.create(Random(1), specification, False, 1, member)
     group.call(group[0], SetMemberRole(member, role))
     group.run(1.0)
 
-    author.core.writes.submit(TOPIC_CATALOG, records, author.clock.now())
+    author.core.shared.writes.submit(TOPIC_CATALOG, records, author.clock.now())
     group.run(20.0)
     assert group[0].core.record_set.winner(TOPIC_CATALOG, RecordKey("spec", shop)), "the records arrived"
     assert (group[0].core.catalog.service(shop) is None) == (role is Role.GUEST)
@@ -311,7 +311,7 @@ def test_change_that_a_forged_record_outranks_is_not_reported_as_done(group: Sim
     body = encode_body(catalog_records.ReplicaCountBody(9))
     payload = RecordPayload(log, 1, key, Stamp(WALL_MS_MAX, COUNTER_MAX), future, body)
     forged = sign_record(group.group, delegate.core.identity.secret, payload)
-    delegate.core.writes.forward([forged], [owner.node])
+    delegate.core.shared.writes.forward([forged], [owner.node])
     group.run(2.0)
     assert getattr(group.call(owner, SetReplicas(shop, 2)), "code", "done") == "no_effect"
     group.call(owner, SetDelegates(shop, ()))
@@ -538,7 +538,7 @@ def test_the_givers_record_from_the_future_does_not_outrank_the_new_owner(group:
     log = LogName(eve.node, LogId(b"\xff" * 16), TOPIC_CATALOG)
     current = eve.core.catalog.entry(gift).record
     payload = RecordPayload(log, 1, current.key, Stamp(WALL_MS_MAX, COUNTER_MAX), future, current.body)
-    eve.core.writes.forward([sign_record(group.group, eve.core.identity.secret, payload)], [anna.node])
+    eve.core.shared.writes.forward([sign_record(group.group, eve.core.identity.secret, payload)], [anna.node])
     converge(group)
     group.transfer(gift, eve, anna)
     set_domains(group, anna, gift, DOMAIN)
@@ -550,7 +550,7 @@ def test_an_old_offer_cannot_be_accepted(group: SimGroup, ending: str) -> None:
     administrator, anna, eve, _ = group.hosts
     shop = create(group, anna, "shop").service
     code = offer(group, shop, anna, eve)
-    acceptance = eve.core.catalog_editor.accept_transfer(shop, code, get_member(group, eve))
+    acceptance = eve.core.services.editor.accept_transfer(shop, code, get_member(group, eve))
     if ending == "withdrawn":
         group.call(anna, TransferService(shop, get_member(group, anna)))
     elif ending == "taken over":
@@ -625,7 +625,7 @@ def forge_update(group: SimGroup, host: SimHost, service: ServiceId) -> None:
     log = LogName(host.node, LogId(b"\xff" * 16), TOPIC_CATALOG)
     payload = RecordPayload(log, 1, current.key, Stamp(WALL_MS_MAX, COUNTER_MAX), (), update)
     record = sign_record(group.group, host.core.identity.secret, payload)
-    host.core.writes.forward([record], [other.node for other in group.hosts if other is not host])
+    host.core.shared.writes.forward([record], [other.node for other in group.hosts if other is not host])
     converge(group)
 
 
@@ -666,7 +666,7 @@ def test_half_an_acceptance_gets_no_other_program_confirmed(group: SimGroup, shi
     group.call(anna, AcceptTransfer(gift, code))
     forge_outcome(eve, gift, "passed")
     group.run(1.0)
-    eve.core.writes.forward([anna.core.catalog.entry(gift).records.transfer], [administrator.node])
+    eve.core.shared.writes.forward([anna.core.catalog.entry(gift).records.transfer], [administrator.node])
     group.run(12.0)
     group.heal()
     converge(group)
@@ -702,7 +702,7 @@ def test_half_an_acceptance_runs_no_hidden_program(group: SimGroup, hidden_in: s
         log = LogName(eve.node, LogId(b"\xff" * 16), TOPIC_CATALOG)
         payload = RecordPayload(log, 1, original.key, Stamp(0), (), hidden)
         record = sign_record(group.group, eve.core.identity.secret, payload)
-        eve.core.writes.forward([record], [anna.node, victim.node])
+        eve.core.shared.writes.forward([record], [anna.node, victim.node])
     elif hidden_in != "nothing":
         forge_update(group, eve, gift)
         forge(eve, "spec", gift, eve.core.catalog.entry(gift).record.body)  # This ends the conflict.
@@ -719,7 +719,7 @@ def test_half_an_acceptance_runs_no_hidden_program(group: SimGroup, hidden_in: s
     else:
         forge_outcome(eve, gift, "failed" if hidden_in == "fallback" else "passed")
     transfer = anna.core.catalog.entry(gift).records.transfer
-    eve.core.writes.forward([transfer], [victim.node])
+    eve.core.shared.writes.forward([transfer], [victim.node])
     group.run(1.0)
 
     half = victim.core.catalog.service(gift)

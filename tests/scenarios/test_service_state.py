@@ -54,7 +54,7 @@ class WatchedService:
             repeat()
             self.group.run(STEP_S)
             for host in self.group.get_up_hosts():
-                spans = host.core.dispatcher.list_observations(self.service)
+                spans = host.core.services.dispatcher.list_observations(self.service)
                 self.incidents |= {span.description: None for span in spans if span.state == "down"}
             self.states.append(read_state(self.viewer, self.service))
             if phases[-1:] != [self.states[-1].phase]:
@@ -68,8 +68,8 @@ class WatchedService:
 
 def read_state(viewer: SimHost, service: bytes) -> ServiceState:
     now = viewer.clock.now()
-    viewer.core.user.watch(service, now)
-    return viewer.core.user.get_state(viewer.core.catalog.service(service), now, ask=True)
+    viewer.core.services.user.watch(service, now)
+    return viewer.core.services.user.get_state(viewer.core.catalog.service(service), now, ask=True)
 
 
 both_kinds = pytest.mark.parametrize("is_stateful", [False, True])

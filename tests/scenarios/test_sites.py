@@ -261,7 +261,9 @@ def test_replicas_objects_and_secondaries_spread_over_sites(election: ElectionKi
         stored = master.core.context.repositories_for(group.make_specification(name, master).object)[:3]
         for hosts in (group.get_serving_hosts(service), map(group.get_host, stored)):
             assert sorted(host.contribution.site for host in hosts) == ["a", "b", "c"]
-        secondaries = map(group.get_host, master.core.dispatcher._masterships.mine[service].secondaries)
+        secondaries = map(
+            group.get_host, master.core.services.dispatcher._masterships.mine[service].secondaries
+        )
         assert any(host.contribution.site != master.contribution.site for host in secondaries)
 
 

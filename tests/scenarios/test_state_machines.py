@@ -45,11 +45,11 @@ BY_NAME = {machine.what: machine for machine in find_state_machines()}
 
 
 def _replicas(core: Core) -> States:
-    return {own.id: own.stage.value for own in core.executor._lifecycle.table.all()}
+    return {own.id: own.stage.value for own in core.services.executor._lifecycle.table.all()}
 
 
 def _floors(core: Core) -> States:
-    floors = core.executor._orders.floors
+    floors = core.services.executor._orders.floors
     return {
         service: "obeyed" if floors.durable_ballot(service) == floors.promised(service) else "pledged"
         for service in floors.services()
@@ -57,11 +57,14 @@ def _floors(core: Core) -> States:
 
 
 def _masterships(core: Core) -> States:
-    return {mastership.service: mastership.phase.value for mastership in core.dispatcher._masterships.all()}
+    return {
+        mastership.service: mastership.phase.value
+        for mastership in core.services.dispatcher._masterships.all()
+    }
 
 
 def _offers(core: Core) -> States:
-    mine = core.dispatcher._masterships.mine
+    mine = core.services.dispatcher._masterships.mine
     return {(service, node): "pending" for service, mastership in mine.items() for node in mastership.offers}
 
 
@@ -71,7 +74,7 @@ def _presence(core: Core) -> States:
 
 
 def _sessions(core: Core) -> States:
-    sessions = core.sessions._sessions
+    sessions = core.shared.sessions._sessions
     return {
         peer: "opening" if session.initiated and not session.round else "pulling"
         for peer, session in sessions.items()
@@ -79,23 +82,23 @@ def _sessions(core: Core) -> States:
 
 
 def _keeping(core: Core) -> States:
-    keeping = core.repository.receiver
+    keeping = core.objects.repository.receiver
     held = dict.fromkeys(keeping._local_objects.object_ids(), "held")
     fetching = dict.fromkeys((fetch.object for fetch in keeping._fetching.values()), "fetching")
     return held | dict.fromkeys(keeping._queue, "waiting") | fetching
 
 
 def _placings(core: Core) -> States:
-    return dict.fromkeys(core.repository._placer._open, "asked")
+    return dict.fromkeys(core.objects.repository._placer._open, "asked")
 
 
 def _questions(core: Core) -> States:
-    replicas = core.executor._lifecycle.table.all()
+    replicas = core.services.executor._lifecycle.table.all()
     return {own.id: "asked" for own in replicas if own.keys_requested_s is not None and not own.is_stopping}
 
 
 def _volume_roles(core: Core) -> States:
-    controllers = core.volumes.controllers
+    controllers = core.services.volumes.controllers
     return {service: format_role(type(controller.role)) for service, controller in controllers.items()}
 
 

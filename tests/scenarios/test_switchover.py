@@ -73,7 +73,9 @@ class MovingWiki(SimulatedWiki):
         self.expect_write_within(40.0)
         self.group.run(15.0)
         (host,) = self.confirming_nodes(15.0)
-        assert [host for host in self.group.get_up_hosts() if host.core.executor.replicas()] == [host]
+        assert [host for host in self.group.get_up_hosts() if host.core.services.executor.replicas()] == [
+            host
+        ]
         assert set(self.clients.confirmed_notes) <= set(self.primary_notes)
         return host
 
@@ -134,7 +136,7 @@ def test_interrupted_move_leaves_the_service_up_and_free(
 ) -> None:
     wiki = MovingWiki("consistent", election)
     moments = {
-        "offered": wiki.target.core.executor.replicas,
+        "offered": wiki.target.core.services.executor.replicas,
         "stopped": wiki.has_stopped,
         "launched": lambda: wiki.target.environment.get_replicas(wiki.service),
     }
@@ -161,7 +163,7 @@ def test_move_outlasts_its_master(election: ElectionKind) -> None:
     group.run(5.0)
 
     def kill_master() -> None:
-        if target.core.executor.replicas() and master.is_up:
+        if target.core.services.executor.replicas() and master.is_up:
             master.power_off()
 
     assert move(group, service, target, kill_master, requester).state == "done"
@@ -173,7 +175,7 @@ def test_abandoned_move_ends_without_a_pause(election: ElectionKind) -> None:
     wiki.apply(acts.LoseDeltas(at_s=0, node=wiki.target.name))
     wiki.group.run(10.0)
     launches = wiki.source.environment.launches
-    wiki.move(wiki.target, wiki.target.core.executor.replicas)
+    wiki.move(wiki.target, wiki.target.core.services.executor.replicas)
     assert "already moving" in wiki.move(wiki.group[0]).reason
     assert wiki.expect_to_stay() is wiki.source and wiki.source.environment.launches == launches
 
@@ -214,7 +216,7 @@ def test_only_those_who_may_change_a_service_move_it() -> None:
         source, stranger.node, SwitchoverOrder(service, Ballot(1, 0, 0, stranger.node), stranger.node)
     )
     group.run(5.0)
-    assert not source.core.executor.is_moving_to(service, stranger.node, source.clock.now())
+    assert not source.core.services.executor.is_moving_to(service, stranger.node, source.clock.now())
     assert group.get_serving_hosts(service) == [source]
 
 

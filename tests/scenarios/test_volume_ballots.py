@@ -48,7 +48,7 @@ class BallotAttack:
         return TERM_HONEST_MAX + host.clock.now().wall_ms
 
     def get_promised_term(self, host: SimHost) -> int:
-        return host.core.volumes.controllers[self.wiki.service].voter.state.promised.term
+        return host.core.services.volumes.controllers[self.wiki.service].voter.state.promised.term
 
     def remove_attacker(self) -> None:
         self.group.run(1.0)

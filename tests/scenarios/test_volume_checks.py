@@ -38,7 +38,9 @@ def expect_no_loss(wiki: SimulatedWiki) -> None:
     """Let all checks end, and assert that the app has every acknowledged write."""
 
     def are_checked() -> bool:
-        return all(host.core.volumes.controllers[wiki.service].voter.surveyed for host in wiki.group.hosts)
+        return all(
+            host.core.services.volumes.controllers[wiki.service].voter.surveyed for host in wiki.group.hosts
+        )
 
     wiki.group.run_until(are_checked, 2 * CHECK_S, "all checks have ended")
     wiki.recover_without_loss()

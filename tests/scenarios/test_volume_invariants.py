@@ -37,7 +37,7 @@ both_modes = pytest.mark.parametrize("consistency", ["consistent", "available"])
 
 def deliver(host: SimHost, peer: NodeId, message: VolumeProtocolMessage) -> None:
     """Hand a message to the host's core. Its effects are performed with those of the next step."""
-    host.core.volumes.on_protocol_message(peer, message, host.clock.now())
+    host.core.services.volumes.on_protocol_message(peer, message, host.clock.now())
 
 
 @pytest.mark.standard
@@ -74,7 +74,7 @@ def test_service_leaves_a_halted_volume_replica_for_good(
     wiki.group.run(halted.core.context.config.volumes.disk_failure_backoff_s + 10.0)
     wiki.expect_write_within(10.0)
     assert wiki.primary is not halted
-    assert halted.core.volumes.controllers[wiki.service].voter.fenced
+    assert halted.core.services.volumes.controllers[wiki.service].voter.fenced
     findings = wiki.status(wiki.primary).findings
     assert [finding.node for finding in findings if finding.code == "volume_halted"] == [halted.name]
 
@@ -115,7 +115,7 @@ def test_hostile_messages_violate_no_invariant(
     monkeypatch.setattr(wiki.clients, "_raise_violation", lambda *_: None)
     rng = random.Random(seed)
     hosts = list(wiki.group.hosts)
-    controllers = {host: host.core.volumes.controllers[wiki.service] for host in hosts}
+    controllers = {host: host.core.services.volumes.controllers[wiki.service] for host in hosts}
     for _ in range(200):
         victim, peer = rng.sample(hosts, 2)
         controller = controllers[victim]

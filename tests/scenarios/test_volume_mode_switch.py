@@ -39,7 +39,7 @@ class GrowingGroup:
         return status
 
     def configuration(self, host: SimHost) -> VolumeConfiguration:
-        configuration = host.core.volumes.controllers[self.service].voter.state.configuration
+        configuration = host.core.services.volumes.controllers[self.service].voter.state.configuration
         assert configuration is not None
         return configuration
 

@@ -384,7 +384,7 @@ def test_inactive_services_volume_is_repaired_and_deleted_on_removal() -> None:
     group.remove_service(wiki.service, group[0])
     group.run(3.0)
     assert not wiki.describe_disks()
-    assert not any(host.core.volumes.controllers for host in group.hosts)
+    assert not any(host.core.services.volumes.controllers for host in group.hosts)
 
 
 def test_no_replica_starts_during_a_restore() -> None:

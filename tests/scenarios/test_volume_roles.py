@@ -47,7 +47,7 @@ class RoleRecorder(HostObserver):
         self._record(host)
 
     def _record(self, host: SimHost) -> None:
-        role = type(host.core.volumes.controllers[self.wiki.service].role)
+        role = type(host.core.services.volumes.controllers[self.wiki.service].role)
         if self.roles[host][-1:] != [role]:
             self.roles[host].append(role)
 
@@ -140,7 +140,7 @@ def test_suspension_survives_a_canceled_shutdown() -> None:
 
 def test_transition_that_the_table_lacks_is_refused() -> None:
     wiki = SimulatedWiki("consistent")
-    controller = wiki.primary.core.volumes.controllers[wiki.service]
+    controller = wiki.primary.core.services.volumes.controllers[wiki.service]
     with pytest.raises(InvariantViolationError, match=r"VOLUME_WITHDRAWN .* from Serving to Retired"):
         controller._change_role(RoleTrigger.VOLUME_WITHDRAWN, Retired())
     with pytest.raises(InvariantViolationError, match=r"HANDOVER_FINISHED .* from Serving to Standby"):

@@ -2,8 +2,8 @@
 
 The real runtime and the simulator call only `start` and `step`. Events go to the methods that declare them
 with `@handles` (`contract/dispatch.py`). If several subsystems handle one event, they run in the order of
-`Core.subsystems`: membership, presence, services, objects, and then messaging. An effect's outcome goes to
-the callback that was registered with its id (`Outbox.take_callback`).
+`Core.list_subsystems`. An effect's outcome goes to the callback that was registered with its id
+(`Outbox.take_callback`). `core/subsystems.py` constructs the groups of subsystems.
 
 Only handshake messages are accepted from peers that have not been admitted. Requests that write records wait
 until the node has synced with a peer after its start, because its disk may have been restored from an old
@@ -16,23 +16,15 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from functools import partial
 from random import Random
 from typing import Any
 
 import msgspec
 from msgspec.structs import astuple, replace
 
-from colla.core.alerts import dismissals, notification_log, problems, set_aside
-from colla.core.alerts.conditions import ConditionEvaluator
-from colla.core.alerts.dismissals import DismissalRegistry
-from colla.core.alerts.notifier import AlertNotifier
-from colla.core.alerts.problems import ProblemRegistry
-from colla.core.alerts.set_aside import SetAsideRegistry
-from colla.core.alerts.subscriptions import SubscriptionRegistry, register_alerts
 from colla.core.contract.codec import NO_PROOF, LivenessProof, MessageCodec, PeerMessage, Timer
 from colla.core.contract.config import CoreConfig
-from colla.core.contract.context import Context, LocalNodeState
+from colla.core.contract.context import LocalNodeState
 from colla.core.contract.dispatch import SINGLE_HANDLER_TYPES, build_dispatch_table, handles
 from colla.core.contract.effects import (
     DialPeer,
@@ -67,65 +59,30 @@ from colla.core.contract.events import (
     WriteRequest,
 )
 from colla.core.contract.outbox import Outbox
-from colla.core.contract.time import Instant, IterationSchedule
+from colla.core.contract.time import Instant
 from colla.core.contract.views import NodeIdentity
-from colla.core.domains.registry import DomainRegistry, register_domains
-from colla.core.members.access_tokens import AccessTokens, register_access_tokens
-from colla.core.members.admission import ADMISSION_MESSAGES, AdmissionController
-from colla.core.members.facts import BODY_TYPES as MEMBERSHIP_BODY_TYPES
-from colla.core.members.facts import validate_membership_record
-from colla.core.members.join_tokens import list_contacts
-from colla.core.members.membership import Membership, MembershipAdmin, NewMemberTracker
-from colla.core.members.new_nodes import NewNodeTracker
-from colla.core.members.public_relays import PublicRelayRegistry, register_public_relays
-from colla.core.members.python_changes import list_dependent_services
-from colla.core.members.recovery_uses import RecoveryUseTracker
-from colla.core.members.releases import ReleaseRegistry, register_releases
-from colla.core.members.requests import MemberRequests
-from colla.core.messaging.group_events import GroupEvents, register_events
-from colla.core.messaging.mailbox import Mailbox, register_messages
-from colla.core.objects.copies import CopyCounter, CopyPlacer, LocalObjects, ObjectGarbageCollector
-from colla.core.objects.names import ObjectNames, register_names
-from colla.core.objects.repository import DiskShares, ObjectReferences, RepositoryAgent
-from colla.core.objects.requests import ObjectRequests
-from colla.core.objects.service_objects import ServiceObjects
-from colla.core.presence.anomalies import ClockSkewDetector
-from colla.core.presence.failure_detector import HolePunchCoordinator
+from colla.core.domains.registry import DomainRegistry
+from colla.core.members.admission import ADMISSION_MESSAGES
+from colla.core.messaging.group_events import GroupEvents
+from colla.core.messaging.mailbox import Mailbox
+from colla.core.objects.copies import LocalObjects
 from colla.core.presence.flush_meter import FlushMeter
-from colla.core.presence.last_seen import GroupAgent
-from colla.core.presence.messages import PresenceUpdate
-from colla.core.presence.presence import Presence
-from colla.core.presence.upgrade_lock import UpgradeLock
-from colla.core.records.anti_entropy import AntiEntropyScheduler, AntiEntropySessions
-from colla.core.records.gossip import Multicast, RecordsPush, RecordWriter
-from colla.core.records.record_set import AuthorLimits, RecordSet
-from colla.core.records.topic import RecordQuota, subjects_quota
-from colla.core.services.authorship import VersionSigner
-from colla.core.services.ballots import ServiceReactivator
-from colla.core.services.catalog import ServiceCatalog
-from colla.core.services.catalog_editor import CatalogEditor
-from colla.core.services.catalog_records import register_catalog
-from colla.core.services.confirmations import ConfirmationWriter
-from colla.core.services.default_size import DefaultSizeWatch
-from colla.core.services.discovery import UserAgent
-from colla.core.services.dispatcher import Dispatcher
-from colla.core.services.executor import Executor
-from colla.core.services.job_runs import JobRunRegistry, register_job_runs
-from colla.core.services.manual_snapshots import ManualSnapshotRegistry, register_manual_snapshots
 from colla.core.services.messages import REQUIRED_SENDER_AGENT
-from colla.core.services.ownership_watch import OwnershipWatch
-from colla.core.services.release_phase import ReleasePhaseCoordinator
-from colla.core.services.requests import ServiceRequests
-from colla.core.services.secrets import KeyDistributor, SecretKeyring
-from colla.core.services.switchover import MoveRequester
-from colla.core.services.variable_keys import VariableKeyFetcher
+from colla.core.subsystems import (
+    AlertSubsystems,
+    FindingSubsystems,
+    MemberSubsystems,
+    ObjectSubsystems,
+    ServiceSubsystems,
+    SharedSubsystems,
+)
 from colla.core.volumes.controller import VolumeSubsystem
-from colla.core.volumes.status import VolumeStatusCollector
-from colla.model.contribution import AgentKind, Contribution
+from colla.late_binding import LateBound
+from colla.model.contribution import Contribution
 from colla.model.errors import CollaError, InvariantViolationError, disk_full_error
 from colla.model.ids import MemberId, NodeId, ObjectId
 from colla.model.node_platform import UNKNOWN_PLATFORM, NodePlatform
-from colla.model.record import TOPIC_CATALOG, TOPIC_MEMBERSHIP
+from colla.model.record import TOPIC_CATALOG
 from colla.model.runtimes import InstalledRuntimes
 from colla.model.service import Service
 
@@ -195,6 +152,9 @@ class Core:
     ) -> None:
         """Build the subsystems and restore their state from `durable`.
 
+        Of the paper's agents, `members` is the group administration and presence agent, `objects` is the
+        repository agent, and `services` holds the user, task dispatcher and executor agents.
+
         Args:
             held: The objects on this node's disk, with their sizes in bytes.
             previous_start_number: The start number of this process's previous core, which may not have
@@ -210,262 +170,89 @@ class Core:
         )
         self.outbox = Outbox(start_number, disk_full=disk_full)
         self.outbox.persist(StoreLocalEntry(START_ENTRY, start_number.to_bytes(4)))
-        self._build_replicated_state(rng, durable, version)
-        self.context: Context = Context(
-            identity,
-            config,
-            rng,
-            self.outbox,
-            durable,
-            self.membership,
-            self.presence,
-            self.record_set,
-            self.catalog,
-            self.own,
-            self.presence,
-            self.admission.find_peer_protocol,
-        )
+
+        self.shared = SharedSubsystems(identity, config, rng, self.outbox, durable, self.own, version)
+        # Nearly every reader of the core needs these five, so they have short names.
+        self.context = self.shared.context
+        self.record_set = self.shared.record_set
+        self.membership = self.shared.membership
+        self.catalog = self.shared.catalog
+        self.presence = self.shared.presence
+
+        # Objects and volumes share the contributed disk space, so each must know what the other uses.
+        volumes: LateBound[VolumeSubsystem] = LateBound("the volume subsystem")
+        holdings = LocalObjects(held, partial_objects, volume_bytes=lambda: volumes.get().disk_bytes())
+        self.members = MemberSubsystems(self.shared)
+        self.objects = ObjectSubsystems(self.shared, self.members, holdings)
+        self.findings = FindingSubsystems(self.shared)
+        self.services = ServiceSubsystems(self.shared, self.objects, self.findings)
+        volumes.bind(self.services.volumes)
+        self.domains = DomainRegistry(self.context, self.catalog, self.shared.writes)
+        self.alerts = AlertSubsystems(self.shared, self.members, self.findings, self.services, self.domains)
+        self.mailbox = Mailbox(self.context, self.record_set, self.shared.writes)
+        self.group_events = GroupEvents(self.context, self.record_set, self.shared.writes)
         self._flush_meter = FlushMeter(self.context)
-        self._build_agents(
-            LocalObjects(held, partial_objects, volume_bytes=lambda: self.volumes.disk_bytes())
-        )
-        self._handlers = build_dispatch_table(self.subsystems)
+
+        self._handlers = build_dispatch_table(self.list_subsystems())
         messages = [kind for kind in self._handlers if issubclass(kind, PeerMessage)]
         self.codec = MessageCodec(messages, config.frame_bytes_max)
 
-    def _build_replicated_state(self, rng: Random, durable: DurableState, version: str) -> None:
-        """Build the subsystems for the group's shared state: records, membership, catalog and presence."""
-        identity = self.identity
-        config = self.config
-        outbox = self.outbox
-        self.record_set = record_set = register_topics(
-            RecordSet(identity, config.records, rng, outbox, durable), config
-        )
-        self.membership = Membership(
-            identity.group, record_set, record_set.quarantine, config.records.protocol_version
-        )
-        per_member_max = config.membership.nodes_per_member_max
-        record_set.limit_authors(
-            AuthorLimits(
-                lambda author: self.membership.is_within_node_limit(author, per_member_max),
-                self.membership.nodes_sharing_quota,
-                config.quotas.member_bytes,
-            )
-        )
-        self.catalog = ServiceCatalog(
-            record_set,
-            self.membership,
-            record_set.quarantine,
-            lambda needed: self.context.is_protocol_unused(needed),
-        )
-        self.names = ObjectNames(record_set, self.membership, self.catalog, record_set.quarantine)
-        self.signer = VersionSigner(self.identity, self.membership)
-        self.catalog_editor = CatalogEditor(
-            self.catalog, self.membership, self.names.current_frontiers, self.signer
-        )
-        self.sessions = AntiEntropySessions(identity, config.records, rng, outbox, record_set)
-        # A forwarding node can forge the origin, so multicast may carry only self-authenticating messages.
-        carried = MessageCodec((RecordsPush, PresenceUpdate), config.frame_bytes_max)
-        self.multicast = Multicast(identity, config.records, rng, outbox, carried)
-        self.writes = RecordWriter(
-            identity,
-            config.records,
-            outbox,
-            record_set,
-            self.multicast,
-            lambda: self.context.online_peers(),
-            lambda node: self.context.disk_full(node),
-        )
-        self.administering = MembershipAdmin(identity.node, self.membership, record_set.log_positions)
-        self.admission = AdmissionController(
-            identity,
-            config.membership,
-            outbox,
-            self.membership,
-            self.administering,
-            record_set,
-            self.writes,
-            lambda: self.own.contribution.has_agent(AgentKind.GROUP) and not self.own.disk_full,
-            lambda: list_contacts(identity.node, self.membership, self.presence),
-            config.records.protocol_version,
-        )
-        self.presence = Presence(
-            identity,
-            config.presence,
-            rng,
-            outbox,
-            self.membership,
-            partial(self.multicast.send, unbarriered=True),
-            self.own,
-            durable.local_entries,
-            version,
-            IterationSchedule(config.iterations, config.iterations.presence_at_s, rng),
-            config.records.protocol_version,
-        )
-        self.introductions = HolePunchCoordinator(
-            identity.node, config.presence, outbox, self.membership, self.presence, self.admission
-        )
-
-    def _build_agents(self, holdings: LocalObjects) -> None:
-        """Build the subsystems that do work for the group and for this node's member."""
-        context = self.context
-        config = self.config
-        outbox = self.outbox
-        writes = self.writes
-        self.releases = ReleaseRegistry(context, writes)
-        self.upgrade_lock = UpgradeLock(context, list_dependent_services)
-        released = self.releases.list_objects
-        references = ObjectReferences(self.record_set, self.membership, self.catalog, self.names, released)
-        self.holdings = holdings
-        shares = self.shares = DiskShares(context, references, holdings)
-        placing = CopyPlacer(config.copies, outbox, context.can_reach, context.node_name)
-        counting = CopyCounter(context.me, config.copies, outbox, holdings, context.repositories_for)
-        upkeep = ObjectGarbageCollector(config.copies, outbox, holdings)
-        self.meetings = meetings = AntiEntropyScheduler(context, self.record_set, self.sessions, writes)
-        serving = self._build_service_subsystems(holdings, shares)
-        self.repository = RepositoryAgent(context, references, holdings, placing, counting, upkeep, shares)
-        self.programs = ServiceObjects(context, self.record_set, self.names, writes)
-        self.objects = ObjectRequests(
-            context, holdings, self.names, placing, counting, writes, shares, self.programs
-        )
-        self.group = GroupAgent(context)
-        self.clocks = ClockSkewDetector(context)
-        self._build_administration()
-        self.domains = DomainRegistry(context, self.catalog, writes)
-        self.confirmations = ConfirmationWriter(context, self.record_set, self.catalog, writes)
-        self.mailbox = Mailbox(context, self.record_set, writes)
-        self.group_events = GroupEvents(context, self.record_set, writes)
-        # This is the dispatch order. The core comes last: it announces a shutdown and runs deferred requests.
-        self.subsystems: tuple[object, ...] = (
-            holdings,
-            self.membership,
-            *self._build_arrival_trackers(),
-            self.admission,
-            self.presence,
-            self.introductions,
-            self.multicast,
-            self.sessions,
-            meetings,
-            writes,
-            self.catalog,
-            self.confirmations,
-            self.administration,
-            self.access_tokens,
-            self.releases,
-            self.public_relays,
-            self.upgrade_lock,
+    def list_subsystems(self) -> tuple[object, ...]:
+        """Return all subsystems that handle events, in the order of dispatch."""
+        return (
+            self.objects.holdings,
+            self.shared.membership,
+            self.members.new_members,
+            self.members.new_nodes,
+            self.members.recovery_uses,
+            self.shared.admission,
+            self.shared.presence,
+            self.members.hole_punching,
+            self.shared.multicast,
+            self.shared.sessions,
+            self.shared.anti_entropy,
+            self.shared.writes,
+            self.shared.catalog,
+            self.services.confirmations,
+            self.members.requests,
+            self.members.access_tokens,
+            self.members.releases,
+            self.members.public_relays,
+            self.members.upgrade_lock,
             self.domains,
-            self.names,
-            self.programs,
-            placing,
-            counting,
-            *serving,
-            shares,
-            self.repository,
-            self.repository.receiver,
-            self.group,
-            self.clocks,
-            self.objects,
+            self.objects.names,
+            self.objects.programs,
+            self.objects.placer,
+            self.objects.counter,
+            self.services.requests,
+            self.services.variable_keys,
+            self.services.reactivator,
+            self.services.user,
+            self.services.executor,
+            self.services.volumes,
+            self.services.volume_status,
+            self.services.dispatcher,
+            self.services.moves,
+            self.services.key_distributor,
+            self.services.release_phases,
+            self.services.jobs,
+            self.services.manual_snapshots,
+            self.services.default_size,
+            self.objects.shares,
+            self.objects.repository,
+            self.objects.repository.receiver,
+            self.members.group_agent,
+            self.members.clocks,
+            self.objects.requests,
             self.mailbox,
             self.group_events,
-            *self._build_alert_subsystems(),
-            self,
-        )
-
-    def _build_administration(self) -> None:
-        """Build the subsystems through which members change the group."""
-        context = self.context
-        writes = self.writes
-        self.administration = MemberRequests(
-            context,
-            self.membership,
-            self.admission,
-            self.administering,
-            self.record_set,
-            writes,
-            self.presence,
-        )
-        self.access_tokens = AccessTokens(context, self.membership, writes)
-        self.public_relays = PublicRelayRegistry(context, writes)
-
-    def _build_arrival_trackers(self) -> tuple[object, ...]:
-        """Build the subsystems that track new members and nodes, and return them in dispatch order."""
-        self.newcomers = NewMemberTracker(self.context, self.membership, self.record_set)
-        self.new_nodes = NewNodeTracker(self.context, self.membership)
-        self.recovery_uses = RecoveryUseTracker(self.context, self.membership)
-        return self.newcomers, self.new_nodes, self.recovery_uses
-
-    def _build_alert_subsystems(self) -> tuple[object, ...]:
-        """Build the subsystems that send alerts, and return them in dispatch order."""
-        self.subscriptions = SubscriptionRegistry(self.context, self.writes)
-        self.problems = ProblemRegistry(self.context, self.writes)
-        self.ownership = OwnershipWatch(self.context, self.catalog)
-        conditions = ConditionEvaluator(
-            self.context,
-            self.user,
-            self.problems,
-            self.domains,
-            self.ownership,
-            self.access_tokens,
-            self.set_aside,
-            self.releases,
-        )
-        self.alerts = AlertNotifier(
-            self.context, self.subscriptions, conditions, self.dismissals, self.writes
-        )
-        return self.ownership, self.subscriptions, self.problems, self.dismissals, conditions, self.alerts
-
-    def _build_service_subsystems(self, holdings: LocalObjects, shares: DiskShares) -> tuple[object, ...]:
-        """Build the subsystems that manage services, and return them in dispatch order."""
-        context = self.context
-        self.keyring = SecretKeyring(context)
-        self.volume_status = VolumeStatusCollector(context)
-        self.user = UserAgent(context, self.volume_status)
-        self.executor = Executor(
-            context,
-            shares,
-            self.keyring,
-            lambda: self.volumes,
-            lambda changes, now: self.release_phases.on_replicas_changed(changes, now),
-        )
-        self.dispatcher = Dispatcher(context, self.volume_status)
-        masters = (self.dispatcher.master_of, self.executor.master_of)
-        key_distributor = KeyDistributor(context, self.keyring, masters, self.user.look_for_master)
-        self.dismissals = DismissalRegistry(context, self.membership, self.writes)
-        self.set_aside = SetAsideRegistry(context, self.writes, self.dismissals)
-        self.volumes: VolumeSubsystem = VolumeSubsystem(
-            context,
-            self.executor,
-            holdings.count_bytes_besides_volumes,
-            key_distributor.send_to_standby,
-            self.set_aside.publish,
-        )
-        self.moves = MoveRequester(context, self.catalog, self.user, self.executor, self.volumes)
-        self.jobs = JobRunRegistry(context, self.catalog, self.writes, self.sessions)
-        self.manual_snapshots = ManualSnapshotRegistry(context, self.catalog, self.writes)
-        self.release_phases: ReleasePhaseCoordinator = ReleasePhaseCoordinator(
-            context,
-            self.writes,
-            self.keyring,
-            self.dispatcher.rank_release_nodes,
-            self.executor.check_release_command,
-            self.executor.get_replica,
-        )
-        return (
-            ServiceRequests(context, self.catalog_editor, self.writes, self.keyring, self.volumes),
-            VariableKeyFetcher(context, self.keyring),
-            ServiceReactivator(context, self.catalog_editor, self.writes),
-            self.user,
-            self.executor,
-            self.volumes,
-            self.volume_status,
-            self.dispatcher,
-            self.moves,
-            key_distributor,
-            self.release_phases,
-            self.jobs,
-            self.manual_snapshots,
-            DefaultSizeWatch(context, self.writes),
+            self.findings.ownership,
+            self.alerts.subscriptions,
+            self.findings.problems,
+            self.findings.dismissals,
+            self.alerts.conditions,
+            self.alerts.notifier,
+            self,  # The core comes last, because it announces a shutdown and runs deferred requests.
         )
 
     # State that the runtime and the API read.
@@ -509,23 +296,25 @@ class Core:
             out.
         """
         self.own.role = self.membership.role_of(self.identity.node)
-        self.newcomers.refresh(now)
+        self.members.new_members.refresh(now)
         self.catalog.start(now)
-        self.meetings.start(now)
-        self.own.stable = self.group.uptime.begin(now, is_usually_on=self.own.configured.is_usually_on)
+        self.shared.anti_entropy.start(now)
+        self.own.stable = self.members.group_agent.uptime.begin(
+            now, is_usually_on=self.own.configured.is_usually_on
+        )
         self._dispatch_internal(self.presence.start(now), now)
-        self.executor.start(now)
-        self.volumes.start(now)
-        self.dispatcher.start(now)
-        self.moves.start(now)
-        self.release_phases.start(now)
-        self.jobs.start(now)
-        self.repository.schedule_check(now)
-        self.group.start(now)
-        self.confirmations.review(now)
+        self.services.executor.start(now)
+        self.services.volumes.start(now)
+        self.services.dispatcher.start(now)
+        self.services.moves.start(now)
+        self.services.release_phases.start(now)
+        self.services.jobs.start(now)
+        self.objects.repository.schedule_check(now)
+        self.members.group_agent.start(now)
+        self.services.confirmations.review(now)
         self.mailbox.start(now)
         self.group_events.start(now)
-        self.alerts.start(now)
+        self.alerts.notifier.start(now)
         return self._finish(now)
 
     def step(self, event: CoreEvent, now: Instant) -> list[Effect]:
@@ -550,7 +339,7 @@ class Core:
             case MessageReceived(peer=peer, message=message, proof=proof):
                 self._message(peer, message, proof, now)
             case TimerDue(timer=timer, late_s=late_s):
-                self.jobs.on_timer_fired(late_s, now)
+                self.services.jobs.on_timer_fired(late_s, now)
                 self._dispatch(type(timer), timer, late_s, now)
             case RequestReceived(id=request_id, request=request):
                 self._request(request_id, request, now)
@@ -603,8 +392,8 @@ class Core:
     def _is_pointless_dial(self, effect: Effect, now: Instant) -> bool:
         """Return whether the effect would open a link that the peer rejects. A message opens one too."""
         if isinstance(effect, DialPeer):
-            return not self.admission.may_contact(effect.node, now)
-        if isinstance(effect, SendToPeer) and not self.admission.may_contact(effect.to, now):
+            return not self.shared.admission.may_contact(effect.node, now)
+        if isinstance(effect, SendToPeer) and not self.shared.admission.may_contact(effect.to, now):
             # A rejection is sent on a link that the handshake has already forgotten.
             return not isinstance(effect.message, ADMISSION_MESSAGES)
         return False
@@ -624,7 +413,7 @@ class Core:
 
     def _message(self, peer: NodeId, message: PeerMessage, proof: LivenessProof, now: Instant) -> None:
         if not isinstance(message, ADMISSION_MESSAGES):
-            if not self.admission.is_accepted(peer):
+            if not self.shared.admission.is_accepted(peer):
                 return
             if peer != self.identity.node:
                 # Any message from a peer shows that the peer is alive.
@@ -709,9 +498,9 @@ class Core:
         """Apply the owner's new contribution, without involving any other node."""
         self.own.configured = request.contribution
         if request.restarts_uptime:
-            self.group.restart_uptime(now)
+            self.members.group_agent.restart_uptime(now)
         self._dispatch(ContributionChanged, now)
-        left = self.executor.count_leaving_replicas()
+        left = self.services.executor.count_leaving_replicas()
         self.outbox.put(Respond(request_id, ContributionApplied(request.contribution, left)))
 
     @handles(MembershipChanged)
@@ -766,43 +555,3 @@ class StepTrace:
             lines.append(f"{at_s:.3f} {event!r}")
             lines.extend(f"      -> {effect!r}" for effect in effects)
         return "\n".join(lines)
-
-
-def register_topics(record_set: RecordSet, config: CoreConfig) -> RecordSet:
-    """Register every category (topic) of the group's replicated records, with its validation and quota.
-
-    Nodes synchronize topics in the order of registration, so the lists of members and services arrive first.
-
-    Returns:
-        `record_set`, the node's store of those records.
-    """
-    quotas = config.quotas
-    membership = RecordQuota(numbers_max=quotas.membership_records, earliest_logs=True)
-    record_set.register(
-        TOPIC_MEMBERSHIP, validate_membership_record, quota=membership, body_types=MEMBERSHIP_BODY_TYPES
-    )
-    register_catalog(record_set, subjects_quota(quotas, quotas.services))
-    register_access_tokens(record_set, quotas)
-    register_domains(record_set, quotas)
-    register_names(
-        record_set,
-        subjects_quota(quotas, quotas.names),
-        subjects_quota(quotas, quotas.names + quotas.service_keys),
-    )
-    register_messages(record_set, config.messaging, quotas)
-    register_events(record_set, config.group_events, quotas)
-    register_releases(record_set)
-    register_public_relays(record_set)
-    register_alerts(
-        record_set,
-        {
-            notification_log.KIND_LOG: notification_log.NotificationLogBody,
-            problems.KIND_PROBLEM: problems.ProblemBody,
-            problems.KIND_BACKUP_DEADLINE: problems.BackupDeadlineBody,
-            set_aside.KIND_SET_ASIDE: set_aside.SetAsideBody,
-            dismissals.KIND_DISMISSAL: dismissals.DismissalBody,
-        },
-    )
-    register_manual_snapshots(record_set, quotas)
-    register_job_runs(record_set, quotas)
-    return record_set

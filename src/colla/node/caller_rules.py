@@ -15,7 +15,7 @@ def check_caller_admitted(core: Core, caller: NodeId, service_id: ServiceId) -> 
     if service is None or member is None or caller == core.identity.node:
         return
     author = Author(member, "command", name=core.member_name(member))
-    if refusal := core.executor.check_command(service, [author]):
+    if refusal := core.services.executor.check_command(service, [author]):
         text = f"{core.node_name(core.identity.node)} takes no commands or files from you: {refusal.reason}."
         raise CollaError("not_allowed", text, "Move the service to another node, or ask this node's owner.")
 

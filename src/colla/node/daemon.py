@@ -260,10 +260,10 @@ class NodeDaemon:
             lambda token: build_workload_access(run_directory, token),
             self.identity.secret.seed,
             volumes=self.volumes,
-            get_allowance=lambda service, creator: self.core.executor.get_allowance(
+            get_allowance=lambda service, creator: self.core.services.executor.get_allowance(
                 self.core.context.find_share_holder(service, creator)
             ),
-            is_trusted=lambda service: self.core.executor.is_trusted(service),
+            is_trusted=lambda service: self.core.services.executor.is_trusted(service),
             own_address=lambda service: self.tunnels.find_own_address(service),
             find_base_url=lambda service: self.tunnels.find_base_url(service),
         )
@@ -333,11 +333,13 @@ class NodeDaemon:
             notify,
             boot_s,
             bytes_max,
-            lambda: self.core.contribution.disk_bytes - self.core.holdings.count_bytes_besides_volumes(),
+            lambda: (
+                self.core.contribution.disk_bytes - self.core.objects.holdings.count_bytes_besides_volumes()
+            ),
             upload,
             ServiceDefinitions(lambda: self.core).describe,
             find_share,
-            can_commit=lambda service, standbys: self.core.volumes.can_commit(service, standbys),
+            can_commit=lambda service, standbys: self.core.services.volumes.can_commit(service, standbys),
             can_mount=can_mount,
             check_directory=self.directory_guard.check,
         )
@@ -646,7 +648,7 @@ class NodeDaemon:
         spawn(UnusedFilePruner(self.directory, self._list_needed_objects).run)
 
     async def _hand_over_before_stop(self, timer: ShutdownTimer) -> None:
-        if self.core.volumes.controllers:
+        if self.core.services.volumes.controllers:
             await timer.wait_for(
                 "the volume handover",
                 self.core_client.submit(HandOverVolumes()),
@@ -663,7 +665,7 @@ class NodeDaemon:
         the writes stay on this node and are reported when it stops.
         """
         try:
-            if self.core.volumes.controllers:
+            if self.core.services.volumes.controllers:
                 await self.core_client.submit(HandOverVolumes(can_wait=True), HANDOVER_S_MAX)
         except CollaError as error:
             log.warning("%sno longer waiting for the last writes: %s", STOPPING_LOG_PREFIX, error)
@@ -812,7 +814,7 @@ class NodeDaemon:
         self.request_stop()
 
     def _has_votes(self) -> bool:
-        return bool(self.core.volumes.controllers)
+        return bool(self.core.services.volumes.controllers)
 
     async def _hand_over(self, leaving: bool) -> None:
         try:

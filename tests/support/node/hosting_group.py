@@ -47,7 +47,7 @@ class HostingGroup:
         self.network = RpcNetwork()
         self.role = "member"
         core = self.core = self._make_core(BEN)
-        core.holdings = LocalObjects([], volume_bytes=lambda: 0)
+        core.objects.holdings = LocalObjects([], volume_bytes=lambda: 0)
         core.context.quota_member = lambda member: member
         core.contribution = full_contribution(1, MB, 10 * MB, ())
         self.store = HostedRepositoryStore(base / "hosted")
@@ -63,11 +63,11 @@ class HostingGroup:
         core.membership = Mock(
             owner_of=lambda node: node, member=lambda member: MemberInfo(member, "", self.role, 0)
         )
-        core.clocks.measure_offset_s.return_value = 0.0
+        core.members.clocks.measure_offset_s.return_value = 0.0
         return core
 
     def _report(self, event) -> None:
-        self.core.holdings.on_backups_measured(event.size_bytes, None)
+        self.core.objects.holdings.on_backups_measured(event.size_bytes, None)
 
     def contribute(self, **changes: object) -> None:
         self.core.contribution = replace(self.core.contribution, **changes)
@@ -95,7 +95,7 @@ class HostingGroup:
         assert not list(self.store.incoming.glob("*"))
         found = HostedRepositoryStore(self.store.directory)
         assert (found.used_bytes, found.file_counts) == (self.store.used_bytes, self.store.file_counts)
-        assert self.core.holdings.bytes_given() == sum(found.used_bytes.values())
+        assert self.core.objects.holdings.bytes_given() == sum(found.used_bytes.values())
 
     async def back_up(self, content: bytes) -> str:
         (files := self.base / "files").mkdir(exist_ok=True)

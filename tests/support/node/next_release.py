@@ -102,7 +102,7 @@ async def _count(call: ApiCall[None]) -> dict[str, int]:
     "Count the new messages, and the records of the new kind and of the new topic."
     records = call.core.record_set
     return {
-        "messages": call.core.greeter.received,
+        "messages": call.core.members.greeter.received,
         "kind": len(records.keys(TOPIC_CATALOG, KIND)),
         "topic": len(records.keys(TOPIC, KIND)),
     }
@@ -154,18 +154,20 @@ EDITS: tuple[SourceEdit, ...] = (
         '                trouble = trouble or VolumeBlocker("scrubbing")\n',
     ),
     # The message, the kind of record and the topic.
-    _import("core/node.py", "from colla.core import greetings"),
+    _import("core/subsystems.py", "from colla.core import greetings"),
     _append(
-        "core/node.py",
+        "core/subsystems.py",
         "    register_job_runs(record_set, quotas)\n",
         "    record_set.register(greetings.TOPIC, lambda record: None)\n",
     ),
     _append(
-        "core/node.py",
-        "        self.public_relays = PublicRelayRegistry(context, writes)\n",
-        "        self.greeter = greetings.Greeter(context, writes)\n",
+        "core/subsystems.py",
+        "        self.public_relays = PublicRelayRegistry(context, shared.writes)\n",
+        "        self.greeter = greetings.Greeter(context, shared.writes)\n",
     ),
-    _append("core/node.py", "            self.public_relays,\n", "            self.greeter,\n"),
+    _append(
+        "core/node.py", "            self.members.public_relays,\n", "            self.members.greeter,\n"
+    ),
     _prepend("node/api/__init__.py", "from colla.node.api.routes ", "from . import next_settings\n"),
     _append("node/api/__init__.py", "    *dashboard.routes,\n", "    *next_settings.routes,\n"),
     # The removal and the revocation.

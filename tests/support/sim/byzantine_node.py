@@ -97,7 +97,7 @@ class ByzantineNode:
             MemberId: lambda: rng.choice(core.membership.members()).id,
             ServiceId: lambda: service.id if rng.random() < 0.9 else rng.randbytes(16),
             ReplicaId: lambda: rng.choice(
-                [b"r" * 16, *(at.replica for at in core.user.locations(service.id))]
+                [b"r" * 16, *(at.replica for at in core.services.user.locations(service.id))]
             ),
             SignedRecord: lambda: rng.choice(core.record_set.all_records(TOPIC_CATALOG)).signed,
             Ballot: self._ballot,
@@ -172,7 +172,7 @@ class ByzantineNode:
             )
         if subject == rival:
             items += self._forge_bindings(rival)
-        self._core.writes.submit(TOPIC_CATALOG, items, now)
+        self._core.shared.writes.submit(TOPIC_CATALOG, items, now)
 
     def forge_claim(self, now: Instant, older: ServiceId | None = None) -> None:
         """Claim the service's name and domains in records dated 1970, with a new service or an older one."""
@@ -194,7 +194,7 @@ class ByzantineNode:
             (RecordKey(catalog_records.KIND_SPEC, rival), encode_body(body)),
             *self._forge_bindings(rival),
         ]
-        self._core.writes.submit(
+        self._core.shared.writes.submit(
             TOPIC_CATALOG, items, replace(now, wall_s=self._rng.choice((0.0, now.wall_s)))
         )
 
@@ -252,7 +252,7 @@ class ByzantineNode:
         if isinstance(forged, KeysQuery | KeyDeliveryOrder):
             return replace(forged, secrets=tuple(secret.id for secret in self._service.secrets))
         if isinstance(forged, MulticastEnvelope):
-            codec = self._core.multicast._codec
+            codec = self._core.shared.multicast._codec
             return replace(forged, payload=codec.encode(self._message(self._rng.choice(codec.types))))
         return forged
 

@@ -239,7 +239,7 @@ def the_master_and_a_secondary_lose_each_other(seed: int) -> None:
     scenario = MutationScenario(seed, 5)
     group = scenario.group
     master = group.get_master(scenario.web)
-    secondary = group.get_host(master.core.dispatcher._masterships.mine[scenario.web].secondaries[0])
+    secondary = group.get_host(master.core.services.dispatcher._masterships.mine[scenario.web].secondaries[0])
     group.partition([master], [secondary])
     group.run(60.0)
     # Allow a spare, because the master cannot reach the other node's executor.
@@ -260,7 +260,8 @@ def master_and_secondaries_die(seed: int) -> None:
     scenario.restraint.reset()
     master = group.get_master(scenario.web)
     group.crash(
-        master, *map(group.get_host, master.core.dispatcher._masterships.mine[scenario.web].secondaries)
+        master,
+        *map(group.get_host, master.core.services.dispatcher._masterships.mine[scenario.web].secondaries),
     )
     # Executors respond later than a candidate waits for witnesses, but before the inventory times out.
     group.network.add_rule(MessageLossRule((ReplicaInventory,), verdict=PacketVerdict(delay_s=0.7)))

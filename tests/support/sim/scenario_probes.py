@@ -107,7 +107,7 @@ def response_outlives_program(replica, effect):
     program = replica._volumes.programs.get(replica._service)
     if not any(held.number is not None and held.program is not program for held in replica._held):
         return False
-    role = replica._host.core.volumes.controllers[replica._service].role
+    role = replica._host.core.services.volumes.controllers[replica._service].role
     return isinstance(role, Elected) and not role.election.continues_own_state(role.result)
 
 

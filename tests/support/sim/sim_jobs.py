@@ -93,7 +93,11 @@ class SimJobNode:
         raise CollaError("unreachable", "The node did not respond.")
 
     def list_for_service(self, service: ServiceId) -> list[tuple[ReplicaId, SimJobNode]]:
-        return [(replica.id, self) for replica in self.core.executor.replicas() if replica.service == service]
+        return [
+            (replica.id, self)
+            for replica in self.core.services.executor.replicas()
+            if replica.service == service
+        ]
 
     def find_gate_blocker(self, service: ServiceId, replica: ReplicaId) -> VolumeBlocker | None:
         return None if self._jobs.is_gate_open(self.host) else VolumeBlocker("lease_expired")

@@ -146,7 +146,7 @@ class Wiki:
         )
 
     async def lose(self, *nodes: SnapshotNode) -> None:
-        (manual,) = self.anna.core.manual_snapshots.read(self.service).listed
+        (manual,) = self.anna.core.services.manual_snapshots.read(self.service).listed
         for node in nodes:
             await node.held_snapshots.delete(SnapshotRef(self.service, manual.id))
 

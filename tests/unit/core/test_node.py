@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from typing import Any
 
@@ -63,11 +64,25 @@ def core_subclasses(of: type) -> Iterator[type]:
 
 
 def test_every_message_timer_and_request_has_handler() -> None:
-    heard = build_dispatch_table(SimGroup(1)[0].core.subsystems)
+    heard = build_dispatch_table(SimGroup(1)[0].core.list_subsystems())
     unheard = [
         kind for of in (PeerMessage, Timer, CoreRequest) for kind in core_subclasses(of) if kind not in heard
     ]
     assert unheard == [WriteRequest], "only this base class is never sent"
+
+
+def test_every_class_with_a_handler_is_in_the_dispatch_order() -> None:
+    """A subsystem that is constructed but not listed would silently miss its events."""
+    listed = {base for part in SimGroup(1)[0].core.list_subsystems() for base in type(part).__mro__}
+    with_handlers = {
+        kind
+        for name, module in list(sys.modules.items())
+        if name.startswith("colla.core.")
+        for kind in vars(module).values()
+        if isinstance(kind, type) and any(hasattr(member, "handles") for member in vars(kind).values())
+    }
+    assert len(with_handlers) > 40
+    assert with_handlers - listed == set()
 
 
 def test_outcome_goes_to_its_callback_once() -> None:

@@ -183,7 +183,7 @@ async def club(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Club]:
             """Verify the caller as the replica's node does, and put the name before the mirrored head."""
             name = "nobody"
             if isinstance(caller, TokenCaller):
-                tokens = made.group[2].core.access_tokens
+                tokens = made.group[2].core.members.access_tokens
                 name = tokens.verify_gateway_proof(caller.proof, host.node, service, Instant(0, 0)).grant.name
             stream = SocketStream(*await asyncio.open_connection(*program.sockets[0].getsockname()))
             await stream.write(f"as {name}\n".encode())
@@ -229,7 +229,7 @@ async def test_a_link_leads_to_the_home_page_and_a_session_works_at_every_gatewa
 async def test_every_way_of_presenting_a_token_counts_as_a_use(club: Club) -> None:
     def list_used() -> list[str]:
         club.group.run(1.0)
-        tokens = club.group[2].core.access_tokens.list_all(club.group[2].clock.now())
+        tokens = club.group[2].core.members.access_tokens.list_all(club.group[2].clock.now())
         return [token.grant.name for token in tokens if token.used_s]
 
     basic = "Basic " + b64encode(f"me:{club.create_token('calendar')}".encode()).decode()

@@ -29,8 +29,8 @@ def make_call(restriction: dict[str, Any]) -> Mock:
     call.core.catalog.service.return_value = replace(
         DIARY, specification=replace(SPECIFICATION, **restriction)
     )
-    call.core.keyring.decrypt_all.return_value = ()
-    call.core.keyring.reveal_variables = lambda service, specification: specification
+    call.core.services.keyring.decrypt_all.return_value = ()
+    call.core.services.keyring.reveal_variables = lambda service, specification: specification
     return call
 
 

@@ -50,7 +50,7 @@ async def test_a_backup_counts_only_at_another_site(
     core.membership.members.return_value = []
     core.context.last_known_site_of = SITES.get
     core.context.require_member.return_value = bytes(32)
-    core.names.entries.return_value = []
+    core.objects.names.entries.return_value = []
     backups = BackupService(tmp_path, lambda: core, *(Mock() for _ in range(7)))
     plan = BackupPlan(BackupTarget(repository, "key"), interval_s, 1, writer, bytes(32))
     await backups.store.save(service.id, plan)

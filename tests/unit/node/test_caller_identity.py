@@ -72,7 +72,9 @@ def make_core(delegates: tuple[bytes, ...] = (), **shop: Any) -> Any:
             owner_of={node: node for node in ROLES}.get,
             member=ROLES.get,
         ),
-        access_tokens=SimpleNamespace(verify_gateway_proof=lambda proof, *_: TOKENS.get(proof)),
+        members=SimpleNamespace(
+            access_tokens=SimpleNamespace(verify_gateway_proof=lambda proof, *_: TOKENS.get(proof))
+        ),
         member_name=bytes.decode,
         display_name=lambda service: service.name,
     )

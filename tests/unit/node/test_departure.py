@@ -112,7 +112,7 @@ async def test_node_that_becomes_the_last_administrator_during_the_handover_stay
         if node.core.contribution.draining:
             raise CollaError("last_administrator", "The other administrator has left meanwhile.")
 
-    monkeypatch.setattr(type(node.core.administering), "leave", refuse_once_draining)
+    monkeypatch.setattr(type(node.core.shared.membership_admin), "leave", refuse_once_draining)
     with pytest.raises(CollaError) as refusal:
         await node.leave(skip_drain=False, force=False, operation=ApiOperation())
     assert refusal.value.code == "last_administrator"
@@ -125,6 +125,6 @@ async def test_an_offline_administrator_does_not_count(
     (own,) = node.core.membership.members()
     with monkeypatch.context() as patch:
         patch.setattr(type(node.core.membership), "members", lambda _: (own, replace(own, id=b"ben")))
-        patch.setattr(type(node.core.administering), "leave", lambda *_: None)
+        patch.setattr(type(node.core.shared.membership_admin), "leave", lambda *_: None)
         with pytest.raises(CollaError, match="No other node of an administrator is online"):
             await node.leave(skip_drain=False, force=False, operation=ApiOperation())

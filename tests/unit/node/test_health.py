@@ -59,8 +59,8 @@ def test_backups_and_phones_depend_on_nodes() -> None:
         identity=SimpleNamespace(node="attic"),
         membership=SimpleNamespace(owner_of=owners.get),
         presence=SimpleNamespace(present=lambda: list(owners), entry=find_entry),
-        subscriptions=SimpleNamespace(list_own=list),
-        access_tokens=SimpleNamespace(list_all=lambda now: tokens),
+        alerts=SimpleNamespace(subscriptions=SimpleNamespace(list_own=list)),
+        members=SimpleNamespace(access_tokens=SimpleNamespace(list_all=lambda now: tokens)),
     )
     schedules = [BackupScheduleInfo("wiki", "node:loft", 60.0), BackupScheduleInfo("old", "node:loft", 0.0)]
     node: Any = SimpleNamespace(core=core, backups=SimpleNamespace(list_schedules=lambda: schedules))

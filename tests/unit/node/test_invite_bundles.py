@@ -54,7 +54,9 @@ async def test_choice_of_bundles(
     monkeypatch.setattr(invite_bundles, "get_local_platform", lambda: PC)
     for platform, version in local.items():
         (tmp_path / name_bundle_file(platform)).write_bytes(make_content(version, platform))
-    core: Any = SimpleNamespace(releases=SimpleNamespace(list_valid=lambda: published))
+    core: Any = SimpleNamespace(
+        members=SimpleNamespace(releases=SimpleNamespace(list_valid=lambda: published))
+    )
     store: Any = SimpleNamespace(consent=SimpleNamespace(current=SimpleNamespace(accepted=())))
     found = await invite_bundles.InviteBundles(lambda: core, store).list_installers()
     assert {bundle.platform: "local" if bundle.file else "group" for bundle in found} == expected

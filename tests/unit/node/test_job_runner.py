@@ -49,11 +49,13 @@ class FakeJobHost:
         self.core = SimpleNamespace(
             identity=SimpleNamespace(node=ME),
             catalog=SimpleNamespace(services=lambda: [service], service=lambda _: service),
-            jobs=SimpleNamespace(read_history=lambda *_: self.history),
-            executor=SimpleNamespace(
-                replicas=lambda: [SimpleNamespace(id=b"r", phase=self.phase)], check_job=lambda *_: None
+            services=SimpleNamespace(
+                jobs=SimpleNamespace(read_history=lambda *_: self.history),
+                executor=SimpleNamespace(
+                    replicas=lambda: [SimpleNamespace(id=b"r", phase=self.phase)], check_job=lambda *_: None
+                ),
+                dispatcher=SimpleNamespace(locations=lambda *_: self.locations),
             ),
-            dispatcher=SimpleNamespace(locations=lambda *_: self.locations),
             context=SimpleNamespace(
                 records=SimpleNamespace(
                     versions=lambda *_: [

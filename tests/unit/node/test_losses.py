@@ -25,7 +25,7 @@ def test_redirected_backups_count_until_the_new_place_has_one(
     node = Mock()
     node.core.catalog.services.return_value = [service]
     node.core.display_name.return_value = "files"
-    node.core.names.entries.return_value = []
+    node.core.objects.names.entries.return_value = []
     node.core.membership.members.return_value = []
     store = node.backups.store
     store.plans = {service.id: Mock(target=Mock(repository="/usb"))}

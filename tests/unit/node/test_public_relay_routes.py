@@ -41,7 +41,7 @@ async def test_invites_carry_the_list_that_is_in_force(node: NodeDaemon) -> None
     async with Client(node.directory) as client:
         first = await client.create_invite(InviteRequest())
         assert decode_join_token(first.join_token).public_relays == DEFAULT_RELAYS
-        assert node.core.public_relays.find_relays() == DEFAULT_RELAYS
+        assert node.core.members.public_relays.find_relays() == DEFAULT_RELAYS
         assert "relays_changed" not in [entry.kind for entry in await client.get_audit_log()]
 
         assert (await client.change_public_relays(relays=())).state == "group_off"

@@ -62,7 +62,7 @@ async def test_bad_files_are_not_published(node: NodeDaemon, tmp_path: Path) -> 
     assert await get_error_code(node, good, other) == "bad_release"
     assert await get_error_code(node, good, write_failing_bundle(other, "9.2", "a-b")) == "bad_release"
     assert await get_error_code(node, write_failing_bundle(other, "0.0.1")) == "release_too_old"
-    assert not node.core.releases.list_valid()
+    assert not node.core.members.releases.list_valid()
 
 
 async def test_a_truncated_bundle_is_not_published(node: NodeDaemon, tmp_path: Path) -> None:
@@ -164,7 +164,7 @@ async def test_consent_does_not_extend_to_other_content_of_the_same_version(
 
 
 async def test_status_names_the_node_that_is_too_old(node: NodeDaemon) -> None:
-    node.core.admission.incompatible |= {node.identity.node: False, NodeId(bytes(32)): True}
+    node.core.shared.admission.incompatible |= {node.identity.node: False, NodeId(bytes(32)): True}
     (warning,) = list_upgrade_warnings(node.core, describe_upgrade(node))
     assert warning.text.startswith("attic runs an older version of colla that is incompatible")
 

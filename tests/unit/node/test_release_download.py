@@ -119,7 +119,7 @@ async def test_only_a_signed_complete_and_newer_release_is_published(
 ) -> None:
     async def assert_refused(text: str) -> None:
         assert text in await upgrade(node, "--fetch", status=1)
-        assert not node.core.releases.list_valid()
+        assert not node.core.members.releases.list_valid()
 
     node.upgrader.set_policy("never")
     create_signing_key(tmp_path / "forger")
@@ -140,7 +140,7 @@ async def test_only_a_signed_complete_and_newer_release_is_published(
 
     server.cut_off = ""
     assert "Published colla 9.1" in await upgrade(node, "--fetch")
-    published = {release.body.platform for release in node.core.releases.list_valid()}
+    published = {release.body.platform for release in node.core.members.releases.list_valid()}
     assert published == {get_local_platform(), WINDOWS_X86_64}
     server.requests.clear()
     assert "already has" in await upgrade(node, "--fetch") and BUNDLE not in server.requests
@@ -243,7 +243,7 @@ async def test_a_daily_check_that_keeps_failing_warns_until_it_is_turned_off(
     assert await let_days_pass(node, 2) == ["release_check_failing"] and not await list_upgrade_alerts(node)
     server.requests.clear()
     with monkeypatch.context() as patch:
-        patch.setattr(node.core.releases, "may_publish", lambda: False)
+        patch.setattr(node.core.members.releases, "may_publish", lambda: False)
         assert not await let_days_pass(node, 1)
         with pytest.raises(CollaError, match="Only an administrator"):
             await node.releases.daily_check.set_enabled(True)

@@ -106,7 +106,12 @@ class FakeCluster(RpcNetwork):
             node_name=lambda node: node.decode(),
             contribution=gives,
             member_name=bytes.hex,
-            executor=SimpleNamespace(replicas=list, check_command=lambda service, authors: None),
+            services=SimpleNamespace(
+                executor=SimpleNamespace(replicas=list, check_command=lambda service, authors: None),
+                user=SimpleNamespace(
+                    locations=lambda service: [SimpleNamespace(node=node_id) for node_id in self.programs]
+                ),
+            ),
             presence=SimpleNamespace(entry=lambda node: None),
             catalog=SimpleNamespace(
                 service=lambda service: (
@@ -117,9 +122,6 @@ class FakeCluster(RpcNetwork):
             ),
             membership=SimpleNamespace(
                 owner_of=self.owners.get, member=lambda member: MemberInfo(member, "", Role.MEMBER, 1)
-            ),
-            user=SimpleNamespace(
-                locations=lambda service: [SimpleNamespace(node=node_id) for node_id in self.programs]
             ),
         )
         links: Any = None

@@ -45,10 +45,12 @@ def resolver(asking: FakeRequester) -> NodeResolver:
         catalog=SimpleNamespace(by_name=lambda name: service if name == "blog" else None),
         membership=SimpleNamespace(group_name="club"),
         identity=SimpleNamespace(node=b"n" * 32),
-        user=SimpleNamespace(
-            watch=lambda service, now: None,
-            locations=lambda service: (),
-            get_state=lambda service, now, ask: ServiceState(),
+        services=SimpleNamespace(
+            user=SimpleNamespace(
+                watch=lambda service, now: None,
+                locations=lambda service: (),
+                get_state=lambda service, now, ask: ServiceState(),
+            )
         ),
         display_name=lambda service: service.name,
     )

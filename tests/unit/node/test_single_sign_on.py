@@ -109,7 +109,7 @@ def test_a_default_token_loses_a_service_whose_audience_is_restricted(
         group.call(host, CreateAccessToken(key, name, services, 60, https_key=https_key.public, **options))
         session = tokens.issue_session(https_key.seed, diary, "")
         in_progress = TokenAuthenticator(tokens).make_credential(name, "basic", diary)
-        user = describe_token_user(core, core.access_tokens.find_valid(key.public, Instant(0.0, 0.0)))
+        user = describe_token_user(core, core.members.access_tokens.find_valid(key.public, Instant(0.0, 0.0)))
 
         def reaches_replica() -> bool:
             try:

@@ -113,5 +113,5 @@ async def test_relay_of_an_invite_is_left_for_good_when_the_groups_list_arrives(
         async with run_node(directory):
             await eventually(lambda: relay.counters().clients == 0, "the invite's relay is left")
         # The record stops counting if its author is removed by somebody who had not seen it.
-        monkeypatch.setattr(shed.core.public_relays, "find_record", lambda: None)
+        monkeypatch.setattr(shed.core.members.public_relays, "find_record", lambda: None)
         assert not find_public_relays(shed.core, read_settings(invited)).urls

@@ -42,7 +42,7 @@ class FakeNames:
 @pytest.mark.parametrize("page", [1, 2, 3, 4, 100])
 async def test_pagination_lists_every_name_once(page: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(workload_api, "KEYS_PER_PAGE_MAX", page)
-    api = make_api(core=SimpleNamespace(names=FakeNames()))
+    api = make_api(core=SimpleNamespace(objects=SimpleNamespace(names=FakeNames())))
     found: list[str] = []
     pages = 0
     more = True
@@ -82,7 +82,9 @@ async def test_one_service_cannot_use_up_requests_or_connections(tmp_path: Path,
     monkeypatch.setattr(workload_api, "API_CONNECTIONS_MAX", 48, raising=False)
     replicas = {"own": (b"r", OWN), "other": (b"s", OTHER)}
     api = make_api(
-        SimpleNamespace(names=FakeNames(), catalog=SimpleNamespace(service=lambda _: None)),
+        SimpleNamespace(
+            objects=SimpleNamespace(names=FakeNames()), catalog=SimpleNamespace(service=lambda _: None)
+        ),
         SimpleNamespace(directory=tmp_path, find_by_token=replicas.get),
     )
     socket = build_workload_access(tmp_path).socket

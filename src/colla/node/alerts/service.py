@@ -158,8 +158,10 @@ class AlertService:
         while True:
             await asyncio.sleep(INSPECTION_INTERVAL_S)
             core = self._node.core
-            has_problem = any(problem.subject == core.context.me for problem in core.problems.list_open())
-            if has_problem or core.subscriptions.list_all() or self.inspect_volumes():
+            has_problem = any(
+                problem.subject == core.context.me for problem in core.findings.problems.list_open()
+            )
+            if has_problem or core.alerts.subscriptions.list_all() or self.inspect_volumes():
                 try:
                     problems = await self.inspect()
                     # A handover reports its own outcome. The node could not withdraw an earlier report of
@@ -187,7 +189,9 @@ class AlertService:
         core = self._node.core
         found = []
         for service in core.catalog.services():
-            if (controller := core.volumes.controllers.get(service.id)) and controller.has_abandoned_writes:
+            if (
+                controller := core.services.volumes.controllers.get(service.id)
+            ) and controller.has_abandoned_writes:
                 warning = unsent_writes_warning(core.display_name(service), core.node_name(core.context.me))
                 found.append(_make_problem(warning, kinds.UNSENT_WRITES, service.id.hex()))
         return found
@@ -198,7 +202,7 @@ class AlertService:
         node_name = core.node_name(core.context.me)
         is_disk_failing = False
         for service in core.catalog.services():
-            if (controller := core.volumes.controllers.get(service.id)) is None:
+            if (controller := core.services.volumes.controllers.get(service.id)) is None:
                 continue
             faults = controller.voter.contents.faults
             is_disk_failing |= faults.is_disk_failing

@@ -50,7 +50,8 @@ routes = RouteTable()
 async def _list_subscriptions(call: ApiCall[None]) -> tuple[AlertSubscriptionInfo, ...]:
     """List the caller's subscriptions to alerts, with their senders and their latest alerts."""
     return tuple(
-        describe_subscription(call.core, subscription) for subscription in call.core.subscriptions.list_own()
+        describe_subscription(call.core, subscription)
+        for subscription in call.core.alerts.subscriptions.list_own()
     )
 
 
@@ -91,7 +92,7 @@ async def _add_subscription(call: ApiCall[AlertAddRequest]) -> AlertSubscription
 @routes.delete("alerts/{name}", "not_found", *WRITE_ERRORS, dashboard="write")
 async def _remove_subscription(call: ApiCall[None]) -> AlertSubscriptionInfo:
     """Remove one of the caller's subscriptions."""
-    removed = describe_subscription(call.core, call.core.subscriptions.require_own(call.path["name"]))
+    removed = describe_subscription(call.core, call.core.alerts.subscriptions.require_own(call.path["name"]))
     await call.submit(RemoveSubscription(removed.name))
     return removed
 
@@ -100,8 +101,8 @@ async def _remove_subscription(call: ApiCall[None]) -> AlertSubscriptionInfo:
 async def _test_subscription(call: ApiCall[AlertTestRequest]) -> AlertTestResponse:
     """Send one test message, from the node that would send an alert now or from a given node."""
     core = call.core
-    subscription = core.subscriptions.require_own(call.path["name"])
-    nodes = core.alerts.rank_senders(subscription)[:TEST_ATTEMPTS_MAX]
+    subscription = core.alerts.subscriptions.require_own(call.path["name"])
+    nodes = core.alerts.notifier.rank_senders(subscription)[:TEST_ATTEMPTS_MAX]
     if call.body.via:
         nodes = [call.resolve_node(call.body.via)]
         if nodes[0] not in subscription.allowed or not core.presence.is_present(nodes[0]):
@@ -142,19 +143,21 @@ def _resolve_senders(call: ApiCall[AlertAddRequest]) -> AllowedNodes:
 
 
 def _describe_id(call: ApiCall[Any], subscription_id: bytes) -> AlertSubscriptionInfo:
-    if (subscription := call.core.subscriptions.get(subscription_id)) is None:
+    if (subscription := call.core.alerts.subscriptions.get(subscription_id)) is None:
         raise CollaError("not_found", "The subscription was removed meanwhile.", "Add it again.")
     return describe_subscription(call.core, subscription)
 
 
 def _find_restriction(core: Core, subscription: AlertSubscription) -> str:
     """Return why the nodes of other members refuse the URL, as this node's probe has found, or ""."""
-    return core.alerts.get_statuses(subscription).get(core.context.me, SenderStatusBody()).restriction
+    return (
+        core.alerts.notifier.get_statuses(subscription).get(core.context.me, SenderStatusBody()).restriction
+    )
 
 
 def _describe_sender(core: Core, subscription: AlertSubscription, node: NodeId) -> AlertSenderInfo:
     name = core.node_name(node)
-    status = core.alerts.get_statuses(subscription).get(node, SenderStatusBody())
+    status = core.alerts.notifier.get_statuses(subscription).get(node, SenderStatusBody())
     is_foreign = core.membership.owner_of(node) != subscription.member
     restriction = _find_restriction(core, subscription)
     if is_foreign and restriction and (status.refusal or status.failure):
@@ -174,7 +177,9 @@ def describe_subscription(core: Core, subscription: AlertSubscription) -> AlertS
     senders = sorted(
         (_describe_sender(core, subscription, n) for n in subscription.allowed), key=lambda s: s.node
     )
-    entries = [entry for entry in core.alerts.read_log(subscription).values() if entry.at_ms > TOLERANT_MS]
+    entries = [
+        entry for entry in core.alerts.notifier.read_log(subscription).values() if entry.at_ms > TOLERANT_MS
+    ]
     entries.sort(key=lambda entry: (entry.is_firing, entry.at_ms), reverse=True)
     alerts = [
         SentAlertInfo(
@@ -217,7 +222,7 @@ def _describe_single_sender(
 ) -> tuple[Finding, ...]:
     options = subscription.options
     ready = [sender.node for sender in senders if sender.state == "ready"]
-    has_heartbeat = any(own.options.is_heartbeat for own in core.subscriptions.list_own())
+    has_heartbeat = any(own.options.is_heartbeat for own in core.alerts.subscriptions.list_own())
     if len(ready) > 1 or (len(core.membership.nodes()) == 1 and has_heartbeat):
         return ()
     if len(core.membership.nodes()) == 1:
@@ -268,7 +273,7 @@ def _describe_single_sender(
 def list_alert_warnings(core: Core) -> list[Finding]:
     """Return the warnings of `colla status` about the local member's subscriptions that cannot be reached."""
     warnings: list[Finding] = []
-    for subscription in core.subscriptions.list_own():
+    for subscription in core.alerts.subscriptions.list_own():
         senders = [_describe_sender(core, subscription, node) for node in subscription.allowed]
         warnings += _describe_failure(subscription.options.name, senders)
     return warnings

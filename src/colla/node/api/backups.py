@@ -145,8 +145,10 @@ async def _check_backup_site(call: ApiContext, service: Service) -> list[Finding
     """
     core = call.core
     backup_node = call.node.backups.find_nearest_node(service.id)
-    has_plan = call.node.backups.has_plan(service.id) or core.problems.find_backup_deadline(service, now())
-    if backup_node is None and (has_plan or core.problems.find_stopped_backups(service, now())):
+    has_plan = call.node.backups.has_plan(service.id) or core.findings.problems.find_backup_deadline(
+        service, now()
+    )
+    if backup_node is None and (has_plan or core.findings.problems.find_stopped_backups(service, now())):
         return []
     if call.node.backups.awaits_default(service):
         return []

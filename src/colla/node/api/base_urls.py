@@ -25,7 +25,9 @@ def add_default_url(
     """Return the next version of a service with a default URL, if it has placeholders but no URL for them."""
     if specification.base_url or specification.default_url:
         return specification
-    revealed = call.core.keyring.reveal_variables(existing.id, specification) if existing else specification
+    revealed = (
+        call.core.services.keyring.reveal_variables(existing.id, specification) if existing else specification
+    )
     if not uses_base_url(revealed):
         return specification
     before = existing.specification.default_url if existing else None

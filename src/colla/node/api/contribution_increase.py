@@ -24,7 +24,7 @@ def propose_memory(call: ApiContext, service: ServiceId, memory_bytes: int) -> i
     Args:
         service: The service whose reservation `memory_bytes` would replace, or an empty ID.
     """
-    capacity = call.core.executor.capacity_for_update(service)
+    capacity = call.core.services.executor.capacity_for_update(service)
     needed_bytes = capacity.memory_reserved_bytes + memory_bytes
     return _propose(needed_bytes, capacity.memory_bytes, psutil.virtual_memory().total * SHARE_MAX)
 

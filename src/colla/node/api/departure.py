@@ -143,7 +143,7 @@ class GroupDeparture:
             )
         if not force:
             await node.send_last_writes()
-        if node.core.volumes.controllers:
+        if node.core.services.volumes.controllers:
             # This comes before the announcement, because the group ignores a node that has left.
             handover = self._submit(HandOverVolumes(), node.core.config.volumes.hand_over_s)
             await ShutdownTimer().wait_for("the volume handover", handover, DRAIN_WAIT_S)
@@ -192,7 +192,7 @@ class GroupDeparture:
                 if replica.contents and replica.node in finder.list_staying_nodes():
                     key = (service, replica.node)
                     self._received[key] = max(self._received.get(key, 0), replica.contents.disk_bytes)
-        sizes = self._node.core.repository.list_members_objects()
+        sizes = self._node.core.objects.repository.list_members_objects()
         unplaced = []
         for object_id in await finder.list_last_objects():
             holders: tuple[NodeId, ...] = ()

@@ -76,15 +76,15 @@ def diagnose_core(core: Core) -> list[Finding]:
             Finding("warning", kinds.DISK.code, text, "Its owner must free some space.", fixes, node=name)
         )
     checks += core.presence.duplicate_keys.warnings(now())
-    for node, text in core.clocks.find_skewed(now()).items():
+    for node, text in core.members.clocks.find_skewed(now()).items():
         name = "" if node == core.identity.node else core.node_name(node)
         fixes = (Fix("correct_clock", node=name),)
         checks.append(
             Finding("warning" if name else "problem", kinds.CLOCK.code, text, CLOCK_HINT, fixes, node=name)
         )
-    for lost in core.repository.lost_objects()[:FINDINGS_MAX]:
-        loss = core.repository.loss_error(lost)
-        fixes = (Fix("redeploy" if core.repository.is_program(lost) else "upload_object"),)
+    for lost in core.objects.repository.lost_objects()[:FINDINGS_MAX]:
+        loss = core.objects.repository.loss_error(lost)
+        fixes = (Fix("redeploy" if core.objects.repository.is_program(lost) else "upload_object"),)
         checks.append(Finding("problem", kinds.LOST.code, loss.message, loss.hint, fixes))
     checks += check_own_version(core.context)
     return checks + check_own_python(core.context) + check_administrators(core)
@@ -262,7 +262,7 @@ class CorruptionMonitor:
         }
         for corruption in self._corrupt_chunks:
             object_name = (
-                core.repository.describe(corruption.objects[0]) if corruption.objects else "no object"
+                core.objects.repository.describe(corruption.objects[0]) if corruption.objects else "no object"
             )
             text = f"Chunk {short_id(corruption.chunk)} of {object_name} was corrupt ({corruption.reason})"
             if objects.has_chunk(corruption.chunk) or partial.isdisjoint(corruption.objects):
@@ -278,10 +278,8 @@ class CorruptionMonitor:
                 hint = f"If this node needs it, it is fetched from another node. {DISK_HINT}"
                 checks.append(Finding("problem", kinds.CORRUPTION.code, f"{text} and is missing.", hint))
         for object_id in self._corrupt_artifacts:
-            text = (
-                f"The files of {core.repository.describe(object_id)} were modified on disk; its replica on "
-                "this node was replaced."
-            )
+            name = core.objects.repository.describe(object_id)
+            text = f"The files of {name} were modified on disk; its replica on this node was replaced."
             checks.append(Finding("warning", kinds.CORRUPTION.code, text, DISK_HINT))
         return checks
 

@@ -57,7 +57,7 @@ def list_dependencies(node: NodeComponents) -> tuple[NodeDependency, ...]:
     """Return the nodes on which the local member's alerts and backups depend, and the phones on a LAN."""
     core = node.core
     found = [*_find_alert_dependency(core), *_list_backup_dependencies(node)]
-    if any(token.state == "valid" for token in core.access_tokens.list_all(now())):
+    if any(token.state == "valid" for token in core.members.access_tokens.list_all(now())):
         sites: dict[str, list[str]] = {}
         for entry in filter(None, map(core.presence.entry, core.presence.present())):
             contribution = entry.announcement.contribution
@@ -71,7 +71,7 @@ def list_dependencies(node: NodeComponents) -> tuple[NodeDependency, ...]:
 
 def _find_alert_dependency(core: Core) -> Iterator[NodeDependency]:
     subscriptions = [
-        describe_subscription(core, subscription) for subscription in core.subscriptions.list_own()
+        describe_subscription(core, subscription) for subscription in core.alerts.subscriptions.list_own()
     ]
     alerting = [subscription for subscription in subscriptions if not subscription.heartbeat]
     if ready := sorted(

@@ -106,8 +106,8 @@ async def _undo_dismissals(call: ApiCall[None]) -> EmptyResponse:
     name = _check_name(call.path["name"])
     losses = [
         loss
-        for loss in call.core.set_aside.list_warnings()
-        if call.core.dismissals.has_dismissed(loss.dismissal)
+        for loss in call.core.findings.set_aside.list_warnings()
+        if call.core.findings.dismissals.has_dismissed(loss.dismissal)
     ]
     for full_name in _expand_name(name, losses) or [name]:
         await call.submit(UndoDismissals(full_name))

@@ -91,7 +91,8 @@ async def get_local_node(call: ApiCall[None]) -> LocalNodeInfo:
         member=info.member.hex() if info is not None else "",
         member_name=member.name if member is not None else settings.member_name,
         joined=core.joined,
-        join_error=(node.joiner.error_message if info is None else "") or core.admission.exclusion_reason(),
+        join_error=(node.joiner.error_message if info is None else "")
+        or core.shared.admission.exclusion_reason(),
         join_error_code=node.joiner.error_code,
         join_retrying=node.joiner.retrying,
         version=BUILD_VERSION,
@@ -119,7 +120,7 @@ async def get_local_node(call: ApiCall[None]) -> LocalNodeInfo:
 
 def _describe_volumes(core: Core) -> Iterator[LocalVolumeInfo]:
     for service in core.catalog.services():
-        controller = core.volumes.controllers.get(service.id)
+        controller = core.services.volumes.controllers.get(service.id)
         if controller is None or not (disk_bytes := controller.voter.contents.disk_bytes):
             continue
         info = partial(
@@ -128,7 +129,7 @@ def _describe_volumes(core: Core) -> Iterator[LocalVolumeInfo]:
             disk_bytes,
             controller.primary_state is not None,
         )
-        if (program := core.volumes.programs.program_phase(service.id)) in LAUNCHED:
+        if (program := core.services.volumes.programs.program_phase(service.id)) in LAUNCHED:
             yield info("running" if program is ProgramPhase.RUNNING else "stopping")
         elif controller.primary_state and controller.primary_state.is_sending(now()):
             yield info("sending")
@@ -141,7 +142,7 @@ def _measure_resources(node: NodeComponents) -> NodeResources:
         cpus=psutil.cpu_count() or 1,
         memory_bytes=psutil.virtual_memory().total,
         disk_free_bytes=psutil.disk_usage(str(node.directory)).free,
-        disk_used_bytes=node.core.holdings.bytes_given(),
+        disk_used_bytes=node.core.objects.holdings.bytes_given(),
     )
 
 

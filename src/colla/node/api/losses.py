@@ -223,7 +223,10 @@ class LossFinder:
         return has_others and service.specification.volume is not None
 
     def _is_stored_here(self, service: Service) -> bool:
-        return service.id in self._core.volumes.controllers or service.id in self._node.volumes.services()
+        return (
+            service.id in self._core.services.volumes.controllers
+            or service.id in self._node.volumes.services()
+        )
 
     def _list_stores(self) -> Iterator[ServiceId]:
         for path in list_store_directories(self._node.directory / VOLUMES_NAME):
@@ -238,7 +241,7 @@ class LossFinder:
         """Return the services whose store is on disk, but is still being opened or cannot be opened."""
 
         def is_read(service: ServiceId) -> bool:
-            controller = self._core.volumes.controllers.get(service)
+            controller = self._core.services.volumes.controllers.get(service)
             return service in self._node.volumes.services() and (
                 controller is None or controller.voter.surveyed
             )
@@ -252,7 +255,7 @@ class LossFinder:
         self.statuses[service.id] = status
         staying = self.list_staying_nodes()
         copies = {at.node: at.contents for at in status.replicas if at.contents and at.node in self._gone}
-        controller = core.volumes.controllers.get(service.id) if self._is_local else None
+        controller = core.services.volumes.controllers.get(service.id) if self._is_local else None
         if controller:
             # This node does not take part in the query if the service may no longer run on it.
             copies.setdefault(me, controller.voter.contents)
@@ -327,10 +330,10 @@ class LossFinder:
         others = [node for node in self._gone if node != core.identity.node]
         found = [
             (names[problem.name], NodeId(problem.subject))
-            for problem in core.problems.list_open()
+            for problem in core.findings.problems.list_open()
             if problem.kind is kinds.UNSENT_WRITES and problem.name in names
         ]
-        for writes in core.set_aside.list_all():
+        for writes in core.findings.set_aside.list_all():
             if all(node in self._gone for node in writes.holders):
                 found += [(core.display_name(writes.service), node) for node in writes.holders]
         for name, node in dict.fromkeys(found):
@@ -365,7 +368,7 @@ class LossFinder:
             name = core.display_name(service)
             if name in lost:
                 continue
-            manual = core.manual_snapshots.read(service.id).listed
+            manual = core.services.manual_snapshots.read(service.id).listed
             labels = {snapshot.id: snapshot.name for snapshot in manual}
             held = [entry.id for entry in own.get(service.id, ()) if entry.is_lasting]
             held += [at.id for at in manual if any(node in self._gone and node != me for node in at.nodes)]
@@ -387,7 +390,9 @@ class LossFinder:
         core = self._core
         is_only_local = all(node == core.identity.node for node in self._gone)
         objects = tuple(
-            core.repository.list_members_objects() if is_only_local else core.repository.list_used_objects()
+            core.objects.repository.list_members_objects()
+            if is_only_local
+            else core.objects.repository.list_used_objects()
         )
         is_any_offline = not all(map(core.presence.is_present, self._gone))
         step = core.config.copies.counted_per_request_max
@@ -407,7 +412,7 @@ class LossFinder:
         """Name the current programs and the shared files among `objects`. colla's own have no names."""
         core = self._core
         apps = [core.display_name(at) for at in core.catalog.services() if at.specification.object in objects]
-        bindings = filter(None, (entry.current.binding for entry in core.names.entries()))
+        bindings = filter(None, (entry.current.binding for entry in core.objects.names.entries()))
         paths = [at.path for at in bindings if at.object in objects and not at.path.startswith(".")]
         return [*(f"the app {name}" for name in apps if name not in except_for), *map(repr, paths)]
 
@@ -469,7 +474,9 @@ class LossFinder:
                 yield Loss("backups", core.member_name(me), text, hint, is_permanent=True)
         hosts = [core.membership.owner_of(node) for node in others]
         planners = {
-            entry.current.member for entry in core.names.entries(BACKUP_NAMES) if entry.current.binding
+            entry.current.member
+            for entry in core.objects.names.entries(BACKUP_NAMES)
+            if entry.current.binding
         }
         unknown = [
             member.name
@@ -524,7 +531,7 @@ class LossFinder:
             return role is not None and role.has_permission(Permission.ADMINISTER)
 
         try:
-            core.administering.leave(now())
+            core.shared.membership_admin.leave(now())
         except CollaError as error:
             if error.code != "last_administrator":
                 raise
@@ -600,7 +607,7 @@ class LossFinder:
     async def _has_last_secret_keys(self, service: Service, hands_over: bool) -> bool:
         core = self._core
         others = [node.id for node in core.membership.nodes() if node.id not in self._gone]
-        readable = core.keyring.list_content_keys(service.id)
+        readable = core.services.keyring.list_content_keys(service.id)
         secrets = [secret for secret in service.secrets if secret.id in readable]
         if all(any(key.node in others for key in secret.keys) for secret in secrets):
             return False
@@ -608,9 +615,9 @@ class LossFinder:
             return False  # The online nodes of an app's owner fetch its keys.
         if not service.active:
             return True
-        if not core.user.is_watching(service.id):
+        if not core.services.user.is_watching(service.id):
             await self._node.core_client.submit(LocateService(service.id))
-        holders = [location.node for location in core.user.locations(service.id)]
+        holders = [location.node for location in core.services.user.locations(service.id)]
         if status := self.statuses.get(service.id):
             # A primary sends the keys to its standbys.
             holders += [at.node for at in status.replicas if at.role in ("voter", "non_voter")]

@@ -131,7 +131,7 @@ async def list_findings(call: ApiCall[None], services: tuple[ServiceInfo, ...]) 
         return (removal,)
     findings = [
         *_check_membership(node),
-        *core.recovery_uses.list_warnings(now()),
+        *core.members.recovery_uses.list_warnings(now()),
         *list_recovery_warnings(node),
         *list_token_warnings(core),
         *list_set_aside_warnings(core),
@@ -139,7 +139,7 @@ async def list_findings(call: ApiCall[None], services: tuple[ServiceInfo, ...]) 
         *list_takeover_warnings(core, now()),
         *list_revocable_transfers(core),
         *_list_confirmation_requests(core),
-        *core.new_nodes.list_warnings(now()),
+        *core.members.new_nodes.list_warnings(now()),
         *node.node_events.list_warnings(),
         *diagnose_core(core),
         *check_agents(node),
@@ -178,7 +178,7 @@ def _check_membership(node: NodeComponents) -> list[Finding]:
         if node.joiner.retrying:
             text += " It keeps retrying."
         return [Finding("problem", kinds.JOIN_FAILED.code, text, fixes=(Fix("archive_node"),))]
-    if exclusion_reason := core.admission.exclusion_reason():
+    if exclusion_reason := core.shared.admission.exclusion_reason():
         text = f"This node no longer belongs to the group. {exclusion_reason}"
         hint = "With a new invite, it can join again as a new node."
         return [Finding("problem", kinds.NODE_EXCLUDED.code, text, hint, (Fix("archive_node"),))]
@@ -220,7 +220,7 @@ def _check_own_services(core: Core) -> list[Finding]:
             texts = core.group_events.unpersisted_write_warnings().get(service.id, {})
             warnings += [
                 warn_about_service(name, kinds.UNPERSISTED_WRITE, texts[at.node], Fix("redeploy"))
-                for at in core.user.locations(service.id)
+                for at in core.services.user.locations(service.id)
                 if at.node in texts
             ][:1]
     return warnings
@@ -279,7 +279,7 @@ async def _list_nodes(call: ApiCall[None]) -> tuple[NodeSummary, ...]:
 
 def list_nodes(node: NodeComponents) -> tuple[NodeSummary, ...]:
     """Describe all nodes of the group, sorted by name."""
-    releases = node.core.releases.list_valid()
+    releases = node.core.members.releases.list_valid()
     reports = [_describe_node(node, info, releases) for info in node.core.membership.nodes()]
     return tuple(sorted(reports, key=lambda report: report.name))
 

@@ -269,7 +269,7 @@ def _describe_member_presence(
     entries = [entry for info in online if (entry := core.presence.entry(info.id)) is not None]
     contributions = [entry.announcement.contribution for entry in entries]
     kinds = [kind for entry in entries for kind in entry.announcement.environments]
-    seen_s = max((core.group.last_seen.at_s(info.id) for info in member_nodes), default=0.0)
+    seen_s = max((core.members.group_agent.last_seen.at_s(info.id) for info in member_nodes), default=0.0)
     since_s = min((boot_to_unix_s(entry.since_s) for entry in entries), default=0.0)
     return MemberPresenceInfo(
         member=member.name,

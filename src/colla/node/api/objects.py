@@ -101,7 +101,7 @@ async def _list_objects(call: ApiCall[ObjectListQuery]) -> tuple[NamedObjectInfo
     """List named objects with their owner, size, number of copies and modification time."""
     body = call.body
     entries: list[ObjectNameEntry] = []
-    for entry in call.core.names.entries(body.prefix):
+    for entry in call.core.objects.names.entries(body.prefix):
         is_hidden = entry.path.startswith(BACKUP_NAMES) and not body.prefix
         if entry.path > body.after and not is_hidden:
             entries.append(entry)
@@ -225,7 +225,7 @@ def _describe_transfer(call: ApiCall[Any], active: ObjectTransfer, name: str) ->
     transfer_info = TransferInfo(
         name, active.kind, active.name, active.phase, active.done_bytes, active.total_bytes
     )
-    progress = call.core.objects.progress(active.object) if active.object else None
+    progress = call.core.objects.requests.progress(active.object) if active.object else None
     if progress is None:
         return transfer_info
     return msgspec.structs.replace(

@@ -70,7 +70,7 @@ async def _check_relays(relays: tuple[str, ...]) -> tuple[str, ...]:
 
 async def sign_initial_relays(call: ApiCall[Any]) -> None:
     """Write the founder's answer as the group's record, unless the group has a list or a second node."""
-    registry = call.core.public_relays
+    registry = call.core.members.public_relays
     is_alone = len(call.core.membership.nodes()) == 1
     if is_alone and registry.may_change() and registry.find_relays() is None:
         await call.submit(SetPublicRelays(call.node.settings.current.initial_relays, is_initial=True))
@@ -78,9 +78,9 @@ async def sign_initial_relays(call: ApiCall[Any]) -> None:
 
 def relay_audit_entries(core: Core) -> Iterator[tuple[Record, str, str]]:
     """Yield (record, kind, sentence) for the audit log, for the last change of the group's list."""
-    record = core.public_relays.find_record()
+    record = core.members.public_relays.find_record()
     author = core.membership.author_of(record) if record else None
     # The founder's answer has no time, and is no change.
     if record and author and record.stamp.wall_ms:
-        relays = ", ".join(map(hide_relay_token, core.public_relays.find_relays() or ("off",)))
+        relays = ", ".join(map(hide_relay_token, core.members.public_relays.find_relays() or ("off",)))
         yield record, "relays_changed", f"{core.member_name(author.member)} set the public relays to {relays}"

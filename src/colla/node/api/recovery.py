@@ -233,7 +233,7 @@ def _describe_progress(node: NodeComponents) -> RecoveryProgress | None:
     token = node.recovery.list_tokens().get(file)
     me = core.membership.owner_of(core.identity.node)
     readable = {
-        core.display_name(service): not core.keyring.missing_secrets(service.id)
+        core.display_name(service): not core.services.keyring.missing_secrets(service.id)
         for service in core.catalog.services()
         if service.owner == me
         and not service.trashed_ms
@@ -326,7 +326,7 @@ def describe_ended_file(core: Core, token: RecoveryToken) -> Finding:
     with_backups = [
         service
         for service in services
-        if core.names.find(f"{BACKUP_NAMES}{service.id.hex()}/{token.member.hex()}/plan")
+        if core.objects.names.find(f"{BACKUP_NAMES}{service.id.hex()}/{token.member.hex()}/plan")
     ]
     node = core.node_name(token.node)
     text = f"The recovery file from {node} can no longer add a computer, and gets no new keys."

@@ -106,7 +106,7 @@ def _resolve_any_node(call: ApiCall[Any], name: str) -> NodeId:
 
 async def _remove(call: ApiCall[Any], request: RemoveMember | RemoveNode) -> RemovalResponse:
     plan = await _plan(call, request)
-    services = _list_services_of(call.core, call.core.administration.prepare_removal(request, now())[0])
+    services = _list_services_of(call.core, call.core.members.requests.prepare_removal(request, now())[0])
     changed: GroupChanged = await call.submit(request)
     is_retired = isinstance(request, RemoveNode) and request.retire
     taken_over, failures = await _take_over(call, services if call.body.take_over else ())
@@ -140,7 +140,7 @@ async def _take_over(call: ApiCall[Any], services: Sequence[Service]) -> tuple[l
 
 async def _plan(call: ApiCall[Any], request: RemoveMember | RemoveNode) -> RemovalPlan:
     core = call.core
-    scope, _ = core.administration.prepare_removal(request, now())
+    scope, _ = core.members.requests.prepare_removal(request, now())
     if core.identity.node in scope.nodes:
         text = "A removal cannot include the node that runs it."
         raise CollaError("own_node", text, "Run `colla group leave` to take this node out of the group.")
@@ -215,10 +215,10 @@ def _list_files(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:
 
 def _list_credentials(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:
     """Yield the access tokens and releases that stop counting with the nodes that made them."""
-    for token in core.access_tokens.list_all(now()):
+    for token in core.members.access_tokens.list_all(now()):
         if token.state == "valid" and any(node in scope.nodes for node in token.nodes):
             yield RemovalItem("token", token.grant.name, f"the access token {token.grant.name}")
-    for release in core.releases.list_valid():
+    for release in core.members.releases.list_valid():
         if release.body.node in scope.nodes:
             body = release.body
             text = f"the release {body.version} for {body.platform}"
@@ -229,7 +229,7 @@ def _warn_about_phones(core: Core, scope: RemovalScope) -> Iterator[Finding]:
     """Yield a warning if the removal suspends access tokens of members who stay."""
     names = [
         token.grant.name
-        for token in core.access_tokens.list_all(now())
+        for token in core.members.access_tokens.list_all(now())
         if token.state == "valid"
         and any(node in scope.nodes for node in token.nodes)
         and token.member not in scope.members
@@ -304,7 +304,7 @@ def _list_settings(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:
             )
         # Any node of the member can read and replace a plan, and the other nodes publish it as their own.
         for member in affected:
-            if core.names.find(f"{BACKUP_NAMES}{service.id.hex()}/{member.hex()}/plan"):
+            if core.objects.names.find(f"{BACKUP_NAMES}{service.id.hex()}/{member.hex()}/plan"):
                 yield RemovalItem("backup", name, f"the backup plan of {core.member_name(member)} for {name}")
     for token in list_recovery_tokens(core.membership, now().wall_s):
         is_ended = token.node in scope.nodes or token in scope.files
@@ -318,7 +318,7 @@ def _list_settings(core: Core, scope: RemovalScope) -> Iterator[RemovalItem]:
         ):
             yield RemovalItem("domain", domain.name, f"the domain {domain.name}, which it changed or served")
     changed = list_written(TOPIC_ALERTS, KIND_SUBSCRIPTION)
-    for subscription in core.subscriptions.list_all():
+    for subscription in core.alerts.subscriptions.list_all():
         if subscription.member not in scope.members and (
             subscription.id in changed or subscription.member in affected
         ):

@@ -33,7 +33,7 @@ def describe_removal(core: Core) -> Finding | None:
         return None
     membership = core.membership
     sentences = [
-        core.admission.exclusion_reason(),
+        core.shared.admission.exclusion_reason(),
         f"This computer no longer runs or reaches the apps of {membership.group_name}.",
     ]
     stored = []
@@ -43,7 +43,7 @@ def describe_removal(core: Core) -> Finding | None:
         ):
             continue
         name = core.display_name(service)
-        controller = core.volumes.controllers.get(service.id)
+        controller = core.services.volumes.controllers.get(service.id)
         if controller is not None and controller.voter.contents.disk_bytes:
             stored.append(name)
             sentences.append(_describe_retention(name, controller.deleted_ms))

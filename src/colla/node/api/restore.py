@@ -137,7 +137,7 @@ async def _prepare(call: ApiCall[SnapshotRestoreRequest]) -> PreparedRestore:
     if service is not None:
         core.catalog.check_known(service, core.context.require_member())
         definition = replace(
-            definition, specification=core.keyring.reveal_variables(service.id, specification)
+            definition, specification=core.services.keyring.reveal_variables(service.id, specification)
         )
     elif not may_restore(core, core.identity.node, row.ref.service, definition.owner):
         hint = f"To save its data, run `colla volume export {specification.name}@{row.short_id}`."
@@ -248,7 +248,7 @@ def _build_update(core: Core, prepared: PreparedRestore, service: Service) -> Se
     if prepared.program_problem:
         return None
     definition = prepared.definition
-    current = core.keyring.reveal_variables(service.id, service.specification)
+    current = core.services.keyring.reveal_variables(service.id, service.specification)
     before = replace(ServiceSettings.from_service(service), specification=current)
     specification = keep_opened_ports(with_program(current, definition.specification), current)
     after = replace(before, specification=_with_replicated_paths(specification, definition))
@@ -277,7 +277,7 @@ def _list_changed_keys(core: Core, service: ServiceId, definition: ServiceDefini
     directory = f"{SERVICES_DIRECTORY}{service.hex()}/"
     current = {
         binding.path.removeprefix(directory): (binding.object, binding.service_key)
-        for binding in core.names.list_key_values(service)
+        for binding in core.objects.names.list_key_values(service)
     }
     entries = definition.key_values.entries
     return [entry for entry in entries if current.get(entry.path) != (entry.object, entry.service_key)]
@@ -359,7 +359,7 @@ async def _clone(
     if settings := _build_update(call.core, prepared, service):
         specification = settings.specification
     else:
-        specification = call.core.keyring.require_variables(service.id, service.specification)
+        specification = call.core.services.keyring.require_variables(service.id, service.specification)
     earlier = prepared.definition.secrets
     unchanged = [secret.name for secret in earlier if secret in service.secrets]
     check_readable(
@@ -449,7 +449,9 @@ async def _restore_key_values(
     if state.omitted_count:
         text = f"The snapshot had no room for {state.omitted_count} of the keys, which were not restored."
         findings.append(warn_about_service(name, kinds.KEYS_OMITTED, text))
-    current = {binding.path.removeprefix(directory) for binding in call.core.names.list_key_values(service)}
+    current = {
+        binding.path.removeprefix(directory) for binding in call.core.objects.names.list_key_values(service)
+    }
     if added := sorted(current - {entry.path for entry in state.entries}):
         text = f"These keys are not in the snapshot, and are still set: {_format_keys(added)}."
         findings.append(warn_about_service(name, kinds.KEYS_ADDED, text))

@@ -172,7 +172,7 @@ async def _refresh_volume_status(call: ApiContext, service: Service) -> None:
     """Ask about an active service's volume unless its status is cached. Its state depends on that."""
     if not (service.active and service.volume_replicas):
         return
-    if call.core.volume_status.get_status(service, now(), ask=False) is None:
+    if call.core.services.volume_status.get_status(service, now(), ask=False) is None:
         with contextlib.suppress(CollaError, TimeoutError):  # The master's word about the service remains.
             async with asyncio.timeout(VOLUME_STATUS_WAIT_S):
                 await call.submit(DescribeVolume(service.id))
@@ -193,7 +193,7 @@ async def list_services(call: ApiContext) -> tuple[ServiceInfo, ...]:
     core = call.core
     for service in core.catalog.services():
         # Look up the locations of services that this node does not watch yet.
-        if service.active and not core.user.is_watching(service.id):
+        if service.active and not core.services.user.is_watching(service.id):
             await _refresh_locations(call, service)
     await run_all(*(_refresh_volume_status(call, service) for service in core.catalog.services()))
     reports = [
@@ -206,15 +206,15 @@ def _describe_service(node: NodeComponents, service: Service) -> ServiceInfo:
     """Describe a service, using the cached replica locations."""
     core = node.core
     if service.active:
-        core.user.watch(service.id, now())
+        core.services.user.watch(service.id, now())
     specification = service.specification
     name = core.display_name(service)
     port = node.gateway.address.rpartition(":")[2]
-    master = core.user.master_of(service.id)
+    master = core.services.user.master_of(service.id)
     me = core.membership.owner_of(core.identity.node)
     locations = tuple(
         ReplicaLocationInfo(item.replica.hex(), item.node.hex(), core.node_name(item.node))
-        for item in core.user.locations(service.id)
+        for item in core.services.user.locations(service.id)
     )
     serves_http = has_home_page(specification.unsigned)
     return ServiceInfo(
@@ -226,7 +226,7 @@ def _describe_service(node: NodeComponents, service: Service) -> ServiceInfo:
         version=specification.version,
         object=specification.object.hex(),
         object_bytes=specification.object_bytes,
-        specification=core.keyring.reveal_variables(service.id, specification).unsigned,
+        specification=core.services.keyring.reveal_variables(service.id, specification).unsigned,
         url=f"http://{name}.localhost:{port}/" if serves_http else "",
         master=core.node_name(master) if master and service.active else "",
         locations=locations if service.active else (),
@@ -250,7 +250,7 @@ def _describe_service(node: NodeComponents, service: Service) -> ServiceInfo:
         has_guarded_release=service.release.is_guarded,
         release_notice=service.release.notice,
         preferred_node=core.node_name(service.preferred_node) if service.preferred_node else "",
-        state=core.user.get_state(service, now(), ask=True),
+        state=core.services.user.get_state(service, now(), ask=True),
     )
 
 
@@ -306,7 +306,7 @@ async def _explain_placement(call: ApiCall[WhyQuery]) -> WhyResponse:
     service = call.resolve_service()
     core = call.core
     _require_active(core, service)
-    if not core.user.is_watching(service.id):
+    if not core.services.user.is_watching(service.id):
         await _refresh_locations(call, service)
     status: VolumeStatus | None = (
         await call.submit(DescribeVolume(service.id)) if service.volume_replicas else None
@@ -329,7 +329,7 @@ async def _explain_placement(call: ApiCall[WhyQuery]) -> WhyResponse:
         )
         for line in found.lines
     )
-    state = core.user.get_state(service, now(), status)
+    state = core.services.user.get_state(service, now(), status)
     if state.phase == "down" and status is not None:
         lines = tuple(map(_mark_blocked, lines))
     tolerance = None
@@ -387,7 +387,7 @@ def _make_no_master_error(
     call: ApiCall[Any], service: Service, status: VolumeStatus | None, full: Sequence[Finding]
 ) -> CollaError:
     core = call.core
-    state = core.user.get_state(service, now(), status)
+    state = core.services.user.get_state(service, now(), status)
     if full and state.reason == DisksFull.reason:
         text = " ".join([*(shortage.text for shortage in full), state.describe(core.display_name(service))])
         return CollaError("no_master", text, " ".join(shortage.advice for shortage in full))
@@ -465,7 +465,7 @@ async def _collect_failures(
         replica.node for replica, _ in found.failed if call.core.context.may_run(replica.node, service.id)
     ]
     exits = await call.node.replica_rpc.fetch_failures(service.id, nodes) if nodes else {}
-    specification = call.core.keyring.reveal_variables(service.id, service.specification)
+    specification = call.core.services.keyring.reveal_variables(service.id, service.specification)
     reports = []
     for replica, age_s in found.failed:
         known = exits.get(replica.node, [])
@@ -568,7 +568,7 @@ async def find_refusal(
     me = wanted.owner
     is_local = node == context.me
     capacity = (
-        core.executor.capacity_for_update(service)
+        core.services.executor.capacity_for_update(service)
         if is_local
         else await call.node.replica_rpc.fetch_capacity(service, node)
     )
@@ -576,7 +576,7 @@ async def find_refusal(
         return PolicyRefusal("no_answer", "it has just gone offline")
     contributed = entry.announcement.contribution
     member = core.membership.owner_of(node) or me
-    runs_replica = any(location.node == node for location in core.user.locations(service))
+    runs_replica = any(location.node == node for location in core.services.user.locations(service))
     candidate = PlacementCandidate(
         node,
         member,
@@ -597,7 +597,7 @@ async def _stream_logs(call: ApiCall[LogsQuery]) -> AsyncIterator[ServiceLogLine
     await _refresh_locations(call, service)
     unready = []
     failed = [call.core.identity.node]
-    if service.active and call.core.user.master_of(service.id):
+    if service.active and call.core.services.user.master_of(service.id):
         with contextlib.suppress(CollaError):  # Without a master, query only the known replicas.
             found: PlacementExplanation = await call.submit(ExplainService(service.id))
             executors = call.core.context.executors_for(service.id)
@@ -741,8 +741,8 @@ async def _create_or_update_service(call: ApiContext, body: DeployRequest) -> Se
     settings, kept = merge_request(body, specification, current)
     _refuse_restricted_site(settings.specification, settings.specification.runs_on)
     if existing is not None:  # Only then can the settings be compared with the stored ones.
-        encrypted = core.keyring.encrypt_variables(existing, settings.specification)
-        signed = core.signer.sign_deploy(existing, encrypted, kept)
+        encrypted = core.services.keyring.encrypt_variables(existing, settings.specification)
+        signed = core.services.signer.sign_deploy(existing, encrypted, kept)
         settings = msgspec.structs.replace(settings, specification=signed)
     with_url = add_default_url(call, existing, settings.specification)
     settings = msgspec.structs.replace(settings, specification=with_url)
@@ -857,7 +857,7 @@ async def _update_service(
     _check_generated_secrets(body, existing)
     written = ServiceWritten(existing.id, 1)
     findings = list[Finding]()
-    stored = {key: value.text for key, value in core.keyring.decrypt_all(existing.id)}
+    stored = {key: value.text for key, value in core.services.keyring.decrypt_all(existing.id)}
     unset = [secret.name for secret in existing.secrets if SECRET_PREFIX + secret.name in body.unset]
     values = {key: value for key, value in secrets.items() if stored.get(key) != value or key in unset}
     removed = tuple(key for key in unset if key not in values)
@@ -1132,7 +1132,9 @@ async def _get_secret_values(call: ApiCall[None]) -> SecretValuesResponse:
     if service.owner != core.membership.owner_of(core.identity.node):
         text = f"Only the owner of {service.name} can read its secrets."
         raise CollaError("not_owner", text, f"Ask {core.member_name(service.owner)}.")
-    return SecretValuesResponse({name: value.text for name, value in core.keyring.decrypt_all(service.id)})
+    return SecretValuesResponse(
+        {name: value.text for name, value in core.services.keyring.decrypt_all(service.id)}
+    )
 
 
 @routes.post(

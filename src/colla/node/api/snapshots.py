@@ -90,7 +90,7 @@ def _find_fate(
 
 
 def _find_manual(core: Core, service: ServiceId, snapshot_id: str) -> ManualSnapshot | None:
-    listed = core.manual_snapshots.read(service).listed
+    listed = core.services.manual_snapshots.read(service).listed
     return next((manual for manual in listed if snapshot_id in (manual.id, shorten_id(manual.id))), None)
 
 
@@ -150,7 +150,7 @@ async def _list_snapshots(call: ApiCall[SnapshotsQuery]) -> SnapshotsResponse:
         SnapshotRef(service.id, manual.id): (service, manual)
         for service in services
         if may_manage(core, service.id, core.identity.node, accesses_data=False)
-        for manual in core.manual_snapshots.read(service.id).listed
+        for manual in core.services.manual_snapshots.read(service.id).listed
     }
     timeline = await call.node.snapshots.search(
         SnapshotQuery(name, existing.id if existing else ServiceId(b""))
@@ -200,7 +200,7 @@ def _describe_row(core: Core, row: TimelineRow, manual: ManualSnapshot | None) -
     is_list_gone = service is None or service.owner != summary.owner
     is_named = is_list_gone and summary.name and row.trust != "unconfirmed"
     if is_named and any(
-        other.name == summary.name for other in core.manual_snapshots.read(summary.service).listed
+        other.name == summary.name for other in core.services.manual_snapshots.read(summary.service).listed
     ):
         is_named = False
     info = SnapshotInfo(
@@ -273,7 +273,7 @@ async def _create_snapshot(call: ApiCall[SnapshotCreateRequest]) -> SnapshotCrea
     if RESERVED_NAME_PATTERN.fullmatch(name):
         text = f"The name {name} could be taken for a time or an ID."
         raise CollaError("bad_name", text, "Choose one that starts with a word, such as before-cleanup.")
-    core.manual_snapshots.read(service.id).check_addition(label, name)
+    core.services.manual_snapshots.read(service.id).check_addition(label, name)
     status = await fetch_volume_status(call, service)
     node = find_most_recent_node(service, status)
     version = service.specification.version
@@ -286,7 +286,7 @@ async def _create_snapshot(call: ApiCall[SnapshotCreateRequest]) -> SnapshotCrea
     # The primary's word is not enough for another node's copy.
     claimed = [other for other in storing if other != node and other in taken.standbys]
     nodes = [node, *[other for other in claimed if await call.node.snapshots.is_kept_on([other], ref)]]
-    earlier = core.manual_snapshots.read(service.id).find(taken.id)
+    earlier = core.services.manual_snapshots.read(service.id).find(taken.id)
     if earlier and earlier.name and name:
         text = f"{label} has not changed since its snapshot {earlier.name}, and a state has only one name."
         raise CollaError("name_taken", text, f"Use {label}@{earlier.name}, or delete that snapshot first.")
@@ -362,7 +362,7 @@ async def _delete_snapshot(call: ApiCall[SnapshotDeleteRequest]) -> SnapshotDele
 
 async def _dismiss_loss(call: ApiCall[SnapshotDeleteRequest], deleted: SnapshotRef) -> None:
     """End the member's warning about a snapshot with writes that were set aside, which outlasts its data."""
-    for writes in call.core.set_aside.list_all():
+    for writes in call.core.findings.set_aside.list_all():
         if (writes.service.id, writes.branch.snapshot_id) == (deleted.service, deleted.id):
             try:
                 await call.submit(DismissFindings((identify_loss(writes.service, deleted.id),)))
@@ -417,7 +417,7 @@ def list_purge_warnings(core: Core, now: Instant) -> list[Finding]:
             hint="The nodes that stored it keep its protected snapshots for seven days.",
             at_s=loss.at_ms / 1000,
         )
-        for _, loss in core.ownership.list_purges(now)
+        for _, loss in core.findings.ownership.list_purges(now)
         if member in loss.owners and loss.name not in recreated
     ]
 
@@ -437,7 +437,7 @@ def list_takeover_warnings(core: Core, now: Instant) -> list[Finding]:
             hint="`colla events` shows who. Your protected snapshots stay for seven days.",
             at_s=loss.at_ms / 1000,
         )
-        for service, loss in core.ownership.list_takeovers(member, now)
+        for service, loss in core.findings.ownership.list_takeovers(member, now)
     ]
 
 
@@ -448,5 +448,5 @@ def list_loss_warnings(core: Core) -> list[Finding]:
         for service in core.catalog.services()
         for snapshot_id in list_reported_losses(core, service.id)
         if may_manage(core, service.id, core.identity.node)
-        and (manual := core.manual_snapshots.read(service.id).find(snapshot_id))
+        and (manual := core.services.manual_snapshots.read(service.id).find(snapshot_id))
     ]

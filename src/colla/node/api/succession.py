@@ -84,7 +84,7 @@ def list_lost_devices(core: Core) -> list[Finding]:
     """
     membership = core.membership
     me = membership.owner_of(core.identity.node)
-    tokens = core.access_tokens.list_all(now())
+    tokens = core.members.access_tokens.list_all(now())
     warnings = []
     counts = Counter[MemberId]()
     for token in tokens:

@@ -114,7 +114,7 @@ class Succession:
                 "bad_request", text, "Leave without a successor. `colla node ls` lists the nodes."
             )
         for service in self.list_new_offers(core):
-            core.catalog_editor.transfer(service.id, self.successor, service.owner)
+            core.services.editor.transfer(service.id, self.successor, service.owner)
 
     def list_domain_changes(self, core: Core) -> Iterator[GroupDomain]:
         """Yield the domains that must change before the member leaves, as they should then be."""

@@ -34,7 +34,7 @@ async def _move_service(call: ApiCall[ServiceNodeRequest]) -> MoveResult:
     name = call.core.display_name(service)
     node_name = call.core.node_name(node)
     await call.submit(LocateService(service.id))
-    if not call.core.user.locations(service.id):
+    if not call.core.services.user.locations(service.id):
         raise CollaError("service_down", f"{name} is not running.", f"Run `colla why {name}` for details.")
     began_s = now().boot_s
     request = MoveService(service.id, node, secrets.randbits(63))

@@ -130,7 +130,7 @@ def _find_replica(node: NodeComponents, opening: TerminalOpening) -> tuple[Repli
     # During an update, a node can have two replicas, of which the old one is about to stop.
     versions = {
         replica.id: replica.version
-        for replica in node.core.executor.replicas()
+        for replica in node.core.services.executor.replicas()
         if replica.phase == ReplicaPhase.READY
     }
     replica, client = max(found, key=lambda candidate: versions.get(candidate[0], 0))

@@ -45,7 +45,9 @@ routes = RouteTable()
 @routes.get("tokens", dashboard="write")
 async def _list_tokens(call: ApiCall[None]) -> tuple[AccessTokenInfo, ...]:
     """List all access tokens of the group, oldest first."""
-    return tuple(_describe_token(call.core, token) for token in call.core.access_tokens.list_all(now()))
+    return tuple(
+        _describe_token(call.core, token) for token in call.core.members.access_tokens.list_all(now())
+    )
 
 
 @routes.post(
@@ -131,11 +133,13 @@ async def _renew_token(call: ApiCall[None]) -> AccessTokenInfo:
 def list_token_warnings(core: Core) -> list[Finding]:
     """Return a warning for each access token of the local member that expires soon or is suspended."""
     me = core.membership.owner_of(core.identity.node)
-    return [warning for token, warning in core.access_tokens.list_warnings(now()) if token.member == me]
+    return [
+        warning for token, warning in core.members.access_tokens.list_warnings(now()) if token.member == me
+    ]
 
 
 def _find_token(core: Core, text: str) -> AccessToken:
-    tokens = core.access_tokens.list_all(now())
+    tokens = core.members.access_tokens.list_all(now())
     me = core.membership.owner_of(core.identity.node)
     # Match the caller's own token names first, because other members can influence their token ids.
     named = [token for token in tokens if (token.grant.name, token.member) == (text, me)]
@@ -180,7 +184,7 @@ def token_audit_entries(core: Core) -> Iterator[tuple[Record, str, str]]:
     Each entry is the signed record of the change, which gives its time and author, the kind (`token_created`,
     `token_renewed` or `token_revoked`), and a description for display.
     """
-    for token in core.access_tokens.list_all(now()):
+    for token in core.members.access_tokens.list_all(now()):
         token_info = _describe_token(core, token)
         description = f"the access token {short_id(token.id)} ({token_info.name})"
         yield (

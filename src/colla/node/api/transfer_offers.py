@@ -117,7 +117,7 @@ def _describe_hosts(core: Core, service: Service) -> list[str]:
 
 def warn_about_stopped_backups(core: Core, service: Service) -> tuple[Finding, ...]:
     """Return a warning if the transfer that has just given `service` its owner has ended its backups."""
-    if core.problems.find_stopped_backups(service, now()) is None:
+    if core.findings.problems.find_stopped_backups(service, now()) is None:
         return ()
     name = core.display_name(service)
     text = f"The scheduled backups of {name} have stopped, because only its owner's nodes make them."
@@ -160,7 +160,7 @@ def _predict_transfer(
 def _list_admitting(core: Core, service: Service) -> list[NodeId]:
     """Return the online nodes that would run a service. This node knows its own rules exactly."""
     admitting = [node for node, refusal in forecast_admission(core.context, service).items() if not refusal]
-    is_refused_here = core.executor.check_rules(service.specification) is not None
+    is_refused_here = core.services.executor.check_rules(service.specification) is not None
     return [node for node in admitting if node != core.identity.node or not is_refused_here]
 
 

@@ -68,7 +68,7 @@ async def _set_daily_check(call: ApiCall[DailyCheckRequest]) -> UpgradeStatus:
 @routes.get("releases")
 async def _list_releases(call: ApiCall[None]) -> tuple[ReleaseSummary, ...]:
     """List the group's valid releases, newest first."""
-    return tuple(describe_release(call.core, release) for release in call.core.releases.list_valid())
+    return tuple(describe_release(call.core, release) for release in call.core.members.releases.list_valid())
 
 
 @routes.post(
@@ -101,12 +101,12 @@ async def _withdraw_release(call: ApiCall[None]) -> GroupChangeResponse:
 
 def release_audit_entries(core: Core) -> Iterator[tuple[Record, str, str]]:
     """Yield (record, kind, sentence) for the audit log, for each valid release and withdrawal."""
-    for release in core.releases.list_valid():
+    for release in core.members.releases.list_valid():
         body = release.body
         name = core.member_name(release.publisher)
         what = (
             f"colla {body.version} for {body.platform} from the node {describe_publishing_node(core, body)}"
         )
         yield release.record, "release_published", f"{name} published {what} (SHA-256 {body.bundle.sha256})"
-    for record, member, version in core.releases.list_withdrawals():
+    for record, member, version in core.members.releases.list_withdrawals():
         yield record, "release_withdrawn", f"{core.member_name(member)} withdrew colla {version}"

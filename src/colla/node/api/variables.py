@@ -28,7 +28,7 @@ async def _list_variables(call: ApiCall[None]) -> tuple[ServiceVariableInfo, ...
     from colla.node.api.variable_changes import describe_variables
 
     service = call.resolve_service()
-    specification = call.core.keyring.reveal_variables(service.id, service.specification)
+    specification = call.core.services.keyring.reveal_variables(service.id, service.specification)
     variables = describe_variables(replace(service, specification=specification))
     url = choose_base_url(service)
     return tuple(replace(variable, value=substitute_base_url(variable.value, url)) for variable in variables)
@@ -56,10 +56,10 @@ async def _write_variables(call: ApiCall[ChangeVariablesRequest]) -> ServiceChan
     core = call.core
     has_not_started = await is_update_unstarted(call, call.resolve_service())
     service = core.catalog.require_changeable(call.resolve_service().id, core.context.require_member())
-    stored = {name: value.text for name, value in core.keyring.decrypt_all(service.id)}
+    stored = {name: value.text for name, value in core.services.keyring.decrypt_all(service.id)}
     request = plan_variable_change(service, call.body, stored)
-    encrypted = core.keyring.encrypt_variables(service, request.settings.specification)
-    revealed = core.keyring.reveal_variables(service.id, service.specification)
+    encrypted = core.services.keyring.encrypt_variables(service, request.settings.specification)
+    revealed = core.services.keyring.reveal_variables(service.id, service.specification)
     encrypted = mark_reencrypted(service.specification, revealed, request.settings.specification, encrypted)
     encrypted = add_default_url(call, service, encrypted)
     request = replace(request, settings=replace(request.settings, specification=encrypted))

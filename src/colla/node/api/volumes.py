@@ -170,7 +170,7 @@ def read_secrets(core: Core, service: Service) -> tuple[dict[str, str], tuple[st
     """Return the current secrets that the owner can decrypt on this node, and the names of the others."""
     values = {}
     if core.context.require_member() == service.owner:
-        values = {name: value.text for name, value in core.keyring.decrypt_all(service.id)}
+        values = {name: value.text for name, value in core.services.keyring.decrypt_all(service.id)}
     return values, tuple(secret.name for secret in service.secrets if secret.name not in values)
 
 
@@ -204,7 +204,7 @@ async def list_capture_warnings(call: ApiCall[Any]) -> list[Finding]:
         (service, at.node)
         for service in core.catalog.services()
         if service.owner == owner and service.specification.volume is not None
-        for at in core.user.locations(service.id)[:1]
+        for at in core.services.user.locations(service.id)[:1]
     ]
     reports = await run_all(
         *(fetch_capture_report(call.node.snapshot_service, service.id, node) for service, node in running)
@@ -233,7 +233,9 @@ async def list_disk_warnings(call: ApiContext, statuses: Iterable[VolumeStatus])
 
 def list_set_aside_warnings(core: Core) -> list[Finding]:
     """Return the local member's warnings about writes that were set aside, including dismissed ones."""
-    return core.set_aside.list_warnings(lambda at_s: f"{datetime.fromtimestamp(at_s):%Y-%m-%d at %H:%M}")
+    return core.findings.set_aside.list_warnings(
+        lambda at_s: f"{datetime.fromtimestamp(at_s):%Y-%m-%d at %H:%M}"
+    )
 
 
 def list_undismissed_losses(core: Core) -> list[Finding]:
@@ -247,7 +249,7 @@ def list_unsent_write_warnings(core: Core) -> list[Finding]:
     names = {service.id.hex(): core.display_name(service) for service in core.catalog.services()}
     return [
         unsent_writes_warning(names[problem.name], core.node_name(NodeId(problem.subject)))
-        for problem in core.problems.list_open()
+        for problem in core.findings.problems.list_open()
         if problem.kind is kinds.UNSENT_WRITES and problem.name in names
     ]
 
@@ -290,7 +292,7 @@ async def _get_volume(call: ApiCall[None]) -> VolumeStatusResponse:
         rollback_snapshot=shorten_id(rollback_snapshot.source.ref.id) if rollback_snapshot else "",
         purge_at_s=purge_at_s(service),
         min_replicas=volume_status.min_replicas,
-        key_count=len(core.names.list_key_values(service.id)),
+        key_count=len(core.objects.names.list_key_values(service.id)),
         error_code=volume_status.blocker.code if volume_status.blocker else "",
         remedy=volume_status.remedy,
         failover_node=core.node_name(failover_node) if failover_node else "",
@@ -713,7 +715,9 @@ async def _clone_volume(call: ApiCall[VolumeCloneRequest]) -> ServiceChangeRespo
     secrets, missing = read_secrets(call.core, service)
     check_readable(missing)
     name = call.body.name or choose_clone_name(call.core, service.name)
-    specification = replace(call.core.keyring.require_variables(service.id, service.specification), name=name)
+    specification = replace(
+        call.core.services.keyring.require_variables(service.id, service.specification), name=name
+    )
     written = await create_clone(
         call, specification, secrets, call.node.snapshot_service.read(node, service.id), status.size_bytes
     )

@@ -159,7 +159,7 @@ class BackupHost:
     async def run(self) -> None:
         """Destroy deleted files when other nodes confirm that their time is up. Runs until canceled."""
         while True:
-            offset_s = self._core().clocks.measure_offset_s(at := now())
+            offset_s = self._core().members.clocks.measure_offset_s(at := now())
             if offset_s is None or abs(offset_s) > CLOCK_OFFSET_S_MAX:
                 await asyncio.sleep(CLOCK_RETRY_S)
                 continue
@@ -217,7 +217,7 @@ class BackupHost:
             return
         await self._authorize_change(caller, request)
         # A deletion with a date that is too early would expire as soon as the clock is corrected.
-        if abs(self._core().clocks.measure_offset_s(now()) or 0) > CLOCK_OFFSET_S_MAX:
+        if abs(self._core().members.clocks.measure_offset_s(now()) or 0) > CLOCK_OFFSET_S_MAX:
             raise CollaError("not_allowed", "It deletes nothing while its clock differs from other nodes'.")
 
     def _check_space(self, owner: MemberId, kind: HostedFileKind, size_bytes: int) -> None:
@@ -225,7 +225,7 @@ class BackupHost:
         used = self._count_bytes()
         offer = core.contribution
         account = core.context.quota_member(owner)
-        taken_bytes = core.holdings.bytes_given() - core.holdings.backup_bytes + used.total()
+        taken_bytes = core.objects.holdings.bytes_given() - core.objects.holdings.backup_bytes + used.total()
         own_bytes = sum(size for member, size in used.items() if core.context.quota_member(member) == account)
         free_bytes = shutil.disk_usage(self.store.incoming).free - self._reserved_bytes.total()
         kept = 1 - RESERVE_USES.get(kind, 0)

@@ -83,7 +83,7 @@ class BackupPlanStore:
         return f"{BACKUP_NAMES}{service.hex()}/{self._core().context.require_member().hex()}/{leaf}"
 
     def _find_own_binding(self, service: ServiceId, leaf: str) -> ObjectNameBody | None:
-        entry = self._core().names.find(self._make_name(service, leaf))
+        entry = self._core().objects.names.find(self._make_name(service, leaf))
         is_own = entry is not None and entry.current.member == self._core().context.require_member()
         return entry.current.binding if entry and is_own else None
 
@@ -259,7 +259,7 @@ class BackupPlanStore:
                 text = b"".join([piece async for piece in self._files.read(binding.path, binding.object)])
             except CollaError:
                 # A plan that was published before this node's was set can be replaced without reading it.
-                entry = self._core().names.find(binding.path)
+                entry = self._core().objects.names.find(binding.path)
                 plan = self.plans.get(service)
                 if entry and plan and entry.current.written_s * 1000 < plan.changed_ms:
                     return None
@@ -273,7 +273,7 @@ class BackupPlanStore:
 
     async def unpublish(self, service: ServiceId) -> None:
         """Remove the names that belong to a service that no longer exists. This node keeps its plan."""
-        for entry in list(self._core().names.entries(self._make_name(service, ""))):
+        for entry in list(self._core().objects.names.entries(self._make_name(service, ""))):
             await self._files.remove(entry.path, replace=True)
         for known in (self._published, self._own_runs, self._needed_protocols):
             known.pop(service, None)
@@ -284,7 +284,7 @@ class BackupPlanStore:
         key = self.plans[service].status_key
         runs: dict[NodeId, BackupRunStatus] = {}
         prefix = self._make_name(service, "runs/")
-        for entry in self._core().names.entries(prefix):
+        for entry in self._core().objects.names.entries(prefix):
             if binding := self._find_own_binding(service, f"runs/{entry.current.node.hex()}"):
                 # A note that cannot be decrypted is about an earlier repository.
                 with contextlib.suppress(DecryptionError, *DECODE_ERRORS):

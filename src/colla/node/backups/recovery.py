@@ -290,7 +290,7 @@ class RecoveryService:
 
     def _list_bindings(self) -> dict[str, ObjectNameBody]:
         me = self._core().context.require_member()
-        versions = (entry.current for entry in self._core().names.entries(self._make_name()))
+        versions = (entry.current for entry in self._core().objects.names.entries(self._make_name()))
         bindings = (version.binding for version in versions if version.member == me)
         return {binding.path: binding for binding in bindings if binding}
 
@@ -304,7 +304,7 @@ class RecoveryService:
             service.id: keys
             for service in core.catalog.services()
             if service.owner == core.context.require_member()
-            and (keys := core.keyring.list_content_keys(service.id))
+            and (keys := core.services.keyring.list_content_keys(service.id))
         }
         whole = KeyEscrow(passwords, secret_keys, dict(store.plans), tuple(store.list_targets()))
         others = [node for node in store.list_own_nodes() if node != core.identity.node]
@@ -396,8 +396,8 @@ class RecoveryService:
             await self._backups.store.keep_recovered_keys(escrow.targets)
             for service, keys in escrow.secret_keys.items():
                 known = core.catalog.service(service)
-                missing = core.keyring.missing_secrets(service)
-                variables = core.keyring.list_missing_variables(known) if known else []
+                missing = core.services.keyring.missing_secrets(service)
+                variables = core.services.keyring.list_missing_variables(known) if known else []
                 ids = [secret.id for secret in (*missing, *variables)]
                 if wanted := {secret: keys[secret] for secret in ids if secret in keys}:
                     sealed = seal_keys(

@@ -440,7 +440,7 @@ class BackupService:
         return is_current and service.active and self._is_undecided(service)
 
     def _is_undecided(self, service: Service) -> bool:
-        is_known = self._core().problems.find_backup_deadline(service, now()) is not None
+        is_known = self._core().findings.problems.find_backup_deadline(service, now()) is not None
         return not is_known and not self.store.has_plan(service.id)
 
     async def _inherit_default(self, service: Service) -> None:
@@ -504,7 +504,7 @@ class BackupService:
         plan = self.store.plans.get(service.id)
         if not self._is_owned(service) or plan is not None:
             return False
-        return self._core().problems.find_stopped_backups(service, now()) is not None
+        return self._core().findings.problems.find_stopped_backups(service, now()) is not None
 
     def _make_plan(self, service: ServiceId, target: BackupTarget, interval_s: float) -> BackupPlan:
         before = self.store.plans.get(service)
@@ -809,9 +809,9 @@ class BackupService:
             core = self._core()
             service = core.catalog.service(service.id) or service
             _check_known(service)
-            values = {name: value.text for name, value in core.keyring.decrypt_all(service.id)}
+            values = {name: value.text for name, value in core.services.keyring.decrypt_all(service.id)}
             missing = tuple(secret.name for secret in service.secrets if secret.name not in values)
-            specification = core.keyring.require_variables(service.id, service.specification)
+            specification = core.services.keyring.require_variables(service.id, service.specification)
             await tree.update_manifest(
                 BackupManifest(service.id.hex(), specification, service.origins, values, missing)
             )

@@ -353,7 +353,7 @@ class AppInstaller:
         )
 
     def _read_secrets(self, service: Service) -> dict[str, str | None]:
-        values = {key: value.text for key, value in self._node.core.keyring.decrypt_all(service.id)}
+        values = {key: value.text for key, value in self._node.core.services.keyring.decrypt_all(service.id)}
         return {secret.name: values.get(secret.name) for secret in service.secrets}
 
     def _add_group_context(self, name: str, compose_context: ComposeInputs, replacing: bool) -> ComposeInputs:

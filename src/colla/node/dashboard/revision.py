@@ -27,7 +27,7 @@ def compute_revision(node: NodeComponents) -> str:
     state is current while this node watches the service, which each request for the status renews.
     """
     core = node.core
-    user = core.user
+    user = core.services.user
     services = [
         (user.master_of(service.id), user.locations(service.id), user.get_reported_state(service.id))
         for service in core.catalog.services()

@@ -205,9 +205,9 @@ class NodeResolver:
         known = core.catalog.service(service)
         if known is None or not known.active:
             return False
-        if known.specification.volume is not None and core.volume_status.is_blocked(known, now()):
+        if known.specification.volume is not None and core.services.volume_status.is_blocked(known, now()):
             return False
-        return core.user.expects_replica(service, now())
+        return core.services.user.expects_replica(service, now())
 
     def report_failed(self, service: ServiceId, replica: ReplicaId) -> None:
         """Tell this node's cache of replica locations that the gateway could not connect to a replica.
@@ -215,9 +215,9 @@ class NodeResolver:
         For an active service with a volume, this also queries the nodes that store the volume, so that an
         error page can say why the service is unavailable.
         """
-        self._core().user.report_failure(service, replica, now())
+        self._core().services.user.report_failure(service, replica, now())
         if (known := self._core().catalog.service(service)) is not None:
-            self._core().user.get_state(known, now(), ask=True)
+            self._core().services.user.get_state(known, now(), ask=True)
 
     def find_name(self, service: ServiceId) -> str | None:
         """Return the name by which `locate` finds a service now, or None if it is unknown or removed."""
@@ -243,7 +243,7 @@ class NodeResolver:
                 ListedService(
                     name=name,
                     host_name=name,
-                    running=len(core.user.locations(service.id)),
+                    running=len(core.services.user.locations(service.id)),
                     desired_replicas=service.replicas,
                     active=service.active,
                     public=service.specification.is_public,
@@ -262,12 +262,12 @@ class NodeResolver:
     def _describe_location(self, service: Service) -> ResolvedService:
         core = self._core()
         if service.active:
-            core.user.watch(service.id, now())
+            core.services.user.watch(service.id, now())
         locations = tuple(
             UpstreamLocation(
                 item.replica, item.node, core.node_name(item.node), self._estimate_rtt_s(item.node)
             )
-            for item in core.user.locations(service.id)
+            for item in core.services.user.locations(service.id)
         )
         return ResolvedService(
             service=service.id,
@@ -284,7 +284,7 @@ class NodeResolver:
             base_url=None if service.specification.raw_tcp else choose_base_url(service),
             request_timeout_s=service.specification.request_timeout_s,
             stateful=service.specification.volume is not None,
-            state=core.user.get_state(service, now(), ask=not locations),
+            state=core.services.user.get_state(service, now(), ask=not locations),
             admits_own_clients=may_forward_own_clients(core.membership, service, core.identity.node),
             is_too_new=service.is_too_new,
         )
@@ -358,7 +358,7 @@ class NodeTunnels:
         """Return the host names and the ports at which a local replica of the service reaches itself."""
         if (service := self._core().catalog.service(service_id)) is None:
             return (), ()
-        specification = self._core().keyring.reveal_variables(service_id, service.specification)
+        specification = self._core().services.keyring.reveal_variables(service_id, service.specification)
         ports = list_own_ports(specification, self.oidc.gateway_port, preferred_port(service_id))
         return list_own_hosts(self._core(), service), ports
 
@@ -657,7 +657,9 @@ def _identify_caller(
             name = _format_header("Service", core.display_name(caller))
             return name + _format_header("Service-Id", caller.id.hex())
         case TokenCaller(shown):
-            if (token := core.access_tokens.verify_gateway_proof(shown, peer, target.id, now())) is None:
+            if (
+                token := core.members.access_tokens.verify_gateway_proof(shown, peer, target.id, now())
+            ) is None:
                 raise _refuse("This access token is not valid for this service. Ask a member for a new one.")
             _require_use(core, target, token.member, port)
             if token.leaves_out(target):

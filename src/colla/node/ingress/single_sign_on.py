@@ -72,7 +72,7 @@ def describe_token_user(core: Core, token: AccessToken) -> SignedInUser:
 def _find_user(core: Core, member_id: str, token_id: str) -> SignedInUser | None:
     """Return the user whom the verified `X-Colla-Member-Id` and `X-Colla-Token-Id` name. Both may be ""."""
     if token_id:
-        token = core.access_tokens.find_valid(bytes.fromhex(token_id), now())
+        token = core.members.access_tokens.find_valid(bytes.fromhex(token_id), now())
         return describe_token_user(core, token) if token else None
     return describe_member_user(core, MemberId(bytes.fromhex(member_id))) if member_id else None
 
@@ -154,7 +154,7 @@ class OidcProviders:
     async def _respond(
         self, service_id: ServiceId, is_front: bool, request: BufferedRequest
     ) -> LocalResponse:
-        stored = {name: value.text for name, value in self._core().keyring.decrypt_all(service_id)}
+        stored = {name: value.text for name, value in self._core().services.keyring.decrypt_all(service_id)}
         provider = await self._load(service_id, stored.get(OIDC_SIGNING_KEY, ""))
         core = self._core()
         service = core.catalog.service(service_id)
@@ -220,7 +220,7 @@ class OidcProviders:
 def _has_access(core: Core, service: Service, user: SignedInUser) -> bool:
     member = MemberId(user.credential)
     if core.membership.member(member) is None:
-        token = core.access_tokens.find_valid(user.credential, now())
+        token = core.members.access_tokens.find_valid(user.credential, now())
         if token is None or token.leaves_out(service):
             return False
         member = token.member

@@ -146,7 +146,7 @@ class NodeAccessTokens:
 
     def find_holder(self, password: str) -> TokenHolder | None:
         key = self._key(password)
-        if token := self._core().access_tokens.find_valid(key.public, now()):
+        if token := self._core().members.access_tokens.find_valid(key.public, now()):
             return self._describe_on_lan(token)
         return self._find_https_holder(key)
 
@@ -163,7 +163,7 @@ class NodeAccessTokens:
         return self._key(derive_lan_password(https_key))
 
     def _find_https_holder(self, key: SecretKey) -> TokenHolder | None:
-        token = self._core().access_tokens.find_valid(self._derive_lan_key(key).public, now())
+        token = self._core().members.access_tokens.find_valid(self._derive_lan_key(key).public, now())
         return self._describe(token) if token and token.grant.https_key == key.public else None
 
     def _describe_on_lan(self, token: AccessToken) -> TokenHolder:
@@ -207,14 +207,16 @@ class NodeAccessTokens:
     def make_caller(self, password: str, service: ServiceId) -> TokenCaller:
         core = self._core()
         key = self._key(password)
-        if core.access_tokens.find_valid(key.public, now()) is None:
+        if core.members.access_tokens.find_valid(key.public, now()) is None:
             key = self._derive_lan_key(key)
         return TokenCaller(self._make_proof(key, core.identity.node, service))
 
     def list_accessible_services(self) -> dict[ServiceId, str]:
         core = self._core()
         holders = [
-            self._describe(token) for token in core.access_tokens.list_all(now()) if token.state == "valid"
+            self._describe(token)
+            for token in core.members.access_tokens.list_all(now())
+            if token.state == "valid"
         ]
         return {
             service.id: core.display_name(service)
@@ -237,7 +239,7 @@ class NodeAccessTokens:
         core = self._core()
         return [
             derive_token_lan_name(core.identity.group, token.id)
-            for token in core.access_tokens.list_all(now())
+            for token in core.members.access_tokens.list_all(now())
             if token.state == "valid" or not only_valid
         ]
 
@@ -263,14 +265,14 @@ class NodeAccessTokens:
         except DECODE_ERRORS:
             return None
         core = self._core()
-        token = core.access_tokens.verify_gateway_proof(
+        token = core.members.access_tokens.verify_gateway_proof(
             proof, _ANY_GATEWAY, service, now(), by_https_key=True
         )
         if token is None or not self._may_use(token, service):
             return None
         own = token.id + signatures.get(core.identity.node[:NODE_PREFIX_BYTES], b"")
         # A wrong proof would make the gateway blame the replicas that refuse it.
-        if core.access_tokens.verify_gateway_proof(own, core.identity.node, service, now()) is None:
+        if core.members.access_tokens.verify_gateway_proof(own, core.identity.node, service, now()) is None:
             return None
         return self._describe(token), TokenCaller(own)
 

@@ -128,7 +128,7 @@ class InviteBundles:
         trusted += [release.bundle.sha256 for release in self._releases.consent.current.accepted]
         running = [
             release
-            for release in self._core().releases.list_valid()
+            for release in self._core().members.releases.list_valid()
             if release.body.version == build_version()
         ]
         publishers = [

@@ -62,7 +62,7 @@ def find_public_relays(core: Core, settings: NodeSettings) -> PublicRelays:
 
 def find_group_relays(core: Core, settings: NodeSettings) -> tuple[str, ...]:
     """Return the group's list: its signed record, or until that arrives, the invite's or founder's answer."""
-    signed = core.public_relays.find_relays()
+    signed = core.members.public_relays.find_relays()
     return settings.initial_relays if signed is None else signed
 
 

@@ -135,7 +135,7 @@ class DismissalFilter:
             risk = identify(finding) if identify else identify_risk(core, finding)
             if risk is None:
                 shown.append(finding)
-            elif core.dismissals.is_dismissed(risk, core.membership.owner_of(core.identity.node)):
+            elif core.findings.dismissals.is_dismissed(risk, core.membership.owner_of(core.identity.node)):
                 dismissed.append(replace(risk, hint="", fixes=(Fix("undo_dismissal", value=risk.dismissal),)))
             else:
                 self.dismissible.append(risk)

@@ -106,7 +106,7 @@ class NodeMetricsCollector(Collector):
             "node_disk_size_bytes", "The size of the disk with colla's data.", sampler.totals[2]
         )
         contributed_bytes = core.contribution.disk_bytes
-        used_bytes = core.holdings.bytes_given()
+        used_bytes = core.objects.holdings.bytes_given()
         yield _make_gauge(
             "node_contributed_disk_bytes", "Disk space offered to the group.", contributed_bytes
         )
@@ -124,7 +124,7 @@ class NodeMetricsCollector(Collector):
         )
         desired = {name: service.replicas if service.active else 0 for name, service in services.items()}
         ready = {
-            name: len(core.user.locations(service.id)) if service.active else 0
+            name: len(core.services.user.locations(service.id)) if service.active else 0
             for name, service in services.items()
         }
         yield _make_family("service_desired_replicas", "Replicas that should run. 0 if deactivated.", desired)

@@ -310,8 +310,10 @@ async def observe_group(local: ObservingNode) -> GroupObservation:
             return status
         return None
 
-    await run_all(*(locate(service) for service in active if not core.user.is_watching(service.id)))
-    locations = {service.id: tuple(at.node for at in core.user.locations(service.id)) for service in active}
+    await run_all(*(locate(service) for service in active if not core.services.user.is_watching(service.id)))
+    locations = {
+        service.id: tuple(at.node for at in core.services.user.locations(service.id)) for service in active
+    }
     preferred = [
         *(node for nodes in locations.values() for node in nodes),
         *(
@@ -337,7 +339,10 @@ async def observe_group(local: ObservingNode) -> GroupObservation:
         locations,
         _observe_domains(core),
         diagnose_offline_nodes(core, local.links),
-        {service.id: core.user.get_state(service, now(), statuses.get(service.id)) for service in active},
+        {
+            service.id: core.services.user.get_state(service, now(), statuses.get(service.id))
+            for service in active
+        },
         local.links.describe_network().relay_failures,
     )
 

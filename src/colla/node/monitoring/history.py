@@ -155,7 +155,7 @@ class AvailabilityHistory:
             # Erasing the whole future would lose the history whenever the clock is too slow for a while.
             if erase_period(self.get_timeline(service.id), future_ms, future_ms + int(1000 * SETTLE_S)):
                 self._unsaved.setdefault(service.id, False)
-            if spans := core.dispatcher.list_observations(service.id):
+            if spans := core.services.dispatcher.list_observations(service.id):
                 self._collected[service.id] = spans
                 known = collected.get(service.id, ())
                 self._add_own(service.id, [span for span in spans if span not in known], known)
@@ -276,7 +276,9 @@ class AvailabilityHistory:
         """
         self.collect()
         core = self._core()
-        master = core.dispatcher.master_of(service, self._clock()) or core.user.master_of(service)
+        master = core.services.dispatcher.master_of(service, self._clock()) or core.services.user.master_of(
+            service
+        )
         peers = sorted(
             filter(self._may_contribute, core.context.online_peers()), key=lambda peer: peer != master
         )

@@ -124,8 +124,8 @@ class MonitoringService:
         ).render()
 
     async def _locate(self, service: ServiceId) -> None:
-        if self._core().user.is_watching(service):
-            self._core().user.watch(service, now())
+        if self._core().services.user.is_watching(service):
+            self._core().services.user.watch(service, now())
             return
         with contextlib.suppress(CollaError):  # Without locations, the service has no ready replica here.
             await self._core_client.submit(LocateService(service))

@@ -82,7 +82,7 @@ class SpaceMonitor:
         """Return a new measurement of what each service's volume and snapshots take here."""
         core = self._core()
         held = [*await self._held.list_local(), *self._held.stateless.list_histories()]
-        stored = core.holdings.contributed_objects()
+        stored = core.objects.holdings.contributed_objects()
         programs = {history.service: measure_usage(core, history, stored).program_bytes for history in held}
         histories = {history.service: history for history in held}
         space = await self._volumes.budget.measure_usage()
@@ -121,7 +121,7 @@ class SpaceMonitor:
         core = self._core()
         budget = self._volumes.budget
         space = budget.usage
-        object_bytes = core.holdings.count_bytes_besides_volumes()
+        object_bytes = core.objects.holdings.count_bytes_besides_volumes()
         facts = NodeFacts(
             [self._describe_volume(service, volume) for service, volume in space.volumes.items()],
             core.contribution.disk_bytes,

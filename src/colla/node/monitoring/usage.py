@@ -277,9 +277,11 @@ class UsageSampler:
         """Return the bytes of the service's files and of its volume with its snapshots on this node."""
         core = self._core()
         specification = service.specification
-        controller = core.volumes.controllers.get(service.id)
+        controller = core.services.volumes.controllers.get(service.id)
         volume_bytes = controller.voter.contents.disk_bytes if controller is not None else 0
-        return volume_bytes + (specification.object_bytes if core.holdings.holds(specification.object) else 0)
+        return volume_bytes + (
+            specification.object_bytes if core.objects.holdings.holds(specification.object) else 0
+        )
 
     async def authorize_query(self, peer: NodeId, query: NodeUsageQuery) -> None:
         """Raise `not_allowed` for a guest's node, unless that guest owns this node."""

@@ -412,11 +412,11 @@ class ObjectService:
                 or an error from reading the files.
         """
         if options.name:
-            self._core().names.check_write(
+            self._core().objects.names.check_write(
                 options.name, self._own_member(), options.expected, replace=options.replace
             )
         if (service := service_of(options.name)) is not None:
-            self._core().programs.check_write(service, normalize_path(options.name))
+            self._core().objects.programs.check_write(service, normalize_path(options.name))
         if options.encrypted_for is not None:
             self._members(options.encrypted_for)
         dedup_key = ("put", options.path, options.name, options.encrypted_for)
@@ -597,7 +597,7 @@ class ObjectService:
                 holder.chunks for holder in error.holders
             )
             if nothing_received and not found.holders.get(object_id):
-                raise core.repository.loss_error(object_id) from error
+                raise core.objects.repository.loss_error(object_id) from error
             raise
         self._post(ObjectStored(object_id, fetched.size, is_own))
 
@@ -623,7 +623,7 @@ class ObjectService:
     def get_entry(self, name: str) -> ObjectNameEntry:
         """Return all versions of an object name. Raises `CollaError` (`not_found`) if the name is unknown."""
         path = normalize_path(name)
-        entry = self._core().names.find(path)
+        entry = self._core().objects.names.find(path)
         if entry is None:
             raise object_not_found_error(path)
         return entry
@@ -642,7 +642,7 @@ class ObjectService:
 
     def _content_key(self, name: str, version: ObjectNameVersion) -> bytes:
         if _require_binding(version).service_key is not None:
-            return self._core().programs.decrypt_content_key(_require_binding(version))
+            return self._core().objects.programs.decrypt_content_key(_require_binding(version))
         encryption = _require_binding(version).encryption
         if encryption is None:
             return b""
@@ -728,7 +728,7 @@ class ObjectService:
         if mine[:1] != [core.identity.node]:
             return 0
         done = 0
-        for entry in list(core.names.entries()):
+        for entry in list(core.objects.names.entries()):
             binding = None if entry.current.is_too_new else entry.current.binding
             if binding is None or binding.encryption is None or entry.current.member != me or entry.conflicts:
                 continue

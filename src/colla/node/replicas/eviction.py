@@ -137,7 +137,7 @@ async def _measure_replicas(manager: ReplicaManager, core: Core) -> list[Replica
 def _find_specification(
     core: Core, replica: ReplicaId, tracked: TrackedReplica
 ) -> SignedSpecification | None:
-    local = core.executor.get_replica(tracked.service)
+    local = core.services.executor.get_replica(tracked.service)
     if local is not None and local.id == replica:
         return local.specification
     # The core does not know the replica of a release phase, which runs the latest version.

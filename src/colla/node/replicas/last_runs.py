@@ -40,7 +40,8 @@ class LastRuns:
         """Take note of the replicas that have served since the last call, and return all runs."""
         core = self._core()
         served = {
-            key: (version, now().wall_ms) for key, version in core.executor.take_served_versions().items()
+            key: (version, now().wall_ms)
+            for key, version in core.services.executor.take_served_versions().items()
         }
         self._runs = {
             key: last_run

@@ -152,16 +152,16 @@ class ReleasePhaseRunner:
             reason = f"{name} could not fetch the new files. {error.message}"
             raise ReleaseFailedError(reason, "node_failed") from None
         deadline_s = time.monotonic() + KEYS_WAIT_S
-        while self._core().keyring.missing_secrets(require_assignment().id):
+        while self._core().services.keyring.missing_secrets(require_assignment().id):
             if time.monotonic() > deadline_s:
                 raise ReleaseFailedError(f"No online node gave {name} the keys of the service's secrets.")
             await asyncio.sleep(POLL_S)
         # The program or a secret may have changed since this node accepted the assignment.
         service = require_assignment()
-        if refusal := self._core().executor.check_rules(service.specification):
+        if refusal := self._core().services.executor.check_rules(service.specification):
             raise ReleaseFailedError(f"On {name}, {refusal.reason}.")
-        secrets = self._core().keyring.decrypt_all(service.id)
-        specification = self._core().keyring.reveal_variables(service.id, service.specification)
+        secrets = self._core().services.keyring.decrypt_all(service.id)
+        specification = self._core().services.keyring.reveal_variables(service.id, service.specification)
         return LaunchReplica(0, _new_replica_id(), service.id, specification, secrets)
 
     # -- services with a volume -----------------------------------------------------------------------------

@@ -182,7 +182,9 @@ class ReplicaRpc:
         """The input of each `colla run` that a client of this node has started, by the client's ID for it."""
         self.read_release_output: Callable[[ServiceId, int], Sequence[ServiceLogLine]] = lambda *_: ()
         """Returns the stored output of a release phase. The daemon sets it."""
-        self.report_readiness: Callable[[], ReadinessReport] = lambda: core().executor.report_readiness(now())
+        self.report_readiness: Callable[[], ReadinessReport] = lambda: (
+            core().services.executor.report_readiness(now())
+        )
         """The daemon replaces this with the `StandbyPreparer`'s fuller report."""
         self._core = core
         self._links = links
@@ -421,7 +423,7 @@ class ReplicaRpc:
         """Return the nodes that run replicas of the service, this node first."""
         core = self._core()
         me = core.identity.node
-        others = [location.node for location in core.user.locations(service) if location.node != me]
+        others = [location.node for location in core.services.user.locations(service) if location.node != me]
         return list(dict.fromkeys([me, *others] if self._replicas.list_for_service(service) else others))
 
     def _query_new_nodes(
@@ -496,7 +498,7 @@ class ReplicaRpc:
             check_exec_permission(self._core(), caller, request.service)
 
     async def _read_capacity(self, caller: NodeId, request: ReplicaRequest) -> ExecutorCapacity:
-        return self._core().executor.capacity_for_update(request.service)
+        return self._core().services.executor.capacity_for_update(request.service)
 
     async def _check_containers(self, caller: NodeId, request: None) -> bool:
         context = self._core().context

@@ -115,7 +115,7 @@ class StandbyPreparer:
                 problem = NO_SPACE
             return replace(entry, is_prepared=False, unprepared=problem[:UNPREPARED_CHARS_MAX])
 
-        report = self._core().executor.report_readiness(now())
+        report = self._core().services.executor.report_readiness(now())
         return replace(report, services=tuple(map(complete, report.services)))
 
     async def run(self) -> None:
@@ -139,7 +139,9 @@ class StandbyPreparer:
             self._publish()
             due = [service for service in self._allocate() if self._states[service.id].due_s <= now().boot_s]
             if not (
-                due := [service for service in due if self._core().executor.would_accept(service, now())]
+                due := [
+                    service for service in due if self._core().services.executor.would_accept(service, now())
+                ]
             ):
                 return
             await self._prepare(
@@ -155,7 +157,7 @@ class StandbyPreparer:
 
     def _allocate(self) -> list[Service]:
         """Update the states, and return the services that fit on the disk. Older ones keep their place."""
-        executor = self._core().executor
+        executor = self._core().services.executor
         services = {
             service.id: service
             for service in executor.standby_services(now())
@@ -180,7 +182,7 @@ class StandbyPreparer:
 
     async def _prepare(self, service: Service) -> None:
         state = self._states[service.id]
-        specification = self._core().keyring.reveal_variables(service.id, service.specification)
+        specification = self._core().services.keyring.reveal_variables(service.id, service.specification)
         repair = state.repair_due_s <= now().boot_s
         try:
             await self._fetch(specification.object, self._core().identity.node)

@@ -291,7 +291,7 @@ class WorkloadApiServer:
         prefix = _key_path(service, "")
         after = request.query.get("start_after", "")
         found: list[protocol.WorkloadKeyInfo] = []
-        for entry in self._core().names.entries(prefix + request.query.get("prefix", "")):
+        for entry in self._core().objects.names.entries(prefix + request.query.get("prefix", "")):
             name = entry.path.removeprefix(prefix)
             named = entry.current.binding
             if named is None or name <= after:

@@ -87,7 +87,7 @@ def final_join_errors(ears: EffectRecorder) -> list[tuple[str, str]]:
 
 
 def accepts(host: SimHost, other: SimHost) -> bool:
-    return other.node in host.core.admission.accepted_peers()
+    return other.node in host.core.shared.admission.accepted_peers()
 
 
 def greeting(
@@ -232,7 +232,7 @@ def test_invalid_handshake_closes_link_with_reason(
 def test_overlapping_protocol_versions_interoperate() -> None:
     group, _ = make_connected_group()
     ada, bob = group.hosts
-    bob.core.admission._versions = ProtocolVersionRange(1, 99)
+    bob.core.shared.admission._versions = ProtocolVersionRange(1, 99)
     assert ada.links is not None
     ada.links.close_all("it broke")
     group.run_until(lambda: accepts(ada, bob) and accepts(bob, ada), 5.0)
@@ -274,7 +274,7 @@ def test_lost_greetings_and_proofs_are_retransmitted(count: int) -> None:
 def test_peer_restart_on_same_link_is_reported() -> None:
     group, _ = make_connected_group()
     ada, bob = group.hosts
-    admission = ada.core.admission
+    admission = ada.core.shared.admission
     now = ada.clock.now()
     start = bob.core.outbox.start_number
     assert admission.on_message(bob.node, greeting(group, by=bob.node, start_number=start), now) == []
@@ -458,7 +458,7 @@ def test_unauthenticated_peer_learns_nothing_and_is_ignored() -> None:
             HandshakeRejection("removed", "Go."),
         )
         group.run(0.1)
-        assert not at.core.admission.exclusion_reason()
+        assert not at.core.shared.admission.exclusion_reason()
         inject_message(at, peer, ears.record_outbound(HandshakeHello)[-1][-1])
         group.run(0.1)
     assert {type(said) for *_, said in ears.record_outbound(*ADMISSION_MESSAGES)} == {

@@ -66,7 +66,7 @@ class SyncedGroup:
         self, inviter: MembershipNode, role: Role = MEMBER, uses: int = 1, member: MemberId | None = None
     ) -> Any:
         own_node = member is not None
-        inviter.core.administering.check_may_invite(role, own_node, member or MemberId(b""))
+        inviter.core.shared.membership_admin.check_may_invite(role, own_node, member or MemberId(b""))
         self.tick()
         world = self.world
         invitation = make_invitation(
@@ -136,11 +136,11 @@ class SyncedGroup:
 
     def remove_member(self, by: MembershipNode, whom: MembershipNode, reason: str = "") -> Record:
         return self.write(
-            by, by.core.administering.remove_member(member_of(by, whom), reason, self.world.now)
+            by, by.core.shared.membership_admin.remove_member(member_of(by, whom), reason, self.world.now)
         )
 
     def change_role(self, by: MembershipNode, whom: MembershipNode, role: Role) -> Record:
-        return self.write(by, by.core.administering.change_role(member_of(by, whom), role))
+        return self.write(by, by.core.shared.membership_admin.change_role(member_of(by, whom), role))
 
 
 def member_of(seen_by: MembershipNode, person: MembershipNode) -> MemberId:
@@ -168,8 +168,8 @@ def test_roles_determine_permissions() -> None:
     group = SyncedGroup(MEMBER, GUEST)
     ada, ben, gus = group.people
     assert group.roles() == {"m0": "a", "m1": "m", "m2": "g"}
-    bens = ben.core.administering
-    gusts = gus.core.administering
+    bens = ben.core.shared.membership_admin
+    gusts = gus.core.shared.membership_admin
     assert (
         error_codes(
             (
@@ -196,7 +196,7 @@ def test_unauthorized_membership_records_are_void() -> None:
     group = SyncedGroup(MEMBER, GUEST)
     ada, ben, gus = group.people
     for who in (ben, gus):
-        administering = who.core.administering
+        administering = who.core.shared.membership_admin
         everything = tuple(
             LogPosition(log, number) for log, number in sorted(who.core.record_set.log_positions([ada.id]))
         )
@@ -333,7 +333,7 @@ def test_group_always_has_an_administrator() -> None:
     group = SyncedGroup(ADMINISTRATOR, MEMBER)
     ada, bob, eve = group.people
     # Each administrator assumes that the other one remains.
-    group.write(ada, ada.core.administering.leave(group.world.now))
+    group.write(ada, ada.core.shared.membership_admin.leave(group.world.now))
     group.change_role(bob, bob, GUEST)
     group.synchronize()
     assert group.roles(eve) == {"m1": "g", "m2": "a"}
@@ -346,7 +346,7 @@ def test_group_always_has_an_administrator() -> None:
 def test_last_administrator_must_name_successor_before_leaving() -> None:
     group = SyncedGroup(MEMBER)
     ada, ben = group.people
-    administering = ada.core.administering
+    administering = ada.core.shared.membership_admin
     mine = member_of(ada, ada)
     now = group.world.now
     assert (
@@ -378,7 +378,7 @@ def test_lost_node_is_removed_and_owner_adds_another() -> None:
     group = SyncedGroup(MEMBER)
     ada, ben = group.people
     bens = member_of(ada, ben)
-    group.write(ada, ada.core.administering.remove_node(ben.id, "lost", group.world.now))
+    group.write(ada, ada.core.shared.membership_admin.remove_node(ben.id, "lost", group.world.now))
     group.synchronize()
     assert [info.id for info in ada.membership.nodes()] == [ada.id]
     assert group.roles() == {"m0": "a", "m1": "m"}
@@ -416,7 +416,7 @@ def test_revoked_join_token_voids_concurrent_admissions() -> None:
     join_token = group.create_join_token(ada, uses=9)
     early = group.redeem(join_token, ada)
     group.synchronize()
-    group.write(ada, ada.core.administering.revoke_join_token(ada.id, _join_token_key(join_token)))
+    group.write(ada, ada.core.shared.membership_admin.revoke_join_token(ada.id, _join_token_key(join_token)))
     late = group.redeem(join_token, ben)
     assert early is not None and late is not None and late.is_member
     group.synchronize()
@@ -482,18 +482,18 @@ def test_record_of_unknown_kind_is_ignored() -> None:
 def test_concurrent_claims_to_one_name_both_get_suffix() -> None:
     group = SyncedGroup(MEMBER, MEMBER)
     ada, ben, eve = group.people
-    group.write(ben, ben.core.administering.rename_member(member_of(ben, ben), "zoe"))
-    group.write(eve, eve.core.administering.rename_member(member_of(eve, eve), "zoe"))
+    group.write(ben, ben.core.shared.membership_admin.rename_member(member_of(ben, ben), "zoe"))
+    group.write(eve, eve.core.shared.membership_admin.rename_member(member_of(eve, eve), "zoe"))
     for person in (ben, eve):
-        group.write(person, person.core.administering.rename_node(person.id, "tower"))
+        group.write(person, person.core.shared.membership_admin.rename_node(person.id, "tower"))
     group.synchronize()
     names = group.roles()
     assert [name[:4] for name in names] == ["m0", "zoe-", "zoe-"]
     nodes = {info.id: info.name for info in ada.membership.nodes()}
     assert nodes == {ada.id: "n0"} | {person.id: f"tower-{person.id.hex()[:4]}" for person in (ben, eve)}
-    assert error_codes([lambda: ben.core.administering.rename_member(member_of(ben, ben), "m0")]) == [
-        "name_taken"
-    ]
+    assert error_codes(
+        [lambda: ben.core.shared.membership_admin.rename_member(member_of(ben, ben), "m0")]
+    ) == ["name_taken"]
 
 
 def test_names_in_use_cannot_be_taken_and_survive_removal() -> None:
@@ -542,8 +542,8 @@ def test_backdated_rename_cannot_take_existing_name(victim: int) -> None:
 def test_joiner_with_taken_name_gets_suffix() -> None:
     group = SyncedGroup(MEMBER)
     ada, ben = group.people
-    group.write(ben, ben.core.administering.rename_member(member_of(ben, ben), "m2"))
-    group.write(ben, ben.core.administering.rename_node(ben.id, "n2"))
+    group.write(ben, ben.core.shared.membership_admin.rename_member(member_of(ben, ben), "m2"))
+    group.write(ben, ben.core.shared.membership_admin.rename_node(ben.id, "n2"))
     group.synchronize()
     eve = group.join()
     assert list(group.roles()) == ["m0", "m2", f"m2-{member_of(ada, eve).hex()[:4]}"]
@@ -557,7 +557,9 @@ def test_departure_cannot_truncate_log_before_its_causal_past() -> None:
     """Regression (seed 118): a departure claimed to have seen nothing, despite earlier actions in its log."""
     group = SyncedGroup(ADMINISTRATOR)
     ada, bob = group.people
-    act = group.write(bob, bob.core.administering.build_role_change(member_of(bob, ada), ADMINISTRATOR))
+    act = group.write(
+        bob, bob.core.shared.membership_admin.build_role_change(member_of(bob, ada), ADMINISTRATOR)
+    )
     group.write(bob, MemberRemovalBody(member_of(bob, bob), "", 0.0, (), (), bob.membership.heads()))
     group.synchronize()
     assert act.digest in ada.membership.valid_actions()
@@ -658,7 +660,7 @@ def test_partial_causal_past_does_not_grant_administrator_role() -> None:
     """A member cites only those earlier actions after which the group would have no administrator."""
     group = SyncedGroup(ADMINISTRATOR, MEMBER)
     ada, bob, eve = group.people
-    gone = group.write(ada, ada.core.administering.leave(group.world.now))
+    gone = group.write(ada, ada.core.shared.membership_admin.leave(group.world.now))
     group.synchronize()
     group.write(eve, RoleChangeBody(member_of(eve, eve), ADMINISTRATOR, (), (), (gone.digest,)))
     group.write(eve, RoleChangeBody(member_of(eve, eve), ADMINISTRATOR, (), (), ()))

@@ -478,7 +478,7 @@ def test_a_node_does_not_date_a_departure_that_it_has_missed(absence: str, is_or
     else:
         late.resume()
     group.run(60.0)
-    assert late.core.group.last_seen.at_s(gone.node) < late.clock.now().wall_s - 300
+    assert late.core.members.group_agent.last_seen.at_s(gone.node) < late.clock.now().wall_s - 300
     for host in group.get_up_hosts():
         assert host.core.presence.entry(gone.node).may_be_stale == (host is late)
 

@@ -275,7 +275,7 @@ async def test_nearly_full_disk_is_one_problem_until_it_has_clearly_more_room(
         monkeypatch.setattr("shutil.disk_usage", lambda path, usage=usage: usage)
         group[0].post(NodeInspected(await service.inspect()))
         group.run(6.0)
-        codes.append([problem.code for problem in group[0].core.problems.list_open()])
+        codes.append([problem.code for problem in group[0].core.findings.problems.list_open()])
     assert codes == [[], ["node_nearly_full"], ["node_nearly_full"], []]
 
 

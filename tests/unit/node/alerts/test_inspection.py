@@ -42,7 +42,7 @@ async def test_each_volume_with_lost_files_is_a_problem_and_a_failing_disk_is_on
     node = MagicMock()
     node.space.find_own_shortage = AsyncMock(return_value=None)
     node.core.catalog.services.return_value = [MagicMock(id=b"\1"), MagicMock(id=b"\2")]
-    node.core.volumes.controllers = {b"\1": controller, b"\2": controller}
+    node.core.services.volumes.controllers = {b"\1": controller, b"\2": controller}
     service = AlertService(node)
     monkeypatch.setattr(service, "_inspect_upgrade", list)
     assert [(finding.code, finding.subject.name) for finding in await service.inspect()] == problems

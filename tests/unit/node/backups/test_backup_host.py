@@ -142,7 +142,7 @@ async def test_nothing_expires_until_other_nodes_confirm_the_time(
 ) -> None:
     await group.host.call_store(group.store.delete, ANNA, await group.write("data", b"pack"), 0)
     monkeypatch.setattr(host, "CLOCK_RETRY_S", 0.01)
-    (measure := group.core.clocks.measure_offset_s).return_value = offset_s
+    (measure := group.core.members.clocks.measure_offset_s).return_value = offset_s
     running = asyncio.create_task(group.host.run())
     await eventually(lambda: measure.call_count > 1)
     assert group.store.file_counts[ANNA] == 2
@@ -152,7 +152,7 @@ async def test_nothing_expires_until_other_nodes_confirm_the_time(
 
 
 async def test_a_host_whose_clock_is_behind_deletes_only_locks(group: HostingGroup) -> None:
-    group.core.clocks.measure_offset_s.return_value = 40 * 86400.0
+    group.core.members.clocks.measure_offset_s.return_value = 40 * 86400.0
     await group.delete(await group.write("locks", b"lock"))
     await expect_error("not_allowed", group.delete(await group.write("data", b"pack")))
 
@@ -175,7 +175,7 @@ async def test_each_limit_holds(group: HostingGroup, limit: str, monkeypatch: py
         group.contribute(share_percent=10)
         await group.write("keys", b"key", CARLA)
     elif limit == "objects":
-        group.core.holdings.add(b"object", 8 * MB)
+        group.core.objects.holdings.add(b"object", 8 * MB)
     elif limit == "disk":
         monkeypatch.setattr(host, "FREE_BYTES_MIN", 2**60)
     elif limit == "files":
@@ -206,7 +206,7 @@ async def test_an_upload_reserves_its_space_and_does_not_outlive_a_removal(group
     removed = asyncio.Event()
     file = name_file("data", PHOTO[:100_000] * 2)
     upload = asyncio.create_task(group.clients[ANNA].call(BEN, WRITE_FILE, file, None, send_late()))
-    await eventually(lambda: group.core.holdings.bytes_given() > 200_000)
+    await eventually(lambda: group.core.objects.holdings.bytes_given() > 200_000)
     await expect_error("no_capacity", group.write("data", PHOTO[:200_000]))
     await group.host.call_store(group.store.remove, ANNA)
     removed.set()

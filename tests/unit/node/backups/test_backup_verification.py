@@ -66,7 +66,7 @@ class BackupNode:
         self.files = {"photo": PHOTO, "note": b"first"}
         self.target = BackupTarget(str(repository), KEY)
         core = self.core = MagicMock(display_name=lambda service: service.name, node_name=lambda _: "desk")
-        core.keyring.require_variables = lambda _, specification: specification
+        core.services.keyring.require_variables = lambda _, specification: specification
         core.identity.node = NodeId(b"desk")
         core.catalog.service.return_value = None
         core.catalog.is_removed.return_value = False

@@ -43,7 +43,7 @@ class OldNode:
         self.core.context.require_member.return_value = SPECIFICATION.owner
         self.core.context.is_protocol_unused.return_value = False
         self.core.membership.owner_of.return_value = SPECIFICATION.owner
-        self.core.names.find.return_value = None
+        self.core.objects.names.find.return_value = None
         self.backups = BackupService(directory / "backups", lambda: self.core, *(Mock() for _ in range(7)))
         self.backups.open_repository = Mock(side_effect=AssertionError("The repository was opened."))
         self.store = self.backups.store
@@ -56,7 +56,9 @@ class OldNode:
     def publish(self, **changes: object) -> None:
         self.published = json.dumps(msgspec.to_builtins(PLAN) | {"changed_ms": 2} | changes).encode()
         binding = Mock(object=self.published, size_bytes=len(self.published), encryption=None)
-        self.core.names.find.return_value = Mock(current=Mock(member=SPECIFICATION.owner, binding=binding))
+        self.core.objects.names.find.return_value = Mock(
+            current=Mock(member=SPECIFICATION.owner, binding=binding)
+        )
 
 
 @pytest.fixture

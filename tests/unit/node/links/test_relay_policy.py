@@ -23,7 +23,7 @@ NO_LAN = {"lan_discovery": False, "port_mapping": False}
 
 
 def make_inputs(signed: tuple[str, ...] | None, **settings: Any) -> tuple[Any, NodeSettings]:
-    core = SimpleNamespace(public_relays=SimpleNamespace(find_relays=lambda: signed))
+    core = SimpleNamespace(members=SimpleNamespace(public_relays=SimpleNamespace(find_relays=lambda: signed)))
     return core, NodeSettings("0" * 64, "club", "attic", **settings)
 
 

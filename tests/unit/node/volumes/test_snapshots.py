@@ -193,7 +193,7 @@ async def test_a_removed_service_is_purged_only_when_safe(hindrance):
     core.catalog = Mock(services=lambda: [service], service=lambda _: service)
     core.context = Mock(require_member=lambda: b"anna", online_peers=lambda: [b"cellar"])
     core.membership.member().has_permission.return_value = hindrance != "not ours"
-    core.clocks.find_skewed.return_value = {b"cellar": "behind"} if hindrance == "wrong clock" else {}
+    core.members.clocks.find_skewed.return_value = {b"cellar": "behind"} if hindrance == "wrong clock" else {}
     core.presence.is_present.return_value = hindrance != "voter offline"
     ask = AsyncMock(return_value=Mock(replicas=[VolumeReplicaStatus(b"cellar", "voter", None)]))
     maintenance = SnapshotMaintenance(
@@ -213,7 +213,7 @@ def connect_to_primary(caller: bytes, role: Role, data) -> tuple[PeerRpc, Mock]:
     )
     core.catalog.service.return_value = Service(b"wiki", wiki, True, 1)
     core.membership = Mock(owner_of=lambda node: node, member=lambda member: MemberInfo(member, "", role, 0))
-    core.executor.check_command.return_value = None
+    core.services.executor.check_command.return_value = None
     data.services.return_value = [b"wiki"]
     rpc = (network := RpcNetwork()).add(core)
     SnapshotService(lambda: core, data, None, rpc)

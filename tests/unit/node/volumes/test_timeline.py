@@ -162,7 +162,7 @@ async def test_a_standby_can_neither_request_read_nor_delete_snapshots(wiki: Wik
     await wiki.create("first")
     eve = wiki.eve
     victim = wiki.anna.host.node
-    (manual,) = wiki.anna.core.manual_snapshots.read(wiki.service).listed
+    (manual,) = wiki.anna.core.services.manual_snapshots.read(wiki.service).listed
     ref = SnapshotRef(wiki.service, manual.id)
     head = eve.history.head
     request = RetainVersionRequest(wiki.service, "manual", 1, head.position, head.totals.digest)
@@ -175,7 +175,7 @@ async def test_a_standby_can_neither_request_read_nor_delete_snapshots(wiki: Wik
 
     forged = ManualSnapshotsBody(deleted=(SnapshotDeletion(manual.at_ms + 9999, manual.id, manual.at_ms),))
     item = (RecordKey(KIND_MANUAL, wiki.service), encode_body(forged))
-    eve.core.writes.submit(TOPIC_SNAPSHOTS, [item], eve.host.clock.now())
+    eve.core.shared.writes.submit(TOPIC_SNAPSHOTS, [item], eve.host.clock.now())
     await wiki.anna.maintain()
     assert len(wiki.anna.core.record_set.versions(TOPIC_SNAPSHOTS, item[0])) == 2
     assert wiki.anna.list_manual() == ["first"]
@@ -199,7 +199,7 @@ async def test_a_deletion_reaches_a_holder_that_was_offline(wiki: Wiki) -> None:
     wiki.group.heal()
     wiki.connect(wiki.eve)
     wiki.group.run_until(
-        lambda: bool(wiki.eve.core.manual_snapshots.read(wiki.service).deleted), 120.0, "it syncs"
+        lambda: bool(wiki.eve.core.services.manual_snapshots.read(wiki.service).deleted), 120.0, "it syncs"
     )
     await wiki.eve.maintain()
     assert wiki.eve.list_manual() == []
@@ -232,13 +232,13 @@ async def test_a_manual_snapshot_that_disappears_is_reported_until_it_is_deleted
     await wiki.anna.maintain()
     (warning,) = snapshots.list_loss_warnings(wiki.anna.core)
     assert "wiki@first" in warning.text
-    conditions = wiki.ben.core.alerts._evaluator.evaluate(wiki.ben.host.clock.now())
+    conditions = wiki.ben.core.alerts.conditions.evaluate(wiki.ben.host.clock.now())
     assert [condition.is_failing for condition in conditions if condition.code == "snapshot_lost"] == [True]
 
     await wiki.delete(created.snapshot)
     assert not snapshots.list_loss_warnings(wiki.anna.core)
     await wiki.anna.maintain()
-    assert not wiki.ben.core.problems.list_open()
+    assert not wiki.ben.core.findings.problems.list_open()
     assert created.snapshot not in [row.id for row in await wiki.list_rows()]
 
 
@@ -275,7 +275,7 @@ async def test_a_new_owner_takes_over_the_list_of_manual_snapshots(wiki: Wiki) -
     await transfer(wiki.ben)
     await snapshots._create_snapshot(ApiCall(wiki.ben, SnapshotCreateRequest("first"), {"name": "wiki"}))
     await transfer(wiki.eve)
-    registry = wiki.eve.core.manual_snapshots
+    registry = wiki.eve.core.services.manual_snapshots
     assert not registry.read(wiki.service).listed
     await wiki.eve.maintain()
     assert [(manual.name, len(manual.nodes)) for manual in registry.read(wiki.service).listed] == [

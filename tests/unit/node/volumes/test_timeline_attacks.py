@@ -205,18 +205,18 @@ async def test_a_delegate_cannot_make_a_manual_snapshot_disappear(
     await wiki.anna.submit(SetDelegates(wiki.service, (wiki.ben.core.context.require_member(),)))
     await wiki.create("first")
     wiki.group.run(3.0)
-    (manual,) = wiki.anna.core.manual_snapshots.read(wiki.service).listed
+    (manual,) = wiki.anna.core.services.manual_snapshots.read(wiki.service).listed
     with pytest.raises(CollaError, match="Only the owner"):
         await wiki.ben.snapshots.delete(wiki.anna.core.identity.node, SnapshotRef(wiki.service, manual.id))
     with pytest.raises(AssertionError, match="Only the owner"):
         await wiki.ben.submit(SetManualSnapshot(wiki.service, manual.id, None))
 
     forged = ManualSnapshotsBody(deleted=(SnapshotDeletion(manual.at_ms + 1000, manual.id, manual.at_ms),))
-    monkeypatch.setattr(wiki.ben.core.manual_snapshots, "read", lambda service: forged)
+    monkeypatch.setattr(wiki.ben.core.services.manual_snapshots, "read", lambda service: forged)
     other = ManualSnapshot("0" * 64, "other", manual.at_ms, 1, ())
     await wiki.ben.submit(SetManualSnapshot(wiki.service, other.id, other))
     wiki.group.run(3.0)
-    assert wiki.anna.core.manual_snapshots.read(wiki.service) == ManualSnapshotsBody((manual, other))
+    assert wiki.anna.core.services.manual_snapshots.read(wiki.service) == ManualSnapshotsBody((manual, other))
 
 
 async def test_deleting_an_ordinary_row_spares_writes_that_another_node_has_set_aside(wiki: Wiki) -> None:

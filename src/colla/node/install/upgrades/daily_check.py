@@ -44,7 +44,7 @@ class DailyReleaseCheck:
 
     def get_result(self) -> DailyCheckResult | None:
         """Return the result of the last successful check, or None if the check is off."""
-        return self._consent.current.daily_check if self._core().releases.may_publish() else None
+        return self._consent.current.daily_check if self._core().members.releases.may_publish() else None
 
     async def set_enabled(self, enabled: bool) -> None:
         """Turn the check off, or run it once and turn it on.
@@ -53,7 +53,7 @@ class DailyReleaseCheck:
             CollaError: `not_allowed`, a disk error, or as `fetch_latest_release`. Nothing changes then.
         """
         if enabled:
-            self._core().releases.require_administrator("check for", "Ask one.")
+            self._core().members.releases.require_administrator("check for", "Ask one.")
         async with self._lock:
             self._consent.update(daily_check=await _check() if enabled else None)
             self._error = ""
@@ -83,7 +83,7 @@ class DailyReleaseCheck:
         """Return the project's latest version if the group could publish it as an upgrade, or else ""."""
         if (last := self.get_result()) is None:
             return ""
-        releases = self._core().releases
+        releases = self._core().members.releases
         known = [build_version(), *(release.body.version for release in releases.list_valid())]
         is_new = all(is_newer(last.version, version) for version in known) and not releases.is_withdrawn(
             last.version

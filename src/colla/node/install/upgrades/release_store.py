@@ -60,7 +60,7 @@ class ReleaseStore:
         """Return the valid releases of the version that this node runs, one per platform, for invites."""
         return [
             release.body
-            for release in self._core().releases.list_valid()
+            for release in self._core().members.releases.list_valid()
             if release.body.version == build_version()
         ]
 
@@ -126,7 +126,7 @@ class ReleaseStore:
             with translate_disk_errors(path):
                 hashes[path] = await asyncio.to_thread(_hash_file, path)
         for platform, path in by_platform.items():
-            self._core().releases.check_publishable(version, platform, hashes[path])
+            self._core().members.releases.check_publishable(version, platform, hashes[path])
         if is_newer(build_version(), version):
             raise CollaError(
                 "release_too_old",
@@ -145,9 +145,9 @@ class ReleaseStore:
             copies.append(max(1, put.placed.copies))
             bodies.append(ReleaseBody(version, platform, bundle, me, read_bundle_header(path).python))
         await self._submit(PublishRelease(tuple(bodies)))
-        return [release for release in self._core().releases.list_valid() if release.body in bodies], min(
-            copies
-        )
+        return [
+            release for release in self._core().members.releases.list_valid() if release.body in bodies
+        ], min(copies)
 
 
 def _group_by_platform(paths: Sequence[Path]) -> tuple[str, dict[str, Path]]:

@@ -55,17 +55,17 @@ def describe_upgrade(node: UpgradingNode) -> UpgradeStatus:
     (phase, offer) = upgrader.get_phase()
     checked = node.releases.daily_check.get_result()
     if offer is None:
-        newest = next((release.body.version for release in core.releases.list_valid()), "")
+        newest = next((release.body.version for release in core.members.releases.list_valid()), "")
         text = "No newer release has been published in this group."
         if is_newer(newest, build_version()):
             text = f"The release {newest} has no bundle for {get_local_platform()}. Ask an administrator."
         return UpgradeStatus(build_version(), policy, phase, text, daily_check=checked)
-    published = core.releases.find(get_local_platform(), offer.version) if offer.release else None
+    published = core.members.releases.find(get_local_platform(), offer.version) if offer.release else None
     release = describe_release(core, published) if published else None
     offered = f"colla {offer.version} is already installed on this computer."
     if release is not None:
         offered = f"{release.publisher} has published colla {offer.version} from the computer {release.node}."
-    others = ", ".join(map(core.node_name, core.upgrade_lock.waiting_for))
+    others = ", ".join(map(core.node_name, core.members.upgrade_lock.waiting_for))
     when = f"after {others}" if others else "shortly"
     texts: dict[str, str] = {
         "offered": offered,
@@ -84,7 +84,7 @@ def describe_upgrade(node: UpgradingNode) -> UpgradeStatus:
             f"{describe_remedies(core.context, upgrader.list_blocking_services())}"
         )
     if core.own.leaving and any(
-        controller.is_sending_last_writes(now()) for controller in core.volumes.controllers.values()
+        controller.is_sending_last_writes(now()) for controller in core.services.volumes.controllers.values()
     ):
         sent_mib = (node.volumes.sent_bytes - upgrader.sent_before_bytes) / 2**20
         texts["draining"] += f" It is sending the last writes of its programs: {sent_mib:.1f} MiB so far."
@@ -97,7 +97,7 @@ def describe_upgrade(node: UpgradingNode) -> UpgradeStatus:
 def list_upgrade_warnings(core: Core, status: UpgradeStatus) -> list[Finding]:
     """Return the warnings of `colla status` about releases and about nodes with incompatible versions."""
     warnings = []
-    for node, is_newer_node in sorted(core.admission.incompatible.items()):
+    for node, is_newer_node in sorted(core.shared.admission.incompatible.items()):
         if text := describe_incompatibility(core, node):
             name = core.node_name(node)
             fix = Fix("upgrade_node", node="" if is_newer_node else name)
@@ -105,7 +105,7 @@ def list_upgrade_warnings(core: Core, status: UpgradeStatus) -> list[Finding]:
                 Finding("warning", kinds.INCOMPATIBLE_VERSION.code, text, fixes=(fix,), node=name)
             )
     member = core.membership.owner_of(core.identity.node)
-    for unprepared in list_unprepared_services(core.context, core.releases.list_valid()):
+    for unprepared in list_unprepared_services(core.context, core.members.releases.list_valid()):
         if member in unprepared.subject.members:
             warnings.append(unprepared)
     return warnings + check_upgrade(status)
@@ -131,7 +131,7 @@ def check_accepted_releases(node: UpgradingNode) -> list[Finding]:
         for release in accepted
         if not is_newer(build_version(), release.version)
         and core.joined
-        and not core.releases.is_in_force(release)
+        and not core.members.releases.is_in_force(release)
     ]
 
 
@@ -153,7 +153,7 @@ def check_upgrade(status: UpgradeStatus, node: str = "") -> list[Finding]:
 
 def describe_incompatibility(core: Core, node: NodeId) -> str:
     """Return sentences that say why this node cannot work with another, or "" if it can."""
-    is_newer_node = core.admission.incompatible.get(node)
+    is_newer_node = core.shared.admission.incompatible.get(node)
     if is_newer_node is None or core.membership.node(node) is None:
         return ""
     name = core.node_name(node)

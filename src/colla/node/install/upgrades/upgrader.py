@@ -135,13 +135,13 @@ class NodeUpgrader:
     def resume_lock(self) -> None:
         """Keep the upgrade lock after the restart. Call this before the core starts."""
         self._has_lock = True
-        self._node.core.upgrade_lock.resume()
+        self._node.core.members.upgrade_lock.resume()
 
     # -- the owner's choices --------------------------------------------------------------------------------
 
     def find_offer(self) -> UpgradeOffer | None:
         """Return the newest program that this node could upgrade to, whatever the policy."""
-        published = self._node.core.releases.find(get_local_platform())
+        published = self._node.core.members.releases.find(get_local_platform())
         offer = UpgradeOffer(published.body.version, published.body) if published else None
         installed = installation.read_link(CURRENT) if (installation := find_installation()) else ""
         if is_newer(installed, offer.version if offer else ""):
@@ -210,7 +210,7 @@ class NodeUpgrader:
         if is_newer(self._accepted_installed, build_version()):
             return UpgradeOffer(self._accepted_installed, None)
         platform = get_local_platform()
-        for release in (published.body for published in self._node.core.releases.list_valid()):
+        for release in (published.body for published in self._node.core.members.releases.list_valid()):
             if release.platform != platform:
                 continue
             # Going on to releases before the failed one would make two broken ones alternate forever.

@@ -177,7 +177,7 @@ class JobRunner:
     def _is_starter(self, service: ServiceId) -> bool:
         if self._has_volume(service):
             return self._find_replica(service) is not None
-        return self._node.core.dispatcher.ballot_of(service) is not None
+        return self._node.core.services.dispatcher.ballot_of(service) is not None
 
     def _list_candidates(self, service: ServiceId) -> list[NodeId]:
         """Return the nodes that this node may ask to run a job, which are none unless it is the starter."""
@@ -185,13 +185,15 @@ class JobRunner:
         if self._has_volume(service):
             return [core.identity.node] if self._is_starter(service) else []
         # The order is fixed, so that an old and a new master ask the same node.
-        return sorted(location.node for location in core.dispatcher.locations(service, now()) or ())
+        return sorted(location.node for location in core.services.dispatcher.locations(service, now()) or ())
 
     # Skipped and lost runs.
 
     def _should_report_skip(self, service: ServiceId) -> bool:
         """Return whether this node is the starter, or the master of a service that has no starter."""
-        return self._is_starter(service) or self._node.core.dispatcher.locations(service, now()) == ()
+        return (
+            self._is_starter(service) or self._node.core.services.dispatcher.locations(service, now()) == ()
+        )
 
     async def _skip(
         self, service: ServiceId, name: str, due_s: int, detail: str, *, is_overlap: bool = False
@@ -387,7 +389,9 @@ class JobRunner:
         """
         core = self._node.core
         service = core.catalog.service(service_id)
-        if service and (refusal := core.executor.check_job(service, self._find_version(service), name)):
+        if service and (
+            refusal := core.services.executor.check_job(service, self._find_version(service), name)
+        ):
             text = f"{core.node_name(core.identity.node)} does not run the job {name}: {refusal.reason}."
             raise CollaError("not_allowed", text, "Have a member whom that node admits set the job.")
 
@@ -396,13 +400,15 @@ class JobRunner:
         return known is not None and known.specification.volume is not None
 
     def _get_history(self, service: ServiceId, name: str) -> JobHistory:
-        return self._node.core.jobs.read_history(service, name)
+        return self._node.core.services.jobs.read_history(service, name)
 
     def _find_replica(self, service: ServiceId) -> tuple[ReplicaId, EnvironmentClient] | None:
         """Return a local replica that may receive requests, and the client of its environment."""
         node = self._node
         ready = [
-            replica.id for replica in node.core.executor.replicas() if replica.phase == ReplicaPhase.READY
+            replica.id
+            for replica in node.core.services.executor.replicas()
+            if replica.phase == ReplicaPhase.READY
         ]
         for replica, client in node.replicas.list_for_service(service):
             if replica in ready and not node.volumes.find_gate_blocker(service, replica):

@@ -30,7 +30,7 @@ def describe_jobs(core: Core, service: Service) -> JobListResponse:
             next_s = next(iterate_times(job, time.time()), 0)
         except CollaError as error:
             problems.append(f"The job {job_name} never runs: {error.message}")
-        runs = core.jobs.read_history(service.id, job_name).runs
+        runs = core.services.jobs.read_history(service.id, job_name).runs
         is_by_command = JOB_PREFIX + job_name in service.origins.flags
         described = tuple(_describe_run(core, run) for run in reversed(runs))
         next_s = next_s if service.active else 0
@@ -49,7 +49,7 @@ def list_job_problems(core: Core, service: Service, now_s: float) -> list[str]:
     for job in service.specification.jobs:
         ahead = [
             time_range
-            for time_range in core.jobs.read_history(service.id, job).spent
+            for time_range in core.services.jobs.read_history(service.id, job).spent
             if time_range[1] > now_s + CLOCK_SKEW_S_MAX
         ]
         if ahead:

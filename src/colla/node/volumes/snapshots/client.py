@@ -66,9 +66,11 @@ class SnapshotClient:
         core = self._core()
         me = core.identity.node
         unsent = [
-            problem.subject for problem in core.problems.list_open() if problem.kind is kinds.UNSENT_WRITES
+            problem.subject
+            for problem in core.findings.problems.list_open()
+            if problem.kind is kinds.UNSENT_WRITES
         ]
-        unsent += [node for writes in core.set_aside.list_all() for node in writes.holders]
+        unsent += [node for writes in core.findings.set_aside.list_all() for node in writes.holders]
         peers = [peer for peer in core.context.online_peers() if may_keep(core, peer) or peer in unsent]
 
         async def ask(node: NodeId) -> NodeReport | None:

@@ -105,14 +105,14 @@ class ServiceDefinitions:
         if service is None or (service.specification.volume is not None) != self._with_volume:
             self._cached.pop(service_id, None)
             return None
-        missing_count = len(core.keyring.missing_secrets(service_id))
+        missing_count = len(core.services.keyring.missing_secrets(service_id))
         cached = self._cached.get(service_id)
         if cached is not None and cached[0] is service and cached[1] == missing_count:
             return cached[2].describe(core)
         keys = {
             secret.id: sealed
             for secret in list_needed_secrets(service)
-            if (sealed := core.keyring.export_keys(service, [secret.id], core.identity.node))
+            if (sealed := core.services.keyring.export_keys(service, [secret.id], core.identity.node))
         }
         definition = ServiceDefinition(
             service.specification,
@@ -225,10 +225,10 @@ class HeldSnapshots:
         while True:
             found = [*await self.list_local(), *self.stateless.list_histories()]
             core = self._core()
-            stored = core.holdings.contributed_objects() if found else {}
+            stored = core.objects.holdings.contributed_objects() if found else {}
             measured = (measure_usage(core, history, stored) for history in found)
             usages = tuple(usage for usage in measured if usage.disk_bytes or usage.program_bytes)
-            if usages != core.volumes.snapshot_usages:
+            if usages != core.services.volumes.snapshot_usages:
                 self._post(SnapshotsMeasured(usages))
             await sleep_until_tick(MEASURE_INTERVAL_S)
 
@@ -239,7 +239,10 @@ class HeldSnapshots:
         volumes = self._volumes.histories.list_histories()
         for history in (*volumes, *self.stateless.list_histories()):
             declared_bytes = history.values.get(object_id)
-            if declared_bytes and 0 < self._core().holdings.get_size_bytes(object_id) <= declared_bytes:
+            if (
+                declared_bytes
+                and 0 < self._core().objects.holdings.get_size_bytes(object_id) <= declared_bytes
+            ):
                 return True
         return any(object_id in _list_programs(local) for local in volumes)
 
@@ -256,14 +259,14 @@ class HeldSnapshots:
             core = self._core()
             refused: set[MemberId] = set()
             for value, (size_bytes, creator) in wanted.items():
-                if core.holdings.get_size_bytes(value) > size_bytes:
+                if core.objects.holdings.get_size_bytes(value) > size_bytes:
                     retry_at_s[value] = math.inf
                 is_due = retry_at_s.get(value, 0.0) <= time.monotonic()
-                if not is_due or creator in refused or core.holdings.holds(value):
+                if not is_due or creator in refused or core.objects.holdings.holds(value):
                     continue
                 retry_at_s[value] = time.monotonic() + FETCH_RETRY_S
-                free_bytes = core.contribution.disk_bytes - core.holdings.bytes_given()
-                if size_bytes > free_bytes or not core.shares.fits(value, size_bytes, creator):
+                free_bytes = core.contribution.disk_bytes - core.objects.holdings.bytes_given()
+                if size_bytes > free_bytes or not core.objects.shares.fits(value, size_bytes, creator):
                     refused.add(creator)
                     continue
                 try:
@@ -281,7 +284,7 @@ class HeldSnapshots:
             retry_at_s = {program: at_s for program, at_s in retry_at_s.items() if at_s > time.monotonic()}
             for local in await self.list_local():
                 for program, size_bytes in _list_programs(local).items():
-                    if program in retry_at_s or self._core().holdings.holds(program):
+                    if program in retry_at_s or self._core().objects.holdings.holds(program):
                         continue
                     if size_bytes > count_available_bytes(local.volume_replica.budget.usage, local.service):
                         continue
@@ -518,7 +521,7 @@ def measure_usage(core: Core, history: SnapshotHistory, stored: dict[ObjectId, i
     """
     programs = _list_programs(history)
     if isinstance(history, VolumeHistory):
-        is_managed = history.service in core.volumes.controllers
+        is_managed = history.service in core.services.volumes.controllers
         disk_bytes = 0 if is_managed else history.volume_replica.contents.charged_bytes
     else:
         is_managed = not retention.is_removed(history.entries)

@@ -53,7 +53,7 @@ def warn_about_loss(name: str, snapshot: ManualSnapshot) -> Finding:
 
 def list_reported_losses(core: Core, service: ServiceId) -> list[str]:
     """Return the IDs of the service's manual snapshots that a node of its owner has reported as lost."""
-    problems = core.problems.list_open()
+    problems = core.findings.problems.list_open()
     return [
         problem.name
         for problem in problems
@@ -114,7 +114,7 @@ class SnapshotMaintenance:
         history = next((held for held in await self._held.list_local() if held.service == service.id), None)
         if history is None:
             return
-        record = self._core().manual_snapshots.read(service.id)
+        record = self._core().services.manual_snapshots.read(service.id)
         deleted_s = {deletion.id: deletion.deleted_ms / 1000 for deletion in record.deleted}
         # The person could not see that the same state has diverged here.
         diverged = [entry.id for entry in history.entries if entry.branch]
@@ -139,7 +139,7 @@ class SnapshotMaintenance:
             is_inherited = summary.service == service.id and summary.owner != service.owner
             if summary.reason != "manual" or not is_inherited or row.trust == "unconfirmed":
                 continue
-            record = core.manual_snapshots.read(service.id)
+            record = core.services.manual_snapshots.read(service.id)
             if record.find(summary.id) or any(deletion.id == summary.id for deletion in record.deleted):
                 continue
             is_name_taken = any(listed.name == summary.name for listed in record.listed)
@@ -153,8 +153,8 @@ class SnapshotMaintenance:
         core = self._core()
         if service.owner != core.membership.owner_of(core.identity.node):
             return
-        signed = core.manual_snapshots.read(service.id, only_owner=True).listed
-        listed = core.manual_snapshots.read(service.id).listed
+        signed = core.services.manual_snapshots.read(service.id, only_owner=True).listed
+        listed = core.services.manual_snapshots.read(service.id).listed
         if added := [manual for manual in listed if manual not in signed]:
             await self._submit(SetManualSnapshot(service.id, added[0].id, added[0]))  # This writes them all.
 
@@ -163,7 +163,7 @@ class SnapshotMaintenance:
         core = self._core()
         if service.owner != core.membership.owner_of(core.identity.node):
             return
-        record = core.manual_snapshots.read(service.id)
+        record = core.services.manual_snapshots.read(service.id)
         reported = list_reported_losses(core, service.id)
         for snapshot_id in reported:
             if record.find(snapshot_id) is None:
@@ -172,7 +172,7 @@ class SnapshotMaintenance:
             return
         timeline = await self._snapshots.search(SnapshotQuery(service=service.id))
         group_nodes = [node.id for node in core.membership.nodes()]
-        still_listed = core.manual_snapshots.read(service.id).listed
+        still_listed = core.services.manual_snapshots.read(service.id).listed
         for snapshot in record.listed:
             if snapshot.id in reported:
                 if timeline.find(service.id, snapshot.id):
@@ -183,7 +183,7 @@ class SnapshotMaintenance:
 
     def _is_clock_suspect(self) -> bool:
         core = self._core()
-        skewed = core.clocks.find_skewed(now())
+        skewed = core.members.clocks.find_skewed(now())
         return core.identity.node in skewed or 2 * len(skewed) > len(core.context.online_peers())
 
     async def _may_purge(self, service: Service) -> bool:

@@ -202,14 +202,14 @@ class StatelessHistorySet:
         """Take and expire the snapshots that are due. Call `open_all` first."""
         core = self._core()
         # A node whose owner has withdrawn the space lets its snapshots expire.
-        has_room = max(1, core.holdings.bytes_given()) <= core.contribution.disk_bytes
+        has_room = max(1, core.objects.holdings.bytes_given()) <= core.contribution.disk_bytes
         current = {}
         for service in core.catalog.services() if has_room else ():
             if service.specification.volume is not None or service.id in self._unread:
                 continue
             history = self._histories.get(service.id)
             is_followed = history is not None and history.head.position != NO_POSITION
-            if is_followed or core.holdings.holds(service.specification.object):
+            if is_followed or core.objects.holdings.holds(service.specification.object):
                 current[service.id] = self._describe(service.id)
         for service_id in current.keys() - self._histories.keys():
             self._histories[service_id] = StatelessHistory(service_id, self._directory, self._boot_s)
@@ -219,7 +219,7 @@ class StatelessHistorySet:
             program
             for history in self.list_histories()
             for program in retention.choose_programs(history.entries, history.definition)
-            if core.holdings.holds(program)
+            if core.objects.holdings.holds(program)
         }
 
     async def save(self, *, with_clock: bool = False) -> bool:
