@@ -72,6 +72,7 @@ class ModelVolume:
             boot_s=lambda: node.running_s,
             describe_service=lambda _: self.definition,
             notify=self.notices.append,
+            share_snapshot=lambda service, entry: None,
         )
         self.snapshots = history.VolumeHistory(self)
 

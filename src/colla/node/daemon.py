@@ -342,6 +342,7 @@ class NodeDaemon:
             can_commit=lambda service, standbys: self.core.services.volumes.can_commit(service, standbys),
             can_mount=can_mount,
             check_directory=self.directory_guard.check,
+            share_snapshot=lambda service, entry: self.snapshot_service.share_later(service, entry),
         )
         return VolumeManager(self.directory / VOLUMES_DIRECTORY, dependencies, self.core_client.submit)
 

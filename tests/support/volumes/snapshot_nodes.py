@@ -61,6 +61,7 @@ class SnapshotNode:
         self.core_client = SimpleNamespace(submit=self.submit)
         self.snapshots = SnapshotClient(lambda: self.core, self.rpc)
         self.snapshot_service = SnapshotService(lambda: self.core, self.volumes, self.snapshots, self.rpc)
+        storage.share_snapshot = self.snapshot_service.share_later
         self.held_snapshots = HeldSnapshots(
             storage.directory, lambda: self.core, self.volumes, None, None, self.rpc, host.post
         )

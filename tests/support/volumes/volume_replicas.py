@@ -35,7 +35,7 @@ from colla.model.volume import GateState, VolumeBallot, VolumePosition
 from colla.node.volumes import UploadLimiter, VolumeContext, VolumeManager
 from colla.node.volumes.ingest.sidecar_socket import SidecarSocket
 from colla.node.volumes.ingest.trial import VolumeTrial
-from colla.node.volumes.replica.snapshot_entries import ServiceDefinition
+from colla.node.volumes.replica.snapshot_entries import ServiceDefinition, SnapshotEntry
 from colla.tasks import BackgroundTasks
 from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES
 from support.node.link_streams import MemoryStream, stream_pair
@@ -105,6 +105,7 @@ class VolumeHost:
         self.bytes_max = 1 << 34
         self.contributed_bytes = 1 << 34
         self.on_write: Callable[[VolumeHost, bytes], Awaitable[object]] | None = None
+        self.share_snapshot: Callable[[ServiceId, SnapshotEntry], None] = lambda service, entry: None
         self.definition: ServiceDefinition | None = None
         """The service's definition. Without one, the node takes no snapshots."""
         self.boot_offset_s = 0.0
@@ -127,8 +128,11 @@ class VolumeHost:
             lambda: self.contributed_bytes,
             UploadLimiter(lambda: 0),
             lambda _: self.definition,
+            find_share=lambda _, creator: (creator, math.inf),
             can_commit=lambda _, standbys: 1 + len(standbys) >= self.quorum_size,
             can_mount=lambda _: self.can_mount,
+            check_directory=lambda: None,
+            share_snapshot=lambda service, entry: self.share_snapshot(service, entry),
         )
         self.data = VolumeManager(self.directory, around, ask)
         self.volume_replica = self.data.get_volume_replica(SERVICE)

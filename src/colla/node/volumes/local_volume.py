@@ -36,13 +36,14 @@ from colla.core.contract.events import (
     VolumeReplicaFailed,
 )
 from colla.model.errors import CollaError
-from colla.model.ids import NodeId, short_id
+from colla.model.ids import NodeId, ServiceId, short_id
 from colla.model.volume import NO_POSITION, GateState, VolumePosition
 from colla.node.storage.durable_files import path_exists
 from colla.node.volumes.account import SALVAGED_DIRECTORY, VolumeAccount
 from colla.node.volumes.ingest.connector import SidecarConnector
 from colla.node.volumes.ingest.trial import VolumeTrial
 from colla.node.volumes.mount.preparation import prepare_mount
+from colla.node.volumes.replica.budget import NodeBudget
 from colla.node.volumes.replica.fencing import make_fenced_error, run_fenceable
 from colla.node.volumes.replica.rebuild import LossDecision
 from colla.node.volumes.replica.trash import DirectoryTrash
@@ -51,6 +52,7 @@ from colla.node.volumes.replica.volume_replica import (
     LIVE_DIRECTORY,
     SESSION_ERRORS,
     StorageRole,
+    VolumeContext,
     VolumeReplica,
 )
 from colla.node.volumes.replication import sessions as replication
@@ -80,14 +82,34 @@ class LocalVolume:
         connector: Leads to the service's latest replica on this node, if there has been one.
     """
 
-    def __init__(self, history: VolumeHistory, background: BackgroundTasks, trash: DirectoryTrash) -> None:
-        self.volume_replica = history.volume_replica
-        self.history = history
-        self.transfer = ChunkTransfer(self.volume_replica)
-        self.account = VolumeAccount(history, self._is_idle, trash.delete_now)
+    def __init__(
+        self,
+        service: ServiceId,
+        directory: Path,
+        context: VolumeContext,
+        budget: NodeBudget,
+        background: BackgroundTasks,
+        trash: DirectoryTrash,
+    ) -> None:
+        # The history and the transfer need the volume replica, so its callbacks look them up on each call.
+        self.volume_replica = VolumeReplica(
+            service,
+            directory,
+            context,
+            budget,
+            before_advance=lambda successor: self.history.before_advance(successor),
+            after_checkpoint=lambda: self.history.after_checkpoint(),
+            needs_checkpoint=lambda: self.history.needs_checkpoint(),
+            on_commit=lambda before, head: self.transfer.prepare_delta(before, head),
+            on_write_lost=self._fail_unconfirmed_writes,
+            repair_page=lambda page: self.transfer.pages.repair(page),
+        )
+        self.history: VolumeHistory = VolumeHistory(self.volume_replica)
+        self.transfer: ChunkTransfer = ChunkTransfer(self.volume_replica)
+        self.account = VolumeAccount(self.history, self._is_idle, trash.delete_now)
         self.lock = asyncio.Lock()
         self.connector: SidecarConnector | None = None
-        self._context = self.volume_replica.context
+        self._context = context
         self._background = background
         self._trash = trash
         self._fence_count = 0
@@ -96,7 +118,6 @@ class LocalVolume:
         """How many servers in a row have not sent a single write batch."""
         self._replication_targets: ReplicateToStandbys | None = None
         self._senders: dict[NodeId, asyncio.Task[None]] = {}
-        self.volume_replica.on_write_lost = self._fail_unconfirmed_writes
 
     def _fail_unconfirmed_writes(self) -> None:
         """Fail all held responses and end the program, which believes in a write that the disk has lost."""

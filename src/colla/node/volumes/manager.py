@@ -108,11 +108,13 @@ class VolumeManager:
 
     def _ensure_volume(self, service: ServiceId) -> LocalVolume:
         if service not in self._volumes:
-            volume_replica = VolumeReplica(
-                service, self._directory / service.hex(), self._context, self.budget
+            directory = self._directory / service.hex()
+            volume = LocalVolume(
+                service, directory, self._context, self.budget, self._background, self._trash
             )
-            volume = LocalVolume(self.histories.add(volume_replica), self._background, self._trash)
+            volume_replica = volume.volume_replica
             self._volumes[service] = volume
+            self.histories.add(volume.history)
             self._streams.transfers[service] = volume.transfer
             self.budget.consumers[service] = volume.account
             self._background.spawn_restarting(volume.account.run)

@@ -112,7 +112,7 @@ async def test_a_standby_takes_its_own_hourly_snapshot_unless_it_is_asked(
 ) -> None:
     primary, standby, _ = group
     taken = []
-    primary.data.histories.on_snapshot_taken = lambda service, entry: taken.append(entry)
+    primary.share_snapshot = lambda service, entry: taken.append(entry)
     await group.commit(*file(b"note", b"first"))
     await wait(primary, HOUR_S)
     await group.commit(*file(b"note", b"second"))

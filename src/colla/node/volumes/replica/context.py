@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import enum
-import math
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
 
@@ -11,7 +10,7 @@ from colla.core.contract.effects import LocalEvent
 from colla.core.contract.events import CoreEvent
 from colla.model.ids import MemberId, NodeId, ServiceId
 from colla.node.links import LinkStream
-from colla.node.volumes.replica.snapshot_entries import ServiceDefinition
+from colla.node.volumes.replica.snapshot_entries import ServiceDefinition, SnapshotEntry
 from colla.node.volumes.replica.upload_limiter import UploadLimiter
 
 
@@ -38,19 +37,18 @@ class VolumeContext:
     contributed_bytes: Callable[[], int]
     """Returns the disk space that all volume replicas on this node may use together."""
     upload: UploadLimiter
-    describe_service: Callable[[ServiceId], ServiceDefinition | None] = lambda service: None
+    describe_service: Callable[[ServiceId], ServiceDefinition | None]
     """Returns the definition for a service's snapshots, or None if it is unknown or has no volume."""
-    find_share: Callable[[ServiceId, MemberId], tuple[MemberId, float]] = lambda _, creator: (
-        creator,
-        math.inf,
-    )
+    find_share: Callable[[ServiceId, MemberId], tuple[MemberId, float]]
     """Returns the member to whom a creator's volumes are charged, and that member's share in bytes."""
-    can_commit: Callable[[ServiceId, Collection[NodeId]], bool] = lambda service, standbys: True
+    can_commit: Callable[[ServiceId, Collection[NodeId]], bool]
     """Returns whether this node, as the primary, needs no other standbys than these for a write."""
-    can_mount: Callable[[ServiceId], bool] = lambda service: True
+    can_mount: Callable[[ServiceId], bool]
     """Returns whether the service's program would run here on a mount, and so without plain files."""
-    check_directory: Callable[[], None] = lambda: None
+    check_directory: Callable[[], None]
     """Ends the node if its directory has been moved. A thread calls it between a sync and its report."""
+    share_snapshot: Callable[[ServiceId, SnapshotEntry], None]
+    """Asks the standbys, in the background, to retain a snapshot that this node has taken as the primary."""
 
 
 class StorageRole(enum.Enum):

@@ -96,13 +96,35 @@ SESSION_ERRORS = (OSError, MalformedMessageError, CollaError)
 class VolumeReplica(RetainedVersions):
     """This node's stored copy of one service's volume.
 
-    Methods that access the disk raise `CollaError`.
+    Methods that access the disk raise `CollaError`. The callbacks lead to the layers above, which need the
+    volume replica in turn. `LocalVolume` connects them.
+
+    Args:
+        before_advance: Is called with each committed version, while `head` is still the one before.
+        after_checkpoint: Is called when the log records have become a version.
+        needs_checkpoint: Returns whether a snapshot must have all log records so far, but no later one.
+        on_commit: Is called on the store's thread when the program's writes have become a version. It gets
+            the previous version and the new one.
+        on_write_lost: Is called before a page is sent without its content, unless a quorum has stored its
+            write.
+        repair_page: Replaces a corrupt page with another node's copy, and returns whether it could.
     """
 
     def __init__(
-        self, service: ServiceId, directory: Path, context: VolumeContext, budget: NodeBudget
+        self,
+        service: ServiceId,
+        directory: Path,
+        context: VolumeContext,
+        budget: NodeBudget,
+        *,
+        before_advance: Callable[[VolumeVersion], None],
+        after_checkpoint: Callable[[], None],
+        needs_checkpoint: Callable[[], bool],
+        on_commit: Callable[[VolumeVersion, VolumeVersion], None],
+        on_write_lost: Callable[[], None],
+        repair_page: Callable[[PageKey], Awaitable[bool]],
     ) -> None:
-        """Create the object without touching the disk."""
+        """Create the object without touching the disk or calling a callback."""
         super().__init__()
         self.service = service
         self.directory = directory
@@ -124,17 +146,12 @@ class VolumeReplica(RetainedVersions):
         self.fenceable_tasks = BackgroundTasks()
         self.write_lock = asyncio.Lock()
         """Held by the one task that may use the store's open version."""
-        self.before_advance: Callable[[VolumeVersion], None] = lambda successor: None
-        """Is called with each committed version, while `head` is still the one before."""
-        self.after_checkpoint: Callable[[], None] = lambda: None
-        self.needs_checkpoint: Callable[[], bool] = lambda: False
-        """Returns whether a snapshot must have all log records so far, but no later one."""
-        self.on_commit: Callable[[VolumeVersion, VolumeVersion], None] = lambda before, head: None
-        """Is called on the store's thread when the program's writes have become a version."""
-        self.on_write_lost: Callable[[], None] = lambda: None
-        """Is called before a page is sent without its content, unless a quorum has stored its write."""
-        self.repair_page: Callable[[PageKey], Awaitable[bool]] = lambda page: asyncio.sleep(0, False)
-        """Replaces a corrupt page with another node's copy, and returns whether it could."""
+        self._before_advance = before_advance
+        self._after_checkpoint = after_checkpoint
+        self.needs_checkpoint = needs_checkpoint
+        self.on_commit = on_commit
+        self.on_write_lost = on_write_lost
+        self.repair_page = repair_page
         self.budget = budget
         self.room = ReplicaRoom(self)
         self.scrubber = StoreScrubber(self)
@@ -459,7 +476,7 @@ class VolumeReplica(RetainedVersions):
             with self.halt_on_violation():
                 invariants.check_new_head(self.latest.position, head.position, self.ballot)
         if head != self.head:
-            self.before_advance(head)
+            self._before_advance(head)
             ballot = self.head.position.ballot
             written_here = ballot == head.position.ballot and ballot.node == self.context.node
             has_changed = (head.totals, head.restore_id) != (self.head.totals, self.head.restore_id)
@@ -468,7 +485,7 @@ class VolumeReplica(RetainedVersions):
             had_records = bool(self.tail.records)
             self._add_version(head)
             if had_records:
-                self.after_checkpoint()
+                self._after_checkpoint()
             self.notify_waiters()
 
     async def log(self, work: Callable[[int], list[LoggedWrite]]) -> int:

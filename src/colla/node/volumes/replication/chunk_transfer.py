@@ -138,8 +138,6 @@ class ChunkTransfer:
     def __init__(self, volume_replica: VolumeReplica) -> None:
         self.volume_replica = volume_replica
         self.pages = PageTransfer(volume_replica)
-        volume_replica.repair_page = self.pages.repair
-        volume_replica.on_commit = self._prepare_delta
         self.prepared = PreparedDelta()
         self.fetch_failed = False
         """Whether a sender could not deliver a chunk, so the next first delta must not name any."""
@@ -163,7 +161,8 @@ class ChunkTransfer:
         """The chunks that a pre-copy or a delta is fetching or storing, so that the other one does not."""
         self._received_s = self._stored_s = self._staging_from_s = 0.0
 
-    def _prepare_delta(self, before: VolumeVersion, head: VolumeVersion) -> None:
+    def prepare_delta(self, before: VolumeVersion, head: VolumeVersion) -> None:
+        """On the store's thread, encode the delta of a commit for the standbys."""
         if self._queues:  # Only a standby that has caught up can use it.
             self.prepared.prepare(self.volume_replica.store, before, head)
 

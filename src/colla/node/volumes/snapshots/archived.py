@@ -59,7 +59,19 @@ class ArchivedHistory:
     @contextlib.asynccontextmanager
     async def _open_volume(self) -> AsyncIterator[VolumeReplica]:
         no_space = NodeBudget(self.path, lambda: 0, lambda lacking_bytes: release_history((), lacking_bytes))
-        volume_replica = VolumeReplica(self.service, self.path, self._context, no_space)
+        # An archived store has no program and no peers, and its snapshots change only on request.
+        volume_replica = VolumeReplica(
+            self.service,
+            self.path,
+            self._context,
+            no_space,
+            before_advance=lambda successor: None,
+            after_checkpoint=lambda: None,
+            needs_checkpoint=lambda: False,
+            on_commit=lambda before, head: None,
+            on_write_lost=lambda: None,
+            repair_page=lambda page: asyncio.sleep(0, False),
+        )
         async with self._lock:
             try:
                 await volume_replica.open(create=False)

@@ -425,18 +425,11 @@ class SnapshotHistory(ABC):
 
 
 class VolumeHistory(SnapshotHistory):
-    """The snapshots in one volume replica.
+    """The snapshots in one volume replica."""
 
-    Args:
-        on_hourly: Is called with each hourly snapshot that this node takes as the primary.
-    """
-
-    def __init__(
-        self, volume_replica: VolumeReplica, on_hourly: Callable[[SnapshotEntry], None] = lambda entry: None
-    ) -> None:
+    def __init__(self, volume_replica: VolumeReplica) -> None:
         super().__init__(volume_replica.service, volume_replica.context.boot_s)
         self.volume_replica = volume_replica
-        self._on_hourly = on_hourly
         self._store: VolumeStore | None = None
         self._hourly_due_since_s = math.inf
         self._decided: SnapshotEntry | None = None
@@ -553,7 +546,7 @@ class VolumeHistory(SnapshotHistory):
         self._hourly_due_since_s = math.inf
         super()._take_due(reason)
         if reason == "hourly" and role is StorageRole.PRIMARY:
-            self._on_hourly(self.entries[-1])
+            self.volume_replica.context.share_snapshot(self.service, self.entries[-1])
 
     async def retain_recent(
         self,

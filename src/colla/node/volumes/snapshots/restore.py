@@ -285,7 +285,7 @@ class VolumeRestore:
         if not self._volume_replica.head.position.number:
             return ""
         entry = await self._history.retain("restore")
-        self._volumes.histories.on_snapshot_taken(self._service, entry)
+        self._volume_replica.context.share_snapshot(self._service, entry)
         return entry.id
 
 

@@ -72,7 +72,6 @@ class SnapshotService:
         self._snapshots = snapshots
         self._rpc = rpc
         self._background = BackgroundTasks()
-        volumes.histories.on_snapshot_taken = self._share_later
         rpc.register(READ_VOLUME, self._send_tree, authorize=self._authorize_reading)
         rpc.register(MANAGE_VOLUME, self._execute, authorize=self._authorize_operation)
         rpc.register(RESTORE_DIFFERENCE, self._restore_difference, authorize=self._authorize_restore)
@@ -126,7 +125,8 @@ class SnapshotService:
             )
         return SnapshotTaken(entry.id, await self._share(service, reason, entry))
 
-    def _share_later(self, service: ServiceId, entry: SnapshotEntry) -> None:
+    def share_later(self, service: ServiceId, entry: SnapshotEntry) -> None:
+        """Ask the standbys in the background to retain an hourly snapshot, or the one before a restore."""
         self._background.spawn(
             self._share(service, "restore" if entry.reason == "restore" else "hourly", entry)
         )

@@ -8,7 +8,6 @@ from collections.abc import Awaitable, Callable, Collection
 
 from colla.model.errors import CollaError
 from colla.model.ids import ServiceId, short_id
-from colla.node.volumes.replica.snapshot_entries import SnapshotEntry
 from colla.node.volumes.replica.volume_replica import VolumeReplica
 from colla.node.volumes.snapshots.history import VolumeHistory, release_history
 from colla.ticks import time_until_tick
@@ -35,21 +34,13 @@ class VolumeHistories:
         self._is_busy = is_busy
         self._delete_if_unused = delete_if_unused
         self._histories: dict[ServiceId, VolumeHistory] = {}
-        self.on_snapshot_taken: Callable[[ServiceId, SnapshotEntry], None] = lambda service, entry: None
-        """Is called when this node, as the primary, has taken an hourly snapshot or one before a restore."""
 
-    def add(self, volume_replica: VolumeReplica) -> VolumeHistory:
-        """Create and return the history of a volume replica. The caller runs `maintain` for it."""
-        service = volume_replica.service
-        history = VolumeHistory(volume_replica, lambda entry: self.on_snapshot_taken(service, entry))
-        volume_replica.before_advance = history.before_advance
-        volume_replica.needs_checkpoint = history.needs_checkpoint
-        volume_replica.after_checkpoint = history.after_checkpoint
-        self._histories[service] = history
-        return history
+    def add(self, history: VolumeHistory) -> None:
+        """Include the history of a new volume replica. The caller runs `maintain` for it."""
+        self._histories[history.service] = history
 
     def get(self, service: ServiceId) -> VolumeHistory:
-        """Return the result of `add` for a service."""
+        """Return the history that was added for a service."""
         return self._histories[service]
 
     def list_histories(self) -> list[VolumeHistory]:
