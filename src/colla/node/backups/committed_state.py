@@ -109,8 +109,9 @@ class CommittedStateReader:
             await self._volumes.capture_pending_writes(status.service)
             wanted = max(wanted, local.latest.position)
         if await local.wait_until(lambda: local.latest.position >= wanted, CATCH_UP_S):
-            await local.checkpoint()
-            await local.wait_until(lambda: local.committed.position >= wanted, CATCH_UP_S)
+            # `committed` is a version, so it reaches a logged write only through the current one.
+            async with local.pin_current():
+                await local.wait_until(lambda: local.committed.position >= wanted, CATCH_UP_S)
         if not local.exists or local.committed.position < status.confirmed:
             text = "The volume replica that the backup reads does not have all acknowledged writes yet."
             hint = "Try again when `colla volume inspect SERVICE` shows that it has caught up."

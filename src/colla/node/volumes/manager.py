@@ -421,8 +421,7 @@ class VolumeManager:
             CollaError: `no_data` if this node does not store the volume.
         """
         volume_replica = await self.open_existing(service)
-        await volume_replica.checkpoint()
-        with volume_replica.pinned(volume_replica.head) as version:
+        async with volume_replica.pin_current() as version:
             is_committed = await volume_replica.wait_until(
                 lambda: (
                     volume_replica.role is StorageRole.FENCED

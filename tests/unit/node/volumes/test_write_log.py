@@ -26,12 +26,20 @@ from support.volumes.bad_sectors import (
     run_preloaded,
 )
 from support.volumes.fake_server import FakeServer, file_rows
-from support.volumes.volume_replicas import DEFINITION, SERVICE, SPECIFICATION, VolumeHost, three_hosts
+from support.volumes.volume_replicas import (
+    DEFINITION,
+    SERVICE,
+    SPECIFICATION,
+    VolumeHost,
+    apply_changes,
+    three_hosts,
+)
 from support.waiting import eventually
 
 from colla.core.contract.effects import FenceVolume
 from colla.model.volume import NO_POSITION, VolumeBallot, VolumePosition
 from colla.node.volumes.replica import maintenance, store_recovery
+from colla.node.volumes.replica.read_view import ReadView
 from colla.node.volumes.replica.rebuild import LossDecision
 from colla.node.volumes.replica.store_recovery import StoreRecovery
 from colla.node.volumes.replication.log_stream import LogStreamCodec
@@ -40,7 +48,7 @@ from colla.node.volumes.storage.block_writer import OVERLAYS_MAX
 from colla.node.volumes.storage.errors import UnreadableStoreError
 from colla.node.volumes.storage.memtable import LOG_WEIGHT_BYTES_MAX, Memtable
 from colla.node.volumes.storage.path_reader import PathReader
-from colla.node.volumes.storage.store import LOG_ROOM_BYTES, VolumeStore
+from colla.node.volumes.storage.store import LOG_ROOM_BYTES, VolumeStore, VolumeVersion
 from colla.node.volumes.transfer.offline_export import export_store, find_volumes
 from colla.volume_format.changes import (
     HoleChange,
@@ -441,6 +449,39 @@ async def test_acknowledged_record_counts_in_an_election_after_a_restart(hosts: 
     for host in hosts:
         assert (await host.do(FenceVolume, None)).contents.position == position
         assert (await host.tree())[b"note"][1] == b"milk"
+
+
+@pytest.mark.parametrize("index", [0, 1], ids=["primary", "standby"])
+async def test_current_version_has_a_logged_write_and_outlasts_later_ones(
+    hosts: list[VolumeHost], index: int
+) -> None:
+    volume_replica = hosts[index].volume_replica
+
+    async def read_note(version: VolumeVersion) -> bytes:
+        changes = ReadView(volume_replica, version).changes()
+        return apply_changes({}, [change async for change in changes])[b"note"][1]
+
+    server = await FakeServer.launch(hosts[0])
+    await server.commit(*file_rows(2, b"note", b"milk"))
+    await hosts[0].wait_replicated_to(*hosts)
+    await server.commit(*file_rows(2, b"note", b"eggs"))
+    assert await read_note(volume_replica.head) == b"milk"
+    async with volume_replica.pin_current() as version:
+        assert await read_note(version) == b"eggs"
+        await server.commit(*file_rows(2, b"note", b"rice"))
+        await hosts[0].wait_replicated_to(*hosts)
+        await eventually(lambda: volume_replica.committed.number > version.number)
+        await volume_replica.drop_recent_versions()
+        assert await read_note(version) == b"eggs"
+    assert not volume_replica.pins[version.number]
+
+
+async def test_current_version_needs_no_checkpoint_if_the_log_is_empty(hosts: list[VolumeHost]) -> None:
+    volume_replica = hosts[0].volume_replica
+    with patch.object(volume_replica.store, "checkpoint") as checkpoint:
+        async with volume_replica.pin_current() as version:
+            assert version.position == volume_replica.latest.position
+    checkpoint.assert_not_called()
 
 
 async def test_standby_without_room_for_a_log_commits_each_record(hosts: list[VolumeHost]) -> None:

@@ -42,16 +42,16 @@ async def take_in_steps(
 
 
 class VolumeListing:
-    """The inventory of a version, by default the newest, which must stay. Methods raise `CollaError`."""
+    """The inventory of a version, which must stay readable. Methods raise `CollaError`."""
 
     def __init__(
         self,
         volume_replica: VolumeReplica,
-        version: VolumeVersion | None = None,
+        version: VolumeVersion,
         omitted: LongPaths | None = None,
     ) -> None:
         self._volume_replica = volume_replica
-        self._reader = PathReader(volume_replica.store, version or volume_replica.head, omitted)
+        self._reader = PathReader(volume_replica.store, version, omitted)
         self.inventory = VolumeInventory()
         self.lost = LostFiles()
 

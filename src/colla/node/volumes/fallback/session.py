@@ -87,7 +87,7 @@ class FallbackSession(CaptureSession):
         self.ingest.is_withholding = self.ingest.trial is not None and self.ingest.trial.marker is None
         await volume_replica.run(volume_replica.store.discard)
         await volume_replica.refresh_and_sync()
-        listing = VolumeListing(volume_replica)
+        listing = VolumeListing(volume_replica, volume_replica.head)
         scope = VolumeScope(os.fsdecode(hello.directories).split("\0"), ())
         try:
             await listing.fill(
@@ -146,7 +146,7 @@ class FallbackSession(CaptureSession):
         while await volume_replica.wait_until(is_due):
             try:
                 # The program would not start again if the store were corrupt too.
-                with volume_replica.pinned(volume_replica.head) as head:
+                async with volume_replica.pin_current() as head:
                     async for _ in ReadView(volume_replica, head).changes():
                         pass
                 await ingest.wait_captured()  # A restart would discard writes that cannot be stored.

@@ -42,15 +42,15 @@ async def write_size_limit(volume_replica: VolumeReplica) -> int:
 
 async def write_capture_memory(volume_replica: VolumeReplica, on_progress: Callable[[], None]) -> None:
     """Write `CAPTURE_MEMORY_FILE` for a start on the newest version. Raises `CollaError`."""
-    head = volume_replica.head
     listed_bytes = 0
-    # The session reports a volume that is beyond the fallback's limits.
-    with contextlib.suppress(PathTooLongError), volume_replica.pinned(head):
-        paths = itertools.islice(PathReader(volume_replica.store, head).walk(), ENTRIES_MAX)
-        sizes = (measure_listed_bytes(stored.entry) for stored in paths)
-        async for step in take_in_steps(volume_replica, sizes, LISTED_PER_STEP):
-            listed_bytes += sum(step)
-            on_progress()
+    async with volume_replica.pin_current() as head:
+        # The session reports a volume that is beyond the fallback's limits.
+        with contextlib.suppress(PathTooLongError):
+            paths = itertools.islice(PathReader(volume_replica.store, head).walk(), ENTRIES_MAX)
+            sizes = (measure_listed_bytes(stored.entry) for stored in paths)
+            async for step in take_in_steps(volume_replica, sizes, LISTED_PER_STEP):
+                listed_bytes += sum(step)
+                on_progress()
     await _publish(volume_replica, CAPTURE_MEMORY_FILE, _estimate_memory(head.totals.entries, listed_bytes))
 
 

@@ -108,6 +108,7 @@ class StoreScrubber:
         volume_replica = self._volume_replica
         store = volume_replica.store
         await volume_replica.run(store.drop_cache)
+        # The log's records have no rows yet, so a checkpoint is not needed.
         with volume_replica.pinned(volume_replica.head) as head:
             steps = verify_version(store, head)
             while await self._run_paced(partial(next, steps, False)):

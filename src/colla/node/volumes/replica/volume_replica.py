@@ -7,7 +7,8 @@ Invariants:
 - Everything that changes the volume on behalf of a peer or a replica runs in `fenceable_tasks`, and `fence`
   cancels these before anything else happens.
 - A version is read only while it is `pinned`.
-- `head` lacks the latest small writes until `checkpoint`, which any task may call.
+- `head` lacks the acknowledged writes that are only in the log, so a reader uses `pin_current`. Any
+  task may make a checkpoint.
 - A position is reported only after it is `synced`.
 """
 
@@ -19,7 +20,7 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -422,8 +423,22 @@ class VolumeReplica(RetainedVersions):
                 self.context.post(self.violation)
             raise CollaError("volume_unavailable", HALTED.describe()) from error
 
+    @contextlib.asynccontextmanager
+    async def pin_current(self) -> AsyncIterator[VolumeVersion]:
+        """Provide a version that has every write so far, and keep it readable within the context.
+
+        This is how to read the volume. It makes a checkpoint if any write is only in the log. The version may
+        also have writes that no quorum has stored yet; `VolumeManager.read_view` waits for those.
+
+        Raises:
+            CollaError: The checkpoint has found no room, or the disk failed.
+        """
+        await self.checkpoint()
+        with self.pinned(self.head) as version:
+            yield version
+
     async def checkpoint(self) -> None:
-        """Make the log records a version, so that `head` has all writes so far. Raises like `write`."""
+        """Make the log records a version. To read that version, use `pin_current`. Raises like `write`."""
         if self.tail.records:
             self.advance(await self.write(lambda _: self.store.checkpoint()))
 

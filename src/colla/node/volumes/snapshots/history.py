@@ -441,6 +441,7 @@ class VolumeHistory(SnapshotHistory):
 
     @property
     def head(self) -> VolumeVersion:
+        """The newest version, which lacks the writes that are only in the log."""
         return self.volume_replica.head
 
     def _describe(self) -> ServiceDefinition | None:

@@ -97,6 +97,7 @@ class VolumeRestore:
     async def check_room_for_version(self, version: VolumeVersion) -> None:
         """Raise `disk_full` unless there is room to restore a snapshot of the volume's own store."""
         volume_replica = self._volume_replica
+        # This is an estimate, because the program is still writing. So it may lack the log's records.
         with self._history.read_version(version), volume_replica.pinned(volume_replica.head) as head:
             plan = diff_versions(volume_replica.store, head.number, version.number)
             content_bytes = await measure_plan(volume_replica, plan, _measure_changes)
@@ -150,6 +151,7 @@ class VolumeRestore:
         """
         volume_replica = self._volume_replica
         store = volume_replica.store
+        # The check of the room has just made a checkpoint.
         with volume_replica.pinned(volume_replica.head) as head:
             batches = PlanBatches(diff_versions(store, head.number, version.number, name_no_chunk))
             while not batches.exhausted:
@@ -166,6 +168,7 @@ class VolumeRestore:
         self._check_size_limit(size_bytes)
         await self.check_room_for_difference(size_bytes)
         async with contextlib.aclosing(TreeSpool(volume_replica)) as spool:
+            # Any version can be the base, because the restore first returns to it.
             with volume_replica.pinned(volume_replica.head) as base:
                 async with asyncio.timeout(2 * IDLE_TIMEOUT_S + size_bytes / TRANSFER_BYTES_PER_S_MIN):
                     content_bytes = await self._spool_difference(stream, base, spool, proof)

@@ -117,7 +117,7 @@ class StoreMetadata(msgspec.Struct, frozen=True, array_like=True):
     """The root record of a volume's multi-version store.
 
     Attributes:
-        head: The newest version.
+        head: The newest version. It lacks the records in the write log until a checkpoint.
         uncommitted: The totals of `head` plus the pending changes, or None if there are no such changes.
         head_local: The local rows of `head`.
         local: The local rows of the open version.

@@ -87,7 +87,7 @@ class StoreImporter:
     async def begin(self) -> None:
         """List the targets, and mark those without a program's data as unfinished."""
         volume_replica = self._volume_replica
-        with volume_replica.pinned(volume_replica.head) as head:
+        async with volume_replica.pin_current() as head:
             self._position = head.position
             steps = self._survey(PathReader(volume_replica.store, head))
             while await volume_replica.run(lambda: list(itertools.islice(steps, STEP_PATHS))):
