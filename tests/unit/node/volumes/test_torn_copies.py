@@ -206,7 +206,7 @@ def closed(tmp_path: Path) -> Path:
 def open_store(directory: Path) -> Iterator[tuple[VolumeStore, list[VolumePosition]]]:
     """Yield the store and the reports of its check, and then leave its files as a crash does."""
     claims: list[VolumePosition] = []
-    observer = CheckObserver(claims.append)
+    observer = CheckObserver(claims.append, is_canceled=lambda: False)
     opened = StoreRecovery(directory).open(LossDecision.UNDECIDED, create=False, observer=observer)
     assert opened is not None
     yield opened.store, claims
@@ -245,7 +245,7 @@ def test_check_claims_the_logged_writes_and_reads_no_content(
 def test_canceled_check_ends_early_and_is_repeated(closed: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("colla.node.volumes.storage.store.CANCEL_POLL_STEPS", 10)
     copy = shutil.copytree(closed, closed.with_name("copy"))
-    observer = CheckObserver(is_canceled=lambda: True)
+    observer = CheckObserver(report=lambda claimed: None, is_canceled=lambda: True)
     with pytest.raises(CollaError, match="interrupted"):
         StoreRecovery(copy).open(LossDecision.UNDECIDED, create=False, observer=observer)
     with open_store(copy) as (_, claims):

@@ -72,11 +72,11 @@ class CheckObserver(NamedTuple):
         is_canceled: Returns whether nobody waits for the result anymore.
     """
 
-    report: Callable[[VolumePosition], object] = lambda claimed: None
-    is_canceled: Callable[[], bool] = lambda: False
+    report: Callable[[VolumePosition], object]
+    is_canceled: Callable[[], bool]
 
 
-UNOBSERVED: Final = CheckObserver()
+UNOBSERVED: Final = CheckObserver(report=lambda claimed: None, is_canceled=lambda: False)
 
 
 class StoreRecovery:

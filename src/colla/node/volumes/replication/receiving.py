@@ -174,7 +174,7 @@ class DeltaReceiver:
         transfer: ChunkTransfer,
         channel: wire.ReplicationChannel,
         sender: NodeId,
-        on_progress: Callable[[], None] = lambda: None,
+        on_progress: Callable[[], None],
     ) -> None:
         self._transfer = transfer
         self._volume_replica = transfer.volume_replica
