@@ -87,6 +87,7 @@ class FallbackSession(CaptureSession):
         self.ingest.is_withholding = self.ingest.trial is not None and self.ingest.trial.marker is None
         await volume_replica.run(volume_replica.store.discard)
         await volume_replica.refresh_and_sync()
+        # The head is current now. It needs no pin, because this session holds the write lock.
         listing = VolumeListing(volume_replica, volume_replica.head)
         scope = VolumeScope(os.fsdecode(hello.directories).split("\0"), ())
         try:
