@@ -107,7 +107,7 @@ def measure_starts(directory: Path, count: int, size_bytes: int) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--gigabytes", type=float, default=10, help="the size of the large files, in GiB")
-    parser.add_argument("--directory", help="where to put the stores, on a disk with room for them")
+    parser.add_argument("--directory", help="where to put the stores, on a disk with space for them")
     parser.add_argument("--quick", action="store_true", help="use a hundredth of the files and of the size")
     options = parser.parse_args()
     divisor = 100 if options.quick else 1

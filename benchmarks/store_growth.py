@@ -223,7 +223,7 @@ def measure_sizes(directory: Path, gigabytes: float, sizes: int) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--gigabytes", type=float, default=32, help="the largest size, at least 16")
-    parser.add_argument("--directory", help="where to put the store, on a disk with room for it")
+    parser.add_argument("--directory", help="where to put the store, on a disk with space for it")
     parser.add_argument("--quick", action="store_true", help="stop at 0.2 GB")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(dir=options.directory) as directory:

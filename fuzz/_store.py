@@ -35,7 +35,7 @@ from colla.node.volumes.storage.scrub import scrub_content, verify_indexes, veri
 from colla.node.volumes.storage.store import (
     CorruptPageError,
     LoggedWrite,
-    NoRoomError,
+    NoSpaceError,
     VolumeStore,
     VolumeVersion,
 )
@@ -160,7 +160,7 @@ class HostileWriter:
 
     def _perform(self, operation: Callable[[], None]) -> None:
         try:
-            with contextlib.suppress(MalformedMessageError, NoRoomError):
+            with contextlib.suppress(MalformedMessageError, NoSpaceError):
                 operation()
                 if self._unsent and self._choose((True, True, False)):
                     self._send()
@@ -291,7 +291,7 @@ class HostileWriter:
         store = self._store
         changes = self._unsent
         self._unsent = []
-        capacity_bytes = self._choose([sys.maxsize] * 15 + [store.used_bytes])
+        limit_bytes = self._choose([sys.maxsize] * 15 + [store.used_bytes])
         if self._is_server and store.metadata.changes.author not in (None, "mount"):
             store.begin_mount()
         with store.transaction():
@@ -299,12 +299,12 @@ class HostileWriter:
                 batch = encode_changes(changes)
                 state = store.mount_state._replace(batch=store.mount_state.batch + 1)
                 batch = self._garble(batch) if is_garbled else batch
-                store.apply_batch(state, iterate_changes(batch), capacity_bytes)
+                store.apply_batch(state, iterate_changes(batch), limit_bytes)
             else:
                 part = build_part(changes)
                 if is_garbled:
                     part = wire.DeltaPart(wire.compress(self._garble(wire.decompress(part.plan))), part.pages)
-                self._receive(part, capacity_bytes)
+                self._receive(part, limit_bytes)
             if is_point:
                 store.commit(NO_POSITION, self._choose((0, *INODES)))
 
@@ -366,11 +366,11 @@ class HostileWriter:
                     return write
         return None
 
-    def _receive(self, part: wire.DeltaPart, capacity_bytes: int) -> None:
+    def _receive(self, part: wire.DeltaPart, limit_bytes: int) -> None:
         store = self._store
         changes = decode_part(store, store.metadata.head.number, part)
         supplied = [CHUNKS[name] for name in store.find_missing_chunks(changes) if name in CHUNKS]
-        store.write(changes, capacity_bytes, supplied)
+        store.write(changes, limit_bytes, supplied)
         self._lost_pages.update(change for change in changes if isinstance(change, LostPageChange))
         note_lost_pages(store, changes)
 

@@ -321,7 +321,7 @@ class SimVolumeStore:
             volume_replica.crash()
 
     def set_space(self, space: SpaceState) -> None:
-        """Change the room for volumes. While it is `full`, the host stores no new notes of clients."""
+        """Change the available space. While it is `full`, the host stores no new notes of clients."""
         self.space = space
         for volume_replica in self._replicas.values():
             volume_replica._report_change()

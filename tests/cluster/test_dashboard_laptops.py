@@ -81,7 +81,7 @@ async def test_family_can_accept_that_the_library_has_outgrown_the_laptop(tmp_pa
             await club.colla(name, "node contribute --label site=home")
         await club.create_wiki(copies=1)
         await club.colla("attic", "volume set wiki --size 100MiB")
-        # A laptop that refuses one large write still has room, so the library first fills most of it.
+        # A laptop that refuses one large write still has space, so the library first fills most of it.
         await eventually(lambda: club.request("attic", data=os.urandom(8 * 2**20)))
 
         async def is_laptop_full() -> bool:

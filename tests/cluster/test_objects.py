@@ -345,8 +345,8 @@ async def _has_chunks(node: RealNode, count: int) -> bool:
     return len(chunk_files(node)) > count
 
 
-async def test_put_without_capacity_fails_with_clear_error(trio: list[RealNode], tmp_path: Path) -> None:
-    """This test must run last, because it leaves the shared nodes without disk capacity."""
+async def test_put_without_space_fails_with_clear_error(trio: list[RealNode], tmp_path: Path) -> None:
+    """This test must run last, because it leaves the shared nodes without disk space."""
     for node in trio:
         async with node.client() as client:
             contribution = (await client.get_node()).contribution

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.nightly, pytest.mark.timeout(900)
 
 TABLE_BYTES = 21 * MIB // 2
 TABLES = [f"table{number}" for number in range(12)]
-"""The nodes have room for two copies of these, but not for three."""
+"""The nodes have space for two copies of these, but not for three."""
 SHORTAGE = re.compile(r"(\w+) (?:is running out of space|refuses writes for lack of space)")
 
 
@@ -127,7 +127,7 @@ async def test_on_small_disks_the_advice_is_to_delete(tmp_path: Path) -> None:
             assert await group.request("DELETE", "database", table) == (200, "deleted")
         await rewrite_tables(group, TABLES[count:])
 
-        # Now only protected snapshots are left to make room for a large upload. The standbys have room for
+        # Now only protected snapshots are left to give way to a large upload. The standbys have space for
         # about 50 MiB, and the primary, which also spools it, for about 27 MiB.
         upload = os.urandom(36 * MIB)
         assert (await group.request("PUT", "database", "upload", upload)).status == 507

@@ -1,4 +1,4 @@
-"""A full node is not a broken node: first one standby has no room, and then no node has any."""
+"""A full node is not a broken node: first one standby has no space, and then no node has any."""
 
 from __future__ import annotations
 

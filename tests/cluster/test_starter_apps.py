@@ -35,7 +35,7 @@ from support.sandboxes import needs_bubblewrap
 from support.waiting import eventually
 
 from colla.api.invites import InviteRequest
-from colla.environments.shim.main import DiskQuotaMonitor
+from colla.environments.shim.main import DiskLimitMonitor
 from colla.project.starter_apps import read_recipes
 
 pytestmark = [
@@ -304,7 +304,7 @@ async def test_a_starter_app_works_keeps_its_data_and_refuses_strangers(
 
 @pytest.fixture(scope="module")
 def album(attic: RealNode) -> RealNode:
-    """Return a node that runs the file share as `album`, with room for 24 MiB."""
+    """Return a node that runs the file share as `album`, with space for 24 MiB."""
     asyncio.run(run_on_terminal(attic, "app", "install", "files", "--name", "album"))
     asyncio.run(run_on_terminal(attic, "volume", "set", "album", "--size", "24M"))
     return attic
@@ -351,7 +351,7 @@ async def page(empty_album: RealNode) -> AsyncIterator[FileSharePage]:
 async def test_thumbnails_cause_no_warning(album: RealNode, page: FileSharePage) -> None:
     (scratch,) = {path.parent for path in album.home.rglob("scratch/tmp") if any(path.iterdir())}
     # The replica's own monitor scans only every 15 s, and no event says that it has found nothing.
-    monitor = DiskQuotaMonitor({"scratch": [str(scratch)], "scratch_bytes_max": 1 << 30})
+    monitor = DiskLimitMonitor({"scratch": [str(scratch)], "scratch_bytes_max": 1 << 30})
     for number in range(5):
         await send(album, "album", "PUT", f"/{number}.heic", data=HEIC.read_bytes())
         await page.tab.reload()
@@ -551,7 +551,7 @@ async def test_a_deletion_that_skips_the_trash_says_so_first(
     await wait_for_files(album, "other")
 
 
-async def test_the_oldest_files_leave_the_trash_to_make_room(
+async def test_the_oldest_files_leave_the_trash_to_free_space(
     album: RealNode, page: FileSharePage, tmp_path: Path
 ) -> None:
     await put_files(album, "first", "second", "third", size_kib=1024)

@@ -1,4 +1,4 @@
-"""A real node keeps temporary files beyond their fixed allowance within its contribution."""
+"""A real node keeps temporary files beyond their base limit within its contribution."""
 
 from __future__ import annotations
 
@@ -83,11 +83,11 @@ async def deploy(node: RealNode, directory: Path, size_mib: int, opener: str = "
     oci.write_directory(directory, {"app.py": (PROGRAM % opener).encode()})
     await node.run_colla("deploy", directory, "--volume", "/data")
     await node.run_colla("volume", "set", directory.name, "--size", "3GiB")
-    await eventually(lambda: has_room(node, directory.name, size_mib), "the volume has grown")
+    await eventually(lambda: has_space(node, directory.name, size_mib), "the volume has grown")
     await node.run_colla("exec", directory.name, "--", "python3", "-c", FILL % size_mib)
 
 
-async def has_room(node: RealNode, name: str, size_mib: int, *prefix: str) -> bool:
+async def has_space(node: RealNode, name: str, size_mib: int, *prefix: str) -> bool:
     result = await node.run_colla("exec", name, "--", *prefix, "stat", "-fc", "%a %S", "/data")
     blocks, block_bytes = map(int, result.stdout.split())
     return blocks * block_bytes > size_mib << 20
@@ -135,7 +135,7 @@ async def test_containers_must_fit_into_a_lowered_contribution(attic: RealNode, 
     pod = oci.write_directory(tmp_path / "pod", {"compose.yaml": POD.encode()})
     await attic.run_colla("deploy", pod)
     await attic.run_colla("volume", "set", "pod", "--size", "6GiB")
-    await eventually(lambda: has_room(attic, "pod", 5200, "busybox"), "the volume has grown")
+    await eventually(lambda: has_space(attic, "pod", 5200, "busybox"), "the volume has grown")
     await attic.run_colla("exec", "pod", "--", "busybox", "fallocate", "-l", "5G", "/tmp/upload")
     await deploy(attic, tmp_path / "program", 1000)
     # The pod's own limit would stop it first if that were measured after the contribution has shrunk.

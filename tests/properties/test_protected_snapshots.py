@@ -57,7 +57,7 @@ from colla.node.volumes.snapshots.key_values import record_key_values
 from colla.node.volumes.snapshots.retention import DAY_S, HOUR_S, WEEK_S
 from colla.node.volumes.snapshots.rpc import SnapshotQuery
 from colla.node.volumes.storage.path_writer import write_paths
-from colla.node.volumes.storage.store import NoRoomError, VolumeStore
+from colla.node.volumes.storage.store import NoSpaceError, VolumeStore
 
 FILE_BYTES = 150_000
 STEPS = 40
@@ -136,7 +136,7 @@ class Siege:
         self.victim.bytes_max = 1
         specification = replace(SPECIFICATION, volume=replace(SPECIFICATION.volume, max_size_bytes=1 << 16))
         self.victim.definition = replace(self.victim.definition, specification=specification)
-        await self.victim.data.budget.restore_headroom()
+        await self.victim.data.space_limiter.restore_headroom()
 
     async def delete_all(self) -> None:
         await self.victim.data.histories.delete(SERVICE, [entry.id for entry in self.entries])
@@ -217,7 +217,7 @@ async def siege(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     async def count_refusals(*arguments: Any) -> Any:
         try:
             return await write(*arguments)
-        except NoRoomError:
+        except NoSpaceError:
             made.refusals += 1
             raise
 
@@ -345,9 +345,9 @@ async def test_an_unprotected_snapshot_gives_way_to_an_upload(siege: Siege) -> N
     await siege.send(*file(b"notes", Random(1).randbytes(1_500_000)))
     await siege.empty()
     await siege.settle()
-    assert not await siege.victim.data.budget.make_room(SERVICE, 3_000_000)
+    assert not await siege.victim.data.space_limiter.free_space_for_content(SERVICE, 3_000_000)
     assert [entry.reason for entry in siege.entries] == ["scheduled", "emptied"]
-    assert await siege.victim.data.budget.make_room(SERVICE, 1_500_000)
+    assert await siege.victim.data.space_limiter.free_space_for_content(SERVICE, 1_500_000)
     assert [entry.reason for entry in siege.entries] == ["scheduled"]
 
 

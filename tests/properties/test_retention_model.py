@@ -1,6 +1,6 @@
 """Months of random use keep a node within its space, and never cost a protected snapshot.
 
-The histories, `plan_retention`, the budget and the default size are real. A store is a model whose versions
+The histories, `plan_retention`, the limiter and the default size are real. A store is a model whose versions
 are sets of blocks. The checks count those blocks themselves, without the code that they check.
 """
 
@@ -22,9 +22,9 @@ from support.volumes.volume_replicas import DEFINITION, SPECIFICATION
 from colla.model import volume as volume_model
 from colla.model.errors import CollaError
 from colla.model.volume import VolumePosition
-from colla.node.volumes.replica.budget import NodeBudget, VolumeSpace
 from colla.node.volumes.replica.retained_versions import LogTail
 from colla.node.volumes.replica.snapshot_entries import HistoryRecord, SnapshotEntry
+from colla.node.volumes.replica.space_limiter import SpaceLimiter, VolumeSpace
 from colla.node.volumes.replica.volume_replica import StorageRole
 from colla.node.volumes.snapshots import history, retention
 from colla.node.volumes.storage.store import EMPTY_VERSION, VolumeTotals, VolumeVersion
@@ -154,8 +154,8 @@ class ModelNode:
         self.volumes = (self.main, self.wiki)
         self.contributed_bytes = volume_model.compute_space_needed((VOLUME_BLOCKS + 1) * BLOCK_BYTES)
         release = partial(history.release_history, [volume.snapshots for volume in self.volumes])
-        self.budget = NodeBudget(Path("/nonexistent"), lambda: self.contributed_bytes, release)
-        self.budget.consumers = {volume.service: volume for volume in self.volumes}
+        self.space_limiter = SpaceLimiter(Path("/nonexistent"), lambda: self.contributed_bytes, release)
+        self.space_limiter.consumers = {volume.service: volume for volume in self.volumes}
         self.is_attacked = False
         self.promised: dict[tuple[ModelVolume, int], float] = {}
         """Until which running time each version with protection or unmerged writes must stay."""
@@ -175,7 +175,7 @@ class ModelNode:
         new_count = len(blocks - volume.blocks)
         size_bytes = new_count * STORED_BLOCK_BYTES
         before = [other.history.entries for other in self.volumes]
-        if await self.budget.make_room(volume.service, new_count * BLOCK_BYTES):
+        if await self.space_limiter.free_space_for_content(volume.service, new_count * BLOCK_BYTES):
             assert self.used_bytes + size_bytes <= self.contributed_bytes, "rule 1: the node is overfull"
             volume.commit(blocks)
             return

@@ -37,7 +37,7 @@ from colla.volume_format.limits import MalformedMessageError
 from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES, ZERO_BLOCK_HASH
 from colla.volume_format.rows import ROOT, ROOT_RECORD, InodeRecord, LocalState, MountState, NameState
 
-ROOM_BYTES = 1 << 40
+LIMIT_BYTES = 1 << 40
 SIZES = (0, 1, 5000, BLOCK_BYTES, BLOCK_BYTES + 1, 150_000, 5 * BLOCK_BYTES)
 SEEDS = [*range(3), *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(3, 25))]
 FILE = InodeRecord(stat.S_IFREG | 0o644, links=1)
@@ -70,7 +70,7 @@ class RandomProgram:
 
     def write(self, *changes: RowChange) -> None:
         fencing_token, batch = self.store.mount_state
-        self.store.apply_batch(MountState(fencing_token, batch + 1), changes, ROOM_BYTES)
+        self.store.apply_batch(MountState(fencing_token, batch + 1), changes, LIMIT_BYTES)
 
     def commit(self) -> VolumeVersion:
         for _ in range(self.random.randint(1, 12)):
@@ -141,7 +141,7 @@ def send(
         batches.advance()
         changes = decode_part(target, target.metadata.head.number, wire.DeltaPart(*part))
         chunks = [source.chunks.get(name) for name in target.find_missing_chunks(changes)]
-        target.write(changes, ROOM_BYTES, chunks)
+        target.write(changes, LIMIT_BYTES, chunks)
         sent_bytes += sum(map(len, part)) + sum(len(chunk.data) for chunk in chunks)
     return sent_bytes
 
@@ -161,7 +161,7 @@ def compare(
 
 
 def commit(store: VolumeStore, *changes: RowChange) -> VolumeVersion:
-    store.write(changes, ROOM_BYTES)
+    store.write(changes, LIMIT_BYTES)
     return store.commit(NO_POSITION)
 
 
@@ -183,7 +183,7 @@ def test_diff_leads_from_any_retained_version_to_any_other(make_store: StoreFact
         base = version.number
         # A restore writes to the store from which it reads.
         for change in filter(None, diff_versions(source, source.metadata.head.number, version.number)):
-            source.write(load_changes(source, version.number, [change]), ROOM_BYTES)
+            source.write(load_changes(source, version.number, [change]), LIMIT_BYTES)
         restored = source.commit(NO_POSITION)
         assert read_shared(source, restored) == rows
         assert not any(diff_versions(source, version.number, restored.number))

@@ -80,7 +80,7 @@ def test_size_does_not_grow_because_the_smallest_node_is_offline() -> None:
 
 
 @pytest.mark.parametrize("is_starting", [False, True])
-def test_default_size_leaves_room_for_plain_files_until_a_node_can_mount(is_starting: bool) -> None:
+def test_default_size_leaves_space_for_plain_files_until_a_node_can_mount(is_starting: bool) -> None:
     wiki = SizedGroup()
     kinds = (wiki.service.specification.environment,)
     host = wiki.group[0]

@@ -540,7 +540,7 @@ def test_replica_that_would_wait_for_its_volume_competes_for_capacity(is_running
         (("full", "ample"), ("n0", "n2")),
     ],
 )
-async def test_standby_without_room_is_no_spare(
+async def test_standby_without_space_is_no_spare(
     spaces: tuple[SpaceState, ...], uncertain: tuple[str, ...]
 ) -> None:
     volume = VolumeSpec(consistency="consistent", min_replicas=2)
@@ -555,4 +555,4 @@ async def test_standby_without_room_is_no_spare(
         observe_group(group, first),
     )
     assert report.uncertain_nodes == uncertain
-    assert ("have room" if uncertain else "survives") in report.summary
+    assert ("have space" if uncertain else "survives") in report.summary

@@ -1,4 +1,4 @@
-"""A node without room for a volume keeps its vote, and a service moves only to where there is room."""
+"""A node without space for a volume keeps its vote, and a service moves only to where there is space."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_full_standby_stops_no_write_and_catches_up_later() -> None:
     assert full.volumes.get_state(wiki.service).notes == wiki.primary_notes
 
 
-def test_full_standby_is_replaced_by_a_node_with_room() -> None:
+def test_full_standby_is_replaced_by_a_node_with_space() -> None:
     wiki = SimulatedWiki("consistent", nodes=4)
     voters = list_voters(wiki)
     full = next(host for host in wiki.group.hosts if host in voters and host is not wiki.primary)
@@ -63,8 +63,8 @@ def test_gate_stays_open_but_confirms_nothing_while_both_standbys_are_full(disk_
 
 
 @pytest.mark.parametrize("disk_bytes", [DEFAULT_CONTRIBUTION.disk_bytes, 1000])
-@pytest.mark.parametrize("roomy", [0, 1])
-def test_full_primary_hands_over_only_to_a_node_with_room(roomy: int, disk_bytes: int) -> None:
+@pytest.mark.parametrize("with_space", [0, 1])
+def test_full_primary_hands_over_only_to_a_node_with_space(with_space: int, disk_bytes: int) -> None:
     wiki = SimulatedWiki("consistent")
     primary, *standbys = wiki.clients.rank_hosts()
     for host in standbys:
@@ -75,9 +75,9 @@ def test_full_primary_hands_over_only_to_a_node_with_room(roomy: int, disk_bytes
     primary.contribute(replace(DEFAULT_CONTRIBUTION, disk_bytes=disk_bytes))
     wiki.group.run(40.0)
     assert primary.volumes.programs.get(wiki.service) is program
-    standbys[roomy].volumes.set_space("ample")
+    standbys[with_space].volumes.set_space("ample")
     wiki.group.run(20.0)
-    assert wiki.confirming_nodes(2.0) == [standbys[roomy]]
+    assert wiki.confirming_nodes(2.0) == [standbys[with_space]]
     assert set(wiki.clients.confirmed_notes) <= set(wiki.primary_notes)
 
 

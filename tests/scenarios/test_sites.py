@@ -156,7 +156,7 @@ def test_first_copy_at_a_site_is_announced_once_although_copies_are_missing() ->
     assert "(9 MiB) is moving to n2 at the site b" in move and "m2 can then read the data" in move
 
 
-def test_no_copy_moves_to_a_node_that_is_not_allowed_or_has_no_room() -> None:
+def test_no_copy_moves_to_a_node_that_is_not_allowed_or_has_no_space() -> None:
     wiki = SiteGroup("aaa", size_bytes=1 << 20)
     small = wiki.join("b", disk_bytes=1000)
     shared = wiki.join("c", disk_bytes=4 << 20, share_percent=10)

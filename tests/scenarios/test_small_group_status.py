@@ -165,7 +165,7 @@ async def test_data_that_has_outgrown_the_laptop_is_on_one_disk(limit: str, desk
     assert (await read_status(group))[:2] == ({}, "Copies on 2 computers")
 
 
-async def test_promise_names_only_the_laptops_that_have_room() -> None:
+async def test_promise_names_only_the_laptops_that_have_space() -> None:
     group = start_family(1, 2)
     write_to_wiki(group)
     group[1].volumes.set_space("full")

@@ -69,7 +69,7 @@ def test_writes_survive_the_loss_of_the_primary_while_both_standbys_drain() -> N
     destroy_primary(wiki)
 
 
-@pytest.mark.parametrize("how", ["power-off", "shutdown", "pause", "full-disk", "quota", "lost-deltas"])
+@pytest.mark.parametrize("how", ["power-off", "shutdown", "pause", "full-disk", "limit", "lost-deltas"])
 def test_nothing_that_happens_to_both_standbys_lowers_min_replicas(how: str) -> None:
     wiki = SimulatedWiki("consistent")
     first, *standbys = wiki.clients.rank_hosts()
@@ -81,7 +81,7 @@ def test_nothing_that_happens_to_both_standbys_lowers_min_replicas(how: str) -> 
             "shutdown": acts.Stop(at_s=0, node=node),
             "pause": acts.ChangeContribution(at_s=0, node=node, contribution=paused),
             "full-disk": acts.FullDisk(at_s=0, node=node),
-            "quota": acts.ChangeContribution(at_s=0, node=node, contribution=small),
+            "limit": acts.ChangeContribution(at_s=0, node=node, contribution=small),
             "lost-deltas": acts.LoseDeltas(at_s=0, node=node),
         }
         wiki.apply(faults[how])

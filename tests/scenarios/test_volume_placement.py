@@ -303,7 +303,7 @@ def test_volume_moves_off_node_with_too_little_disk() -> None:
     assert wiki.nodes_with_role("voter") == wiki.describe_disks() == set(group.hosts) - {cramped}
 
 
-def test_voter_without_room_keeps_its_data_until_two_others_have_them() -> None:
+def test_voter_without_space_keeps_its_data_until_two_others_have_them() -> None:
     wiki = StatefulService(group_of(3, surplus_retention_s=3.0))
     primary = wiki.primary()
     cramped, offline = (host for host in wiki.group.hosts if host is not primary)
@@ -321,7 +321,7 @@ def test_voter_without_room_keeps_its_data_until_two_others_have_them() -> None:
     assert wiki.describe_disks() == {primary, offline}
 
 
-def test_primary_without_room_moves_although_it_keeps_its_vote() -> None:
+def test_primary_without_space_moves_although_it_keeps_its_vote() -> None:
     wiki = StatefulService(group_of(3))
     cramped = wiki.primary()
     cramped.contribute(replace(DEFAULT_CONTRIBUTION, disk_bytes=1000))

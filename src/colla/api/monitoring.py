@@ -29,7 +29,7 @@ class ServiceSpaceInfo(msgspec.Struct, frozen=True):
 
 
 class NodeSpaceResponse(msgspec.Struct, frozen=True):
-    """The budget of this node's volumes.
+    """The limit of this node's volumes, and what they take of it.
 
     Attributes:
         limit_bytes: The contribution without objects and hosted backups, or less if `is_disk_short`.

@@ -319,7 +319,8 @@ class CaptureStatus:
     """A message for the service's owner that says what is wrong and what to do, or "" if nothing is."""
     code: str = ""
     """The cause of `error`: `over_limit`, `freeze_failed`, `no_room`, `outside_volume`, or "" for another.
-    With `file_corrupt`, the fallback's sidecar asks for a restart."""
+    `no_room` means that a write was refused at the volume's size limit. With `file_corrupt`, the fallback's
+    sidecar asks for a restart."""
 
 
 @dataclass(frozen=True, slots=True)

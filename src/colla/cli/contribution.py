@@ -707,7 +707,7 @@ def describe_contribution(contribution: Contribution) -> list[tuple[str, str]]:
     ]
 
 
-def report_scratch_allowance(out: CommandOutput, contribution: Contribution) -> None:
+def report_scratch_limit(out: CommandOutput, contribution: Contribution) -> None:
     """Say how much disk space replicas may use beyond the contribution, if the node runs any."""
     if AgentKind.EXECUTOR in contribution.agents:
         out.note(

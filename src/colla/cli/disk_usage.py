@@ -69,7 +69,7 @@ async def show_disk_usage(context: CommandContext) -> None:
         space = await _fetch_space(directory)
         rows += _measure_group(meter, directory, space.services if space else ())
         if space and space.used_bytes:
-            notes.append(_describe_budget(directory.name, space))
+            notes.append(_describe_node_space(directory.name, space))
         elif space is None and any(directory.glob(f"{paths.VOLUMES_NAME}/*")):
             notes.append(f"Volumes of {directory.name} are shown by ID. For their names, run `colla up -d`.")
         repository = engine_images.get_node_repository(directory / paths.CONTAINER_RUNTIME_NAME)
@@ -134,15 +134,15 @@ class DiskUsageMeter:
 
 
 async def _fetch_space(directory: Path) -> NodeSpaceResponse | None:
-    """Return the node's budget, or None if the node is stopped."""
+    """Return the node's limit and usage, or None if the node is stopped."""
     with contextlib.suppress(CollaError):
         async with Client(directory) as client:
             return await client.get_space()
     return None
 
 
-def _describe_budget(group: str, space: NodeSpaceResponse) -> str:
-    source = "the disk has room for" if space.is_disk_short else "this node contributes for them"
+def _describe_node_space(group: str, space: NodeSpaceResponse) -> str:
+    source = "the disk can hold" if space.is_disk_short else "this node contributes for them"
     protected_bytes = sum(service.protected_bytes for service in space.services)
     return (
         f"Volumes of {group} take {format_size(space.used_bytes)} of the {format_size(space.limit_bytes)} "

@@ -27,7 +27,7 @@ from colla.cli.contribution import (
     describe_contribution,
     inspect_host,
     report_contribution_changes,
-    report_scratch_allowance,
+    report_scratch_limit,
 )
 from colla.cli.event_streams import follow_node_events
 from colla.cli.host_setup import report_setup, warn_about_environments
@@ -344,7 +344,7 @@ async def contribute(context: CommandContext, options: ContributionOptions) -> N
     No other member can override these settings. A change applies immediately: replicas that are no longer
     allowed stop, and the group starts them on other nodes.
 
-    Each replica has a fixed allowance for temporary files, which is outside the contributed disk space.
+    Each replica has a base limit for temporary files, which is outside the contributed disk space.
 
     Examples:
         colla node contribute
@@ -360,7 +360,7 @@ async def contribute(context: CommandContext, options: ContributionOptions) -> N
                 context.out.print_json(current)
             else:
                 context.out.print_pairs(describe_contribution(await _resolve_member_names(client, current)))
-                report_scratch_allowance(context.out, current)
+                report_scratch_limit(context.out, current)
             return
         confirm_root_containers(context.out, options)
         resources = inspect_host(context.find_group_directory())
@@ -379,7 +379,7 @@ async def contribute(context: CommandContext, options: ContributionOptions) -> N
         context.out.print_json(response)
         return
     if options.disk is not None:
-        report_scratch_allowance(context.out, response.contribution)
+        report_scratch_limit(context.out, response.contribution)
     if options.usually_on is not None:
         verdict = "usually on" if options.usually_on else "often off"
         context.out.note(f"This computer counts as {verdict} for a week. After that, its uptime decides.")

@@ -456,7 +456,7 @@ class ReplicaExit(ProtocolStruct, frozen=True, kw_only=True):
     """How and why a replica ended.
 
     Attributes:
-        reason: `exited` (by itself), `killed` (by a signal or for exceeding a quota), `stopped` (on request),
+        reason: `exited` (by itself), `killed` (by a signal or for exceeding a limit), `stopped` (on request),
             `out_of_memory`, `not_started` (the launch failed), `never_listened` (it was not ready in time),
             or `lost` (its exit was not recorded, or its mounted volume has gone away).
         code: The exit code, or None if a signal killed the program or its exit was not observed.
@@ -495,7 +495,7 @@ class ReplicaStatus(ReplicaScopedStruct, frozen=True, kw_only=True):
         exit: How it ended, or None while it runs.
         labels: The key-value pairs that the caller passed when it started the replica.
         pod: How its containers are doing, or None if the environment does not say.
-        excess_scratch_bytes: How far its temporary files exceed their fixed allowance. The node counts this
+        excess_scratch_bytes: How far its temporary files exceed their base limit. The node counts this
             toward its contribution if the replica has a volume.
     """
 

@@ -211,7 +211,7 @@ class ReplicaPaths:
         self.endpoint = endpoint
         self.scratch = path / "scratch"
         self.scratch_excess = path / "scratch-excess"
-        """Where the shim writes by how many bytes the temporary files exceed their fixed allowance."""
+        """Where the shim writes by how many bytes the temporary files exceed their base limit."""
         self.mount = path / "mount"
         """Where the replica's volume is mounted."""
         self.status = path / "status"

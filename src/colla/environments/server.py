@@ -250,7 +250,7 @@ class SupportsScratchScan(Protocol):
 
 @runtime_checkable
 class SupportsExcessScratch(Protocol):
-    """A running replica whose temporary files may exceed their fixed allowance."""
+    """A running replica whose temporary files may exceed their base limit."""
 
     def read_excess_scratch_bytes(self) -> int:
         """Return how far they did at their latest scan."""

@@ -35,7 +35,7 @@ A service sets its own limit and processes are not reserved, so it could otherwi
 """
 PROCESS_SCRATCH_BYTES: Final = 1 << 30
 POD_SCRATCH_BYTES: Final = 4 << 30
-"""Each replica's fixed allowance for temporary files, which does not count toward the contribution."""
+"""Each replica's base limit for temporary files, which does not count toward the contribution."""
 CONTRIBUTED_REPLICAS_MAX = 4096
 ENCODED_BYTES_MAX = 2048
 """The largest encoded contribution, in bytes. Every announcement carries the whole contribution."""

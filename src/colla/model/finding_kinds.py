@@ -89,7 +89,7 @@ class FindingKind:
             replaces the cause and comes first, and a `symptom` is left out. A `detail` is always left out,
             unless it is that cause.
         cause: Set if it can be that cause.
-        means_unsaved_writes: Whether writes exceed the volume's size, or the room on its nodes.
+        means_unsaved_writes: Whether writes exceed the volume's size, or the available space on its nodes.
         panel: The part of the dashboard that picks it out. The home page shows a `loss` and `damage` above
             the apps.
     """
@@ -477,6 +477,7 @@ NO_RELAY: Final = FindingKind("no_relay", dismissal=None, grouping=None, cause=C
 NO_ROOM: Final = FindingKind(
     "no_room", dismissal=NO_SPARE_DISMISSAL, grouping=None, cause=CauseTraits(leaves_one_disk=True)
 )
+"""A volume has reached its size limit, or has no available space on some of its nodes."""
 NODE_SETTING: Final = FindingKind(
     "node_setting", dismissal=NO_SPARE_DISMISSAL, grouping=None, cause=CauseTraits()
 )

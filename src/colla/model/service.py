@@ -155,7 +155,7 @@ class VolumeSpec(msgspec.Struct, frozen=True):
     one site as long as it has enough nodes.
     """
     only_grows: bool = False
-    """Whether the data is seldom rewritten. Snapshots then need no room, so the default size is larger."""
+    """Whether the data is seldom rewritten. Snapshots then need no space, so the default size is larger."""
     names: Annotated[dict[_Path, _Path], Meta(max_length=VOLUME_NAMES_MAX)] = {}
     """What the Compose file last called each directory of `/volumes`, such as `./data` or `db`. It includes
     those that nothing mounts anymore.

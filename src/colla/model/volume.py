@@ -116,7 +116,7 @@ class DiskOffer(NamedTuple):
 def choose_default_size(offers: Iterable[DiskOffer], replicas: int, *, only_grows: bool = False) -> int:
     """Return the size limit of a new volume in bytes, or 0 if no node contributes disk space.
 
-    It is what fits on each of the `replicas` nodes that have the most room for it.
+    It is what fits on each of the `replicas` nodes that have the most space for it.
     """
     sizes = [
         compute_fitting_size(offer.size_bytes, only_grows=only_grows, can_mount=offer.can_mount)
@@ -184,7 +184,7 @@ def select_reported_branches(branches: Iterable[VolumeBranch]) -> tuple[VolumeBr
 
 
 SpaceState = Literal["ample", "standby_only", "full"]
-"""A node's room for a volume: enough to run it, only enough to store its writes, or at most the reserve."""
+"""A volume's available space on a node: enough to run it, only enough to store its writes, or none."""
 
 
 REPEATED_FAULTS_MIN = 2
@@ -285,7 +285,7 @@ BlockerCode = Literal[
     "paused",
     "not_contributed",
     "draining",
-    "over_quota",
+    "over_quota",  # The volume exceeds the limit of the node, or its member's share.
     "disk_stalled",
     "storage_failed",
     "halted",
@@ -389,7 +389,7 @@ class VolumeReplicaStatus(msgspec.Struct, frozen=True):
     is_storing: bool = True
 
     @property
-    def lacks_room(self) -> bool:
+    def lacks_space(self) -> bool:
         """Whether the node has reported that more data would not fit on its disk or in its contribution."""
         is_refused = self.blocker is not None and self.blocker.code == "over_quota"
         return is_refused or (self.contents is not None and self.contents.space == "full")
@@ -434,7 +434,7 @@ class VolumeStatus(msgspec.Struct, frozen=True):
         silent_nodes: The nodes that may have the volume or vote on it, but are offline or did not respond.
         catch_up: The standby that will end `blocker` by catching up, as long as it advances.
         stable_nodes: The nodes, online or not, that are usually on and store the volume or could.
-        laptop_copies: The standbys that are often off, have room, and were current within the last week.
+        laptop_copies: The standbys that are often off, have space, and were current within the last week.
         remedy: What a person can do to end `blocker` without the offline nodes.
     """
 

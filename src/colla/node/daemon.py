@@ -217,8 +217,8 @@ class NodeDaemon:
         self.store.check_directory = self.directory_guard.check
         if not is_start_check():
             await wait_for_previous_node(self.directory)
-        quota_bytes = self.settings.current.contribution.disk_bytes + OWN_OBJECTS_BYTES
-        self.objects = await ObjectStore.open(self.directory / "objects", quota_bytes, self._on_corrupt_chunk)
+        limit_bytes = self.settings.current.contribution.disk_bytes + OWN_OBJECTS_BYTES
+        self.objects = await ObjectStore.open(self.directory / "objects", limit_bytes, self._on_corrupt_chunk)
         stack.push_async_callback(self.objects.close)
         self.scrubber = ChunkScrubber(self.objects, self.directory / "objects")
 
@@ -620,7 +620,7 @@ class NodeDaemon:
         spawn = self._tasks.spawn_restarting
         spawn(partial(self.replicas.stop_idle_environments, self._needs_warm_environment))
         spawn(partial(enforce_memory_totals, self.replicas, lambda: self.core))
-        spawn(partial(enforce_scratch_totals, self.replicas, self.volumes.budget, self.runner.post))
+        spawn(partial(enforce_scratch_totals, self.replicas, self.volumes.space_limiter, self.runner.post))
         spawn(self.standby.run)
         spawn(self.last_runs.run)
         spawn(self.replicas.follow_installed_tools)
@@ -755,7 +755,7 @@ class NodeDaemon:
             await self._restore_gateway(before)
             raise
         self.links.set_public_address(contribution.address)
-        self.objects.quota_bytes = contribution.disk_bytes + OWN_OBJECTS_BYTES
+        self.objects.limit_bytes = contribution.disk_bytes + OWN_OBJECTS_BYTES
         result: ContributionApplied = await self.core_client.submit(
             SetContribution(contribution, restarts_uptime)
         )

@@ -434,7 +434,7 @@ def _prepare_source(
     )
     hint = (
         f"Nothing was deployed. Check that you may use the engine and that {archive.parent.parent} "
-        f"has room for a copy, or start without the data: {_format_option(data)}"
+        f"has space for a copy, or start without the data: {_format_option(data)}"
     )
     raise CollaError("unreadable", text, hint)
 

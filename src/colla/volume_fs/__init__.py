@@ -5,7 +5,7 @@ The node is the store's only writer (decision 0152), and `colla.volume_format` d
 The server reads the store, and lays the program's changes over it until the node has stored them:
 
 - `write_batches`, `write_buffer`: those changes, and the rows that result.
-- `quota`, `scopes`, `owners`: the limits, the rules for local names, and the translation of IDs.
+- `limits`, `scopes`, `owners`: the limits, the rules for local names, and the translation of IDs.
 - `inodes`, `tree`, `contents`, `sqlite_files`: the operations on files. `startup` opens a tree.
 - `requests`, `device`: the kernel's requests, and when they wait. `listings`: open directories.
 - `protocol`, `connections`, `sender`, `status`: what the server and the node tell each other.

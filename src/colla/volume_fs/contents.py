@@ -13,7 +13,7 @@ from colla.capture.file_tree import SQLITE_MAGIC
 from colla.volume_format.costs import round_up_to_pages
 from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES, count_blocks
 from colla.volume_format.rows import BLOCK_PAGES, END_BLOCK
-from colla.volume_fs.quota import LENGTH_BYTES_MAX, VolumeLimit, VolumeQuotaError
+from colla.volume_fs.limits import LENGTH_BYTES_MAX, VolumeLimit, VolumeLimitError
 from colla.volume_fs.tree import SQLITE_SUFFIXES, VolumeTree
 from colla.volume_fs.write_batches import Inode
 
@@ -56,18 +56,18 @@ class FileContents:
         Returns:
             The bytes that it gains without data, for which its nodes are charged too.
         """
-        quota = self._tree.quota
+        limiter = self._tree.limiter
         more_bytes = 0
         if size > inode.size or blocks > inode.blocks:
             if size > max(inode.size, LENGTH_BYTES_MAX):
-                raise VolumeQuotaError(VolumeLimit.LENGTH)
+                raise VolumeLimitError(VolumeLimit.LENGTH)
             charge = inode.measure(size, blocks)
             more_bytes = charge.disk_bytes - inode.charged.disk_bytes
             is_index = inode.excluded_links > 0 and self._tree.buffer.get_link(inode)[1].endswith(b"-shm")
-            quota.check_growth(charge.size_bytes - inode.charged.size_bytes, more_bytes, has_grace=is_index)
-        if (needed_bytes := max(count, more_bytes)) > quota.allowed_bytes:
+            limiter.check_growth(charge.size_bytes - inode.charged.size_bytes, more_bytes, has_grace=is_index)
+        if (needed_bytes := max(count, more_bytes)) > limiter.allowed_bytes:
             is_database = self._may_delete_rows(inode, grows=size > inode.size)
-            quota.check_allowance(needed_bytes, is_database=is_database)
+            limiter.check_write_limit(needed_bytes, is_database=is_database)
         return max(0, more_bytes - round_up_to_pages(count))
 
     def _may_delete_rows(self, inode: Inode, *, grows: bool) -> bool:
@@ -90,7 +90,7 @@ class FileContents:
         """Write to a file. No limit applies to pages of a mapping, because no system call could fail.
 
         Raises:
-            VolumeQuotaError: The write would exceed a limit of the volume.
+            VolumeLimitError: The write would exceed a limit of the volume.
         """
         if not data:
             return
@@ -103,15 +103,15 @@ class FileContents:
         inode.blocks = blocks
         self._inodes.touch(inode, is_modified=True)
 
-    def check_room(self, inode: Inode, offset: int, end: int) -> None:
-        """Raise `VolumeQuotaError` unless a range could be written now. As on ZFS, no space is reserved."""
+    def check_space(self, inode: Inode, offset: int, end: int) -> None:
+        """Raise `VolumeLimitError` unless a range could be written now. As on ZFS, no space is reserved."""
         self._admit(inode, *self._measure_filled(inode, offset, end))
 
     def resize(self, inode: Inode, size: int) -> None:
         """Truncate or extend a file.
 
         Raises:
-            VolumeQuotaError: The larger file would exceed a limit of the volume.
+            VolumeLimitError: The larger file would exceed a limit of the volume.
         """
         if size >= inode.size:
             self._tree.buffer.written_bytes += self._admit(inode, size, inode.blocks)

@@ -26,7 +26,7 @@ from typing import Final
 from colla.volume_format.pages import PAGE_BYTES
 from colla.volume_format.reader import CorruptRowError
 from colla.volume_format.rows import NEWEST, ROOT, PageKey
-from colla.volume_fs.quota import VolumeLimit, VolumeQuotaError
+from colla.volume_fs.limits import VolumeLimit, VolumeLimitError
 from colla.volume_fs.requests import (
     NUMBER,
     READ,
@@ -55,8 +55,8 @@ FULL_BYTES: Final = 12 << 20
 BUFFER_BYTES_MAX: Final = 24 << 20
 """The weight including the reserve."""
 DELETION_BYTES_MAX: Final = 64 << 20
-"""The weight up to which names can be deleted while the node has no room. They take a tenth of it."""
-BATCHES_PER_ALLOWANCE: Final = 8
+"""The weight up to which names can be deleted while the node has no space. They take a tenth of it."""
+BATCHES_PER_WRITE_LIMIT: Final = 8
 PARKED_BYTES_MAX: Final = 64 << 20
 """If the parked requests take more than this, further ones stay in the kernel."""
 RESERVE_DELAY_S: Final = 0.5
@@ -197,7 +197,7 @@ class FuseDevice:
         )
         if blocks <= SCATTERED_BLOCKS:
             return False
-        return not (request.is_mapped_write or self.is_freezing or self._tree.quota.is_refused)
+        return not (request.is_mapped_write or self.is_freezing or self._tree.limiter.is_refused)
 
     def retry_parked(self) -> None:
         """Answer the parked requests that need not wait any longer, the oldest first."""
@@ -225,14 +225,14 @@ class FuseDevice:
         weight_bytes = self._buffer.weight_bytes
         if weight_bytes < WRITE_BYTES_MAX:
             return False
-        if self._tree.quota.is_refused:
+        if self._tree.limiter.is_refused:
             if weight_bytes >= (DELETION_BYTES_MAX if request.code in (UNLINK, RMDIR) else BUFFER_BYTES_MAX):
-                raise VolumeQuotaError(VolumeLimit.ALLOWANCE)
+                raise VolumeLimitError(VolumeLimit.WRITE)
             return False
         if self.is_freezing or request.may_use_reserve:
             return weight_bytes >= BUFFER_BYTES_MAX
-        # Overwritten and deleted data give their room back only once they are stored.
-        share_bytes = self._tree.quota.allowed_bytes // BATCHES_PER_ALLOWANCE
+        # Overwritten and deleted data give their space back only once they are stored.
+        share_bytes = self._tree.limiter.allowed_bytes // BATCHES_PER_WRITE_LIMIT
         if weight_bytes >= min(FULL_BYTES, max(2 * WRITE_BYTES_MAX, share_bytes)):
             return True
         if weight_bytes < min(THROTTLE_BYTES, share_bytes):
@@ -260,7 +260,7 @@ class FuseDevice:
                 raise SystemExit(f"a change of the volume failed halfway: {error}") from error
             if self._may_recover(request, error):
                 return False
-            if isinstance(error, VolumeQuotaError):
+            if isinstance(error, VolumeLimitError):
                 self._file_system.status.note_refusal(error.limit)
             self._fail(request, getattr(error, "errno", None) or errno.EIO)
             return True
@@ -298,7 +298,7 @@ class FuseDevice:
     def _may_recover(self, request: KernelRequest, error: Exception) -> bool:
         """Return whether a failed request should be tried again, and begin what that needs."""
         now_s = time.monotonic()
-        if isinstance(error, VolumeQuotaError) and error.limit is VolumeLimit.DISK_USE:
+        if isinstance(error, VolumeLimitError) and error.limit is VolumeLimit.DISK_USE:
             request.deadline_s = min(request.deadline_s, now_s + SPACE_WAIT_S)
             return bool(self._tree.inodes.deleted) and now_s < request.deadline_s
         page = error.page if isinstance(error, CorruptRowError) else None

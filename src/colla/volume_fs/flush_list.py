@@ -39,7 +39,7 @@ class FlushList:
     def __init__(self, file_system: StoreFileSystem) -> None:
         self._buffer = file_system.tree.buffer
         self._inodes = file_system.tree.inodes
-        self._quota = file_system.tree.quota
+        self._limiter = file_system.tree.limiter
         self._files = file_system.files
         self._names = file_system.names
         self.number = 0
@@ -108,7 +108,7 @@ class FlushList:
         if not (pinned := self.list_pinned()):
             return False
         pinned_bytes = sum(self._buffer.get_inode(number).charged.disk_bytes for number in pinned)
-        return self._quota.is_refused or self._quota.is_worth_freeing(pinned_bytes)
+        return self._limiter.is_refused or self._limiter.is_worth_freeing(pinned_bytes)
 
     def list_stale(self) -> list[int]:
         """Return the inode numbers of the stale files, in ascending order."""

@@ -7,7 +7,7 @@ import time
 from collections import Counter
 
 from colla.volume_format.changes import TIME_NS_MAX, InodeChange
-from colla.volume_fs.quota import VolumeQuota
+from colla.volume_fs.limits import VolumeLimiter
 from colla.volume_fs.write_batches import NO_CHARGE, Inode
 from colla.volume_fs.write_buffer import BufferedPages, WriteBuffer
 
@@ -21,10 +21,10 @@ class InodeTable:
         freed_bytes: The size of those that it has forgotten since the last sealed consistency point.
     """
 
-    def __init__(self, buffer: WriteBuffer, quota: VolumeQuota) -> None:
+    def __init__(self, buffer: WriteBuffer, limiter: VolumeLimiter) -> None:
         self.buffer = buffer
         self.pages = BufferedPages(buffer)
-        self.quota = quota
+        self.limiter = limiter
         self.opens: dict[int, Counter[int]] = {mode: Counter() for mode in range(os.O_ACCMODE + 1)}
         self.deleted: set[int] = set()
         self.freed_bytes = 0
@@ -42,7 +42,7 @@ class InodeTable:
     def save(self, inode: Inode) -> None:
         """Record that an inode has changed, and count its new size."""
         self.buffer.put_inode(inode)
-        self.quota.charge(inode, inode.measure(inode.size, inode.blocks))
+        self.limiter.charge(inode, inode.measure(inode.size, inode.blocks))
 
     def touch(self, inode: Inode, *, is_modified: bool = False, may_defer: bool = False) -> None:
         """Save an inode with a later ctime, on which backups rely, and a new mtime if it `is_modified`."""
@@ -65,6 +65,6 @@ class InodeTable:
     def free(self, inode: Inode) -> None:
         """Delete an inode that has no name."""
         self.deleted.discard(inode.number)
-        self.quota.charge(inode, NO_CHARGE)
+        self.limiter.charge(inode, NO_CHARGE)
         self.pages.clear(inode.number)
         self.buffer.put_row(InodeChange(inode.number, None))

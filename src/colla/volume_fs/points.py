@@ -97,7 +97,7 @@ class PointScheduler:
 
     def on_take(self, take: TakePoint) -> None:
         """Take a point after the sidecar's flush, or ask for what it still needs."""
-        self._tree.quota.is_seeding = False
+        self._tree.limiter.is_seeding = False
         self._known_barrier = max(self._known_barrier, take.barrier)
         if take.is_last:
             self._change_state(PointTrigger.PROGRAM_EXITED, Exited())
@@ -240,13 +240,13 @@ class PointScheduler:
     @property
     def _are_local_changes_due(self) -> bool:
         """Whether changes for which no barrier waits are worth a write batch of their own."""
-        is_due = time.monotonic() >= self._deadline_s or self._tree.quota.is_refused
+        is_due = time.monotonic() >= self._deadline_s or self._tree.limiter.is_refused
         return self._has_freed_needed_space or (is_due and self._buffer.has_changes)
 
     @property
     def _has_freed_needed_space(self) -> bool:
         """Whether the node should learn now that deleted files are gone, although that change is local."""
-        return self._tree.quota.is_worth_freeing(self._tree.inodes.freed_bytes)
+        return self._tree.limiter.is_worth_freeing(self._tree.inodes.freed_bytes)
 
     def _pause_walks(self, now_s: float) -> None:
         """Keep one walk after another from putting off a point forever."""

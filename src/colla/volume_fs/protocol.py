@@ -13,7 +13,7 @@ The node passes one end of a socket pair to the server through the sidecar (see 
 | `WorkloadExited`, once the last point is stored | |
 
 After `MountAccepted`, the server resends the write batches after the stored one, and then sends a consistency
-point unprompted, even if it is empty. The node may send `SizeLimit` and `WriteAllowance` at any time.
+point unprompted, even if it is empty. The node may send `SizeLimit` and `WriteLimit` at any time.
 
 The server parses what the program sends, so the node does not trust it.
 """
@@ -64,7 +64,7 @@ class WriteBatch:
         changes: The result of `changes.encode_changes`. It may be empty.
         is_point: Whether it ends at a consistency point, so that the node commits.
         barrier: The highest `FlushBarrier` of this connection that the point answers, or 0.
-        written_bytes: The write count at its end, to which a `WriteAllowance` refers.
+        written_bytes: The write count at its end, to which a `WriteLimit` refers.
         pause_us: How long the program was frozen for the point.
     """
 
@@ -100,7 +100,7 @@ class BatchLogged:
 
 @dataclass(frozen=True, slots=True)
 class BatchRefused:
-    """Says that the node has no room for a write batch, and has stored nothing of it.
+    """Says that the node has no space for a write batch, and has stored nothing of it.
 
     Until it gets this number again, the node drops later write batches without a reply. It fails their
     barriers, and those of a `BarrierReached` for a write batch that is not stored. The server merges all its
@@ -123,7 +123,7 @@ class RepairRequest:
 
 
 @dataclass(frozen=True, slots=True)
-class WriteAllowance:
+class WriteLimit:
     """How far a volume server's count of written bytes may rise, like QUIC's MAX_DATA.
 
     `database_bytes_max` is the higher limit for SQLite, which must write in order to delete.
@@ -154,14 +154,14 @@ MountMessage = (
     | RepairResult
     | CaptureStatus
     | SizeLimit
-    | WriteAllowance
+    | WriteLimit
     | WorkloadExited
 )
 
 _FIELDS: Final[dict[type[MountMessage], str]] = {
     ServerHello: "Qqqq", MountAccepted: "q", WriteBatch: "qy?QqQ", BarrierReached: "Qq", BatchStored: "q",
     BatchLogged: "q", BatchRefused: "q", RepairRequest: "qIy", RepairResult: "qI?",
-    CaptureStatus: "tttt", SizeLimit: "Q", WriteAllowance: "qq", WorkloadExited: "",
+    CaptureStatus: "tttt", SizeLimit: "Q", WriteLimit: "qq", WorkloadExited: "",
 }  # fmt: skip
 """Each message's field formats: `struct` codes, `y` for bytes and `t` for text."""
 _TAIL_CODES: Final = "yt"

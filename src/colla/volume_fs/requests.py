@@ -32,9 +32,9 @@ from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES
 from colla.volume_format.reader import CorruptRowError
 from colla.volume_format.rows import ROOT
 from colla.volume_fs.contents import FileContents
+from colla.volume_fs.limits import ENTRY_BYTES
 from colla.volume_fs.listings import DirectoryListings, compute_cookie
 from colla.volume_fs.owners import FileOwners
-from colla.volume_fs.quota import ENTRY_BYTES
 from colla.volume_fs.sqlite_files import TransientFiles
 from colla.volume_fs.status import MountStatus
 from colla.volume_fs.tree import VolumeTree
@@ -174,8 +174,8 @@ class FileRequests:
         if is_longer:
             if sum(len(key + text) + XATTR_HEADER_BYTES for key, text in xattrs.items()) > XATTR_BYTES_MAX:
                 raise OSError(errno.ENOSPC, "the file's attributes are too large")
-            self._tree.quota.check_growth(more_bytes if inode.links else 0, more_bytes)
-            self._tree.quota.check_allowance(more_bytes)
+            self._tree.limiter.check_growth(more_bytes if inode.links else 0, more_bytes)
+            self._tree.limiter.check_write_limit(more_bytes)
             self._tree.buffer.written_bytes += more_bytes
             self._tree.buffer.note_change(more_bytes)
         inode.xattrs = changed.xattrs
@@ -253,7 +253,7 @@ class FileRequests:
         end = offset + count
         if not mode & PUNCH_HOLE:
             self.transients.check_growth(inode, end)
-            self._contents.check_room(inode, offset, end)
+            self._contents.check_space(inode, offset, end)
         if not mode & KEEP_SIZE and end > inode.size:
             self._contents.resize(inode, end)
         self.transients.share(inode)
@@ -480,9 +480,9 @@ class StoreFileSystem:
 
     def statfs(self, *_: object) -> bytes:
         """Return the volume's size and what is left of it."""
-        space = self.tree.quota.measure_space()
+        space = self.tree.limiter.measure_space()
         free_entries = space.available_bytes // ENTRY_BYTES
-        entries = (self.tree.quota.entries + free_entries, free_entries)
+        entries = (self.tree.limiter.entries + free_entries, free_entries)
         pages = [count // PAGE_BYTES for count in space]
         return struct.pack("<5Q3I28x", *pages, *entries, PAGE_BYTES, NAME_BYTES_MAX, PAGE_BYTES)
 

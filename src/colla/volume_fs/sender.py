@@ -35,7 +35,7 @@ class BatchSender:
 
     def __init__(self, tree: VolumeTree, node: PolledConnection) -> None:
         self._buffer = tree.buffer
-        self._quota = tree.quota
+        self._limiter = tree.limiter
         self._node = node
         self._sent_batch: int | None = None
         self.retry_s = math.inf
@@ -60,7 +60,7 @@ class BatchSender:
         self._sent_batch = None
         self.retry_s = math.inf
         stored = (buffer.stored_batch, buffer.stored_written_bytes)
-        self.send(ServerHello(buffer.fencing_token, *stored, self._quota.bytes_max))
+        self.send(ServerHello(buffer.fencing_token, *stored, self._limiter.bytes_max))
 
     def on_accepted(self, stored_batch: int) -> None:
         """Continue after the node's last write batch, or raise `StateReplacedError` if that leaves a gap."""
@@ -72,17 +72,17 @@ class BatchSender:
     def on_stored(self, number: int) -> None:
         """Forget the write batches that the node has."""
         self._buffer.drop_stored(number)
-        self._quota.is_refused = False
+        self._limiter.is_refused = False
 
     def on_refused(self, number: int) -> None:
         """Keep the write batches from `number` on until `retry`."""
         self._buffer.merge_logged(number - 1)
         self._sent_batch = number - 1
-        self._quota.is_refused = True
+        self._limiter.is_refused = True
         self.retry_s = time.monotonic() + RETRY_S
 
     def retry(self) -> None:
-        """Merge the refused write batches, if any wait, so that what has been deleted since needs no room."""
+        """Merge the refused write batches, if any wait, so that what was deleted since needs no space."""
         if self.retry_s < math.inf:
             self.retry_s = math.inf
             self._buffer.merge_sealed()

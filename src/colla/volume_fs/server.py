@@ -45,7 +45,7 @@ from colla.volume_fs.protocol import (
     MountMessage,
     RepairRequest,
     RepairResult,
-    WriteAllowance,
+    WriteLimit,
 )
 from colla.volume_fs.requests import WRITE_BYTES_MAX, StoreFileSystem
 from colla.volume_fs.sender import BatchSender
@@ -165,7 +165,7 @@ class VolumeServer:
         if not self._sender.is_accepted:
             return THROTTLE_BYTES  # The sandbox may need room before the node can connect.
         # Writers must not starve a walk, and deletions are committed only after it.
-        return DELETION_BYTES_MAX if self._tree.quota.is_refused else FULL_BYTES
+        return DELETION_BYTES_MAX if self._tree.limiter.is_refused else FULL_BYTES
 
     def _run_slice(self, work: deque[Iterator[None]]) -> None:
         end_s = time.monotonic() + SLICE_S
@@ -247,10 +247,10 @@ class VolumeServer:
                 self._sender.on_accepted(stored_batch)
                 for page in self._kernel.repairs:
                     self._request_repair(page)
-            case WriteAllowance():
-                self._tree.quota.allowance = message
+            case WriteLimit():
+                self._tree.limiter.write_limit = message
             case SizeLimit(bytes_max):
-                self._tree.quota.bytes_max = bytes_max
+                self._tree.limiter.bytes_max = bytes_max
                 self._sender.send(message)
                 self._points.send_status()
             case RepairResult(inode, page, _):

@@ -70,7 +70,7 @@ class TransientFiles:
         """Raise ENOSPC if a transient WAL would not fit into the volume, or an index is absurdly long."""
         suffix = self._find_suffix(inode)
         if suffix == WAL_SUFFIX or (suffix and size > inode.size + PAGE_BYTES):
-            self._tree.quota.check_growth(size, 0)
+            self._tree.limiter.check_growth(size, 0)
 
     def share(self, inode: Inode) -> None:
         """Make a file an ordinary one, if it is transient."""

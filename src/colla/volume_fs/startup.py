@@ -14,7 +14,7 @@ from colla.volume_format.reader import StoreReader
 from colla.volume_format.rows import ROOT, RULES_INODE, NameState
 from colla.volume_fs.config import VolumeServerConfig
 from colla.volume_fs.inodes import InodeTable
-from colla.volume_fs.quota import VolumeQuota
+from colla.volume_fs.limits import VolumeLimiter
 from colla.volume_fs.scopes import NO_PATTERNS, DirectoryScope, hash_rules, make_root_scope
 from colla.volume_fs.tree import WALK_NAMES, VolumeTree
 from colla.volume_fs.write_batches import Inode, Link
@@ -29,7 +29,7 @@ PRIVATE_DIRECTORY_MODE: Final = stat.S_IFDIR | 0o700
 def open_fixed_tree(reader: StoreReader, version: int) -> VolumeTree:
     """Return all shared files of a retained version, for reading only."""
     buffer = WriteBuffer(reader, version)
-    tree = VolumeTree(InodeTable(buffer, VolumeQuota(buffer)), DirectoryScope(is_persistent=True))
+    tree = VolumeTree(InodeTable(buffer, VolumeLimiter(buffer)), DirectoryScope(is_persistent=True))
     buffer.settle()
     return tree
 
@@ -44,9 +44,9 @@ def open_tree(reader: StoreReader, config: VolumeServerConfig) -> VolumeTree:
 
 
 def _prepare_tree(buffer: WriteBuffer, config: VolumeServerConfig) -> VolumeTree:
-    quota = VolumeQuota(buffer, config["bytes_max"])
+    limiter = VolumeLimiter(buffer, config["bytes_max"])
     root_scope = make_root_scope(config["folders"], config["ignore"])
-    tree = VolumeTree(InodeTable(buffer, quota), root_scope)
+    tree = VolumeTree(InodeTable(buffer, limiter), root_scope)
     rules = hash_rules(config["folders"], config["ignore"])
     _add_overlay(tree, ROOT, rules)
     # A container's users must pass through. Programs such as PostgreSQL insist on a private directory.

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from colla.capture.file_tree import KINDS, format_path
 from colla.capture.protocol import PATH_BYTES_MAX, CaptureStatus
-from colla.volume_fs.quota import DEPTH_MAX, LENGTH_BYTES_MAX, VolumeLimit
+from colla.volume_fs.limits import DEPTH_MAX, LENGTH_BYTES_MAX, VolumeLimit
 from colla.volume_fs.tree import VolumeTree
 
 REFUSALS: Final = {
@@ -29,7 +29,7 @@ REFUSALS: Final = {
         f"{LENGTH_BYTES_MAX >> 30} GiB, including its holes."
     ),
 }
-"""The allowance is missing here, because the nodes report their space themselves."""
+"""The write limit is missing here, because the nodes report their space themselves."""
 RESIZABLE_LIMITS: Final = (VolumeLimit.SIZE, VolumeLimit.DISK_USE)
 REFUSAL_SHOWN_S: Final = 3600.0
 ADVICE: Final = "If the program does not need such a path, list it in `exclude` in [volume]."
@@ -60,7 +60,7 @@ class MountStatus:
     def note_refusal(self, limit: VolumeLimit) -> None:
         """Note that a system call has failed."""
         if limit in REFUSALS:
-            self._refused = RefusedRequest(limit, time.monotonic(), self._tree.quota.bytes_max)
+            self._refused = RefusedRequest(limit, time.monotonic(), self._tree.limiter.bytes_max)
             self.has_news = True
 
     def describe(self) -> CaptureStatus:
@@ -70,7 +70,7 @@ class MountStatus:
         code = ""
         if (refused := self._refused) and time.monotonic() - refused.at_s < REFUSAL_SHOWN_S:
             is_resizable = refused.limit in RESIZABLE_LIMITS
-            if not is_resizable or self._tree.quota.bytes_max <= refused.bytes_max:
+            if not is_resizable or self._tree.limiter.bytes_max <= refused.bytes_max:
                 trouble = REFUSALS[refused.limit].format(bytes_max=refused.bytes_max)
                 code = "no_room" if is_resizable else ""
         if self._described != self._tree.noted:

@@ -24,7 +24,7 @@ from colla.volume_format.limits import NAME_BYTES_MAX
 from colla.volume_format.reader import CorruptRowError
 from colla.volume_format.rows import ROOT, NameState
 from colla.volume_fs.inodes import InodeTable
-from colla.volume_fs.quota import DEPTH_MAX, ENTRY_BYTES, VolumeLimit, VolumeQuotaError
+from colla.volume_fs.limits import DEPTH_MAX, ENTRY_BYTES, VolumeLimit, VolumeLimitError
 from colla.volume_fs.scopes import DirectoryScope
 from colla.volume_fs.write_batches import Inode, Link, NameTarget
 
@@ -54,9 +54,9 @@ class DirectoryPlace(NamedTuple):
     def check_path(self, name: bytes) -> None:
         """Raise ENAMETOOLONG if an entry with this name could not be exported."""
         if len(name) > NAME_BYTES_MAX or self.prefix_bytes + len(name) > PATH_BYTES_MAX:
-            raise VolumeQuotaError(VolumeLimit.PATH)
+            raise VolumeLimitError(VolumeLimit.PATH)
         if self.depth >= DEPTH_MAX:
-            raise VolumeQuotaError(VolumeLimit.PATH)
+            raise VolumeLimitError(VolumeLimit.PATH)
 
 
 class DirectoryIndex:
@@ -197,7 +197,7 @@ class VolumeTree:
     def __init__(self, inodes: InodeTable, root_scope: DirectoryScope) -> None:
         self.inodes = inodes
         self.buffer = inodes.buffer
-        self.quota = inodes.quota
+        self.limiter = inodes.limiter
         self.index = DirectoryIndex(inodes, root_scope)
         self.walks: deque[Iterator[None]] = deque()
         self.are_moves_paused = False
@@ -230,10 +230,10 @@ class VolumeTree:
             inode.links += step
         else:
             inode.excluded_links += step
-        self.quota.entries += step
-        self.quota.disk_bytes += step * measure_name(link[1])
+        self.limiter.entries += step
+        self.limiter.disk_bytes += step * measure_name(link[1])
         if target.state == NameState.SHARED:
-            self.quota.size_bytes += step * measure_name(link[1])
+            self.limiter.size_bytes += step * measure_name(link[1])
         if step > 0:
             inode.link = link
             inode.parent = link[0] if inode.is_directory else 0
@@ -285,8 +285,8 @@ class VolumeTree:
         if link is not None:
             self.index.get_place(link[0]).check_path(link[1])
         is_shared = link and not is_local and not self.index.is_excluded(link)
-        self.quota.check_growth(cost_bytes if is_shared else 0, cost_bytes, has_grace=is_database)
-        self.quota.check_allowance(cost_bytes, is_database=is_database)
+        self.limiter.check_growth(cost_bytes if is_shared else 0, cost_bytes, has_grace=is_database)
+        self.limiter.check_write_limit(cost_bytes, is_database=is_database)
         inode = self.inodes.create(mode)
         inode.target = target
         self.buffer.note_change(len(target))
@@ -304,9 +304,9 @@ class VolumeTree:
         """Give a file a further name, which is vacant."""
         if inode.name_count >= LINKS_MAX:
             raise OSError(errno.EMLINK, "the file has too many names")
-        self.quota.check_allowance(ENTRY_BYTES)
+        self.limiter.check_write_limit(ENTRY_BYTES)
         shared_bytes = self._measure_move(inode, link)
-        self.quota.check_growth(shared_bytes + self._measure_sharing(link), measure_name(link[1]))
+        self.limiter.check_growth(shared_bytes + self._measure_sharing(link), measure_name(link[1]))
         self._admit(shared_bytes)
         first = self.buffer.get_link(inode) if inode.name_count == 1 else None
         self._set_name(link, inode, self._choose_state(link, inode))
@@ -360,7 +360,7 @@ class VolumeTree:
         if len(moves) == 1 and self._is_shared(source):
             size_bytes -= measure_name(source[1])
         disk_bytes = 0 if other else measure_name(target[1]) - measure_name(source[1])
-        self.quota.check_growth(size_bytes, disk_bytes, has_grace=not shared_bytes)
+        self.limiter.check_growth(size_bytes, disk_bytes, has_grace=not shared_bytes)
         self._admit(shared_bytes)
         for moved, link in moves:
             self._set_name(link, moved, self._choose_state(link, moved))
@@ -383,8 +383,8 @@ class VolumeTree:
         return 0 if is_free else measure_name(link[1])
 
     def _admit(self, shared_bytes: int) -> None:
-        """Check and count the nodes' room for local content that they will get."""
-        self.quota.check_allowance(shared_bytes)
+        """Check and count local content that the nodes will get against the `WriteLimit`."""
+        self.limiter.check_write_limit(shared_bytes)
         self.buffer.written_bytes += max(0, shared_bytes)
 
     def _measure_move(self, inode: Inode, link: Link) -> int:
@@ -401,8 +401,8 @@ class VolumeTree:
                 self.index.walk(inode.number, new), CHECKED_PATHS_MAX
             ):
                 place.check_path(name)
-        local_bytes = self.quota.disk_bytes - self.quota.size_bytes
-        if is_excluded or local_bytes <= min(self.quota.room_bytes, self.quota.allowed_bytes):
+        local_bytes = self.limiter.disk_bytes - self.limiter.size_bytes
+        if is_excluded or local_bytes <= min(self.limiter.left_bytes, self.limiter.allowed_bytes):
             return 0  # Even all local files would fit, so the walk is not worth its time.
         shared_bytes = inode.charged.local_bytes
         for (parent, name), below, place in self.index.walk(inode.number, new, old.scope):

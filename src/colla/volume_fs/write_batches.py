@@ -54,7 +54,7 @@ class Inode:
 
     Attributes:
         link: One of its names, if that is known without a query.
-        charged: What `measure` returned when the quota last counted the inode.
+        charged: What `measure` returned when `VolumeLimiter` last counted the inode.
     """
 
     number: int

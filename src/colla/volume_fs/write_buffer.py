@@ -46,7 +46,7 @@ class WriteBuffer:
 
     Attributes:
         batches: The sealed write batches, oldest first, and then the active one.
-        written_bytes: The write count, to which the node's `WriteAllowance` refers.
+        written_bytes: The write count, to which the node's `WriteLimit` refers.
         stored_written_bytes: That count at the end of the last stored write batch.
         has_changes: Whether any row has changed since the last consistency point.
         has_shared_changes: Whether a shared row has.

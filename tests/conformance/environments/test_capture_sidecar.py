@@ -351,7 +351,7 @@ def measure_copies(followed) -> int:
     """Return the bytes that the node's copy of the volume takes, with the files that are not replicated."""
     if not followed.driver._mount_method:
         return sum(path.lstat().st_size for path in followed.volume_root.rglob("*"))
-    return followed.do("room = os.statvfs(data); answer = (room.f_blocks - room.f_bfree) * room.f_frsize")
+    return followed.do("disk = os.statvfs(data); answer = (disk.f_blocks - disk.f_bfree) * disk.f_frsize")
 
 
 @for_each_method
@@ -590,7 +590,7 @@ def test_sidecar_that_replaces_a_crashed_one_reads_no_unchanged_file(followed):
 
 
 @without_tracking
-def test_excluded_files_that_exceed_the_disk_quota_are_gone_after_the_kill(followed, monkeypatch):
+def test_excluded_files_that_exceed_the_disk_limit_are_gone_after_the_kill(followed, monkeypatch):
     monkeypatch.setattr("colla.environments.process.SCRATCH_BYTES_MAX", 8 << 20)
     settings = {"max_size_bytes": 1 << 20, "exclude": ("cache",)}
     followed.start(**settings)
@@ -620,7 +620,7 @@ def test_temporary_files_may_grow_to_the_free_size_of_the_volume(followed, monke
     assert 30 << 20 < limit_bytes <= 64 << 20  # Plain files count with the volume's reserve.
 
 
-def test_temporary_files_beyond_the_fixed_quota_do_not_fill_the_disk(followed, monkeypatch):
+def test_temporary_files_beyond_the_base_limit_do_not_fill_the_disk(followed, monkeypatch):
     monkeypatch.setattr("colla.environments.process.SCRATCH_BYTES_MAX", 8 << 20)
     monkeypatch.setattr("colla.environments.process.DISK_FREE_BYTES_MIN", 1 << 60)
     followed.start(max_size_bytes=32 << 20)

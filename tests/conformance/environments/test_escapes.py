@@ -312,7 +312,7 @@ async def test_memory_bomb_is_oom_killed(contained):
 @pytest.mark.parametrize("mode", ["one", "several", "deleted", "unreadable"])
 async def test_disk_bomb_is_stopped(contained, mode):
     if shutil.disk_usage(contained.directory).free < 4 * SCRATCH_BYTES_MAX:
-        pytest.skip("the disk has too little room for the attempt")
+        pytest.skip("the disk has too little space for the attempt")
     program = f"MODE, BOUND = {mode!r}, {SCRATCH_BYTES_MAX}\n" + textwrap.dedent(DISK)
     spec = contained.make_spec(contained.artifact(app_py=program), listen="port")
     await contained.client.start(spec)

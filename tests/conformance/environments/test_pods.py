@@ -338,7 +338,7 @@ async def test_temporary_files_may_grow_to_the_free_size_of_the_volume(
 
 
 @pytest.mark.nightly
-async def test_temporary_files_beyond_the_fixed_quota_do_not_fill_the_disk(
+async def test_temporary_files_beyond_the_base_limit_do_not_fill_the_disk(
     bench: ContainerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("colla.environments.container.driver.WRITTEN_BYTES_MAX", 8 << 20)

@@ -28,8 +28,8 @@ from colla.environments.protocol import EnvironmentCallError
 from colla.environments.runtime import RuntimeDirectory
 from colla.volume_format.limits import DENSE_BYTES
 from colla.volume_fs import server
+from colla.volume_fs.limits import LENGTH_BYTES_MAX
 from colla.volume_fs.mount import FUSERMOUNT, FUSERMOUNT_PROGRAM, MOUNT_BOOTSTRAP, NAMESPACE
-from colla.volume_fs.quota import LENGTH_BYTES_MAX
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="FUSE is used only on Linux")
 
@@ -432,12 +432,12 @@ def test_sparse_file_counts_by_its_data(program):
     """)
     assert 1.9 * DENSE_BYTES < blocks << 16 < 2 * DENSE_BYTES  # The reserve doubles the limit.
     # A write to a mapping cannot fail, so the node refuses it instead.
-    capacity_bytes = program.node.capacity_bytes
-    program.node.capacity_bytes = 0
+    limit_bytes = program.node.limit_bytes
+    program.node.limit_bytes = 0
     program.do("mmap.mmap(file, 8 << 20, offset=2 << 30).write(b'a' * (8 << 20))")
-    assert "no room" in program.node.flush()
+    assert "no space" in program.node.flush()
     program.do("os.ftruncate(file, 1 << 30)")
-    program.node.capacity_bytes = capacity_bytes
+    program.node.limit_bytes = limit_bytes
     asyncio.run(eventually(lambda: not program.node.flush()))
     program.confirm('os.ftruncate(os.open(data / "other", os.O_CREAT | 1), 50 << 20)')
 
@@ -603,7 +603,7 @@ def test_crashing_server_runs_no_code_from_the_volume(program):
         program.wait_for_exit()
 
 
-def test_excluded_and_deleted_files_count_toward_the_disk_quota(program):
+def test_excluded_and_deleted_files_count_toward_the_disk_limit(program):
     program.stop()
     program.start(max_size_bytes=5 << 20, exclude=("cache",))
     program.confirm('(data / "cache").mkdir(); (data / "cache/earlier").write_bytes(b"a" * (4 << 20))')

@@ -23,12 +23,12 @@ if not CAN_MOUNT:
     pytest.skip("only root can mount here", allow_module_level=True)
 
 from support.volumes.mounted_volume import run_mounted
-from support.volumes.store_node import NO_ROOM, StoreNode
+from support.volumes.store_node import NODES_FULL_TEXT, StoreNode
 from support.volumes.stored_files import damage_content
 
 from colla.capture.protocol import SizeLimit
 from colla.volume_fs.device import BUFFER_BYTES_MAX, THROTTLE_BYTES
-from colla.volume_fs.protocol import RepairRequest, RepairResult, WriteAllowance
+from colla.volume_fs.protocol import RepairRequest, RepairResult, WriteLimit
 
 MIB = 1 << 20
 NO_SPACE = os.strerror(errno.ENOSPC)
@@ -186,7 +186,7 @@ def test_directory_crosses_the_boundary_of_an_excluded_one_in_both_directions(no
     assert list_copy(node) == {}
 
 
-def test_quota_refuses_growth_and_statfs_reports_it(node, data):
+def test_size_limit_refuses_growth_and_statfs_reports_it(node, data):
     node.send(SizeLimit(4 * MIB))  # Half of this is the reserve.
     node.receive_until(SizeLimit)
     (data / "file").touch()
@@ -209,10 +209,10 @@ def test_quota_refuses_growth_and_statfs_reports_it(node, data):
     assert node.flush() == "" and node.status.code == "no_room"
 
 
-def test_used_up_allowance_still_lets_sqlite_delete(node, data):
+def test_used_up_write_limit_still_lets_sqlite_delete(node, data):
     with contextlib.closing(sqlite3.connect(data / "a.db", isolation_level=None)) as database:
         database.execute("CREATE TABLE t AS SELECT randomblob(100000)")
-        node.send(WriteAllowance(0, 10 * MIB))
+        node.send(WriteLimit(0, 10 * MIB))
         node.send(SizeLimit(1 << 40))
         node.receive_until(SizeLimit)
         for attempt in (data / "file").touch, (data / "cache").mkdir:
@@ -232,9 +232,9 @@ async def test_deleted_file_returns_its_space_although_a_point_has_opened_it(nod
 
 
 @pytest.mark.parametrize("mode", ["wb", "w+b"])
-def test_barriers_return_the_space_of_a_deleted_file_while_room_is_short(node, data, mode):
+def test_barriers_return_the_space_of_a_deleted_file_while_space_is_short(node, data, mode):
     """The program's next write may need that space, so it must not come back only with a timer."""
-    node.send(WriteAllowance(3 * MIB, 3 * MIB))
+    node.send(WriteLimit(3 * MIB, 3 * MIB))
     with (data / "file").open(mode, 0) as file:
         file.write(random.randbytes(2 * MIB))
         node.flush()
@@ -246,11 +246,11 @@ def test_barriers_return_the_space_of_a_deleted_file_while_room_is_short(node, d
 
 
 def test_deletion_makes_refused_batches_fit(node, data):
-    node.capacity_bytes = node.store.used_bytes + MIB // 2
+    node.limit_bytes = node.store.used_bytes + MIB // 2
     (data / "kept").write_text("text")
     with (data / "big").open("w+b", 0) as file:
         file.write(random.randbytes(MIB))
-        assert node.flush() == NO_ROOM and node.flush() == NO_ROOM
+        assert node.flush() == NODES_FULL_TEXT and node.flush() == NODES_FULL_TEXT
         with pytest.raises(OSError, match=NO_SPACE):
             file.write(b"more")
     (data / "big").unlink()

@@ -85,7 +85,7 @@ ATTEMPTS_MAX = 10
 LOGGED_WRITES = 3
 REPAIR_BYTES_MAX = 4 * SECTOR_BYTES
 """What the nodes may send for each damaged sector outside a log, including their greetings."""
-CAPACITY_BYTES = 1 << 30
+LIMIT_BYTES = 1 << 30
 _terms = itertools.count(1 << 32)
 
 Workload = enum.StrEnum("Workload", "PHOTOS DATABASE")
@@ -166,7 +166,7 @@ async def _log_writes(hosts: list[VolumeHost], tree: Tree, chance: Random) -> Tr
     reader = replica.store.reader
     largest = max(tree, key=lambda path: len(tree[path][1]))
 
-    def log(page: PageWrite, name: bytes, data: bytes, capacity_bytes: int) -> list[LoggedWrite]:
+    def log(page: PageWrite, name: bytes, data: bytes, limit_bytes: int) -> list[LoggedWrite]:
         inode = reader.find_name(ROOT, page.path).inode
         rows = [
             InodeChange(inode, reader.read_inode(inode).record),
@@ -174,7 +174,7 @@ async def _log_writes(hosts: list[VolumeHost], tree: Tree, chance: Random) -> Tr
             *file_rows(reader.find_next_inode() + len(replica.tail.records), name, data),
         ]
         position = VolumePosition(replica.ballot, replica.latest.position.number + 1)
-        return [replica.store.try_log(position, encode_changes(rows), capacity_bytes)]
+        return [replica.store.try_log(position, encode_changes(rows), limit_bytes)]
 
     for index in range(LOGGED_WRITES):
         page = PageWrite(largest, index, chance.randbytes(PAGE_BYTES))
@@ -425,7 +425,7 @@ class SectorTrial:
 
         def commit() -> VolumeVersion:
             with replica.store.transaction():
-                write_paths(replica.store, batch, CAPACITY_BYTES)
+                write_paths(replica.store, batch, LIMIT_BYTES)
                 return replica.store.commit(position)
 
         try:

@@ -20,13 +20,13 @@ import msgspec
 
 from colla.capture import protocol as capture
 from colla.node.volumes.storage.path_reader import PathReader
-from colla.node.volumes.storage.store import NoRoomError, VolumeStore
+from colla.node.volumes.storage.store import NoSpaceError, VolumeStore
 from colla.volume_format.changes import InodeChange, PageChange, decode_changes
 from colla.volume_format.rows import MountState
 from colla.volume_fs import protocol as mount
 
 T = TypeVar("T")
-NO_ROOM = "the node has no room"
+NODES_FULL_TEXT = "the node has no space"
 
 
 class StoreNode:
@@ -34,7 +34,7 @@ class StoreNode:
 
     Attributes:
         store: The store, which only functions that are passed to `call` may use.
-        capacity_bytes: Write batches that would make the store larger are refused.
+        limit_bytes: Write batches that would make the store larger are refused.
         pages_bytes: How much content of replicated files the write batches have had.
         on_consistency_point: Called after each commit that changes the replicated state. `flush` raises its
             errors.
@@ -45,7 +45,7 @@ class StoreNode:
         self._thread = ThreadPoolExecutor(1)
         self._thread_id = self._thread.submit(threading.get_ident).result()
         self.store = self.call(lambda: VolumeStore(self.path))
-        self.capacity_bytes = 1 << 50
+        self.limit_bytes = 1 << 50
         self.pages_bytes = 0
         self.consistency_points: list[capture.ConsistencyPoint] = []
         self.on_consistency_point: Callable[[], None] = lambda: None
@@ -195,16 +195,16 @@ class StoreNode:
         if barrier and batch <= self.store.mount_state.batch:
             self._events.put(capture.FlushBarrierAck(barrier))
         elif barrier:
-            self._events.put(capture.FlushBarrierFailed(barrier, NO_ROOM))
+            self._events.put(capture.FlushBarrierFailed(barrier, NODES_FULL_TEXT))
 
     def _store_batch(self, batch: mount.WriteBatch) -> None:
         store = self.store
         changes = decode_changes(batch.changes)
         try:
             store.apply_batch(
-                MountState(store.mount_state.fencing_token, batch.number), changes, self.capacity_bytes
+                MountState(store.mount_state.fencing_token, batch.number), changes, self.limit_bytes
             )
-        except NoRoomError:
+        except NoSpaceError:
             self.send(mount.BatchRefused(batch.number))
             return
         inodes = (change for change in changes if isinstance(change, InodeChange))

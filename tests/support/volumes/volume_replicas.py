@@ -110,7 +110,7 @@ class VolumeHost:
         """The service's definition. Without one, the node takes no snapshots."""
         self.boot_offset_s = 0.0
         self.can_mount = False
-        """Whether the budget leaves out plain files."""
+        """Whether the limiter leaves out plain files."""
         self.background_tasks = BackgroundTasks()
         self.start()
 

@@ -27,7 +27,7 @@ from colla.capture.protocol import (
     encode,
 )
 from colla.environments.conformance.capture_receiver import InMemoryCaptureReceiver
-from colla.environments.shim.main import DiskQuotaMonitor
+from colla.environments.shim.main import DiskLimitMonitor
 from colla.volume_format.limits import MalformedMessageError
 from colla.volume_format.pages import BLOCK_BYTES
 
@@ -172,13 +172,13 @@ def test_workload_is_stopped_when_the_sidecar_keeps_crashing(monkeypatch):
 
 
 def test_scratch_growth_is_detected_except_for_caches(tmp_path):
-    room = DiskQuotaMonitor({"scratch": [str(tmp_path)], "scratch_bytes_max": 1 << 30})
+    monitor = DiskLimitMonitor({"scratch": [str(tmp_path)], "scratch_bytes_max": 1 << 30})
 
     def after(name):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text("x")
-        assert not room.measure()
-        return room.unpersisted_dir
+        assert not monitor.measure()
+        return monitor.unpersisted_dir
 
     assert [after(name) for name in ("home/.cache/pip/x", "tmp/a", "tmp/a", "tmp/b", "tmp/c")] == [
         *[""] * 4,

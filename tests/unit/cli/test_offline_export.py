@@ -27,14 +27,14 @@ from colla.node.volumes.storage.store import VolumeStore
 from colla.node.volumes.transfer.tar import VolumeArchive
 from colla.volume_format.pages import PAGE_BYTES
 
-CAPACITY_BYTES = 1 << 40
+LIMIT_BYTES = 1 << 40
 FILM = Random(0).randbytes(200_000)
 FILES = {f"data/album/photo-{number:03}-{'x' * 40}": b"photo %d" % number for number in range(150)}
 FILES["data/film"] = FILM
 
 
 def commit(store: VolumeStore, *changes) -> None:
-    write_paths(store, changes, CAPACITY_BYTES)
+    write_paths(store, changes, LIMIT_BYTES)
     store.commit(NO_POSITION)
 
 
@@ -100,7 +100,7 @@ def test_the_newest_commit_is_read_from_the_log_and_the_source_is_untouched(disk
         PageWrite(film.path, 0, b"n" * PAGE_BYTES),
         replace(film, path=b"data/twin", link=film.path),
     )
-    write_paths(disk.store, [PathDeletion(b"data/album"), FileEntry(b"data/open", FILE)], CAPACITY_BYTES)
+    write_paths(disk.store, [PathDeletion(b"data/album"), FileEntry(b"data/open", FILE)], LIMIT_BYTES)
     disk.copy()
     before = describe_source()
     for source in (disk.path, *disk.path.parents[:4]):
@@ -190,7 +190,7 @@ def test_a_snapshot_is_exported_by_its_name(disk, colla):
 def test_a_path_that_is_too_long_moves_to_lost_and_found(disk):
     deep = [FileEntry(b"data" + (b"/" + b"d" * 250) * depth, DIRECTORY) for depth in range(1, 9)]
     commit(disk.store, *deep)
-    disk.store.write(plan_rename(disk.store, b"data/album", deep[-1].path + b"/album"), CAPACITY_BYTES)
+    disk.store.write(plan_rename(disk.store, b"data/album", deep[-1].path + b"/album"), LIMIT_BYTES)
     commit(disk.store)
     disk.copy()
     result, files = disk.export()

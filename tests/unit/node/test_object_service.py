@@ -88,12 +88,12 @@ async def test_failure_reaches_all_waiters_and_clears_transfer() -> None:
 
     async def fail(transfer: ObjectTransfer) -> str:
         await asyncio.sleep(0)
-        raise CollaError("no_capacity", "Nobody has room.")
+        raise CollaError("no_capacity", "Nobody has space.")
 
     outcomes = await asyncio.gather(
         *(transfers.run("film", make_transfer(), fail) for _ in range(2)), return_exceptions=True
     )
-    assert [str(outcome) for outcome in outcomes] == ["Nobody has room."] * 2
+    assert [str(outcome) for outcome in outcomes] == ["Nobody has space."] * 2
     assert transfers.running() == []
 
 

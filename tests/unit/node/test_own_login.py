@@ -260,9 +260,9 @@ async def test_a_failed_restore_of_a_backup_does_not_reopen_the_original() -> No
     vault = make_ready_pod()
     before_download = vault.service
     vault.call(SetOwnLogin, "setup")
-    with pytest.raises(CollaError, match="no room"):
+    with pytest.raises(CollaError, match="no space"):
         async with backups._setting_aside(make_call(vault), before_download):
-            raise CollaError("disk_full", "There is no room.")
+            raise CollaError("disk_full", "There is no space.")
     assert (vault.service.name, vault.service.specification.own_login) == ("vault", "setup")
 
 

@@ -7,15 +7,15 @@ import math
 import pytest
 
 from colla.node.replicas.scratch_eviction import ReplicaScratch, plan_scratch_evictions
-from colla.node.volumes.replica.budget import NodeSpace, VolumeSpace, count_excess_bytes
+from colla.node.volumes.replica.space_limiter import NodeSpace, VolumeSpace, count_excess_bytes
 
 MIB = 1 << 20
 CASES = {
-    "room is left": ({"a": ("own", 100, 500), "b": ("ben", 100, 300)}, []),
+    "space is left": ({"a": ("own", 100, 500), "b": ("ben", 100, 300)}, []),
     "the largest goes first": ({"a": ("own", 0, 300), "b": ("own", 0, 500), "c": ("own", 0, 400)}, ["b"]),
     "one is not enough": ({"a": ("own", 0, 700), "b": ("own", 0, 800), "c": ("own", 0, 600)}, ["b", "a"]),
     "volumes take their part": ({"a": ("own", 0, 300), "b": ("ben", 400, 0), "c": ("cleo", 400, 0)}, ["a"]),
-    "the allowance is safe": ({"a": ("own", 1200, 0), "b": ("own", 0, 1)}, ["b"]),
+    "the base limit is safe": ({"a": ("own", 1200, 0), "b": ("own", 0, 1)}, ["b"]),
     "a share comes first": ({"a": ("own", 0, 600), "b": ("ben", 0, 350), "c": ("ben", 0, 250)}, ["b"]),
     "volumes take their part of a share": ({"a": ("ben", 400, 0), "b": ("ben", 0, 200)}, ["b"]),
     "each member has a share": ({"a": ("ben", 0, 450), "b": ("cleo", 0, 450)}, []),
@@ -24,7 +24,7 @@ CASES = {
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_replicas_furthest_above_their_allowances_are_stopped(case):
+def test_replicas_furthest_above_their_base_limits_are_stopped(case):
     replicas, expected = CASES[case]
     volumes = {
         name: VolumeSpace(

@@ -25,7 +25,7 @@ from colla.node.monitoring.space_advice import (
     describe_shortage,
     find_shortage,
 )
-from colla.node.volumes.replica.budget import NodeSpace, VolumeSpace, compute_room
+from colla.node.volumes.replica.space_limiter import NodeSpace, VolumeSpace, compute_available_space
 from colla.node.volumes.snapshots.retention import HistoryState
 from colla.project.deploy_plan import DeployOptions
 from colla.project.redeploy import plan_redeploy
@@ -73,7 +73,7 @@ def test_ordinary_use_within_a_default_size_causes_no_warning(can_mount: bool) -
 
 @pytest.mark.parametrize("volumes", [(), (make_volume(1),)], ids=["empty", "small"])
 @pytest.mark.parametrize(("filled_by", "action"), [("backups", "contribute"), ("other files", "free_disk")])
-def test_nearly_full_node_is_short_until_it_has_clearly_more_room(
+def test_nearly_full_node_is_short_until_it_has_clearly_more_space(
     volumes: tuple[VolumeFacts, ...], filled_by: str, action: str
 ) -> None:
     actions = []
@@ -94,7 +94,7 @@ def test_advised_contribution_ends_the_shortage_of_a_node_without_volumes() -> N
     assert find_shortage(node._replace(contribution_bytes=shortage.advice.setting), was_short=True) is None
 
 
-def test_volumes_that_outgrow_the_room_for_rewriting_together_are_reported_early() -> None:
+def test_volumes_that_outgrow_the_space_for_rewriting_together_are_reported_early() -> None:
     volumes = [make_volume(80, name, protected=80) for name in ("mail", "shop")]
     assert find_shortage(make_node(volumes[0])) is None
     finding = describe_shortage("shed", find_shortage(make_node(*volumes, make_volume(1, "wiki"), disk=9000)))
@@ -107,8 +107,10 @@ def test_volumes_that_outgrow_the_room_for_rewriting_together_are_reported_early
 @pytest.mark.parametrize("data", [190, 200, 210, 220, 350])
 def test_new_data_that_could_not_be_rewritten_once_is_reported(data: int) -> None:
     volume = make_volume(data)._replace(untried_bytes=data * MIB)
-    room = compute_room(NodeSpace(1000 * MIB, 1000 * MIB, {volume.service: volume.space}), volume.service)
-    assert room.write_bytes >= data * MIB or find_shortage(make_node(volume))
+    available = compute_available_space(
+        NodeSpace(1000 * MIB, 1000 * MIB, {volume.service: volume.space}), volume.service
+    )
+    assert available.write_bytes >= data * MIB or find_shortage(make_node(volume))
 
 
 CHURNED = make_volume(220, protected=440)
@@ -178,9 +180,9 @@ def test_other_files_come_first_even_on_a_node_that_was_short_before() -> None:
         make_node(make_volume(600, protected=100, diverged=100), REMOVED),
         make_node(CHURNED._replace(refused_bytes=5000 * MIB)),
     ],
-    ids=["no room at all", "the current data do not fit", "the upload can never fit"],
+    ids=["no space at all", "the current data do not fit", "the upload can never fit"],
 )
-def test_no_deletion_is_advised_that_cannot_make_room(node: NodeFacts) -> None:
+def test_no_deletion_is_advised_that_cannot_free_space(node: NodeFacts) -> None:
     assert find_shortage(node).advice.action == "add_disk"
 
 
@@ -223,7 +225,7 @@ def test_no_node_can_advise_purging_a_service_that_is_in_use() -> None:
         assert is_credible(core, core.context.me, advice) == expected
 
 
-def test_a_node_is_full_while_the_rewrite_that_used_up_its_room_would_not_fit() -> None:
+def test_a_node_is_full_while_the_rewrite_that_used_up_its_space_would_not_fit() -> None:
     volume = make_volume(300, protected=130)
     assert not find_shortage(make_node(volume)).is_full
     volume = volume._replace(exhausted_bytes=280 * MIB)

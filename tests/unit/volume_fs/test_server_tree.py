@@ -228,8 +228,8 @@ def test_random_operations_match_a_model_however_the_batches_are_stored(served, 
             if content is not None and includes(path.encode())
         }
         usage = served.reader.read_usage()
-        assert served.tree.quota.size_bytes == usage.size_bytes
-        assert served.tree.quota.disk_bytes == usage.size_bytes + usage.local_bytes
+        assert served.tree.limiter.size_bytes == usage.size_bytes
+        assert served.tree.limiter.disk_bytes == usage.size_bytes + usage.local_bytes
         served.restart(ignore=(ignore := rng.choice([IGNORE, ["b"], []])))
 
 
@@ -269,7 +269,7 @@ def test_paths_that_are_no_longer_persisted_are_hidden_and_kept(served):
     assert served.commit() == {"data/file": b"stored"}
     served.restart()
     assert served.read("data/file") == b"stored"
-    assert served.tree.quota.disk_bytes == served.tree.quota.size_bytes + local_bytes
+    assert served.tree.limiter.disk_bytes == served.tree.limiter.size_bytes + local_bytes
 
 
 def test_restart_frees_a_deleted_file_that_a_killed_program_had_open(served):

@@ -91,7 +91,7 @@ class PathComparison:
         self._scope = scope
         self._ledger = ledger
         self._host = host
-        self.over_quota: set[bytes] = set()
+        self.over_limit: set[bytes] = set()
         """The paths that were not sent because they do not fit into the volume."""
         self._hole_bytes: dict[tuple[bytes, int], int] = {}
         self._checked_links: set[LedgerEntry] = set()
@@ -179,7 +179,7 @@ class PathComparison:
             notes.add("unrestored")
         if entry.kind == FILE:
             self._sync_file(entry, found, known, suspicion)
-        elif self._check_quota(entry):
+        elif self._check_limit(entry):
             may_have_opened = known is None or known.entry.mode != entry.mode
             self._ledger.set_stamp(self._put(entry), make_stamp(found))
             if entry.kind == DIRECTORY and (may_have_opened or suspicion >= SUSPECT):
@@ -224,7 +224,7 @@ class PathComparison:
             names = (name for name in owner.names if not name.startswith(path + b"/"))
             if _is_same_type(owner.entry, entry) and any(self._is_name_of(name, found) for name in names):
                 self.drop(path)
-                if not self._check_quota(link := replace(owner.entry, path=path, link=owner.names[0])):
+                if not self._check_limit(link := replace(owner.entry, path=path, link=owner.names[0])):
                     return False
                 known = self._put(link)
             else:  # The file was renamed, or its number was reused.
@@ -268,7 +268,7 @@ class PathComparison:
         stamp = make_stamp(found)
         if suspicion == METADATA and known and known.stamp and known.stamp[:3] == stamp[:3]:
             # Reading the file would replicate whatever the disk has corrupted in it.
-            if self._check_quota(entry):
+            if self._check_limit(entry):
                 # Another name may have an event that calls for a closer look.
                 racy = known.racy or is_racy(found) or found.st_nlink > 1
                 ledger.set_stamp(self._put(entry), stamp, racy=racy)
@@ -276,7 +276,7 @@ class PathComparison:
         is_unchanged = known and known.stamp == stamp and suspicion <= (OPEN if known.racy else SUSPECT)
         if is_unchanged and known and known.matches(entry):
             return
-        if not self._check_quota(entry) or (known and self._host.postpone(entry.path, known, found)):
+        if not self._check_limit(entry) or (known and self._host.postpone(entry.path, known, found)):
             return
         # Renaming a directory leaves the stamps of its files unchanged. Renaming a file changes its ctime,
         # which could hide a write, so such a file is read.
@@ -307,7 +307,7 @@ class PathComparison:
 
     # --- limits ---
 
-    def _check_quota(self, entry: FileEntry) -> bool:
+    def _check_limit(self, entry: FileEntry) -> bool:
         ledger = self._ledger
         known = ledger.entries.get(entry.path)
         old_listed_bytes = len(entry.path) + measure_inode_bytes(known.entry) if known else 0
@@ -317,7 +317,7 @@ class PathComparison:
             or (more_listed_bytes > 0 and ledger.listed_bytes + more_listed_bytes > LISTED_BYTES_MAX)
             or self._exceeds_size(entry, known)
         ):
-            self.over_quota.add(entry.path if len(self.over_quota) < PATHS_MAX else b"")
+            self.over_limit.add(entry.path if len(self.over_limit) < PATHS_MAX else b"")
             return False
         return True
 

@@ -107,7 +107,7 @@ class FreezingEngine:
         The cause is either that the volume exceeds its size limit, or that repeated attempts to copy its
         changing files during a brief suspension of the service have failed.
         """
-        if self._comparison.over_quota:
+        if self._comparison.over_limit:
             return CaptureFailure(
                 "over_limit",
                 f"The volume exceeds its limit ({self.bytes_max:,} bytes with its reserve, "
@@ -156,9 +156,9 @@ class FreezingEngine:
         """
         comparison = self._comparison
         self._send_changes(is_precopy=not workload_exited)
-        if comparison.over_quota:  # A second pass can use the room that deletions have made.
+        if comparison.over_limit:  # A second pass can use the space that deletions have freed.
             self._send_changes(is_precopy=False)
-            if comparison.over_quota:
+            if comparison.over_limit:
                 return False
         if not (self.dirty or self._transaction_open or self.watcher.incomplete or workload_exited):
             return self._end_transaction(0.0)
@@ -189,8 +189,8 @@ class FreezingEngine:
         if self.watcher.incomplete or ANY_INODE in before or ANY_INODE in self._open_inodes:
             self._mark_dirty(b"", SUSPECT)
         self.poll()
-        while self._comparison.over_quota:
-            self.dirty[self._comparison.over_quota.pop()] = WRITTEN
+        while self._comparison.over_limit:
+            self.dirty[self._comparison.over_limit.pop()] = WRITTEN
         self._comparison.begin_pass()
         self._is_precopying = is_precopy
         self._queue = sorted(self.dirty)  # Directories come before their contents.
@@ -215,7 +215,7 @@ class FreezingEngine:
     def _end_transaction(self, pause_s: float) -> bool:
         if self._tree.is_deleted():
             raise FileNotFoundError("the volume directory was deleted")
-        if self._comparison.over_quota:
+        if self._comparison.over_limit:
             return False
         if self._transaction_open:
             self._send(ConsistencyPoint(round(pause_s * 1e6)))

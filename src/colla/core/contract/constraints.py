@@ -27,8 +27,8 @@ STRONGEST_ISOLATIONS = {"process": "bubblewrap", "container": "container"}
 class ExecutorCapacity(msgspec.Struct, frozen=True, array_like=True):
     """The resources that an executor contributes, and how much of them its replicas have reserved.
 
-    `disk_free_bytes` is the space left for objects. `cpus_reserved` is the replicas' expected use; it affects
-    placement scores but never excludes a replica.
+    `disk_free_bytes` is the space that is available for objects. `cpus_reserved` is the replicas' expected
+    use; it affects placement scores but never excludes a replica.
     """
 
     cpus: float

@@ -165,7 +165,7 @@ class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
         environments: The kinds of service that it can run, such as containers or processes.
         version: Its version of colla.
         reachable: Whether peers can connect to its `addresses` without NAT traversal.
-        disk_full: Whether it is read-only until its disk has room again.
+        disk_full: Whether it is read-only until its disk has space again.
         began_ms: The Unix time of the start, which distinguishes two runs with the same `start`.
         stable: Whether it is online nearly all the time.
         unreachable: The online nodes with which it has tried and failed to exchange messages.

@@ -53,7 +53,7 @@ class StoreCopyRequest(PeerMessage, frozen=True, tag="copy?"):
     """Asks a node to fetch an object from the nodes in `holders` and store a copy of it for the group.
 
     A `StoreCopyResponse` with the same `nonce` follows when the copy is durable or rejected. `service` is the
-    service that wrote the object, if any, which decides whose disk quota is charged.
+    service that wrote the object, if any, which decides whose share of the disk is charged.
     """
 
     object: ObjectId
@@ -188,16 +188,16 @@ class LocalObjects:
         """Return the objects that count against the contributed disk space, with their sizes in bytes."""
         return {object_id: size for object_id, size in self._sizes.items() if object_id not in self._own}
 
-    def claim_for_group(self, object_id: ObjectId, capacity_bytes: int) -> bool:
+    def claim_for_group(self, object_id: ObjectId, limit_bytes: int) -> bool:
         """Start counting an object that a local user stored against the disk space offered to the group, if
-        the total stays within `capacity_bytes`.
+        the total stays within `limit_bytes`.
 
         Returns:
             Whether the object is stored and now counts for the group.
         """
         if object_id not in self._sizes:
             return False
-        if object_id in self._own and self.bytes_given() + self._sizes[object_id] <= capacity_bytes:
+        if object_id in self._own and self.bytes_given() + self._sizes[object_id] <= limit_bytes:
             del self._own[object_id]
         return object_id not in self._own
 
@@ -315,7 +315,8 @@ class CopyPlacer:
             sources: The nodes from which the object can be fetched.
             on_done: Called once with the result. That happens immediately if there is nobody to ask or too
                 many objects are being copied already.
-            service: The service that wrote the object, if any, which decides whose disk quota is charged.
+            service: The service that wrote the object, if any, which decides whose share of the disk is
+                charged.
         """
         nonce = self._outbox.new_id()
         placement = _CopyPlacement(
@@ -626,7 +627,7 @@ class _PendingCount(msgspec.Struct):
 
 
 class CopyReceiver:
-    """Fetches and stores copies at the request of other nodes, within the contributed `capacity_bytes`.
+    """Fetches and stores copies at the request of other nodes, within the contributed `limit_bytes`.
 
     Transitions of one requested object:
 
@@ -643,7 +644,7 @@ class CopyReceiver:
         held               corrupted                           -> waiting, fetching  an intact copy is fetched
 
     Invariants: at most `fetches_at_once` fetches run, and the others wait in a bounded queue. Pending copies
-    count against the capacity like stored ones. An object that the owner stored for its own use counts only
+    count against the limit like stored ones. An object that the owner stored for its own use counts only
     once it is stored for others, which is rejected if it does not fit.
     """
 
@@ -652,12 +653,12 @@ class CopyReceiver:
         config: CopiesConfig,
         outbox: Outbox,
         local_objects: LocalObjects,
-        capacity_bytes: Callable[[], int],
+        limit_bytes: Callable[[], int],
     ) -> None:
         self._config = config
         self._outbox = outbox
         self._local_objects = local_objects
-        self._capacity_bytes = capacity_bytes
+        self._limit_bytes = limit_bytes
         self._queue: dict[ObjectId, _PendingFetch] = {}
         self._fetching: dict[int, _PendingFetch] = {}
         self._progress_timer_set = False
@@ -670,7 +671,7 @@ class CopyReceiver:
         space or the queue is full.
         """
         if self._local_objects.holds(request.object):
-            stored = self._local_objects.claim_for_group(request.object, self._capacity_bytes())
+            stored = self._local_objects.claim_for_group(request.object, self._limit_bytes())
             reason = "" if stored else CopyRefusal.DISK_FULL.value
             self._outbox.send(peer, StoreCopyResponse(request.object, request.nonce, stored, reason))
             return
@@ -729,7 +730,7 @@ class CopyReceiver:
     def _rejection_reason(self, request: StoreCopyRequest) -> CopyRefusal | None:
         reserved_bytes = sum(w.size_bytes for w in self._fetching.values())
         reserved_bytes += sum(w.size_bytes for w in self._queue.values())
-        if request.size_bytes + reserved_bytes + self._local_objects.bytes_given() > self._capacity_bytes():
+        if request.size_bytes + reserved_bytes + self._local_objects.bytes_given() > self._limit_bytes():
             return CopyRefusal.DISK_FULL
         if len(self._queue) >= QUEUE_MAX:
             return CopyRefusal.QUEUE_FULL
@@ -771,7 +772,7 @@ class CopyRepair:
     - All copies at one site: one more is made at another site. A service's files do not wait for that.
     - A copy on a node that is not preferred: it is deleted after all preferred nodes have stored the object
       for `surplus_kept_s` without interruption.
-    - A copy beyond the offered disk space or a member's quota: it is deleted at once if `urgent_copies`
+    - A copy beyond the offered disk space or a member's share: it is deleted at once if `urgent_copies`
       higher-ranked nodes or `copies` other nodes store the object. Otherwise a copy is first made elsewhere.
     - An incomplete copy: the rest is fetched if this node should store the object or there are too few
       copies.
@@ -839,7 +840,7 @@ class CopyRepair:
         """Act on a count of the copies of this node's objects, starting with those that have the fewest.
 
         Objects with too few copies are copied to more nodes. Local copies that are surplus, or that exceed
-        the offered disk space or a member's quota, are deleted once enough other nodes have them. Actions
+        the offered disk space or a member's share, are deleted once enough other nodes have them. Actions
         that are not urgent wait for a later count.
 
         Returns:

@@ -210,7 +210,7 @@ class ObjectNames:
     def object_owners(
         self, find_share_holder: Callable[[ServiceId, MemberId], MemberId]
     ) -> Iterator[tuple[ObjectId, MemberId]]:
-        """Yield (object, member) for each object that a name uses, with the member whose quota it counts for.
+        """Yield (object, member) for each object that a name uses, with the member whose share it counts for.
 
         That is the member who wrote the name or, for a name in a service's namespace, its share holder.
         """

@@ -87,7 +87,7 @@ class RepositoryAgent:
         self._placer = placer
         self._counter = counter
         self._garbage_collector = garbage_collector
-        self.receiver = CopyReceiver(self._config, context.outbox, local_objects, self._capacity_bytes)
+        self.receiver = CopyReceiver(self._config, context.outbox, local_objects, self._limit_bytes)
         self._repair = CopyRepair(
             context.me, self._config, context.outbox, local_objects, placer, self._excess_bytes
         )
@@ -145,7 +145,7 @@ class RepositoryAgent:
     def collect_garbage(self, now: Instant) -> None:
         """Delete the local objects that no service, name or transfer has needed for a whole grace period.
 
-        It is called periodically. It also releases disk quota that was reserved for copies that are neither
+        It is called periodically. It also releases disk space that was reserved for copies that are neither
         stored nor on their way.
         """
         in_progress = (*self._placer.pending_objects(), *self.receiver.pending_objects())
@@ -166,8 +166,8 @@ class RepositoryAgent:
         """Handle the request of `peer` to store a copy of an object on this node.
 
         It is rejected if this node stores no objects for the group and does not have this one already, or if
-        it would exceed one member's disk quota here. Otherwise `CopyReceiver` checks the free space, fetches
-        the object and responds.
+        it would exceed one member's share of the disk here. Otherwise `CopyReceiver` checks the free space,
+        fetches the object and responds.
         """
         self._garbage_collector.touch(request.object, now)
         carries = self._context.own.contribution.has_agent(AgentKind.REPOSITORY)
@@ -241,9 +241,9 @@ class RepositoryAgent:
         return tuple(node for node in ranked if site_of(node) not in ("", *sites)) if len(sites) == 1 else ()
 
     def _excess_bytes(self) -> int:
-        return self._local_objects.bytes_given() - self._capacity_bytes()
+        return self._local_objects.bytes_given() - self._limit_bytes()
 
-    def _capacity_bytes(self) -> int:
+    def _limit_bytes(self) -> int:
         contribution = self._context.own.contribution
         return contribution.disk_bytes if contribution.has_agent(AgentKind.REPOSITORY) else 0
 
@@ -367,7 +367,7 @@ class ObjectReferences:
     def object_owners(
         self, find_share_holder: Callable[[ServiceId, MemberId], MemberId]
     ) -> Iterator[tuple[ObjectId, MemberId]]:
-        """Yield (object, member) for each object in use and each member whose disk quota it counts against.
+        """Yield (object, member) for each object in use and each member whose share it counts against.
 
         That is the share holder of a service that uses it, or the member who named it. Pairs may repeat.
         """
@@ -387,10 +387,10 @@ class ObjectReferences:
 
 
 class DiskShares:
-    """Enforces the quota (share) that each member has of the disk space that this node offers to the group.
+    """Enforces the share that each member has of the disk space that this node offers to the group.
 
     An object is charged to every member whose services or object names use it, and may stay while one of them
-    is within the quota. An object that nothing uses yet is charged to the member who requested the copy.
+    is within the share. An object that nothing uses yet is charged to the member who requested the copy.
     Stored objects count with their real size, not the declared one.
     """
 
@@ -416,10 +416,10 @@ class DiskShares:
         return self._local_objects.bytes_given()
 
     def fits(self, wanted: ObjectId, size_bytes: int, member: MemberId) -> bool:
-        """Return whether storing the object `wanted` on this node stays within the per-member disk quota.
+        """Return whether storing the object `wanted` on this node stays within a member's share.
 
-        It is enough that one of the members who use the object has room for it. If nobody uses it yet,
-        `member` is charged. The result is always true if this node sets no quota.
+        It is enough that one of the members who use the object has space for it. If nobody uses it yet,
+        `member` is charged. The result is always true if this node sets no share.
         """
         share = self._context.own.contribution.share
         if share is None:
@@ -438,13 +438,13 @@ class DiskShares:
         )
 
     def grant(self, requester: NodeId, wanted: ObjectId, size_bytes: int, service: ServiceId | None) -> bool:
-        """Reserve per-member disk quota for the copy of `wanted` that `requester` asked this node to store.
+        """Reserve part of a share for the copy of `wanted` that `requester` asked this node to store.
 
         Until something uses the object, it is charged to the creator of `service` if `requester` may run that
         service, and otherwise to the owner of `requester`.
 
         Returns:
-            Whether the copy is within the quota, which it always is if this node sets none.
+            Whether the copy is within the share, which it always is if this node sets none.
         """
         if self._context.own.contribution.share is None:
             return True
@@ -459,14 +459,14 @@ class DiskShares:
 
     @handles(ObjectFetched)
     def on_fetched(self, request: int, object_id: ObjectId, size_bytes: int, now: Instant) -> None:
-        """Delete a fetched object that is larger than declared and so exceeds the per-member disk quota."""
+        """Delete a fetched object that is larger than declared and so exceeds a member's share."""
         if object_id in self._granted:
             member, declared_bytes = self._granted[object_id]
             if size_bytes > declared_bytes and not self.fits(object_id, size_bytes, member):
                 self._context.outbox.put(ForgetObject(self._context.outbox.new_id(), object_id))
 
     def release_unused(self, incoming: Collection[ObjectId]) -> None:
-        """Release the disk quota reserved for objects that are neither stored here nor still being fetched.
+        """Release the disk space reserved for objects that are neither stored here nor still being fetched.
 
         `incoming` lists the objects that are being fetched or are queued for it.
         """
@@ -477,9 +477,9 @@ class DiskShares:
         }
 
     def over_share(self) -> dict[ObjectId, None]:
-        """Return the local objects that exceed the per-member disk quota and should move to other nodes.
+        """Return the local objects that exceed a member's share of the disk and should move to other nodes.
 
-        An object is listed only if it fits in the quota of none of the members who use it. The dict serves as
+        An object is listed only if it fits in the share of none of the members who use it. The dict serves as
         an ordered set.
         """
         share = self._context.own.contribution.share

@@ -47,7 +47,7 @@ class PlaceObject(CoreRequest, frozen=True):
     """Request to copy an object that is on this node's disk to the group's storage nodes.
 
     The response is `ObjectPlaced`. `service` is the service that wrote the object, if any, which decides
-    whose disk quota is charged.
+    whose share of the disk is charged.
     """
 
     object: ObjectId

@@ -374,7 +374,7 @@ class RecordSet:
             if len(body) > bytes_max:
                 limit = f"It has {len(body)} bytes. The limit is {bytes_max} bytes. Shorten the change."
                 raise CollaError("too_large", f"The record {key.kind!r} is too large.", limit)
-        self._check_quota(topic, items)
+        self._check_limit(topic, items)
         merge = _PendingChanges()
         records = [
             self._write_one(topic, key, body, now, merge, reissued[nth : nth + 1], stamp)
@@ -425,7 +425,7 @@ class RecordSet:
         self._apply(record, merge)
         return record
 
-    def _check_quota(self, topic: str, items: Sequence[tuple[RecordKey, bytes]]) -> None:
+    def _check_limit(self, topic: str, items: Sequence[tuple[RecordKey, bytes]]) -> None:
         """Raise `CollaError` if other nodes would drop these items as over quota.
 
         Existing subjects are exempt from the subject limit, since all of this node's subjects fit in one log.

@@ -397,8 +397,8 @@ def is_current_replica(volume: VolumeStatus, replica: VolumeReplicaStatus) -> bo
     return replica.is_storing and (has_confirmed or replica.behind_s <= NEGLIGIBLE_LAG_S)
 
 
-def _has_room(volume: VolumeStatus, replicas: Sequence[VolumeReplicaStatus], host: NodeId) -> bool:
-    """Return whether `host` has room to run a volume, and enough of `replicas` to store its writes."""
+def _has_space(volume: VolumeStatus, replicas: Sequence[VolumeReplicaStatus], host: NodeId) -> bool:
+    """Return whether `host` has space to run a volume, and enough of `replicas` to store its writes."""
     spaces = {replica.node: replica.contents.space for replica in replicas if replica.contents}
     voters = [replica.node for replica in replicas if replica.role == "voter"]
     # The master prefers any voter to another node.
@@ -590,8 +590,8 @@ class _SurvivingGroup:
             disks = sum(not self._contribution(node).paused for node in self._nodes)
         if max(1, disks) < volume.min_replicas:
             return "disks"
-        # Lack of room is only a doubt, because a full node still serves reads, and another may replace it.
-        return "space" if self._strict and not _has_room(volume, replicas, host) else ""
+        # Lack of space is only a doubt, because a full node still serves reads, and another may replace it.
+        return "space" if self._strict and not _has_space(volume, replicas, host) else ""
 
     def _continues_unasked(self, volume: VolumeStatus, replicas: Sequence[VolumeReplicaStatus]) -> bool:
         """Return whether an `available` volume would continue on `replicas` without a user's consent.

@@ -555,7 +555,7 @@ class ServiceRequests:
             return specification, None
         epoch = self._context.rng.randint(1, FIRST_EPOCH_MAX)
         if is_restore or after.pending_imports:
-            # The data is here, and this node cannot tell whether another one has room for it.
+            # The data is here, and this node cannot tell whether another one has space for it.
             first = placement.choose_bootstrap_node(candidates, self._context.me)
         else:
             first = choose_first_primary(self._context, after, candidates, self._volumes, epoch)

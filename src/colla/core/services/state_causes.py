@@ -284,7 +284,7 @@ class NoPlacement(StateCause, frozen=True):
 
 
 class DisksFull(StateCause, frozen=True):
-    """The only nodes that could start a replica are read-only until their disks have room."""
+    """The only nodes that could start a replica are read-only until their disks have space."""
 
     reason = "disks_full"
     nodes: tuple[str, ...]
@@ -295,7 +295,7 @@ class DisksFull(StateCause, frozen=True):
 
     @property
     def advice(self) -> str:
-        return "It starts by itself when there is room."
+        return "It starts by itself when there is space."
 
 
 class ReplicaWaiting(StateCause, frozen=True):

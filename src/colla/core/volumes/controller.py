@@ -821,7 +821,7 @@ class VolumeController:
         program = self._program
         self.timer.set(election.next_s, now)
         size_bytes = result.status.contents.size_bytes
-        if not self.voter.busy and self._evict_if_over_quota(service, result.configuration, size_bytes, now):
+        if not self.voter.busy and self._evict_if_over_limit(service, result.configuration, size_bytes, now):
             self._change_role(RoleTrigger.OVER_QUOTA, Standby())
             self._quiet_since_s = now.boot_s
             return
@@ -843,7 +843,7 @@ class VolumeController:
         self._report_primary(self._context.me)
         self._advance_primary(service, role, now)
 
-    def _evict_if_over_quota(
+    def _evict_if_over_limit(
         self, service: Service, configuration: VolumeConfiguration, size_bytes: int, now: Instant
     ) -> bool:
         """Stop the program and return True if its volume fills or exceeds what the owner contributes.
@@ -860,7 +860,7 @@ class VolumeController:
         ):
             return False
         why = self._subsystem.storage_refusal(service, size_bytes)
-        if why is None and self.primary_state and self.primary_state.should_move_for_room(service, now):
+        if why is None and self.primary_state and self.primary_state.should_move_for_space(service, now):
             why = VolumeBlocker("over_quota")
         if why:
             self.backoff = (why, now.boot_s + self._config.disk_failure_backoff_s)
@@ -894,7 +894,7 @@ class VolumeController:
             self._quiet_since_s = now.boot_s
         else:
             if has_program:
-                self._evict_if_over_quota(service, state.configuration, self.voter.contents.size_bytes, now)
+                self._evict_if_over_limit(service, state.configuration, self.voter.contents.size_bytes, now)
             if program is ProgramPhase.WAITING:
                 # Without a blocker, this launches the program.
                 blocker = SUSPENDED if is_suspended(role, now) else closed
@@ -1293,7 +1293,7 @@ class VolumeSubsystem:
         """Return why a service with a volume should not be started on this node now, or None if it may be.
 
         The reasons are that the node is shutting down, that its storage failed recently, or that it recently
-        failed to become the volume's primary or had no room for the data.
+        failed to become the volume's primary or had no space for the data.
         """
         controller = self.controllers.get(service)
         if self._context.own.leaving or controller is None:
@@ -1315,7 +1315,7 @@ class VolumeSubsystem:
         if controller is None or (configuration := controller.voter.state.configuration) is None:
             return False
         primary = controller.voter.leased_to(now)
-        # A primary that is short of room would pass the service back.
+        # A primary that is short of space would pass the service back.
         if primary is None or context.is_stable(primary) or controller.voter.contents.space != "ample":
             return False
         for node in filter(context.presence.is_present, configuration.voter_set.voters):

@@ -50,7 +50,7 @@ class VolumeCandidate(msgspec.Struct, frozen=True):
         tie_break_hash: A value that orders otherwise equal candidates.
         stores_as_voter: Whether it keeps storing new writes until it is replaced, as a draining node does.
         can_track: Whether it would mount the volume for the program.
-        may_receive_move: Whether it has been online for long enough, and has room, to take a healthy copy.
+        may_receive_move: Whether it has been online for long enough, and has space, to take a healthy copy.
         is_owners: Whether it belongs to the service's owner, whose backups and recovery rely on such a copy.
     """
 

@@ -86,7 +86,7 @@ class StandbyProgress(msgspec.Struct):
     catch_up: CatchUpMeter = msgspec.field(default_factory=CatchUpMeter)
 
     @property
-    def lacks_room(self) -> bool:
+    def lacks_space(self) -> bool:
         """Whether it last reported that more data would not fit on its disk or in its contribution."""
         return self.space == "full" or (self.trouble is not None and self.trouble.code == "over_quota")
 
@@ -140,7 +140,7 @@ class PrimaryState:
         self._low_priority: NodeId | None = None
         """The same, from when that node accepts the copy until it has stored it."""
         self._refused_s: dict[NodeId, float] = {}
-        """When each node last refused a move, as for lack of room. It is asked again after `site_wait_s`."""
+        """When each node last refused a move, as for lack of space. It is asked again after `site_wait_s`."""
         self.successor: NodeId | None = None
         """The node that will become primary next, and therefore needs a volume replica."""
         self.successor_seen_s = NEVER
@@ -154,8 +154,8 @@ class PrimaryState:
         self._is_being_placed = not self.last_transaction
         """Whether the volume is still empty, and its first write waits briefly for the standbys."""
         self.is_replaceable = False
-        """Whether the service could continue with two disks on other voters, and have room there."""
-        self._had_room_s = now.boot_s
+        """Whether the service could continue with two disks on other voters, and have space there."""
+        self._had_space_s = now.boot_s
         self._next_renewal_s = now.boot_s
         self.needs_replan = True
         """Whether something has changed that may affect the placement of volume replicas."""
@@ -300,7 +300,7 @@ class PrimaryState:
         """
         config = self._config
         if self._voter.contents.space != "full":
-            self._had_room_s = now.boot_s
+            self._had_space_s = now.boot_s
         gap_s = now.boot_s - self._renewed_s
         if gap_s > config.lease_s:
             self._wake_window = (now.boot_s, now.boot_s + min(gap_s, config.newer_data_wait_s))
@@ -332,16 +332,16 @@ class PrimaryState:
         is_renewal_due = now.boot_s + TIMER_SLACK_S >= self._next_renewal_s
         return self.successor is None and not is_changing and not is_renewal_due
 
-    def should_move_for_room(self, service: Service, now: Instant) -> bool:
-        """Return whether this node has been full for a while, and the service would have room elsewhere."""
-        if now.boot_s - self._had_room_s < self._config.abandon_after_s or not self.is_replaceable:
+    def should_move_for_space(self, service: Service, now: Instant) -> bool:
+        """Return whether this node has been full for a while, and the service would have space elsewhere."""
+        if now.boot_s - self._had_space_s < self._config.abandon_after_s or not self.is_replaceable:
             return False
-        roomy = [node for node in self._standbys if self._has_room_to_run(node)]
-        candidates = [placement.describe_candidate(self._context, service, node) for node in roomy]
+        with_space = [node for node in self._standbys if self._has_space_to_run(node)]
+        candidates = [placement.describe_candidate(self._context, service, node) for node in with_space]
         can_run = any(candidate is not None and candidate.can_run for candidate in candidates)
         return can_run and self.has_ready_standby(service, now)
 
-    def _has_room_to_run(self, node: NodeId) -> bool:
+    def _has_space_to_run(self, node: NodeId) -> bool:
         return node in self.configuration.voter_set.voters and self._peers[node].space == "ample"
 
     def _is_online(self, node: NodeId) -> bool:
@@ -382,10 +382,10 @@ class PrimaryState:
         self._renewed_s = self._voter.primary_seen_s = now.boot_s
         self._voter.primary_reached_s = now.boot_s
         for node in self._standbys:
-            if self.is_caught_up(node, now) and not self._peers[node].lacks_room:
+            if self.is_caught_up(node, now) and not self._peers[node].lacks_space:
                 self._voter.record_current_copy(node, now)
         for node, peer in self._peers.items():
-            if peer.lacks_room:
+            if peer.lacks_space:
                 self._voter.forget_copy(node)
         self._voter.record_progress(renewal, now)
         wanted = (*configuration.all_nodes, self._invited, self.successor)
@@ -581,7 +581,7 @@ class PrimaryState:
             for candidate in online
             if candidate.willing and candidate.caught_up and candidate.node in others
         ]
-        self.is_replaceable = len(ready) > 1 and any(map(self._has_room_to_run, ready))
+        self.is_replaceable = len(ready) > 1 and any(map(self._has_space_to_run, ready))
         away = [
             node
             for node in configuration.data_nodes
@@ -813,7 +813,7 @@ class PrimaryState:
                     candidate, willing=willing, staying=staying, has_configuration=True, caught_up=True
                 )
             elif peer is not None:
-                willing = candidate.willing and not (peer.trouble or self._should_replace_for_room(peer))
+                willing = candidate.willing and not (peer.trouble or self._should_replace_for_space(peer))
                 staying = candidate.staying and not peer.leaving
                 known = peer.revision >= 0 or node in self.configuration.voting
                 candidate = replace(
@@ -826,7 +826,7 @@ class PrimaryState:
             found.append(candidate)
         return found
 
-    def _should_replace_for_room(self, peer: StandbyProgress) -> bool:
+    def _should_replace_for_space(self, peer: StandbyProgress) -> bool:
         # With `min_replicas` 1 it would lose its vote even without a successor. A full primary gains nothing.
         is_useful = self.configuration.required_disks > 1 or self._voter.contents.space != "full"
         return peer.space == "full" and is_useful

@@ -411,10 +411,10 @@ class VolumeStatusCollector:
         """Return the nodes on which the service's program could start without copying its volume, best first.
 
         Nodes that lack the links to a quorum are left out, and those whose check nobody awaits come last.
-        Voters come first, and among them those with room to take over, then stable ones, those that can mount
-        volumes, the primary, those that may have the newest data, and fast disks. For a volume that does not
-        exist yet, the result is the node that was chosen to create it. If no recent status is cached, this
-        starts a query and returns None; `VolumeStatusReceived` follows.
+        Voters come first, and among them those with space to take over, then stable ones, those that can
+        mount volumes, the primary, those that may have the newest data, and fast disks. For a volume that
+        does not exist yet, the result is the node that was chosen to create it. If no recent status is
+        cached, this starts a query and returns None; `VolumeStatusReceived` follows.
         """
         answers = self._answers(service.id, now)
         if answers is None:
@@ -672,7 +672,7 @@ class VolumeStatusCollector:
         candidates = placement.online_candidates(context, service)
         able = dict.fromkeys((*holders, *(candidate.node for candidate in candidates if candidate.willing)))
         recent = [node for answer in answers.values() for node in answer.laptop_copies]
-        full = [replica.node for replica in status.replicas if replica.lacks_room]
+        full = [replica.node for replica in status.replicas if replica.lacks_space]
         standbys = [node for node in holders if node != status.primary and node not in full]
         return msgspec.structs.replace(
             status,

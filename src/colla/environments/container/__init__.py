@@ -13,6 +13,6 @@ Unlike in a Kubernetes pod, each container has its own network address.
 - `pod`: the runner process, which handles start order, health, restarts and shutdown.
 - `pod_policy`: when a container restarts, and when its trouble is a warning or fails the replica.
 - `network`: addresses, DNS, and inbound and outbound connections.
-- `mounts`: volumes, file mounts and disk quotas.
+- `mounts`: volumes, file mounts and disk limits.
 - `processes`: entering namespaces, and measuring and freezing cgroups.
 """

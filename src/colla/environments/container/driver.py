@@ -103,7 +103,7 @@ from colla.environments.runtime import (
 )
 from colla.environments.sandbox import list_exhaustion_threats
 from colla.environments.server import HealthProblem, make_builtin_info
-from colla.environments.shim.scratch_quota import DISK_FREE_BYTES_MIN
+from colla.environments.shim.scratch_limit import DISK_FREE_BYTES_MIN
 from colla.environments.start_period import WorkCounters, read_work_counters
 from colla.environments.volume_mounts import open_test_store
 from colla.files.atomic_file import write_atomically

@@ -27,7 +27,7 @@ from colla.model.service import ContainerMount, ContainerSpec, substitute_secret
 from colla.model.volume_layout import locate_volume
 
 WRITTEN_BYTES_MAX: Final = POD_SCRATCH_BYTES
-"""How much a replica's containers may always write outside their volumes. See `ScratchQuota`."""
+"""How much a replica's containers may always write outside their volumes. See `ScratchLimiter`."""
 TEXT_BYTES_MAX: Final = 1 << 20
 """The maximum size of files with secrets, and of an image's user list."""
 LINKS_MAX: Final = 40
@@ -149,7 +149,7 @@ class PodMounts:
             path.symlink_to(source.readlink())
             self._set_owner_and_mode(path, owner, None)
             return
-        self._charge_quota(source.stat().st_size)
+        self._charge_bytes(source.stat().st_size)
         if source.is_dir():
             path.mkdir(exist_ok=True)
             for entry in source.iterdir():
@@ -158,7 +158,7 @@ class PodMounts:
             shutil.copyfile(source, path)
         self._set_owner_and_mode(path, owner, _plain_mode(source))
 
-    def _charge_quota(self, size_bytes: int) -> None:
+    def _charge_bytes(self, size_bytes: int) -> None:
         self._copied_bytes += max(size_bytes, FILE_BYTES_MIN)
         if self._copied_bytes > WRITTEN_BYTES_MAX:
             raise OSError(f"the initial content of its mounts exceeds {WRITTEN_BYTES_MAX >> 30} GiB")
@@ -210,7 +210,7 @@ class PodMounts:
     ) -> None:
         if (source := resolve_in_root(root, mount.target)).is_dir():
             source = copy(mount.target) if copy else source
-            self._charge_quota(measure_disk_usage([source], WRITTEN_BYTES_MAX))
+            self._charge_bytes(measure_disk_usage([source], WRITTEN_BYTES_MAX))
             copied = subprocess.run(["cp", "-aT", source, path], capture_output=True, errors="replace")
             if copied.returncode:
                 raise OSError(f"{mount.target} cannot be copied from the image: {copied.stderr[-300:]}")

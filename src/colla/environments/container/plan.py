@@ -87,7 +87,7 @@ class PodPlan(msgspec.Struct, frozen=True, kw_only=True):
         node_variables: The variables that tell each container how to reach the workload API and the outbound
             routes.
         written_bytes_max: How much the containers may always write to disk outside their volumes.
-        disk_free_bytes_min: How much of the disk must stay free if they write more (`ScratchQuota`).
+        disk_free_bytes_min: How much of the disk must stay free if they write more (`ScratchLimiter`).
         outbound_preambles: For each outbound route, in the order of the routes' ports, the first line to send
             to the node on a connection. It names the replica and the destination.
     """

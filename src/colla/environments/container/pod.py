@@ -52,7 +52,7 @@ from colla.environments.container.engine import (
     run_health_command,
 )
 from colla.environments.container.image import HTTP_PORTS, ContainerImage
-from colla.environments.container.pod_policy import ContainerPhase, ExceededPodQuota, PodPolicy
+from colla.environments.container.pod_policy import ContainerPhase, ExceededPodLimit, PodPolicy
 from colla.environments.protocol import STOP_TIMEOUT_TAG, EnvironmentCallError, ReplicaExit
 from colla.environments.runtime import (
     ReplicaPaths,
@@ -65,7 +65,7 @@ from colla.environments.runtime import (
     wait_for_process_exit,
 )
 from colla.environments.shim.direct_egress import describe_fallback
-from colla.environments.shim.scratch_quota import ScratchQuota, measure_available_bytes
+from colla.environments.shim.scratch_limit import ScratchLimiter, measure_available_bytes
 from colla.environments.start_period import SAMPLE_INTERVAL_S, WorkCounters, read_work_counters
 from colla.files.atomic_file import write_atomically
 from colla.files.bad_sectors import ignore_bad_sectors
@@ -108,8 +108,8 @@ WATCH_S: Final = 1.0
 UNMEASURED_S_MAX: Final = 60.0
 RESCAN_FRACTION: Final = 1 / 32
 EXCESS_REST_FACTOR: Final = 10
-"""While a pod exceeds its fixed allowance, the pause after a scan is this many times its duration."""
-"""Disk usage is rescanned when free space has dropped by this fraction of the write quota."""
+"""While a pod exceeds its base limit, the pause after a scan is this many times its duration."""
+"""Disk usage is rescanned when free space has dropped by this fraction of the limit on temporary files."""
 NO_SUBUIDS_HINT: Final = (
     "This node's user has no subordinate user IDs, which images that switch users need. Install `uidmap` "
     "and check /etc/subuid."
@@ -641,7 +641,7 @@ class Pod:
         self.has_direct_egress = False
         self.image_bytes = 0
         """What the measured directories held before the containers wrote to them."""
-        self._scratch_quota = ScratchQuota(pod_plan.written_bytes_max, pod_plan.disk_free_bytes_min)
+        self._scratch_limiter = ScratchLimiter(pod_plan.written_bytes_max, pod_plan.disk_free_bytes_min)
         self.ending = asyncio.Event()
         self._report = plan.PodReport()
         self._changed = asyncio.Event()
@@ -1071,10 +1071,10 @@ class Pod:
             )
             started_s = time.monotonic()
             if filling or started_s > due_s:
-                if violation := await asyncio.to_thread(self._check_disk_quota, directories):
+                if violation := await asyncio.to_thread(self._check_disk_limits, directories):
                     self.abort(str(violation))
                 free = now
-                excess_bytes = self._scratch_quota.excess_bytes
+                excess_bytes = self._scratch_limiter.excess_bytes
                 rest_s = UNMEASURED_S_MAX
                 if excess_bytes:  # The node must not evict the pod for files that are gone.
                     rest_s = min(rest_s, EXCESS_REST_FACTOR * (time.monotonic() - started_s))
@@ -1083,9 +1083,9 @@ class Pod:
                     self._report.excess_scratch_bytes = excess_bytes
                     self.publish_report()
 
-    def _check_scratch_quota(self, directories: Sequence[Path]) -> ExceededPodQuota | None:
-        quota = self._scratch_quota
-        scanned_bytes_max = quota.bytes_max
+    def _check_scratch_limit(self, directories: Sequence[Path]) -> ExceededPodLimit | None:
+        limiter = self._scratch_limiter
+        scanned_bytes_max = limiter.bytes_max
         used_bytes = (
             measure_disk_usage(directories, self.image_bytes + scanned_bytes_max)
             - self.image_bytes
@@ -1096,12 +1096,12 @@ class Pod:
                 if self.docker and container.running and container.writable_layer is None
             )
         )
-        excess = quota.check(used_bytes, directories, self._measure_free_volume_bytes)
+        excess = limiter.check(used_bytes, directories, self._measure_free_volume_bytes)
         if excess is None and used_bytes > scanned_bytes_max:
-            return self._check_scratch_quota(directories)  # The scan had stopped at the old limit.
+            return self._check_scratch_limit(directories)  # The scan had stopped at the old limit.
         if excess == "disk":
-            return ExceededPodQuota("disk", used_bytes)
-        return ExceededPodQuota("scratch", quota.bytes_max) if excess else None
+            return ExceededPodLimit("disk", used_bytes)
+        return ExceededPodLimit("scratch", limiter.bytes_max) if excess else None
 
     def _measure_free_volume_bytes(self) -> int:
         if self.plan.is_mounted:
@@ -1111,8 +1111,8 @@ class Pod:
         bytes_max = self._read_size_limit()
         return bytes_max - measure_disk_usage([Path(self.spec.volume_dir)], bytes_max)
 
-    def _check_disk_quota(self, directories: Sequence[Path]) -> ExceededPodQuota | None:
-        if violation := self._check_scratch_quota(directories):
+    def _check_disk_limits(self, directories: Sequence[Path]) -> ExceededPodLimit | None:
+        if violation := self._check_scratch_limit(directories):
             return violation
         if self.plan.is_mounted:  # The volume's server refuses what does not fit.
             return None
@@ -1121,7 +1121,7 @@ class Pod:
         if self.spec.volume_dir and measure_disk_usage([Path(self.spec.volume_dir)], bytes_max) > bytes_max:
             with contextlib.suppress(OSError):  # A full disk must not prevent the kill.
                 os.mknod(Path(self.spec.volume_dir, OVERFULL_MARKER.decode()))
-            return ExceededPodQuota("volumes", bytes_max)
+            return ExceededPodLimit("volumes", bytes_max)
         return None
 
     def _read_size_limit(self) -> int:

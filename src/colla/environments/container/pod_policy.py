@@ -40,8 +40,8 @@ IDLE_AFTER_S: Final = 5.0
 """How long after its last work a container still counts as busy."""
 
 
-class ExceededPodQuota(NamedTuple):
-    """A disk quota that a pod has exceeded, which ends the pod. `str` gives a clause for users."""
+class ExceededPodLimit(NamedTuple):
+    """A disk limit that a pod has exceeded, which ends the pod. `str` gives a clause for users."""
 
     space: Literal["scratch", "disk", "volumes"]
     bytes_max: int

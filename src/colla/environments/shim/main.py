@@ -16,7 +16,7 @@ agent. It is started with `python -I -S -c` and reads its configuration from a f
 - confines the program with `landlock` if no sandbox surrounds both processes;
 - runs commands beside the program, or freezes it, when the environment requests it (`ShimControlRequest`);
 - keeps the service's workers running beside the program (`workers`), and labels their log lines;
-- kills the program if its scratch directory exceeds the quota (`DiskQuotaMonitor`);
+- kills the program if its scratch directory exceeds its limit (`DiskLimitMonitor`);
 - has the volume materialized before the start and captured until the exit (`ShimVolumeWorkload`);
 - reaps orphans and leaves no process behind when the program exits.
 
@@ -51,7 +51,7 @@ from colla.capture.freezer import Freezer, is_stopped
 
 from . import HEALTH_CHECK_VARIABLE
 from .port_finder import PortFinder, choose_free_port
-from .scratch_quota import ScratchQuota, measure_available_bytes
+from .scratch_limit import ScratchLimiter, measure_available_bytes
 
 if TYPE_CHECKING:
     from .terminal import TerminalRelay
@@ -102,7 +102,7 @@ class Shim:
         self.relays: dict[int, SocketRelay] = {}
         self.outbound_relays: dict[int, SocketRelay] = {}
         self.accepting = False
-        self.over_quota = self.unpersisted_reported = False
+        self.is_over_limit = self.unpersisted_reported = False
         self.has_answered_probe = True
         self.has_killed_program = False
         self.program_pid = 0
@@ -113,7 +113,7 @@ class Shim:
         self.freezer_lock = _thread.allocate_lock()
         """Held from before `freeze` until after `thaw`."""
         self.requests = ShimControlServer(self)
-        self.scratch_quota = DiskQuotaMonitor(config)
+        self.scratch_monitor = DiskLimitMonitor(config)
         self.volume: ShimVolumeWorkload | None = None
         self.workers = None
         if config.get("workers"):
@@ -284,7 +284,7 @@ class Shim:
     def step_workers(self) -> float | None:
         """Start or stop the workers as needed, and return the seconds until the next call, or None."""
         if self.workers and self.program_status is not None:
-            self.workers.stop(0.0 if self.over_quota else self.config["stop_grace_s"])
+            self.workers.stop(0.0 if self.is_over_limit else self.config["stop_grace_s"])
         return self.workers.step() if self.workers else None
 
     def on_output(self, fd: Any, _mask: int) -> None:
@@ -413,11 +413,11 @@ class Shim:
         """Start the service's program, supervise it until it exits, and then exit this process with its code.
 
         If the replica has a volume, its files are written to disk first. While the program runs, this relays
-        its connections, logs its output, runs its health checks and enforces its disk quota.
+        its connections, logs its output, runs its health checks and enforces its disk limit.
         """
         if "kept" in self.config:
             self.volume = ShimVolumeWorkload(self)
-            self.scratch_quota.measure_volume = self.volume.measure_free_bytes
+            self.scratch_monitor.measure_volume = self.volume.measure_free_bytes
         self.launch()
         pause: float | None = None if self.config["listen"] in ("fds", "none") else POLL_FIRST_S
         search_deadline_s = time.monotonic() + self.config["start_period_s"]
@@ -431,7 +431,7 @@ class Shim:
                     pause = min(pause * POLL_GROWTH, POLL_MAX_S)
                     due = time.monotonic() + pause
             waits = [max(0.0, due - time.monotonic())] if pause is not None else []
-            steps = (self.health_check.step(), self.enforce_scratch_quota(), self.requests.step())
+            steps = (self.health_check.step(), self.enforce_scratch_limit(), self.requests.step())
             waits += [wait for wait in (*steps, self.step_workers(), self.step_egress()) if wait is not None]
             timeout = min(waits, default=None)
             for key, mask in self.selector.select(timeout):
@@ -440,7 +440,7 @@ class Shim:
                     key.data(key.fileobj, mask)
         self.shut_down(self.program_status)
 
-    def enforce_scratch_quota(self) -> float | None:
+    def enforce_scratch_limit(self) -> float | None:
         """Kill the program if its temporary (scratch) directory exceeds its size or file count limit.
 
         The event loop calls this in every iteration, but the directory is scanned only occasionally. The
@@ -448,18 +448,18 @@ class Shim:
         to keep data that belongs in a volume.
 
         Returns:
-            The seconds until this should be called again, or None if there is no quota.
+            The seconds until this should be called again, or None if there is no limit.
         """
-        again, violation = self.scratch_quota.step()
-        if self.scratch_quota.unpersisted_dir and not self.unpersisted_reported:
+        again, violation = self.scratch_monitor.step()
+        if self.scratch_monitor.unpersisted_dir and not self.unpersisted_reported:
             self.unpersisted_reported = True
-            self.write_status(unkept=self.scratch_quota.unpersisted_dir)
-        if violation and not self.over_quota:
-            self.over_quota = True
+            self.write_status(unkept=self.scratch_monitor.unpersisted_dir)
+        if violation and not self.is_over_limit:
+            self.is_over_limit = True
             limit, value = violation
             excess = EXCESS_TEXTS[limit].format(value)
             self.write_status(overfull=f"it wrote {excess} into its scratch directory", scratch_full=True)
-        if self.over_quota and self.program_status is None:
+        if self.is_over_limit and self.program_status is None:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(self.program_pid, signal.SIGKILL)  # `shut_down` kills its descendants.
         return again
@@ -994,8 +994,8 @@ class ShimVolumeWorkload:
                 capture_failed=self.supervisor.error, lost_volume=self.supervisor.has_lost_server
             )
             sys.exit(127)
-        if shim.scratch_quota.bytes_max and control is None:
-            _thread.start_new_thread(self.enforce_quota, ())
+        if shim.scratch_monitor.bytes_max and control is None:
+            _thread.start_new_thread(self.enforce_limit, ())
 
     def measure_free_bytes(self) -> int:
         """Return how much more the volume can hold."""
@@ -1004,30 +1004,30 @@ class ShimVolumeWorkload:
             return measure_available_bytes(config["kept_mount"])
         return self.plain_free_bytes
 
-    def enforce_quota(self) -> None:
+    def enforce_limit(self) -> None:
         """Watch the volume's directory, and kill the program once it holds too many bytes or files.
 
-        The byte limit is the volume's maximum size plus the quota for temporary files. This blocks until a
+        The byte limit is the volume's maximum size plus the limit for temporary files. This blocks until a
         limit is exceeded, and runs in its own thread, because a scan could stall the event loop.
         """
         from colla.capture.protocol import OVERFULL_MARKER
 
         sidecar_config = self.shim.config["kept"]
-        bytes_max = sidecar_config["bytes_max"] + self.shim.scratch_quota.bytes_max
-        monitor = DiskQuotaMonitor(
+        bytes_max = sidecar_config["bytes_max"] + self.shim.scratch_monitor.bytes_max
+        monitor = DiskLimitMonitor(
             {"scratch": [sidecar_config["root"]], "scratch_bytes_max": bytes_max},
             VOLUME_FILES_MAX,
             VOLUME_DEPTH_MAX,
         )
         try:
             while not (found := monitor.step())[1]:
-                limit_bytes = monitor.bytes_max - self.shim.scratch_quota.bytes_max
+                limit_bytes = monitor.bytes_max - self.shim.scratch_monitor.bytes_max
                 self.plain_free_bytes = limit_bytes - monitor.used_bytes
                 time.sleep(found[0] or 0.0)
                 for file in self.shim.config["kept_files"][2:]:  # The volume may have been resized.
-                    resized_bytes = int(os.pread(file, 32, 0) or 0) + self.shim.scratch_quota.bytes_max
+                    resized_bytes = int(os.pread(file, 32, 0) or 0) + self.shim.scratch_monitor.bytes_max
                     monitor.bytes_max = max(bytes_max, resized_bytes)
-                    monitor.quota.fixed_bytes = monitor.bytes_max
+                    monitor.limiter.base_bytes = monitor.bytes_max
         except Exception as error:
             self.abort(f"the size of its volume could not be monitored ({type(error).__name__})")
         else:
@@ -1326,10 +1326,10 @@ class OutputPipeReader:
         return len(data)
 
 
-# -- scratch quota --
+# -- scratch limit --
 
 
-QUOTA_CHECK_INTERVAL_S = 1.0
+LIMIT_CHECK_INTERVAL_S = 1.0
 UNMEASURED_S_MAX = 15.0
 """The longest time between scans. Space that others free can hide the program's writes until then."""
 FREE_SPACE_DIVISOR = 8
@@ -1342,7 +1342,7 @@ TMP_GROWTHS = 3
 """/tmp counts as holding persistent data only after this many scans have each found a new maximum."""
 
 
-class DiskQuotaMonitor:
+class DiskLimitMonitor:
     """Detects when a program's writable directories exceed their limits on bytes and on the number of files.
 
     It only reports this; the caller kills the program. Its scans also notice data that the program seems to
@@ -1356,16 +1356,16 @@ class DiskQuotaMonitor:
         self.files_max = files_max or FILES_MAX
         self.directories: list[str] = config.get("scratch", [])
         self.bytes_max: int = config.get("scratch_bytes_max", 0)
-        self.quota = ScratchQuota(self.bytes_max, config.get("disk_free_bytes_min", 0))
+        self.limiter = ScratchLimiter(self.bytes_max, config.get("disk_free_bytes_min", 0))
         self.measure_volume: Callable[[], int] = lambda: 0
         """Returns the volume's free bytes, up to which the directories may exceed `bytes_max`."""
         self.must_be_readable: bool = config.get("scratch_must_be_readable", False)
         """Whether a directory that would hide its files from the scan is a violation."""
         self.used_bytes = 0
         self.excess_file: int | None = config.get("scratch_excess")
-        """Holds `ScratchQuota.excess_bytes`, which changes too often to be appended to the status file."""
+        """Holds `ScratchLimiter.excess_bytes`, which changes too often to be appended to the status file."""
         self.reported_excess_bytes = 0
-        self.due = time.monotonic() + QUOTA_CHECK_INTERVAL_S
+        self.due = time.monotonic() + LIMIT_CHECK_INTERVAL_S
         self.unpersisted_dir = ""
         """Where the program appears to store data that is not persisted: a path in `~`, `/tmp`, or ""."""
         self.tmp_bytes = self.tmp_growths = 0
@@ -1376,14 +1376,14 @@ class DiskQuotaMonitor:
         """The free bytes and inodes on each directory's file system at the last scan."""
 
     def step(self) -> tuple[float | None, tuple[ScratchLimit, int] | None]:
-        """Check the program's directories against their disk quota, if that is worth the cost of a scan now.
+        """Check the program's directories against their disk limit, if that is worth the cost of a scan now.
 
         Checks are at least a second apart, and further apart if scans are slow. A check scans the directories
         only if the file system's free space or inodes have dropped noticeably, if the last scan is more
         than 15 seconds old, or if it found an excess, which the program may have deleted since.
 
         Returns:
-            The seconds until the next call (None if there is no quota), and the result of `measure`, or
+            The seconds until the next call (None if there is no limit), and the result of `measure`, or
             None if no scan was made.
         """
         if not self.bytes_max:
@@ -1391,22 +1391,22 @@ class DiskQuotaMonitor:
         now = time.monotonic()
         if now < self.due:
             return self.due - now, None
-        is_stale = self.quota.excess_bytes > 0 or now - self.measured > UNMEASURED_S_MAX
+        is_stale = self.limiter.excess_bytes > 0 or now - self.measured > UNMEASURED_S_MAX
         found = self.measure() if self.is_disk_filling() or is_stale else None
         self.report_excess()
         took_s = time.monotonic() - now
-        self.due = now + max(QUOTA_CHECK_INTERVAL_S, REST_FACTOR * took_s)
+        self.due = now + max(LIMIT_CHECK_INTERVAL_S, REST_FACTOR * took_s)
         return self.due - now, found
 
     def report_excess(self) -> None:
         """Write the excess to its file if it has changed. After an error, the next check tries again."""
-        if self.excess_file is not None and self.quota.excess_bytes != self.reported_excess_bytes:
+        if self.excess_file is not None and self.limiter.excess_bytes != self.reported_excess_bytes:
             with contextlib.suppress(OSError):
-                os.pwrite(self.excess_file, b"%20d" % self.quota.excess_bytes, 0)
-                self.reported_excess_bytes = self.quota.excess_bytes
+                os.pwrite(self.excess_file, b"%20d" % self.limiter.excess_bytes, 0)
+                self.reported_excess_bytes = self.limiter.excess_bytes
 
     def is_disk_filling(self) -> bool:
-        """Return whether a watched file system has lost enough free bytes or inodes to justify a quota scan.
+        """Return whether a watched file system has lost enough free bytes or inodes to justify a scan.
 
         The threshold is an eighth of the limit, measured from a remembered baseline. The baseline is reset
         when this returns True, and is raised when space has been freed.
@@ -1459,8 +1459,8 @@ class DiskQuotaMonitor:
                                 return "unreadable", 0
                             pending.append((entry.path, depth + 1))
         self.used_bytes = written + count_deleted_open_bytes(self.directories)
-        if excess := self.quota.check(self.used_bytes, self.directories, self.measure_volume):
-            return excess, self.quota.bytes_max if excess == "bytes" else self.used_bytes
+        if excess := self.limiter.check(self.used_bytes, self.directories, self.measure_volume):
+            return excess, self.limiter.bytes_max if excess == "bytes" else self.used_bytes
         self.detect_unpersisted_writes(bytes_by_directory)
         return None
 
@@ -1508,7 +1508,7 @@ def count_deleted_open_bytes(directories: list[str]) -> int:
     """Return the disk space of files that were deleted but that this process's descendants still have open.
 
     Only the file systems of `directories` count. A directory scan misses such files, so a program could
-    otherwise use them to evade its disk quota.
+    otherwise use them to evade its disk limit.
     """
     disks = set()
     for directory in directories:

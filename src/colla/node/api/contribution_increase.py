@@ -36,7 +36,7 @@ async def propose_disk(call: ApiContext, added_bytes: int, least_bytes: int = 0)
         added_bytes: What must fit beside all that the node stores now.
         least_bytes: The contribution that is needed even if it stores nothing else.
     """
-    space = await call.node.volumes.budget.measure_usage()
+    space = await call.node.volumes.space_limiter.measure_usage()
     contributed_bytes = call.core.contribution.disk_bytes
     object_bytes = contributed_bytes - space.contributed_bytes
     used_bytes = object_bytes + space.used_bytes

@@ -44,7 +44,7 @@ from colla.node.api.volumes import (
     RESTORE_ERRORS,
     VolumeSource,
     check_readable,
-    check_restore_room,
+    check_restore_space,
     choose_clone_name,
     create_clone,
     isolate_clone,
@@ -332,7 +332,7 @@ async def _restore_in_place(
             hint = f"To run that state as a second service, run `colla restore {reference} --clone`."
             raise CollaError(error.code, error.message, hint) from None
         source = VolumeSource(prepared.holder.node, prepared.row.ref)
-        source = await check_restore_room(
+        source = await check_restore_space(
             call, service, source, prepared.size_bytes, is_chosen=bool(call.body.node)
         )
         has_update = planned or prepared.stop_cause

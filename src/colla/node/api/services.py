@@ -780,7 +780,7 @@ def _check_audience(call: ApiContext, service_id: ServiceId) -> tuple[Finding, .
 
 
 def _check_size(call: ApiContext, service_id: ServiceId, before: VolumeSpec | None) -> tuple[Finding, ...]:
-    """Return a warning if a deploy has raised the volume's size beyond what its nodes have room for."""
+    """Return a warning if a deploy has raised the volume's size beyond what is available on its nodes."""
     service = call.core.catalog.service(service_id)
     volume = service.specification.volume if service else None
     if not (service and volume) or (before and volume.max_size_bytes <= before.max_size_bytes):

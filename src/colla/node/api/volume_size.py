@@ -36,7 +36,7 @@ def warn_about_size(core: Core, service: Service, volume: VolumeSpec) -> tuple[F
         return ()
     growing_bytes = compute_default_size(core.context, service, replace(volume, only_grows=True))
     name = core.display_name(service)
-    text = f"The nodes of {name} have room for {format_size(growing_bytes)} of data that only grows"
+    text = f"The nodes of {name} have space for {format_size(growing_bytes)} of data that only grows"
     if not volume.only_grows:
         text += f", or for {format_size(default_bytes)} that is often rewritten"
     text += ", so they may be full before its volume is. `colla status` warns before that."

@@ -365,10 +365,10 @@ async def wait_for_primary(call: ApiContext, service: Service) -> NodeId:
     return status.primary
 
 
-async def check_restore_room(
+async def check_restore_space(
     call: ApiCall[Any], service: Service, source: VolumeSource, size_bytes: int, *, is_chosen: bool = False
 ) -> VolumeSource:
-    """Raise `disk_full` if there is no room to restore a snapshot, and otherwise return where to read it.
+    """Raise `disk_full` if there is no space to restore a snapshot, and otherwise return where to read it.
 
     That is the primary if it has the same state, because nothing is sent then. With `is_chosen`, a
     person has named the node, and that choice stands.
@@ -641,7 +641,7 @@ async def _rollback(call: ApiCall[RollbackRequest]) -> RollbackResponse:
             )
             raise CollaError("no_snapshot", f"{name} has no snapshot from just before its last update.", hint)
         source, size_bytes = found
-        snapshot = await check_restore_room(call, service, source, size_bytes)
+        snapshot = await check_restore_space(call, service, source, size_bytes)
     _, findings = (
         await snapshot_before_change(call, service, "update") if service.specification.volume else ("", ())
     )

@@ -9,7 +9,7 @@
 | `backup_tree.py` | the files that restic reads and restores |
 | `version_mount.py` | the read-only mount from which restic reads a volume |
 | `plain_copy.py` | its replacement on a node that does not store the volume or cannot mount |
-| `sources.py` | the choice between these two, their lock, and the copy's place in the budget |
+| `sources.py` | the choice between these two, their lock, and counting the copy in the node's limit |
 | `length_limit.py` | the refusal of files that are far longer than their volume's size |
 | `restic.py` | running restic |
 | `verification.py` | checking and repairing a repository, and finding the damaged backups |

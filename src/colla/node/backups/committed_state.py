@@ -25,8 +25,8 @@ from colla.node.links.peer_rpc import PeerRpc, RpcMethod
 from colla.node.runner import CoreClient
 from colla.node.volumes import VolumeManager
 from colla.node.volumes.fallback.listing import VolumeListing
-from colla.node.volumes.replica.budget import NodeBudget
 from colla.node.volumes.replica.read_view import ReadView
+from colla.node.volumes.replica.space_limiter import SpaceLimiter
 from colla.node.volumes.replica.volume_replica import StorageRole
 from colla.node.volumes.snapshots.rpc import CHUNK_BYTES_MAX, VOLUME_HINT
 from colla.node.volumes.storage.path_reader import LongPaths
@@ -69,9 +69,9 @@ class CommittedStateReader:
         rpc.register(READ_CHANGES, self._send_changes, authorize=self._authorize)
 
     @property
-    def budget(self) -> NodeBudget:
-        """The budget of this node's volumes, in which a plain copy counts."""
-        return self._volumes.budget
+    def space_limiter(self) -> SpaceLimiter:
+        """The limiter of this node's volumes, which counts a plain copy too."""
+        return self._volumes.space_limiter
 
     async def wait_for_primary(self, service: Service) -> VolumeStatus:
         """Return the volume's status once a primary has a quorum. Raises `no_primary` after a minute."""

@@ -31,7 +31,7 @@ RETENTION_NS: Final = HOSTED_RETENTION_DAYS * 86400 * 10**9
 FILES_MAX: Final = 250_000
 """The limit on the files of one repository, including deleted ones. That many packs hold about 4 TB."""
 FILE_OVERHEAD_BYTES: Final = 4096
-"""What each file costs besides its content, so that empty files use up the quota too."""
+"""What each file costs besides its content, so that empty files count toward the limit too."""
 HEX_NAME: Final = re.compile("[0-9a-f]{64}")
 
 HostedFileKind = Literal["config", "keys", "data", "index", "snapshots", "locks"]
@@ -54,7 +54,7 @@ class HostedRepositoryStore:
     """The repositories below one directory. Methods must run one at a time, and raise `OSError`.
 
     Attributes:
-        used_bytes: What each member's repository counts against the quota. Members without one are absent.
+        used_bytes: What each member's repository counts toward the limit. Members without one are absent.
         file_counts: How many files each repository has, including deleted ones.
         incoming: The directory for incomplete uploads, which is emptied at each start.
     """

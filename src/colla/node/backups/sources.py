@@ -25,8 +25,8 @@ from colla.node.backups.committed_state import CommittedStateReader
 from colla.node.backups.length_limit import limit_length
 from colla.node.storage.durable_files import translate_disk_errors
 from colla.node.volumes.fallback.listing import LISTED_PER_STEP, take_in_steps
-from colla.node.volumes.replica.budget import PlainCopy
 from colla.node.volumes.replica.read_view import ReadView
+from colla.node.volumes.replica.space_limiter import PlainCopy
 from colla.node.volumes.storage.path_reader import LongPaths, PathReader
 from colla.node.volumes.transfer.tree_stream import tolerate_omissions
 from colla.platforms import IS_LINUX, require_linux
@@ -141,8 +141,8 @@ class BackupSources:
         omissions: list[CollaError],
     ) -> None:
         if view is not None and (growth := view.version.totals.size_bytes - copy.size_bytes) > 0:
-            if not await self._reader.budget.free_space(status.service, growth):
-                text = "The disk space that this node contributes has no room for a backup's files."
+            if not await self._reader.space_limiter.free_space(status.service, growth):
+                text = "A backup's files do not fit into the disk space that this node contributes."
                 raise CollaError("disk_full", text, SPACE_HINT)
             copy.size_bytes += growth
         stored = [
@@ -160,7 +160,7 @@ class BackupSources:
         await self._count_copy(status.service)
 
     async def _count_copy(self, service: ServiceId) -> PlainCopy:
-        """Measure a service's plain copy, and enter it in the node's budget."""
+        """Measure a service's plain copy, and count it toward the node's limit."""
 
         async def delete() -> None:
             if not self._locks[service].locked():  # A write must not wait for a run that has just begun.
@@ -168,13 +168,13 @@ class BackupSources:
 
         tree = self._get_tree(service, COPIED)
         size_bytes = await tree.run(partial(measure_disk_usage, [tree.files / VOLUME], sys.maxsize))
-        copy = self._reader.budget.backup_copies.setdefault(service, PlainCopy(0, delete))
+        copy = self._reader.space_limiter.backup_copies.setdefault(service, PlainCopy(0, delete))
         copy.size_bytes = size_bytes
         return copy
 
     async def _remove_copy(self, service: ServiceId) -> None:
         await self._get_tree(service, COPIED).remove_files()
-        self._reader.budget.backup_copies.pop(service, None)
+        self._reader.space_limiter.backup_copies.pop(service, None)
 
     def _has_files(self, service: ServiceId) -> bool:
         return any(self._get_tree(service, name).files.exists() for name in (MOUNTED, COPIED))

@@ -182,16 +182,16 @@ def _find_obstacle(
 
 
 def _find_full_laptops(context: Context, volume: VolumeStatus) -> Finding | None:
-    """Return the cause if new writes are on one disk while the laptops that are awake have no room."""
+    """Return the cause if new writes are on one disk while the laptops that are awake have no space."""
     if not volume.single_disk_warning or any(node != volume.primary for node in volume.stable_nodes):
         return None
-    full = [replica.node for replica in volume.replicas if replica.lacks_room]
+    full = [replica.node for replica in volume.replicas if replica.lacks_space]
     names = sorted(context.node_name(node) for node in full if node != volume.primary)
     if not names or any(map(context.presence.is_present, volume.laptop_copies)):
         return None
     if volume.laptop_copies:
         return _blame(kinds.SPARE_ASLEEP, ASLEEP_CLAUSE)
-    clause = f"There is no more room on {format_names(names, 'laptops')}"
+    clause = f"There is no more space on {format_names(names, 'laptops')}"
     return _blame(
         kinds.NO_ROOM, clause, Fix("invite"), hint="A second copy needs more space, there or elsewhere."
     )
@@ -243,7 +243,7 @@ def group_by_cause(context: Context, observed: GroupObservation, causes: Iterabl
         if cause.kind is kinds.COPY_OUTDATED:
             names = " or ".join(sorted(map(context.node_name, offline))[:NAMED_MAX])
             clause = "No second computer has an up-to-date copy"
-            cause = replace(cause, text=clause, hint=f"Switch on {names}, which catches up if it has room.")
+            cause = replace(cause, text=clause, hint=f"Switch on {names}, which catches up if it has space.")
         elif offline:
             cause = _describe_offline(context, observed, cause)
         findings.append(_describe(cause, affected))

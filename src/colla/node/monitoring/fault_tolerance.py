@@ -74,7 +74,7 @@ DOUBT_REASONS: Final = {
     "links": "some of the remaining computers may not reach each other",
     "unverified": "no other computer has confirmed that it could take over. One may be busy or still be "
     "copying data",
-    "space": "too few of the remaining computers have room for its data",
+    "space": "too few of the remaining computers have space for its data",
     "unprepared": "its spare computers are not ready yet",
     "not_running": "it is not running",
     "": "other apps may use up the remaining capacity first",
@@ -222,7 +222,7 @@ def _add_sites(
             hint = "Automatic failover needs a third site."
             fixes = [Fix("invite")]
         else:
-            hint = "Its copies spread by themselves over the sites that stay online and have room."
+            hint = "Its copies spread by themselves over the sites that stay online and have space."
     return replace(
         report,
         findings=(*report.findings, warn_about_service(name, kinds.SITE_NEEDED, text, *fixes, hint=hint)),

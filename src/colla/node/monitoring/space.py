@@ -30,7 +30,7 @@ from colla.node.monitoring.space_advice import NodeFacts, SpaceAdvice, SpaceShor
 from colla.node.runner import now
 from colla.node.storage.durable_files import translate_disk_errors
 from colla.node.volumes.manager import VolumeManager
-from colla.node.volumes.replica.budget import NO_SPACE, VolumeSpace
+from colla.node.volumes.replica.space_limiter import NO_SPACE, VolumeSpace
 from colla.node.volumes.snapshots.held import HeldSnapshots, measure_usage
 from colla.node.volumes.snapshots.history import SnapshotHistory
 from colla.node.volumes.snapshots.retention import HistoryState
@@ -85,7 +85,7 @@ class SpaceMonitor:
         stored = core.objects.holdings.contributed_objects()
         programs = {history.service: measure_usage(core, history, stored).program_bytes for history in held}
         histories = {history.service: history for history in held}
-        space = await self._volumes.budget.measure_usage()
+        space = await self._volumes.space_limiter.measure_usage()
         services = []
         for service in dict.fromkeys((*space.volumes, *histories)):
             volume = space.volumes.get(service, NO_SPACE)
@@ -119,15 +119,15 @@ class SpaceMonitor:
         with translate_disk_errors(self._directory):
             disk = await asyncio.to_thread(shutil.disk_usage, self._directory)
         core = self._core()
-        budget = self._volumes.budget
-        space = budget.usage
+        space_limiter = self._volumes.space_limiter
+        space = space_limiter.usage
         object_bytes = core.objects.holdings.count_bytes_besides_volumes()
         facts = NodeFacts(
             [self._describe_volume(service, volume) for service, volume in space.volumes.items()],
             core.contribution.disk_bytes,
             object_bytes,
-            # The budget does not measure the disk of a node without volumes.
-            int(min(budget.disk_limit_bytes, space.used_bytes + disk.free)),
+            # The limiter does not measure the disk of a node without volumes.
+            int(min(space_limiter.disk_limit_bytes, space.used_bytes + disk.free)),
             max(0, disk.used - space.used_bytes - object_bytes),
         )
         is_storing = facts.contribution_bytes > 0 and not core.contribution.draining
@@ -141,7 +141,7 @@ class SpaceMonitor:
         context = self._core().context
         known = context.catalog.service(service)
         history = self._volumes.get_history(service)
-        budget = self._volumes.budget
+        space_limiter = self._volumes.space_limiter
         totals = history.head.totals
         candidate = describe_candidate(context, known, context.me) if known and known.active else None
         sizes = [entry.version.totals.size_bytes for entry in history.entries if entry.is_protected]
@@ -153,11 +153,11 @@ class SpaceMonitor:
             space,
             can_purge=bool(known and known.trashed_ms) and not space.is_removed,
             untried_bytes=_count_untried_bytes(history),
-            running_bytes=budget.get_running_bytes(service) if candidate and candidate.can_run else 0,
+            running_bytes=space_limiter.get_running_bytes(service) if candidate and candidate.can_run else 0,
             unprotected_bytes=max(0, totals.size_bytes - shared_bytes),
-            exhausted_bytes=int(budget.get_exhausted_bytes(service) * space.write_cost),
+            exhausted_bytes=int(space_limiter.get_exhausted_bytes(service) * space.write_cost),
             # An upload is also spooled.
-            refused_bytes=int(budget.get_refused_bytes(service) * (space.write_cost + 1)),
+            refused_bytes=int(space_limiter.get_refused_bytes(service) * (space.write_cost + 1)),
         )
 
     async def _add_snapshots(self, advice: SpaceAdvice) -> SpaceAdvice:
@@ -201,7 +201,7 @@ class SpaceMonitor:
             shortage = (await self._rpc.call(node, READ_SHORTAGE, ShortageQuery(), RPC_TIMEOUT_S)).shortage
         except CollaError as error:
             log.debug("could not ask a node about its space: %s", error)
-            shortage = self._reported.get(node)  # Silence does not mean that it has room again.
+            shortage = self._reported.get(node)  # Silence does not mean that it has space again.
         return shortage if shortage and is_credible(self._core(), node, shortage.advice) else None
 
 

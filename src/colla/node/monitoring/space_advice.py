@@ -21,7 +21,7 @@ from colla.model.findings import Finding, Fix
 from colla.model.ids import RANDOM_ID_BYTES, ServiceId
 from colla.model.text import format_size, format_size_argument
 from colla.model.volume import Count
-from colla.node.volumes.replica.budget import NodeSpace, VolumeSpace, count_available_bytes
+from colla.node.volumes.replica.space_limiter import NodeSpace, VolumeSpace, count_available_bytes
 from colla.node.volumes.snapshots import retention
 
 WARNING_SHARE: Final = 0.75
@@ -43,7 +43,7 @@ REWRITTEN_COPIES: Final = 3
 """The old copies of rewritten data: two protected snapshots, and the state that is being replaced."""
 UNTRIED_S: Final = 2 * retention.DAY_S
 UNTRIED_COPIES: Final = 1.8
-"""The room for rewriting new data in one burst, with a margin for its spool or the fallback's plain files."""
+"""The space to rewrite new data in one burst, with a margin for its spool or the fallback's plain files."""
 DELETED_SHARE_MAX: Final = 2 / 3
 """The most of a volume's data that people are asked to delete."""
 VOLUMES_NAMED_MAX: Final = 3
@@ -162,7 +162,7 @@ class SpaceAdvice(msgspec.Struct, frozen=True):
 
 
 class SpaceShortage(msgspec.Struct, frozen=True):
-    """A node's report that its volumes may need more than it has room for. It has no free text.
+    """A node's report that its volumes may need more space than is available. It has no free text.
 
     Attributes:
         is_full: Whether it already refuses a volume's writes.
@@ -194,7 +194,7 @@ def forecast_bytes(volume: VolumeFacts, deleted_bytes: int = 0) -> int:
 
 
 def find_shortage(node: NodeFacts, *, was_short: bool = False) -> SpaceShortage | None:
-    """Return the node's shortage with the least harmful action that helps, or None if it has room."""
+    """Return the node's shortage with the least harmful action that helps, or None if it has space."""
     threshold = RECOVERED_SHARE if was_short else WARNING_SHARE
     needed_bytes = sum(map(forecast_bytes, node.volumes))
     # A contribution can exceed the whole disk, and then no advice could provide a share of it.
@@ -295,7 +295,7 @@ def _advise_deletion(node: NodeFacts, needed_bytes: int) -> SpaceAdvice:
     # A volume in use gets new protected snapshots, so this only gains time.
     if _is_full(node) or node.kept_bytes > RECOVERED_SHARE * node.limit_bytes:
         options += [("delete_protected", volume, volume.space.protected_bytes) for volume in volumes]
-    for action, volume, freed_bytes in options if _can_deletions_make_room(node) else ():
+    for action, volume, freed_bytes in options if _can_deletions_help(node) else ():
         if freed_bytes >= min(excess_bytes, worthwhile_bytes):
             taken_bytes = needed_bytes
             if action == "delete_protected" and volume.is_in_use:
@@ -305,7 +305,7 @@ def _advise_deletion(node: NodeFacts, needed_bytes: int) -> SpaceAdvice:
     return SpaceAdvice("add_disk", math.ceil(needed_bytes / TARGET_SHARE))
 
 
-def _can_deletions_make_room(node: NodeFacts) -> bool:
+def _can_deletions_help(node: NodeFacts) -> bool:
     """Return whether the data and the refused writes would fit without any snapshot or removed volume."""
     remaining_bytes = sum(
         volume.kept_bytes + volume.refused_bytes - volume.space.protected_bytes - volume.space.diverged_bytes
@@ -378,14 +378,14 @@ def _describe_advice(node: str, advice: SpaceAdvice) -> tuple[str, Iterable[Fix]
     deletions = [Fix("delete_snapshot", node=node, value=f"{name}@{short}") for short in advice.snapshots]
     match advice.action:
         case "contribute":
-            return "Its disk has room for more.", [contribute]
+            return "Its disk can hold more.", [contribute]
         case "raise_share":
             return "", [Fix("raise_share", node=node, value=str(advice.setting))]
         case "free_disk":
             hint = f"Free {amount} on the disk of {node}."
             return hint, [contribute if advice.setting else Fix("show_disk_usage", node=node)]
         case "delete_data":
-            hint = f"Its disk has no more room. Delete {amount} of the newest data in {name}."
+            hint = f"Its disk has no more free space. Delete {amount} of the newest data in {name}."
             return f"{hint} Older data stays in snapshots for now.", [Fix("show_disk_usage", node=node)]
         case "purge":
             hint = f"If {name} is purged, its space returns in {PROTECTION_DAYS} days."

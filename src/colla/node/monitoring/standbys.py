@@ -30,7 +30,7 @@ def list_volume_nodes(observed: GroupObservation, service: Service) -> list[Node
 def list_standbys(core: Core, observed: GroupObservation, service: Service) -> tuple[StandbyInfo, ...]:
     """Return the nodes that store all of the service's volume or else its files, and offer to run it."""
     volume = observed.volumes.get(service.id)
-    full = [replica.node for replica in volume.replicas if replica.lacks_room] if volume else []
+    full = [replica.node for replica in volume.replicas if replica.lacks_space] if volume else []
     stored = [node for node in list_volume_nodes(observed, service) if node not in full]
     found = []
     for node, report in observed.reports.items() if service.replicas == 1 else ():

@@ -7,7 +7,7 @@ from colla.node.objects.chunk_store import (
     FetchFailedError,
     HolderOutcome,
     ObjectIncompleteError,
-    QuotaExceededError,
+    ObjectLimitError,
 )
 from colla.node.objects.store import ObjectStore, OnProgress, StoredObject, TransferProgress
 from colla.node.objects.transfer import FetchResult, ServeResult, fetch_object, serve_objects
@@ -20,9 +20,9 @@ __all__ = [
     "FetchResult",
     "HolderOutcome",
     "ObjectIncompleteError",
+    "ObjectLimitError",
     "ObjectStore",
     "OnProgress",
-    "QuotaExceededError",
     "ServeResult",
     "StoredObject",
     "TransferProgress",

@@ -98,19 +98,19 @@ class ObjectIncompleteError(CollaError):
         self.object = object_id
 
 
-class QuotaExceededError(CollaError):
+class ObjectLimitError(CollaError):
     """The object does not fit in the disk space that this node contributes (error code `quota_exceeded`)."""
 
-    def __init__(self, wanted_bytes: int, quota_bytes: int) -> None:
+    def __init__(self, wanted_bytes: int, limit_bytes: int) -> None:
         message = (
-            f"Storing {wanted_bytes:,} bytes would exceed this node's object quota of {quota_bytes:,} bytes."
+            f"Storing {wanted_bytes:,} bytes would exceed this node's object limit of {limit_bytes:,} bytes."
         )
         super().__init__(
             "quota_exceeded",
             message,
-            "Raise the quota with `colla node contribute --disk +SIZE`, or remove objects.",
+            "Raise the limit with `colla node contribute --disk +SIZE`, or remove objects.",
         )
-        self.quota_bytes = quota_bytes
+        self.limit_bytes = limit_bytes
 
 
 def disk_too_full_error(wanted_bytes: int, free_bytes: int) -> CollaError:
@@ -255,11 +255,11 @@ class ChunkStore:
     """
 
     def __init__(
-        self, directory: Path, quota_bytes: int, on_corruption: Callable[[ChunkCorruption], None]
+        self, directory: Path, limit_bytes: int, on_corruption: Callable[[ChunkCorruption], None]
     ) -> None:
         """`on_corruption` is called without any lock held, on the thread that found the corruption."""
         self.directory = directory
-        self.quota_bytes = quota_bytes
+        self.limit_bytes = limit_bytes
         self._on_corruption = on_corruption
         self._lock = threading.RLock()
         self._sync_lock = threading.Lock()
@@ -365,13 +365,13 @@ class ChunkStore:
             anymore.
 
         Raises:
-            QuotaExceededError: The chunk does not fit into the quota.
+            ObjectLimitError: The chunk does not fit into the limit.
         """
         with self._lock:
             present = chunk in self._index.present
             reserved = 0 if present else len(data)
             if not present:
-                self._check_quota(reserved)
+                self._check_limit(reserved)
                 self._reserved_bytes += reserved
         try:
             with translate_disk_errors(self.directory):
@@ -441,7 +441,7 @@ class ChunkStore:
     # -- objects ---------------------------------------------------------------------------------------------
 
     def check_put(self, total_bytes: int) -> None:
-        """Refuse a new object of `total_bytes` early if it cannot fit into the quota or on the disk.
+        """Refuse a new object of `total_bytes` early if it cannot fit into the limit or on the disk.
 
         The check is optimistic: it assumes that all chunks already stored could be part of the object. It
         reserves no space.
@@ -449,8 +449,8 @@ class ChunkStore:
         Raises:
             CollaError: `quota_exceeded` or `disk_full`.
         """
-        if total_bytes > max(self.quota_bytes, self._index.present_bytes):
-            raise QuotaExceededError(total_bytes, self.quota_bytes)
+        if total_bytes > max(self.limit_bytes, self._index.present_bytes):
+            raise ObjectLimitError(total_bytes, self.limit_bytes)
         disk = shutil.disk_usage(self.directory)
         reserve_bytes = min(DISK_RESERVE_BYTES, DISK_RESERVE_SHARE * disk.total)
         # Chunks that are already stored, as in a resumed or repeated put, need no additional space.
@@ -481,7 +481,7 @@ class ChunkStore:
         Raises:
             BadManifestError: The object's manifest is invalid.
             ObjectIncompleteError: `begin` was not called for the object.
-            QuotaExceededError: The missing chunks do not fit into the quota.
+            ObjectLimitError: The missing chunks do not fit into the limit.
         """
         with self._lock:
             local_object = self._require_object(object_id)
@@ -489,7 +489,7 @@ class ChunkStore:
             self._load_chunk_list(local_object)
         with self._lock:
             missing = self._index.missing(local_object)
-            self._check_quota(sum(chunk.size for chunk in missing))
+            self._check_limit(sum(chunk.size for chunk in missing))
         return missing
 
     def finish(self, object_id: ObjectId) -> LocalObject:
@@ -632,10 +632,10 @@ class ChunkStore:
             raise ObjectIncompleteError(object_id)
         return local_object
 
-    def _check_quota(self, more_bytes: int) -> None:
-        # A quota that was lowered below the current usage only forbids growth.
-        if more_bytes and self._index.present_bytes + self._reserved_bytes + more_bytes > self.quota_bytes:
-            raise QuotaExceededError(more_bytes, self.quota_bytes)
+    def _check_limit(self, more_bytes: int) -> None:
+        # A limit that was lowered below the current usage only forbids growth.
+        if more_bytes and self._index.present_bytes + self._reserved_bytes + more_bytes > self.limit_bytes:
+            raise ObjectLimitError(more_bytes, self.limit_bytes)
 
     def _same_on_disk(self, chunk: ChunkId, data: bytes) -> bool:
         try:

@@ -421,7 +421,7 @@ class ObjectStore:
 
     @classmethod
     async def open(
-        cls, directory: Path, quota_bytes: int, on_corruption: Callable[[ChunkCorruption], None]
+        cls, directory: Path, limit_bytes: int, on_corruption: Callable[[ChunkCorruption], None]
     ) -> ObjectStore:
         """Open or create the store in `directory` and clean up after any crash.
 
@@ -434,7 +434,7 @@ class ObjectStore:
         def notify(corruption: ChunkCorruption) -> None:
             loop.call_soon_threadsafe(on_corruption, corruption)
 
-        chunk_store = ChunkStore(directory, quota_bytes, notify)
+        chunk_store = ChunkStore(directory, limit_bytes, notify)
         store = cls(
             chunk_store, ObjectMaterializer(chunk_store), ThreadPoolExecutor(JOB_THREADS, "colla-objects")
         )
@@ -463,13 +463,13 @@ class ObjectStore:
         await asyncio.to_thread(self._writers.shutdown)
 
     @property
-    def quota_bytes(self) -> int:
+    def limit_bytes(self) -> int:
         """The disk space that objects may use. Lowering it below the current usage only blocks new data."""
-        return self._chunk_store.quota_bytes
+        return self._chunk_store.limit_bytes
 
-    @quota_bytes.setter
-    def quota_bytes(self, quota_bytes: int) -> None:
-        self._chunk_store.quota_bytes = quota_bytes
+    @limit_bytes.setter
+    def limit_bytes(self, limit_bytes: int) -> None:
+        self._chunk_store.limit_bytes = limit_bytes
 
     async def put(
         self,
@@ -716,7 +716,7 @@ class ObjectStore:
     async def add_chunk(self, piece: ChunkData) -> bool:
         """Write a downloaded chunk, whose hash the caller has verified, to disk.
 
-        Returns False if it was discarded because no object needs it anymore. Raises `QuotaExceededError` if
+        Returns False if it was discarded because no object needs it anymore. Raises `ObjectLimitError` if
         it does not fit.
         """
         loop = asyncio.get_running_loop()

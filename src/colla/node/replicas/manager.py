@@ -737,7 +737,7 @@ class ReplicaManager:
         return (await client.stats(replica)).memory_bytes
 
     async def read_excess_scratch_bytes(self) -> dict[ReplicaId, int]:
-        """Return the replicas whose temporary files exceed their fixed allowance, with that excess.
+        """Return the replicas whose temporary files exceed their base limit, with that excess.
 
         The replicas of an environment that does not respond are left out.
         """

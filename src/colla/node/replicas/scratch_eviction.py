@@ -1,13 +1,13 @@
 """Keeps replicas' temporary files within what the node's contribution and each member's share have left.
 
 This is the eviction for ephemeral storage of Kubernetes, with the contribution in place of the disk. Each
-replica has a fixed allowance outside the contribution, and only its *excess* over that counts here. Only a
-replica with a volume can have an excess, because its environment kills any other at its allowance.
+replica has a base limit outside the contribution, and only its *excess* over that counts here. Only a
+replica with a volume can have an excess, because its environment kills any other at its base limit.
 
 Invariants:
-- A replica that stays within its allowance is never evicted.
+- A replica that stays within its base limit is never evicted.
 - A member who exceeds a share loses only replicas that count against that share.
-- An excess takes no room from a volume. If a volume grows into that space, the replica is evicted.
+- An excess takes no space from a volume. If a volume grows into that space, the replica is evicted.
 - Snapshots and caches give way only to an excess that fits.
 """
 
@@ -20,14 +20,14 @@ from typing import Final, NamedTuple
 from colla.core.contract.events import CoreEvent, ScratchEvicted
 from colla.model.ids import ReplicaId, ServiceId
 from colla.node.replicas.manager import ReplicaManager
-from colla.node.volumes.replica.budget import NO_SPACE, NodeBudget, NodeSpace
+from colla.node.volumes.replica.space_limiter import NO_SPACE, NodeSpace, SpaceLimiter
 from colla.ticks import sleep_until_tick
 
 POLL_INTERVAL_S: Final = 3.0
 
 
 class ReplicaScratch(NamedTuple):
-    """How far the temporary files of one replica exceed its fixed allowance."""
+    """How far the temporary files of one replica exceed its base limit."""
 
     replica: ReplicaId
     service: ServiceId
@@ -43,16 +43,16 @@ def plan_scratch_evictions(replicas: Sequence[ReplicaScratch], space: NodeSpace)
     shares = {
         volume.creator: volume.share_bytes for volume in volumes.values() if volume.share_bytes < math.inf
     }
-    budgets = []
+    limits = []
     for member, share_bytes in shares.items():
         charged = [scratch for scratch in replicas if volumes[scratch.replica].creator == member]
         stored_bytes = sum(
             volume.charged_bytes for volume in space.volumes.values() if volume.creator == member
         )
-        budgets.append((charged, share_bytes - stored_bytes, "one member's share"))
-    budgets.append((list(replicas), space.contributed_bytes - space.charged_bytes, "its contribution"))
+        limits.append((charged, share_bytes - stored_bytes, "one member's share"))
+    limits.append((list(replicas), space.contributed_bytes - space.charged_bytes, "its contribution"))
     evictions: dict[ReplicaId, str] = {}
-    for charged, unused_bytes, budget_name in budgets:
+    for charged, unused_bytes, limit_name in limits:
         left_bytes = int(max(0, unused_bytes))
         remaining = [scratch for scratch in charged if scratch.replica not in evictions]
         total_bytes = sum(scratch.excess_bytes for scratch in remaining)
@@ -61,7 +61,7 @@ def plan_scratch_evictions(replicas: Sequence[ReplicaScratch], space: NodeSpace)
                 break
             evictions[scratch.replica] = (
                 f"The node stopped it, because temporary files needed more than the {left_bytes >> 20} MiB "
-                f"that {budget_name} has left. Its own were furthest above their fixed allowance, by "
+                f"that {limit_name} has left. Its own were furthest above their base limit, by "
                 f"{scratch.excess_bytes >> 20} MiB."
             )
             total_bytes -= scratch.excess_bytes
@@ -69,16 +69,18 @@ def plan_scratch_evictions(replicas: Sequence[ReplicaScratch], space: NodeSpace)
 
 
 async def enforce_scratch_totals(
-    manager: ReplicaManager, budget: NodeBudget, post: Callable[[CoreEvent], None]
+    manager: ReplicaManager, space_limiter: SpaceLimiter, post: Callable[[CoreEvent], None]
 ) -> None:
     """Evict replicas whenever their temporary files do not fit. Runs until canceled."""
     while True:
         await sleep_until_tick(POLL_INTERVAL_S)
         excesses = await manager.read_excess_scratch_bytes()
         if not excesses:
-            budget.scratch_bytes = 0
+            space_limiter.scratch_bytes = 0
             continue
-        space = await budget.measure_usage(at_once=False)  # A new volume has no member until it is measured.
+        space = await space_limiter.measure_usage(
+            at_once=False
+        )  # A new volume has no member until it is measured.
         replicas = [
             ReplicaScratch(replica, tracked.service, excesses[replica])
             for replica, tracked in manager.list_running().items()
@@ -86,7 +88,7 @@ async def enforce_scratch_totals(
         ]
         evictions = plan_scratch_evictions(replicas, space)
         remaining = [scratch for scratch in replicas if scratch.replica not in evictions]
-        budget.scratch_bytes = sum(scratch.excess_bytes for scratch in remaining)
+        space_limiter.scratch_bytes = sum(scratch.excess_bytes for scratch in remaining)
         for scratch in replicas:
             if message := evictions.get(scratch.replica):
                 manager.evict(scratch.replica, message, "scratch_full")

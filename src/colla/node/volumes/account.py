@@ -1,4 +1,4 @@
-"""Measures what one volume takes of the node's budget, and deletes its parts that give way (`budget.py`).
+"""Measures for `SpaceLimiter` what one volume takes, and deletes its parts that give way.
 
 A mounted volume is all in its store, including the excluded files. The fallback's plain files count with the
 size of the newest version. They are listed only where that says too little: if the volume has excluded paths,
@@ -18,7 +18,7 @@ from pathlib import Path
 from colla.environments.runtime import ABANDONED_PREFIX, measure_disk_usage
 from colla.model.ids import MemberId
 from colla.model.volume import add_reserve
-from colla.node.volumes.replica.budget import NO_SPACE, PlainCopy, VolumeSpace
+from colla.node.volumes.replica.space_limiter import NO_SPACE, PlainCopy, VolumeSpace
 from colla.node.volumes.replica.volume_replica import (
     LIVE_DIRECTORY,
     StorageRole,
@@ -85,7 +85,7 @@ class VolumeAccount:
 
     @property
     def _backup_copy(self) -> PlainCopy | None:
-        return self._volume_replica.budget.backup_copies.get(self._volume_replica.service)
+        return self._volume_replica.space_limiter.backup_copies.get(self._volume_replica.service)
 
     @property
     def running_bytes(self) -> int:
@@ -131,7 +131,7 @@ class VolumeAccount:
             cache_bytes = self._live_bytes
         else:
             plain_bytes += self._live_bytes
-        transient_bytes = volume_replica.budget.restoring_bytes[volume_replica.service]
+        transient_bytes = volume_replica.space_limiter.restoring_bytes[volume_replica.service]
         charged_spools = [spool for spool in volume_replica.spools if not spool.is_anonymous]
         transient_bytes += sum(spool.size_bytes for spool in charged_spools)
         cache_bytes += sum(spool.size_bytes for spool in volume_replica.spools if spool.is_anonymous)

@@ -75,7 +75,7 @@ class DiskWarnings:
         self._is_local = replica.node == core.identity.node
         self._contents = contents
         self._is_waiting = status.blocker is not None and status.blocker.code == "volume_damaged"
-        self._lacks_room = replica.lacks_room
+        self._lacks_space = replica.lacks_space
         self._offline = [
             core.node_name(other.node)
             for other in status.replicas
@@ -93,8 +93,8 @@ class DiskWarnings:
             f"The disk of {self._node} has damaged its copy of {self._name}. Changes that only this copy had "
             "are missing from the app, and are kept as a snapshot if they can be read."
         )
-        if self._lacks_room:
-            text += " The damaged copy leaves no room for a new one."
+        if self._lacks_space:
+            text += " The damaged copy leaves no space for a new one."
             return [self._warn(kinds.COPY_DAMAGED, text, "", Fix("show_disk_usage", node=self._node))]
         hint = "It is copied again from another computer. If this warning stays, replace that disk."
         return [self._warn(kinds.COPY_DAMAGED, text, hint)]
@@ -140,7 +140,7 @@ class DiskWarnings:
             f"({format_size(size_bytes)}). It may have files that exist nowhere else. It and their content "
             "count against the contributed space"
         )
-        text += ", which leaves no room for new data." if self._lacks_room else "."
+        text += ", which leaves no space for new data." if self._lacks_space else "."
         if not (self._is_local and kept):
             hint = f"On {self._node}, `colla status` shows how to save its files and delete it."
             return [self._warn(kinds.DAMAGED_DATABASE_KEPT, text, hint)]

@@ -43,9 +43,9 @@ from colla.node.volumes.account import SALVAGED_DIRECTORY, VolumeAccount
 from colla.node.volumes.ingest.connector import SidecarConnector
 from colla.node.volumes.ingest.trial import VolumeTrial
 from colla.node.volumes.mount.preparation import prepare_mount
-from colla.node.volumes.replica.budget import NodeBudget
 from colla.node.volumes.replica.fencing import make_fenced_error, run_fenceable
 from colla.node.volumes.replica.rebuild import LossDecision
+from colla.node.volumes.replica.space_limiter import SpaceLimiter
 from colla.node.volumes.replica.trash import DirectoryTrash
 from colla.node.volumes.replica.volume_replica import (
     HALTED,
@@ -87,7 +87,7 @@ class LocalVolume:
         service: ServiceId,
         directory: Path,
         context: VolumeContext,
-        budget: NodeBudget,
+        space_limiter: SpaceLimiter,
         background: BackgroundTasks,
         trash: DirectoryTrash,
     ) -> None:
@@ -96,7 +96,7 @@ class LocalVolume:
             service,
             directory,
             context,
-            budget,
+            space_limiter,
             before_advance=lambda successor: self.history.before_advance(successor),
             after_checkpoint=lambda: self.history.after_checkpoint(),
             needs_checkpoint=lambda: self.history.needs_checkpoint(),
@@ -194,7 +194,7 @@ class LocalVolume:
         await volume_replica.refresh_and_sync()
         if volume_replica.exists and not self.account.is_measured:
             # Until then, history counts as current, which could make this node look full.
-            await volume_replica.budget.measure_usage(at_once=False)
+            await volume_replica.space_limiter.measure_usage(at_once=False)
 
     async def _take_snapshot_before(self, effect: AwaitedVolumeEffect) -> None:
         history = self.history

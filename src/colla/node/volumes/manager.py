@@ -26,13 +26,13 @@ from colla.model.volume import VolumeBlocker, VolumePosition
 from colla.node.links import LinkStream
 from colla.node.volumes.fallback.session import FallbackSession
 from colla.node.volumes.fallback.size_limit import write_capture_memory, write_size_limit
-from colla.node.volumes.ingest.change_ingest import NO_ROOM, ChangeIngest
+from colla.node.volumes.ingest.change_ingest import NODES_FULL_TEXT, ChangeIngest
 from colla.node.volumes.ingest.connector import SessionFactory, SidecarConnector
 from colla.node.volumes.ingest.trial import VolumeTrial, make_lost_trial_error
 from colla.node.volumes.local_volume import LocalVolume
 from colla.node.volumes.mount.session import MountSession
-from colla.node.volumes.replica.budget import NodeBudget
 from colla.node.volumes.replica.read_view import ReadView
+from colla.node.volumes.replica.space_limiter import SpaceLimiter
 from colla.node.volumes.replica.store_recovery import list_store_directories
 from colla.node.volumes.replica.trash import DirectoryTrash
 from colla.node.volumes.replica.volume_replica import (
@@ -45,7 +45,7 @@ from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
 from colla.node.volumes.replication.stream_server import VolumeStreamServer
 from colla.node.volumes.snapshots.history import VolumeHistory
 from colla.node.volumes.snapshots.volume_histories import VolumeHistories
-from colla.node.volumes.storage.store import NoRoomError
+from colla.node.volumes.storage.store import NoSpaceError
 from colla.tasks import BackgroundTasks, TaskScope, run_all
 
 log = logging.getLogger(__name__)
@@ -81,8 +81,8 @@ class VolumeManager:
             lambda service: self._volumes[service].lock.locked(),
             lambda volume_replica: self._volumes[volume_replica.service].delete_if_unused(),
         )
-        self.budget = NodeBudget(directory, context.contributed_bytes, self.histories.release)
-        self._background.spawn_restarting(self.budget.run)
+        self.space_limiter = SpaceLimiter(directory, context.contributed_bytes, self.histories.release)
+        self._background.spawn_restarting(self.space_limiter.run)
 
     async def close(self) -> None:
         """Stop all writes and replication of the volumes on this node and close their files, at shutdown."""
@@ -110,13 +110,13 @@ class VolumeManager:
         if service not in self._volumes:
             directory = self._directory / service.hex()
             volume = LocalVolume(
-                service, directory, self._context, self.budget, self._background, self._trash
+                service, directory, self._context, self.space_limiter, self._background, self._trash
             )
             volume_replica = volume.volume_replica
             self._volumes[service] = volume
             self.histories.add(volume.history)
             self._streams.transfers[service] = volume.transfer
-            self.budget.consumers[service] = volume.account
+            self.space_limiter.consumers[service] = volume.account
             self._background.spawn_restarting(volume.account.run)
             self._background.spawn_restarting(volume_replica.watch_disk)
             self._background.spawn_restarting(volume_replica.faults.run)
@@ -211,7 +211,7 @@ class VolumeManager:
         the volume is listed for plain files.
 
         Raises:
-            NoRoomError: The replica needs plain files, which are not here yet and do not fit.
+            NoSpaceError: The replica needs plain files, which are not here yet and do not fit.
             CollaError: This node is not the primary, the trial's changes are lost, or the disk failed.
         """
         volume_replica = self.get_volume_replica(service)
@@ -222,20 +222,20 @@ class VolumeManager:
             return volume_replica.directory / LIVE_DIRECTORY
         if trial is not None and trial.mount_state is not None:
             raise make_lost_trial_error()
-        await self._make_room_for_plain_files(volume_replica)
+        await self._free_space_for_plain_files(volume_replica)
         await write_size_limit(volume_replica)
         await write_capture_memory(volume_replica, on_progress)
         return volume_replica.directory / LIVE_DIRECTORY
 
-    async def _make_room_for_plain_files(self, volume_replica: VolumeReplica) -> None:
-        if self.budget.usage.free_bytes >= 0 and self.budget.can_run(volume_replica.service):
+    async def _free_space_for_plain_files(self, volume_replica: VolumeReplica) -> None:
+        if self.space_limiter.usage.free_bytes >= 0 and self.space_limiter.can_run(volume_replica.service):
             return
-        space = await self.budget.measure_usage()
-        if not self.budget.can_run(volume_replica.service):
+        space = await self.space_limiter.measure_usage()
+        if not self.space_limiter.can_run(volume_replica.service):
             await self._volumes[volume_replica.service].account.survey()
-        if not self.budget.can_run(volume_replica.service):
-            raise NoRoomError(is_disk_short=space.is_disk_short)
-        await self.budget.restore_headroom()
+        if not self.space_limiter.can_run(volume_replica.service):
+            raise NoSpaceError(is_disk_short=space.is_disk_short)
+        await self.space_limiter.restore_headroom()
 
     def attach(
         self,
@@ -391,8 +391,8 @@ class VolumeManager:
         """
         ingest = self.get_running_ingest(service)
         status = ingest.capture_status if ingest else None
-        if ingest and status and ingest.lacks_room:
-            error = f"Only GET, HEAD and DELETE requests reach the service, because {NO_ROOM}."
+        if ingest and status and ingest.lacks_space:
+            error = f"Only GET, HEAD and DELETE requests reach the service, because {NODES_FULL_TEXT}."
             return CaptureStatus(status.mode, status.reason, error, "unsaved_writes")
         return status
 

@@ -44,7 +44,7 @@ LOCK_S_MAX = 3600
 LOCKS_MAX = 10_000
 NO_SPACE = "There is not enough space, so delete something or ask the app's owner for more."
 TRASH_FULL = (
-    "The trash has no room for this, so it was not deleted. To delete it for good, use the app's page, "
+    "The trash has no space for this, so it was not deleted. To delete it for good, use the app's page, "
     "or add ?permanent to the request."
 )
 
@@ -233,7 +233,7 @@ def publish(source, target, user, *, keeps_time=False):
         keeps_time: Whether the client has chosen the time of `source`. Otherwise, a version that follows
             another within a second gets the next one, because HTTP's dates and many clients count no finer.
     Raises:
-        DAVError: 409 if the trash has no room for a folder that would be replaced.
+        DAVError: 409 if the trash has no space for a folder that would be replaced.
     """
     now_ns = time.time_ns()
     if target.exists():
@@ -377,7 +377,7 @@ def delete(paths, requester, *, is_permanent, may_be_save=False):
     """Delete files and folders, and return their items in the trash. `may_be_save` is as for `Trash.add`.
 
     Raises:
-        DAVError: As `require_removable`, or 409 if the trash has no room. Nothing is deleted then.
+        DAVError: As `require_removable`, or 409 if the trash has no space. Nothing is deleted then.
     """
     with CHANGES:
         paths = select_for_deletion(paths, requester)

@@ -249,10 +249,10 @@ class Trash:
         return version not in self._find_excess([*self.list_items(), version], now_ns, version.cost_bytes)
 
     def add(self, paths, user, now_ns, *, may_be_save=False):
-        """Move files and folders into the trash, remove other items to make room, and return the new items.
+        """Move files and folders into the trash, remove other items to free space, and return the new items.
 
         Args:
-            may_be_save: Whether `mark_replaced` may follow. The next `prune` then makes the room.
+            may_be_save: Whether `mark_replaced` may follow. The next `prune` then frees the space.
         Raises:
             TrashFullError: The trash could not keep them all, so none has moved. If the volume refuses a
                 write instead, the earlier paths have moved.

@@ -107,7 +107,7 @@ def count_free_bytes(up2k):
 
 
 def reserve_name(up2k, folder, job, now, reserve=Up2k._untaken):
-    """Name an upload, after freeing trash to make room.
+    """Name an upload, after deleting trash to free space.
 
     Raises:
         Pebkac: It does not fit (507), or its name is too long (400).

@@ -209,7 +209,7 @@ def test_failed_fetch_is_reported_and_can_be_retried() -> None:
     assert len(drain_fetches(outbox)) == 1
 
 
-def test_pending_copies_count_against_disk_quota() -> None:
+def test_pending_copies_count_against_disk_limit() -> None:
     outbox = Outbox(1)
     keeping = CopyReceiver(CONFIG, outbox, LocalObjects([], volume_bytes=lambda: 0), lambda: 25)
     for number in range(3):
@@ -226,7 +226,7 @@ def test_pending_copies_count_against_disk_quota() -> None:
     assert [answer.nonce for answer in refused] == [2]
 
 
-def test_own_objects_count_against_quota_only_once_group_relies_on_them() -> None:
+def test_own_objects_count_against_limit_only_once_group_relies_on_them() -> None:
     outbox = Outbox(1)
     holdings = LocalObjects([], volume_bytes=lambda: 0)
     keeping = CopyReceiver(CONFIG, outbox, holdings, lambda: 25)
@@ -402,7 +402,7 @@ def test_small_group_has_no_surplus_copies() -> None:
     assert world.on_forgotten() == []
 
 
-def test_reduced_quota_deletes_copies_once_others_hold_them() -> None:
+def test_reduced_limit_deletes_copies_once_others_hold_them() -> None:
     for me, goes in ((C, True), (B, False), (A, False)):
         world = RepairHarness(me=me)
         world.excess_bytes = 1
@@ -428,7 +428,7 @@ def test_only_excess_is_deleted_and_never_objects_in_use() -> None:
     assert world.on_forgotten() == []
 
 
-def test_concurrent_quota_reductions_lose_no_object() -> None:
+def test_concurrent_limit_reductions_lose_no_object() -> None:
     gone = []
     for me in (A, B, C):
         world = RepairHarness(me=me)

@@ -142,7 +142,7 @@ def test_copies_go_to_other_nodes_when_local_node_stores_none() -> None:
     assert answers(world.effects()) == [ObjectPlaced(2, 2, (), (asks[0].to, asks[1].to))]
 
 
-def test_local_copy_counts_only_within_disk_quota() -> None:
+def test_local_copy_counts_only_within_disk_limit() -> None:
     for disk_bytes, kept in ((10, True), (9, False)):
         world = ObjectRequestHarness([NodeId(ME.public), node(1)])
         world.contribution = Contribution(agents=(AgentKind.REPOSITORY,), disk_bytes=disk_bytes)

@@ -31,7 +31,7 @@ from colla.node.alerts.delivery import DeliveryJob, DeliveryResult, run_delivery
 from colla.node.alerts.service import AlertService
 from colla.node.alerts.worker import DeliveryGuard
 from colla.node.monitoring.space import SpaceMonitor
-from colla.node.volumes.replica.budget import NodeSpace
+from colla.node.volumes.replica.space_limiter import NodeSpace
 from sim.group import SimGroup
 
 GIB = 2**30
@@ -260,12 +260,14 @@ async def test_slow_servers_of_one_member_do_not_delay_another_member(monkeypatc
             task.cancel()
 
 
-async def test_nearly_full_disk_is_one_problem_until_it_has_clearly_more_room(
+async def test_nearly_full_disk_is_one_problem_until_it_has_clearly_more_space(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     group = SimGroup(contribution=Contribution(disk_bytes=50 * GIB))
-    budget = SimpleNamespace(usage=NodeSpace(50 * GIB, 50 * GIB, {}), disk_limit_bytes=math.inf)
-    space = SpaceMonitor(tmp_path, lambda: group[0].core, SimpleNamespace(budget=budget), None, MagicMock())
+    space_limiter = SimpleNamespace(usage=NodeSpace(50 * GIB, 50 * GIB, {}), disk_limit_bytes=math.inf)
+    space = SpaceMonitor(
+        tmp_path, lambda: group[0].core, SimpleNamespace(space_limiter=space_limiter), None, MagicMock()
+    )
     service = AlertService(SimpleNamespace(core=group[0].core, space=space))
     monkeypatch.setattr(service, "_inspect_upgrade", list)
     monkeypatch.setattr(service, "_inspect_certificates", list)

@@ -121,7 +121,7 @@ async def test_without_the_hosts_consent_the_owner_can_only_read_and_unlock(
     assert await group.read(pack) == b"pack" and group.list_contents() == {b"key", b"pack"}
 
 
-async def test_a_full_quota_forces_out_no_deleted_file(group: HostingGroup) -> None:
+async def test_a_full_share_forces_out_no_deleted_file(group: HostingGroup) -> None:
     await group.write("snapshots", b"snapshot")
     pack = await group.write("data", PHOTO * 5)
     before_ns = time.time_ns()
@@ -186,7 +186,7 @@ async def test_each_limit_holds(group: HostingGroup, limit: str, monkeypatch: py
 
 
 @pytest.mark.parametrize("changes", [{"disk_bytes": MB}, {"share_percent": 10}])
-async def test_a_full_repository_has_bounded_room_for_indexes_and_then_locks(
+async def test_a_full_repository_has_bounded_space_for_indexes_and_then_locks(
     group: HostingGroup, changes
 ) -> None:
     group.contribute(**changes)

@@ -146,7 +146,7 @@ async def test_all_metadata_is_restored_and_a_mount_replaces_the_plain_copy(
         FileEntry(b"sparse", FILE, size=300_000),
         FileEntry(b"symlink", SYMLINK, 0o777, mtime_ns=7, target=b"/etc"),
     )
-    copies = group.primary.data.budget.backup_copies
+    copies = group.primary.data.space_limiter.backup_copies
     for methods in (), (method,):
         monkeypatch.setattr(version_mount, "METHODS", methods)
         files = await group.restore(await group.back_up(group.primary))

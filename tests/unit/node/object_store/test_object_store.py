@@ -33,8 +33,8 @@ from colla.node.objects import (
     ChunkMissingError,
     CorruptChunkError,
     ObjectIncompleteError,
+    ObjectLimitError,
     ObjectStore,
-    QuotaExceededError,
     TransferProgress,
 )
 from colla.node.objects import chunk_store as chunk_store_module
@@ -329,7 +329,7 @@ async def test_quarantine_is_bounded(stores: Any, monkeypatch: pytest.MonkeyPatc
     assert len([path for path in stores.files() if path.startswith("quarantine/")]) == 2
 
 
-# Deduplication, quota and full disks
+# Deduplication, the limit and full disks
 
 
 async def test_delete_keeps_shared_chunks(stores: Any, tmp_path: Path, noise: Any, write: Any) -> None:
@@ -353,20 +353,20 @@ async def test_delete_keeps_shared_chunks(stores: Any, tmp_path: Path, noise: An
     assert store.list_objects() == []
 
 
-async def test_put_over_quota_is_rejected_and_cleaned_up(stores: Any, tmp_path: Path, noise: Any) -> None:
-    store = await stores.open(quota_bytes=3_000_000)
+async def test_put_over_limit_is_rejected_and_cleaned_up(stores: Any, tmp_path: Path, noise: Any) -> None:
+    store = await stores.open(limit_bytes=3_000_000)
     first = await put_bytes(store, noise(2_000_000, 1))
     before = stores.files()
-    with pytest.raises(QuotaExceededError):
+    with pytest.raises(ObjectLimitError):
         await put_bytes(store, noise(2_000_000, 2))
     assert stores.files() == before
     assert store.has(first.object)
-    store.quota_bytes = 5_000_000
+    store.limit_bytes = 5_000_000
     second = await put_bytes(store, noise(2_000_000, 2))
-    store.quota_bytes = 1_000
+    store.limit_bytes = 1_000
     assert store.has(second.object)
     assert await put_bytes(store, noise(2_000_000, 2)) == second
-    with pytest.raises(QuotaExceededError):
+    with pytest.raises(ObjectLimitError):
         await put_bytes(store, b"one more")
 
 
@@ -770,7 +770,7 @@ async def test_failed_put_leaves_nothing(stores: Any, large: Path) -> None:
     with pytest.raises(CollaError):
         await store.put(large_missing)
     assert list(journal_directory.iterdir()) == []
-    store.quota_bytes = 3_000_000
+    store.limit_bytes = 3_000_000
     with pytest.raises(CollaError) as caught:
         await store.put(large)
     assert caught.value.code == "quota_exceeded"

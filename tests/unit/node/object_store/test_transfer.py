@@ -24,8 +24,8 @@ from colla.node.links import LinkError
 from colla.node.links.framing import FrameReader, encode_frame
 from colla.node.objects import (
     FetchFailedError,
+    ObjectLimitError,
     ObjectStore,
-    QuotaExceededError,
     TransferProgress,
     fetch_object,
     serve_objects,
@@ -346,11 +346,11 @@ async def test_stalled_holder_is_dropped(
         await fetch_object(stored.object, [A], net.open_stream, here)
 
 
-async def test_object_over_quota_is_rejected_before_download(stores: Any, net: Any, large: Path) -> None:
+async def test_object_over_limit_is_rejected_before_download(stores: Any, net: Any, large: Path) -> None:
     net.stores[A] = await stores.open("a")
     stored = await net.stores[A].put(large)
-    small = await stores.open("small", quota_bytes=5_000_000)
-    with pytest.raises(QuotaExceededError):
+    small = await stores.open("small", limit_bytes=5_000_000)
+    with pytest.raises(ObjectLimitError):
         await fetch_object(stored.object, [A], net.open_stream, small)
     assert small.total_bytes() < 10_000
     assert not small.has(stored.object)

@@ -226,7 +226,7 @@ async def test_staged_chunks_give_way_to_writes(group: Group) -> None:
     b.contributed_bytes = 4_500_000
     await program.commit(*file(b"other", randbytes(1_000_000)))
     assert b.volume_replica.disk_bytes < 2_000_000
-    # Without room, a standby ignores a pre-copy but remains a standby.
+    # Without space, a standby ignores a pre-copy but remains a standby.
     await precopy(a, FILM[::-1])
     await program.commit(*file(b"note", b"still here"))
     assert await b.tree() == program.tree

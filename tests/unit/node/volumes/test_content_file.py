@@ -11,13 +11,13 @@ import pytest
 from support.volumes.fake_server import file_rows
 
 from colla.model.volume import NO_POSITION
-from colla.node.volumes.storage.store import CorruptStoreError, NoRoomError, VolumeStore
+from colla.node.volumes.storage.store import CorruptStoreError, NoSpaceError, VolumeStore
 from colla.platforms.files import get_allocated_bytes
 from colla.volume_format.changes import InodeChange, NameChange
 from colla.volume_format.reader import StoreReader, connect_read_only
 from colla.volume_format.rows import CONTENT_FILE, ROOT
 
-ROOM_BYTES = 1 << 40
+LIMIT_BYTES = 1 << 40
 FILE_BYTES = 1 << 20
 
 
@@ -27,15 +27,15 @@ def store(tmp_path: Path) -> Iterator[VolumeStore]:
         yield opened
 
 
-def write(store: VolumeStore, inode: int, room_bytes: int = ROOM_BYTES) -> bytes:
+def write(store: VolumeStore, inode: int, limit_bytes: int = LIMIT_BYTES) -> bytes:
     data = os.urandom(FILE_BYTES)
-    store.write(file_rows(inode, b"%d" % inode, data), room_bytes)
+    store.write(file_rows(inode, b"%d" % inode, data), limit_bytes)
     store.commit(NO_POSITION)
     return data
 
 
 def delete(store: VolumeStore, inode: int) -> None:
-    store.write([InodeChange(inode, None), NameChange(ROOT, b"%d" % inode, 0)], ROOM_BYTES)
+    store.write([InodeChange(inode, None), NameChange(ROOT, b"%d" % inode, 0)], LIMIT_BYTES)
     head = store.commit(NO_POSITION)
     while store.collect_garbage([head.number]):
         pass
@@ -70,7 +70,7 @@ def test_place_is_not_reused_while_a_reader_sees_its_row(store: VolumeStore) -> 
 
 
 def test_refused_write_leaves_nothing_on_the_disk(store: VolumeStore) -> None:
-    with pytest.raises(NoRoomError):
+    with pytest.raises(NoSpaceError):
         write(store, 2, store.used_bytes)
     assert not get_status(store).st_size
 

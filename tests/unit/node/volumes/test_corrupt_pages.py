@@ -57,7 +57,7 @@ from colla.volume_format.changes import LostPageChange
 from colla.volume_format.pages import PAGE_BYTES, hash_page
 
 Group = tuple[VolumeHost, VolumeHost, VolumeHost, FakeSidecar]
-CAPACITY_BYTES = 1 << 30
+LIMIT_BYTES = 1 << 30
 PHOTO_PAGES = 37
 OLD = b"old"
 NEW = [b"new-%d" % number for number in range(6)]
@@ -215,7 +215,7 @@ async def test_laptop_that_wakes_gets_all_but_the_lost_pages(group: Group, pages
     assert not laptop.notices
 
     replacement = file(NEW[2], b"any other")
-    await commit_directly(desktop, lambda store: write_paths(store, replacement, CAPACITY_BYTES))
+    await commit_directly(desktop, lambda store: write_paths(store, replacement, LIMIT_BYTES))
     await desktop.wait_replicated_to(laptop)
     assert await laptop.tree() == apply_changes(program.tree, replacement)
     await wait_unreadable(desktop, UnreadableFiles())
@@ -497,7 +497,7 @@ async def test_hostile_page_beyond_the_end_of_a_file_blocks_no_standby(group: Gr
 
     def write(store: VolumeStore) -> None:
         inode = PathReader(store, store.metadata.head).find(OLD).inode
-        store.write([lost := LostPageChange(inode, PHOTO_PAGES - 1, hash_page(too_long))], CAPACITY_BYTES)
+        store.write([lost := LostPageChange(inode, PHOTO_PAGES - 1, hash_page(too_long))], LIMIT_BYTES)
         assert store.repair_page(lost, too_long)
 
     await commit_directly(a, write)

@@ -48,7 +48,7 @@ DELTAS = {
     "name in a file": [*VALID, InodeChange(11, FILE), NameChange(10, b"inner", 11)],
     "uncounted block": [*VALID, PageSpan(10, 0, 100)],
     "local name": [NameChange(ROOT, b"hidden", 10, NameState.EXCLUDED)],
-    "quota": [*VALID, InodeChange(10, FILE._replace(blocks=7)), PageSpan(10, 0, 7 * BLOCK_BYTES)],
+    "limit": [*VALID, InodeChange(10, FILE._replace(blocks=7)), PageSpan(10, 0, 7 * BLOCK_BYTES)],
 }
 
 
@@ -80,7 +80,7 @@ async def test_standby_refuses_a_bad_delta_with_the_right_digest(tmp_path: Path,
             with pytest.raises(LinkError):
                 await channel.receive(wire.TransactionAck)
         assert b.volume_replica.store.metadata.head.position == NO_POSITION
-        assert b.volume_replica.room.has_refused == (case == "quota")
+        assert b.volume_replica.space.has_refused == (case == "limit")
         assert not b.volume_replica.violation and not b.events_of(VolumeReplicaFailed)
         await a.feed(b)
         await a.wait_replicated_to(b)

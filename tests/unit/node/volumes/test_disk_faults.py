@@ -102,9 +102,9 @@ async def test_kept_database_is_reported_until_it_is_deleted(wiki: Wiki) -> None
     await eventually(lambda: get_faults(wiki.eve).kept)
     (local,) = await list_warnings(wiki.eve, describe(wiki.eve))
     assert [command for command in find_commands(local.hint) if f"--from {kept}" in str(command)]
-    assert f"`rm {shlex.quote(str(kept))}`" in local.hint and "no room" not in local.text
+    assert f"`rm {shlex.quote(str(kept))}`" in local.hint and "no space" not in local.text
     (remote,) = await list_warnings(wiki.anna, describe(wiki.eve, VolumeBlocker("over_quota")))
-    assert kept.name not in str(remote) and "no room" in remote.text
+    assert kept.name not in str(remote) and "no space" in remote.text
 
     kept.unlink()
     get_faults(wiki.eve).survey_soon()
@@ -112,9 +112,9 @@ async def test_kept_database_is_reported_until_it_is_deleted(wiki: Wiki) -> None
     assert not await list_warnings(wiki.eve, describe(wiki.eve))
 
 
-async def test_damaged_copy_is_reported_and_so_is_a_lack_of_room_for_a_new_one(wiki: Wiki) -> None:
+async def test_damaged_copy_is_reported_and_so_is_a_lack_of_space_for_a_new_one(wiki: Wiki) -> None:
     get_faults(wiki.eve).note_repaired("a page")
     (warning,) = await list_warnings(wiki.anna, describe(wiki.eve, damaged_position=NO_POSITION))
-    assert warning.code == "copy_damaged" and "no room" not in warning.text
+    assert warning.code == "copy_damaged" and "no space" not in warning.text
     full = describe(wiki.eve, damaged_position=NO_POSITION, space="full")
-    assert "no room for a new one" in (await list_warnings(wiki.anna, full))[0].text
+    assert "no space for a new one" in (await list_warnings(wiki.anna, full))[0].text

@@ -1,4 +1,4 @@
-"""What a program and its clients see while the nodes of its volume have no room, with the real sidecar."""
+"""What a program and its clients see while the nodes of its volume have no space, with the real sidecar."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from support.waiting import eventually
 from colla.capture import protocol
 from colla.core.contract.events import VolumeReplicaFailed
 from colla.model.errors import CollaError
-from colla.node.volumes.replica.budget import Room
+from colla.node.volumes.replica.space_limiter import AvailableSpace
 from colla.node.volumes.replication import sessions as replication
 
 pytestmark = pytest.mark.extended
@@ -43,7 +43,9 @@ async def service(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Service]:
     monkeypatch.setattr(replication, "RETRY_MAX_S", 0.05)
-    monkeypatch.setattr("colla.node.volumes.replica.budget.NodeSpace.deletion_reserve_bytes", RESERVE_BYTES)
+    monkeypatch.setattr(
+        "colla.node.volumes.replica.space_limiter.NodeSpace.deletion_reserve_bytes", RESERVE_BYTES
+    )
     async with three_hosts(tmp_path) as hosts:
         primary, *standbys = hosts
         await primary.become_primary(*standbys)
@@ -58,7 +60,7 @@ async def service(
 
 async def contribute(server: FileServer, hosts: list[VolumeHost], size_bytes: int) -> None:
     """Change what `hosts` contribute, and return when the program's file system knows."""
-    await server.host.volume_replica.room.measure_room()
+    await server.host.volume_replica.space.measure_space()
     for host in hosts:
         host.contributed_bytes = size_bytes
     await server.ingest.prepare_write(1 << 50)
@@ -121,13 +123,13 @@ async def test_everything_before_the_refusal_is_committed(service: Service, who:
 
 @WHO_IS_FULL
 @MOUNTED
-async def test_the_first_request_after_contributing_more_has_the_room(service: Service, who: slice) -> None:
+async def test_the_first_request_after_contributing_more_has_the_space(service: Service, who: slice) -> None:
     server, hosts = service
     await contribute(server, hosts[who], 24 * MIB)
     assert await asyncio.to_thread(overwrite, server.data / "old", 40 * MIB) == errno.ENOSPC
     await server.request("POST")
     await server.host.wait_replicated_to(*hosts)
-    await contribute(server, hosts[who], 32 * MIB)  # This leaves some room, but not enough.
+    await contribute(server, hosts[who], 32 * MIB)  # This leaves some space, but not enough.
     for host in hosts[who]:
         host.contributed_bytes = 1 << 30
     await server.ingest.prepare_write(0)
@@ -136,7 +138,7 @@ async def test_the_first_request_after_contributing_more_has_the_room(service: S
 
 @WHO_IS_FULL
 @MOUNTED
-async def test_rewriting_needs_room_for_only_one_more_state(service: Service, who: slice) -> None:
+async def test_rewriting_needs_space_for_only_one_more_state(service: Service, who: slice) -> None:
     server, hosts = service
     await contribute(server, hosts[who], 22 * MIB)
     for _ in range(7):
@@ -166,16 +168,16 @@ async def test_sqlite_can_delete_rows(service: Service, journal: str) -> None:
 @MOUNTED
 async def test_a_standby_that_claims_to_be_full_stops_no_write(service: Service) -> None:
     server, hosts = service
-    hosts[2].volume_replica.budget.get_room = lambda service: Room(0, 0, 0)
+    hosts[2].volume_replica.space_limiter.get_available_space = lambda service: AvailableSpace(0, 0, 0)
     await contribute(server, [], 0)
     assert (await server.request("PUT", server.write("new", MIB), MIB)).startswith("200")
 
 
-async def test_a_full_standby_gets_no_data_until_it_has_room(service: Service) -> None:
+async def test_a_full_standby_gets_no_data_until_it_has_space(service: Service) -> None:
     server, (primary, _, full) = service
     full.contributed_bytes = 8 * MIB
     assert (await server.request("POST", server.write("film", 6 * MIB))).startswith("200")
-    await eventually(lambda: primary.volume_replica.room.quorum_room.refused_bytes)
+    await eventually(lambda: primary.volume_replica.space.quorum.refused_bytes)
     sizes: list[int] = []
 
     async def observe(target: VolumeHost, data: bytes) -> None:
@@ -197,7 +199,7 @@ async def test_an_overshoot_is_not_acknowledged(service: Service, who: slice, re
     server, hosts = service
     await contribute(server, hosts[who], 8 * MIB)
     response = await server.request("POST", server.write("film", 6 * MIB))
-    assert response.startswith("507") and "no room" in response
+    assert response.startswith("507") and "no space" in response
     assert server.host.data.capture_status(SERVICE).code == "unsaved_writes"
     assert (await server.request("GET")).startswith("200")
     assert (await server.request("POST")).startswith("507")
@@ -229,7 +231,9 @@ async def test_an_exit_does_not_acknowledge_a_refused_transaction(tmp_path: Path
 
 
 @pytest.mark.parametrize("slow_count", [1, 2])
-async def test_rewriting_faster_than_standbys_follow_uses_up_no_room(tmp_path: Path, slow_count: int) -> None:
+async def test_rewriting_faster_than_standbys_follow_uses_up_no_space(
+    tmp_path: Path, slow_count: int
+) -> None:
     async with three_hosts(tmp_path) as hosts:
         primary, *standbys = hosts
         for host in hosts:
@@ -237,7 +241,7 @@ async def test_rewriting_faster_than_standbys_follow_uses_up_no_room(tmp_path: P
         await primary.become_primary(*standbys)
         program = await primary.launch()
         volume_replica = primary.volume_replica
-        await eventually(lambda: len(volume_replica.room.quorum_room.reports) == len(standbys))
+        await eventually(lambda: len(volume_replica.space.quorum.reports) == len(standbys))
         has_recovered = asyncio.Event()
         for host in standbys[:slow_count]:
             host.on_write = lambda target, data: has_recovered.wait()
@@ -247,13 +251,13 @@ async def test_rewriting_faster_than_standbys_follow_uses_up_no_room(tmp_path: P
             await program.send(*file(b"table", table), protocol.ConsistencyPoint())
             await eventually(lambda number=number: volume_replica.head.position.number == number)
             await primary.wait_replicated_to(*standbys[slow_count:])
-            assert await volume_replica.room.has_room(MIB), number
+            assert await volume_replica.space.has_space(MIB), number
         has_recovered.set()
         await primary.wait_replicated_to(*standbys)
 
 
 @MOUNTED
-async def test_a_file_cannot_outgrow_the_room_without_content(service: Service) -> None:
+async def test_a_file_cannot_outgrow_the_space_without_content(service: Service) -> None:
     server, hosts = service
     await contribute(server, hosts, 24 * MIB)
     with (server.data / "new").open("wb") as opened:
@@ -269,11 +273,13 @@ async def test_a_file_cannot_outgrow_the_room_without_content(service: Service) 
 
 
 @MOUNTED
-async def test_parallel_uploads_get_the_room_for_which_they_were_admitted(service: Service) -> None:
+async def test_parallel_uploads_get_the_space_for_which_they_were_admitted(service: Service) -> None:
     server, hosts = service
     await contribute(server, hosts[:1], 20 * MIB)
     server.host.contributed_bytes = 1 << 30
-    server.ingest.allowance.is_transaction_open = True  # As under load, no periodic update comes in between.
+    server.ingest.write_limit.is_transaction_open = (
+        True  # As under load, no periodic update comes in between.
+    )
     all_arrived = asyncio.Barrier(8)
     uploads = [server.request("PUT", all_arrived.wait, MIB // 2) for _ in range(all_arrived.parties)]
     assert {response[:3] for response in await asyncio.gather(*uploads)} == {"200"}
@@ -281,7 +287,7 @@ async def test_parallel_uploads_get_the_room_for_which_they_were_admitted(servic
 
 
 @MOUNTED
-async def test_hard_links_take_no_room_for_content(service: Service) -> None:
+async def test_hard_links_take_no_space_for_content(service: Service) -> None:
     server, hosts = service
     await contribute(server, hosts, 24 * MIB)
     for number in range(24):
@@ -291,12 +297,14 @@ async def test_hard_links_take_no_room_for_content(service: Service) -> None:
 
 @WHO_IS_FULL
 @MOUNTED
-async def test_a_primary_remembers_that_a_write_used_up_its_room(service: Service, who: slice) -> None:
+async def test_a_primary_remembers_that_a_write_used_up_its_space(service: Service, who: slice) -> None:
     server, hosts = service
-    budget = server.host.data.budget
+    space_limiter = server.host.data.space_limiter
     await contribute(server, hosts[who], 24 * MIB)
-    assert not budget.get_exhausted_bytes(SERVICE)
+    assert not space_limiter.get_exhausted_bytes(SERVICE)
     assert overwrite(server.data / "old", 40 * MIB) == errno.ENOSPC
     await server.request("POST")
-    is_remembered = budget.get_exhausted_bytes(SERVICE) > budget.get_room(SERVICE).write_bytes
+    is_remembered = (
+        space_limiter.get_exhausted_bytes(SERVICE) > space_limiter.get_available_space(SERVICE).write_bytes
+    )
     assert is_remembered == (server.host in hosts[who])

@@ -1,4 +1,4 @@
-"""A volume without writes sends nothing, and its primary still follows the room of its standbys."""
+"""A volume without writes sends nothing, and its primary still follows its standbys' available space."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ async def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     async with three_hosts(tmp_path) as (primary, standby, _):
         standby.contributed_bytes = 100 * MIB
         await primary.become_primary(standby)
-        await eventually(lambda: primary.volume_replica.room.quorum_room.reports)
+        await eventually(lambda: primary.volume_replica.space.quorum.reports)
         yield [primary, standby]
 
 
-async def test_an_idle_volume_falls_silent_although_the_room_drifts(hosts: list[VolumeHost]) -> None:
+async def test_an_idle_volume_falls_silent_although_the_space_drifts(hosts: list[VolumeHost]) -> None:
     _, standby = hosts
 
     async def is_silent() -> bool:
@@ -40,9 +40,11 @@ async def test_an_idle_volume_falls_silent_although_the_room_drifts(hosts: list[
     await eventually(is_silent)
 
 
-async def test_an_idle_primary_learns_each_change_of_a_standbys_room(hosts: list[VolumeHost]) -> None:
+async def test_an_idle_primary_learns_each_change_of_a_standbys_space(hosts: list[VolumeHost]) -> None:
     primary, standby = hosts
-    room = primary.volume_replica.room
+    space = primary.volume_replica.space
     for size_bytes in (20 * MIB, 200 * MIB, 50 * MIB):
         standby.contributed_bytes = size_bytes
-        await eventually(lambda size_bytes=size_bytes: size_bytes / 2 < room.get_quorum_room() < size_bytes)
+        await eventually(
+            lambda size_bytes=size_bytes: size_bytes / 2 < space.get_quorum_available_bytes() < size_bytes
+        )

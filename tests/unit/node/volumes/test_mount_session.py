@@ -27,7 +27,7 @@ from colla.node.volumes.ingest.trial import ReleaseMarker, VolumeTrial, read_mar
 from colla.node.volumes.mount import flow_control
 from colla.node.volumes.mount.write_batches import BatchWriter
 from colla.node.volumes.replica import scrubber
-from colla.node.volumes.replica.budget import count_storable_bytes
+from colla.node.volumes.replica.space_limiter import count_storable_bytes
 from colla.node.volumes.storage import database, scrub
 from colla.volume_format.changes import InodeChange, NameChange, PageChange
 from colla.volume_format.pages import PAGE_BYTES, hash_page
@@ -172,7 +172,7 @@ async def test_no_snapshot_gives_way_to_a_batch_that_cannot_fit(pair: Pair) -> N
     snapshot = await history.retain("manual")
     await server.commit(NameChange(ROOT, b"film", 0), InodeChange(11, None))
     a.contributed_bytes = 10 << 20
-    assert count_storable_bytes(await a.volume_replica.budget.measure_usage(), SERVICE) > 6 << 20
+    assert count_storable_bytes(await a.volume_replica.space_limiter.measure_usage(), SERVICE) > 6 << 20
     assert not await server.store(*file_rows(12, b"longer", randbytes(12 << 20)), is_point=True)
     assert snapshot in history.entries
     server.batch -= 1
@@ -190,7 +190,7 @@ async def test_local_files_of_a_former_primary_give_way_to_its_catch_up(pair: Pa
     successor = await FakeServer.launch(b)
     assert await successor.store(*file_rows(12, b"film", randbytes(6 << 20)), is_point=True)
     await b.feed(a)
-    await eventually(lambda: a.node in b.acked or a.volume_replica.room.has_refused)
+    await eventually(lambda: a.node in b.acked or a.volume_replica.space.has_refused)
     assert set(await a.tree()) == {b"photo", b"film"}
 
 

@@ -25,7 +25,7 @@ from colla.node.volumes.snapshots.rpc import decode_tree, encode_tree
 from colla.node.volumes.storage import path_reader, path_writer
 from colla.node.volumes.storage.path_reader import PathReader, PathTooLongError
 from colla.node.volumes.storage.path_writer import TreeReplacement, write_paths
-from colla.node.volumes.storage.store import EMPTY_VERSION, CorruptStoreError, NoRoomError, VolumeStore
+from colla.node.volumes.storage.store import EMPTY_VERSION, CorruptStoreError, NoSpaceError, VolumeStore
 from colla.node.volumes.transfer.tar import VolumeArchive, write_archive
 from colla.node.volumes.transfer.tree_stream import read_in_thread, validated_changes
 from colla.node.volumes.transfer.zip import stream_zip
@@ -34,7 +34,7 @@ from colla.volume_format.limits import FILE_BYTES_MAX, MalformedMessageError
 from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES
 from colla.volume_format.rows import ROOT, InodeRecord, LocalState, NameState
 
-CAPACITY_BYTES = 1 << 40
+LIMIT_BYTES = 1 << 40
 NOISE = Random(0).randbytes(4 * BLOCK_BYTES)
 SIZES = (0, 1, PAGE_BYTES, 5000, BLOCK_BYTES, 150_000)
 
@@ -46,7 +46,7 @@ def store(tmp_path):
 
 
 def commit(store, *changes) -> PathReader:
-    write_paths(store, changes, CAPACITY_BYTES)
+    write_paths(store, changes, LIMIT_BYTES)
     return PathReader(store, store.commit(NO_POSITION))
 
 
@@ -88,9 +88,9 @@ def generate_tree(random: Random, files: list[FileEntry], prefix: bytes = b""):
 
 def replace_tree(store, changes) -> PathReader:
     def run_twice(step):
-        with contextlib.suppress(NoRoomError):
+        with contextlib.suppress(NoSpaceError):
             return step(0)
-        return step(CAPACITY_BYTES)
+        return step(LIMIT_BYTES)
 
     replacement = TreeReplacement(store)
     for start in range(0, len(changes), 5):
@@ -172,7 +172,7 @@ def test_new_content_raises_the_ctime_even_if_the_clock_goes_back(store, monkeyp
 )
 def test_invalid_tree_changes_are_rejected_atomically(store, lie):
     with pytest.raises(MalformedMessageError):
-        write_paths(store, lie, CAPACITY_BYTES)
+        write_paths(store, lie, LIMIT_BYTES)
     assert store.commit(NO_POSITION) == EMPTY_VERSION
     assert not list(PathReader(store, store.open_version).walk())
 
@@ -180,7 +180,7 @@ def test_invalid_tree_changes_are_rejected_atomically(store, lie):
 def test_a_deep_tree_is_read_until_a_rename_makes_it_too_long_and_can_be_replaced(store):
     deep = [FileEntry(b"/".join([b"d"] * depth), DIRECTORY) for depth in range(1, 1025)]
     assert list(commit(store, *deep).plan()) == deep
-    store.write(plan_rename(store, b"d", b"longer"), CAPACITY_BYTES)
+    store.write(plan_rename(store, b"d", b"longer"), LIMIT_BYTES)
     with pytest.raises(PathTooLongError):
         list(commit(store).walk())
     assert not list(replace_tree(store, []).walk())
@@ -188,7 +188,7 @@ def test_a_deep_tree_is_read_until_a_rename_makes_it_too_long_and_can_be_replace
 
 async def test_export_has_everything_but_a_path_that_is_too_long(store, tmp_path):
     commit(store, FileEntry(b"data", DIRECTORY), *file(b"data/a", b"before"), *file(b"data/z", b"after"))
-    store.write(plan_long_paths(store, b"data"), CAPACITY_BYTES)
+    store.write(plan_long_paths(store, b"data"), LIMIT_BYTES)
     volume_replica = Mock(store=store, run=AsyncMock(side_effect=lambda work: work()))
     view = ReadView(volume_replica, store.commit(NO_POSITION))
     with pytest.raises(CollaError, match=r"incomplete.*data/ddd.*has everything else"):
@@ -217,7 +217,7 @@ def test_local_rows_are_skipped_and_give_way(store):
         InodeChange(inode, InodeRecord(stat.S_IFREG), LocalState(1)),
         NameChange(ROOT, b"log", inode, NameState.EXCLUDED),
     ]
-    store.apply_batch(store.begin_mount()._replace(batch=1), local, CAPACITY_BYTES)
+    store.apply_batch(store.begin_mount()._replace(batch=1), local, LIMIT_BYTES)
     reader = PathReader(store, store.commit(NO_POSITION))
     assert (list(reader.walk()), reader.find(b"log"), reader.list_directory(b"", b"", 9)) == ([], None, [])
     assert list(commit(store, FileEntry(b"log", FILE)).plan()) == [FileEntry(b"log", FILE)]

@@ -30,7 +30,7 @@ from colla.node.volumes.replica.store_recovery import DAMAGE_FLAG, StoreRecovery
 from colla.node.volumes.storage import content_file, database, write_log
 from colla.node.volumes.storage import store as store_module
 from colla.node.volumes.storage.salvage import StoreFile
-from colla.node.volumes.storage.store import NoRoomError, VolumeStore
+from colla.node.volumes.storage.store import NoSpaceError, VolumeStore
 from colla.platforms.files import write_at
 from colla.volume_format.changes import InodeChange, NameChange, PageChange, RowChange, encode_changes
 from colla.volume_format.pages import PAGE_BYTES, hash_bytes
@@ -178,10 +178,10 @@ class Life:
             changes += file_rows(inode, name, data, is_excluded=rng.random() < 0.2)
         return changes
 
-    def write(self, capacity_bytes: int = UNLIMITED) -> None:
+    def write(self, limit_bytes: int = UNLIMITED) -> None:
         fencing_token, batch = self.store.mount_state
         had_pages = self.store._database.content.space.free_pages
-        self.store.apply_batch(MountState(fencing_token, batch + 1), self.plan(), capacity_bytes)
+        self.store.apply_batch(MountState(fencing_token, batch + 1), self.plan(), limit_bytes)
         self.record.counts["reused"] += self.store._database.content.space.free_pages < had_pages
 
     def use_log(self) -> None:
@@ -216,9 +216,9 @@ class Life:
         self.store.checkpoint()
 
     def fail_write(self) -> None:
-        with contextlib.suppress(NoRoomError), self.store.transaction():
+        with contextlib.suppress(NoSpaceError), self.store.transaction():
             self.write()
-            raise NoRoomError
+            raise NoSpaceError
 
     def commit(self) -> None:
         number = len(self.record.trees)

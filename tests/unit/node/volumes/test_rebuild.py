@@ -323,7 +323,9 @@ async def lose_both_copies(volume: Volume, table: str) -> None:
     for contents in await notice_damage(volume), await restart(volume):
         assert (contents.position, contents.damaged_position) == (NO_POSITION, volume.position)
     assert volume.path.read_bytes() == damaged
-    assert (await volume.primary.data.budget.measure_usage()).volumes[SERVICE].plain_bytes > len(DATABASE)
+    assert (await volume.primary.data.space_limiter.measure_usage()).volumes[SERVICE].plain_bytes > len(
+        DATABASE
+    )
 
 
 async def restart(volume: Volume) -> VolumeContents:

@@ -202,9 +202,9 @@ async def test_resumable_upload_is_refused_at_its_head_unless_it_fits(group: Gro
         a.bytes_max = 20_000_000
     elif short == "primary":
         a.contributed_bytes = 20_000_000
-        await a.data.budget.measure_usage()
+        await a.data.space_limiter.measure_usage()
     else:
-        a.volume_replica.room.get_quorum_room = lambda: 20_000_000
+        a.volume_replica.space.get_quorum_available_bytes = lambda: 20_000_000
     client = await program.send(resume(30_000_000))
     assert (await client.read(999)).startswith(b"HTTP/1.1 507")
     assert len(program.connections) == 1 and not program.connections[0].incoming.buffer
@@ -281,7 +281,7 @@ async def test_unfinished_uploads_do_not_hold_the_space_of_others(
             return Mock(total=0, free=free_bytes)
 
         monkeypatch.setattr(shutil, "disk_usage", measure_disk)
-        await a.data.budget.measure_usage()
+        await a.data.space_limiter.measure_usage()
     for address in addresses:
         stalled.append(await program.send(put_from(address), FILM[:-1]))
         assert measure_spools() <= 3_200_000
@@ -304,13 +304,13 @@ async def test_upload_is_refused_at_its_head_unless_all_its_copies_fit(group: Gr
     if short == "primary":
         a.contributed_bytes = 3 * len(FILM)
     else:
-        a.volume_replica.room.get_quorum_room = lambda: len(FILM) - 1
+        a.volume_replica.space.get_quorum_available_bytes = lambda: len(FILM) - 1
     client = await program.send(put(len(FILM)), b"")
     assert (await client.read(999)).startswith(b"HTTP/1.1 507")
     await client.abort()
 
 
-async def test_upload_waits_for_the_room_that_an_upload_to_a_neighbor_has(group: Group) -> None:
+async def test_upload_waits_for_the_space_that_an_upload_to_a_neighbor_has(group: Group) -> None:
     program, a, _ = group
     a.contributed_bytes = 5 * len(FILM)
     neighbor = a.data.get_volume_replica(ServiceId(bytes(len(SERVICE))))
@@ -340,7 +340,7 @@ async def test_client_cannot_evict_the_slower_upload_of_another(group: Group) ->
 
 
 @pytest.mark.parametrize("first_upload", ["is stored", "is discarded", "is aborted", "is ignored"])
-async def test_second_of_two_uploads_gets_507_only_if_the_first_takes_its_room(
+async def test_second_of_two_uploads_gets_507_only_if_the_first_takes_its_space(
     group: Group, monkeypatch: pytest.MonkeyPatch, first_upload: str
 ) -> None:
     program, a, _ = group
@@ -577,16 +577,20 @@ async def keep_snapshot(group: Group, tight: VolumeHost, spare_bytes: int) -> No
     await a.wait_replicated_to(a, b)
 
     async def is_reclaimable() -> bool:
-        return (await tight.data.budget.measure_usage()).volumes[SERVICE].reclaimable_bytes > 11_000_000
+        return (await tight.data.space_limiter.measure_usage()).volumes[
+            SERVICE
+        ].reclaimable_bytes > 11_000_000
 
     await eventually(is_reclaimable)
-    await tight.data.budget.consumers[SERVICE].drop_waste()
-    tight.contributed_bytes = ((await tight.data.budget.measure_usage()).used_bytes + spare_bytes) * 32 // 29
+    await tight.data.space_limiter.consumers[SERVICE].drop_waste()
+    tight.contributed_bytes = (
+        ((await tight.data.space_limiter.measure_usage()).used_bytes + spare_bytes) * 32 // 29
+    )
     assert await has_snapshot(tight)
 
 
 async def has_snapshot(host: VolumeHost) -> bool:
-    await host.data.budget.restore_headroom()
+    await host.data.space_limiter.restore_headroom()
     return any(entry.reason == "manual" for entry in host.data.get_history(SERVICE).entries)
 
 
@@ -637,12 +641,12 @@ async def test_anonymous_body_gives_way_to_a_neighbor_before_a_snapshot_does(gro
     await keep_snapshot(group, tight, 16_000_000)
     program.is_anonymous = True
     neighbor = ServiceId(bytes(len(SERVICE)))
-    budget = tight.data.budget
-    before = budget.usage
+    space_limiter = tight.data.space_limiter
+    before = space_limiter.usage
     content = randbytes(64 * BLOCK_BYTES)
     stalled = await program.send(put(len(content) + 1), content)
     await eventually(lambda: has_all(b, content))
-    assert await budget.free_space(neighbor, before.free_bytes - 500_000)
+    assert await space_limiter.free_space(neighbor, before.free_bytes - 500_000)
     assert await has_snapshot(tight)
     if tight is a:
         assert b"upload_evicted" in await stalled.read(999)
@@ -727,9 +731,11 @@ async def test_length_that_a_stranger_claims_causes_no_advice(group: Group, is_a
     program, a, _ = group
     program.is_anonymous = is_anonymous
     a.contributed_bytes = 20_000_000
-    await a.data.budget.measure_usage()
+    await a.data.space_limiter.measure_usage()
     client = await program.send(put(30_000_000))
     response = await client.read(999)
     assert b"disk_full" in response
-    assert bool(a.data.budget.get_refused_bytes(SERVICE)) == (b"colla status" in response) != is_anonymous
+    assert (
+        bool(a.data.space_limiter.get_refused_bytes(SERVICE)) == (b"colla status" in response) != is_anonymous
+    )
     await client.abort()

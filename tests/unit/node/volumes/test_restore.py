@@ -203,13 +203,13 @@ async def test_failed_restore_from_another_node_changes_nothing(
         elif fault == "full primary":
             patch.setattr(wiki.ben.storage, "contributed_bytes", 5 * MIB)
         else:
-            patch.setattr(primary.room, "get_quorum_room", lambda: MIB)
+            patch.setattr(primary.space, "get_quorum_available_bytes", lambda: MIB)
         with pytest.raises(CollaError, match=reason):
             await restore_from(wiki, wiki.eve, snapshot)
 
     assert (primary.head, primary.store.local_bytes, wiki.ben.history.entries) == before
     assert primary.store.metadata.uncommitted is None
-    assert not wiki.ben.volumes.budget.get_space(wiki.service).transient_bytes
+    assert not wiki.ben.volumes.space_limiter.get_space(wiki.service).transient_bytes
     was_suspended = bool(wiki.ben.storage.requests)
     assert was_suspended == (fault == "other data under the right digest")
     await restore_from(wiki, wiki.eve, snapshot)
@@ -340,7 +340,7 @@ async def test_archive_leaves_unchanged_files_alone(wiki: Wiki) -> None:
     assert await find_path(wiki, b"film") == before
     assert (await wiki.ben.storage.tree()).keys() == {b"added", b"film"}
     assert costs.sent_bytes < 10_000
-    assert not wiki.ben.volumes.budget.get_space(wiki.service).transient_bytes
+    assert not wiki.ben.volumes.space_limiter.get_space(wiki.service).transient_bytes
 
 
 async def test_program_stays_stopped_during_a_long_restore(

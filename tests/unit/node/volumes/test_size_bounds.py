@@ -138,13 +138,15 @@ async def test_full_volume_leaves_its_neighbor_alone_and_can_be_emptied(
             snapshots.append((host, (await host.data.get_history(NEIGHBOR).retain("manual")).id))
     await asyncio.to_thread(fill, server.data, kind)
     await server.request("POST")
-    await server.host.data.budget.consumers[SERVICE].survey()
+    await server.host.data.space_limiter.consumers[SERVICE].survey()
     for host in (server.host, server.standby):
-        await host.data.budget.restore_headroom()
+        await host.data.space_limiter.restore_headroom()
     assert all(host.data.get_history(NEIGHBOR).find(snapshot) for host, snapshot in snapshots)
     for host in (server.host, server.standby):
-        assert await host.data.budget.make_room(NEIGHBOR, MIB)  # An upload gets 507 otherwise.
-        space = await host.data.budget.measure_usage()
+        assert await host.data.space_limiter.free_space_for_content(
+            NEIGHBOR, MIB
+        )  # An upload gets 507 otherwise.
+        space = await host.data.space_limiter.measure_usage()
         volumes = [VolumeFacts(service, "app", volume) for service, volume in space.volumes.items()]
         assert not find_shortage(NodeFacts(volumes, CONTRIBUTED_BYTES, 0, 1 << 40, 0), was_short=False)
         assert space.volumes[SERVICE].current_bytes < 1.5 * add_reserve(SIZE_BYTES)

@@ -30,7 +30,7 @@ from colla.node.volumes.storage.store import (
     EMPTY_VERSION,
     CorruptPageError,
     CorruptStoreError,
-    NoRoomError,
+    NoSpaceError,
     StaleBatchError,
     VolumeStore,
     VolumeVersion,
@@ -67,7 +67,7 @@ from colla.volume_format.rows import (
     NameState,
 )
 
-CAPACITY_BYTES = 1 << 30
+LIMIT_BYTES = 1 << 30
 EMPTY_FILE_BYTES = INODE_ROW_BYTES + measure_name(b"2")
 NOISE = Random(0).randbytes(BLOCK_BYTES)
 BLOCKS = [bytes(BLOCK_BYTES), b"\1" * BLOCK_BYTES, NOISE, NOISE[:9000].ljust(BLOCK_BYTES, b"\0")]
@@ -100,14 +100,14 @@ def exclude(inode: int, data: bytes) -> list[RowChange]:
 
 
 def commit(store: VolumeStore, changes: list[RowChange]) -> VolumeVersion:
-    store.write(changes, CAPACITY_BYTES)
+    store.write(changes, LIMIT_BYTES)
     return store.commit(NO_POSITION)
 
 
 def apply_batch(store: VolumeStore, changes: list[RowChange]) -> None:
     fencing_token, batch = store.mount_state
     store.apply_batch(
-        MountState(fencing_token, batch + 1), decode_changes(encode_changes(changes)), CAPACITY_BYTES
+        MountState(fencing_token, batch + 1), decode_changes(encode_changes(changes)), LIMIT_BYTES
     )
 
 
@@ -163,7 +163,7 @@ def change_model(rng: Random, files: dict[int, ModelFile], store: VolumeStore) -
         content = [HoleChange(inode, block, block + 1)]
     elif action == "chunk":
         chunk = VolumeChunk.from_data(model.write(block * BLOCK_BYTES, rng.choice(BLOCKS)))
-        store.stage([chunk], CAPACITY_BYTES, CAPACITY_BYTES)
+        store.stage([chunk], LIMIT_BYTES, LIMIT_BYTES)
         content = [ChunkChange(inode, block, chunk.hash)]
     elif action == "block":
         content = [PageChange(inode, block * 16, model.write(block * BLOCK_BYTES, rng.choice(BLOCKS) * 2))]
@@ -289,7 +289,7 @@ def test_commit_accepts_exactly_the_valid_trees(store: VolumeStore) -> None:
 )
 def test_invalid_open_version_is_refused_also_after_a_restart(tmp_path: Path, lie: list[RowChange]) -> None:
     with closing(VolumeStore(tmp_path / "store.db")) as store:
-        store.write(lie, CAPACITY_BYTES)
+        store.write(lie, LIMIT_BYTES)
     with closing(VolumeStore(store.path)) as store, pytest.raises(MalformedMessageError):
         store.commit(NO_POSITION)
 
@@ -328,7 +328,7 @@ def test_invalid_open_version_is_refused_also_after_a_restart(tmp_path: Path, li
 def test_invalid_changes_are_rejected_atomically(store: VolumeStore, lie: RowChange) -> None:
     before = store.metadata
     with pytest.raises(MalformedMessageError):
-        store.write([*file(2, b"x"), lie], CAPACITY_BYTES, [VolumeChunk.from_data(b"xx")])
+        store.write([*file(2, b"x"), lie], LIMIT_BYTES, [VolumeChunk.from_data(b"xx")])
     assert store.metadata == before and not store.reader.list_names(ROOT, b"", 1)
 
 
@@ -357,7 +357,7 @@ def test_work_and_space_of_short_changes_are_bounded(
     pages = [PageChange(2, page, NOISE[:PAGE_BYTES]) for page in range(16)]
     commit(store, [*file(2, size=BLOCK_BYTES, blocks=1, xattrs=((b"a", NOISE),)), *pages, *file(3)])
     lost_pages = (LostPageChange(3, page, hash_block(b"x")) for page in range(999))
-    with pytest.raises(NoRoomError):
+    with pytest.raises(NoSpaceError):
         store.write(itertools.chain(file(3, size=999 * PAGE_BYTES), lost_pages), store.used_bytes)
     assert next(lost_pages)
     monkeypatch.setattr(row_writer, "REWRITTEN_PAGES_MIN", 50)
@@ -375,7 +375,7 @@ def test_hostile_numbers_do_not_exhaust_the_inodes(store: VolumeStore) -> None:
 
 
 def test_only_other_writers_fence_a_mount(store: VolumeStore) -> None:
-    fences = [store.discard, store.clear, store.begin_mount, lambda: store.write(file(9), CAPACITY_BYTES)]
+    fences = [store.discard, store.clear, store.begin_mount, lambda: store.write(file(9), LIMIT_BYTES)]
     for number, fence in enumerate(fences, 2):
         fencing_token = store.begin_mount().fencing_token
         apply_batch(store, file(number))
@@ -383,14 +383,14 @@ def test_only_other_writers_fence_a_mount(store: VolumeStore) -> None:
         store.set_property(MARKER_INODE, b"passed")
         assert store.reader.read_mount_state() == (fencing_token, 1)
         with pytest.raises(StaleBatchError):
-            store.apply_batch(MountState(fencing_token, 3), [], CAPACITY_BYTES)
+            store.apply_batch(MountState(fencing_token, 3), [], LIMIT_BYTES)
         for inode in (SETUP_INODE, MARKER_INODE):
             with pytest.raises(MalformedMessageError):
                 apply_batch(store, [make_property_change(inode, b"forged")])
         fence()
         assert store.reader.read_mount_state().fencing_token != fencing_token
         with pytest.raises(StaleBatchError):
-            store.apply_batch(MountState(fencing_token, 2), [], CAPACITY_BYTES)
+            store.apply_batch(MountState(fencing_token, 2), [], LIMIT_BYTES)
     assert [row.inode for row in store.reader.list_names(ROOT, b"", 9)] == [9]
 
 
@@ -450,7 +450,7 @@ def test_library_takes_its_size_and_a_full_store_can_delete_it(store: VolumeStor
     before = (store.metadata, store._db.total_changes)
     store.write(library, 0)
     assert (store.metadata, store._db.total_changes) == before
-    with pytest.raises(NoRoomError):
+    with pytest.raises(NoSpaceError):
         store.write([*delete(2), *delete(3), *file(999, NOISE)], 0)
     touch = InodeChange(ROOT, ROOT_RECORD._replace(mtime_ns=1))
     store.write([touch, *(change for inode in range(2, 302) for change in delete(inode))], 0)
@@ -470,7 +470,7 @@ def test_full_store_takes_a_bounded_amount_of_data_along_with_deletions(store: V
     commit(store, [change for inode in range(2, 22) for change in file(inode, content)])
     full_bytes = store.used_bytes
     replace_with_smaller(range(2, 4))
-    with pytest.raises(NoRoomError):
+    with pytest.raises(NoSpaceError):
         replace_with_smaller(range(4, 22))
     assert store.used_bytes <= full_bytes + (1 << 20)
 
@@ -577,10 +577,10 @@ def test_lost_page_is_refused_beyond_its_file_and_from_a_mount(store: VolumeStor
 
 def test_staged_chunks_are_bounded_and_collected_only_while_unused(store: VolumeStore) -> None:
     used, *unused = (VolumeChunk.from_data(Random(number).randbytes(65536)) for number in range(4))
-    store.stage([used, *unused], CAPACITY_BYTES, CAPACITY_BYTES)
+    store.stage([used, *unused], LIMIT_BYTES, LIMIT_BYTES)
     assert store.commit(NO_POSITION) == EMPTY_VERSION and not store.collect_garbage([0])
-    store.write([*file(2, size=65536, blocks=1), ChunkChange(2, 0, used.hash)], CAPACITY_BYTES)
-    store.stage(unused[:1], CAPACITY_BYTES, 2 * 65536)
+    store.write([*file(2, size=65536, blocks=1), ChunkChange(2, 0, used.hash)], LIMIT_BYTES)
+    store.stage(unused[:1], LIMIT_BYTES, 2 * 65536)
     assert sum(chunk.hash in store.chunks for chunk in unused) == 2
     store.collect_garbage([0], expiring_within_s=math.inf)
     assert not any(chunk.hash in store.chunks for chunk in unused)
@@ -609,7 +609,7 @@ def test_log_that_a_stopped_reader_pins_counts_as_used(
         reader = StoreReader(connection)
         with reader.transaction():
             reader.read_mount_state()
-            with pytest.raises(NoRoomError):
+            with pytest.raises(NoSpaceError):
                 rewrite()
             assert 1 << 20 < store.overhead_bytes < 2 << 20
         rewrite()

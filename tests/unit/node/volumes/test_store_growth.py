@@ -28,7 +28,7 @@ from colla.node.volumes.storage import (
 )
 from colla.node.volumes.storage.corrupt_pages import has_page
 from colla.node.volumes.storage.scrub import verify_version
-from colla.node.volumes.storage.store import NoRoomError, VolumeStore
+from colla.node.volumes.storage.store import NoSpaceError, VolumeStore
 from colla.volume_format.changes import (
     ChunkChange,
     HoleChange,
@@ -49,7 +49,7 @@ from colla.volume_format.rows import (
 )
 from colla.volume_fs.startup import open_tree
 
-ROOM_BYTES = 1 << 40
+LIMIT_BYTES = 1 << 40
 RECORD = InodeRecord(stat.S_IFREG, links=1)
 
 
@@ -80,7 +80,7 @@ def count_steps(store: VolumeStore, step: Callable[[], object]) -> list[int]:
 
 
 def commit(store: VolumeStore, changes: Iterable[RowChange]) -> int:
-    store.write(changes, ROOM_BYTES)
+    store.write(changes, LIMIT_BYTES)
     return store.commit(store.metadata.head.position).number
 
 
@@ -99,7 +99,7 @@ def delete(inodes: Iterable[int]) -> Iterator[RowChange]:
 def commit_excluded(store: VolumeStore, inodes: range) -> int:
     changes: list[RowChange] = [InodeChange(n, RECORD._replace(links=0), LocalState(1)) for n in inodes]
     changes += [NameChange(ROOT, b"%d" % n, n, NameState.EXCLUDED) for n in inodes]
-    store.apply_batch(MountState(store.begin_mount().fencing_token, 1), changes, ROOM_BYTES)
+    store.apply_batch(MountState(store.begin_mount().fencing_token, 1), changes, LIMIT_BYTES)
     return store.commit(store.metadata.head.position).number
 
 
@@ -110,7 +110,7 @@ def test_collection_passes_retained_rows_once_and_in_steps(store, monkeypatch):
     collect = partial(store.collect_garbage, [snapshot, commit(store, delete(range(2, 642)))])
     assert max(count_steps(store, collect)) < 200
     assert store.reader.query("SELECT count(*) FROM blocks") == [(600,)]
-    with pytest.raises(NoRoomError):
+    with pytest.raises(NoSpaceError):
         store.write([*create([999], 9), PageChange(999, 0, os.urandom(9 * BLOCK_BYTES))], 0)
     assert sum(count_steps(store, collect)) < 200
 
@@ -179,7 +179,7 @@ def test_diff_pauses_among_local_rows(store):
 def test_deleting_a_file_takes_no_statement_per_block(store, monkeypatch):
     monkeypatch.setattr(block_writer, "ENDED_BLOCKS_MAX", 64)
     old = commit(store, [*create([2], 500), PageChange(2, 99, b"page")])
-    store.write([ChunkChange(2, 6, ZERO_BLOCK_HASH), PageChange(2, 999, b"open")], ROOM_BYTES)
+    store.write([ChunkChange(2, 6, ZERO_BLOCK_HASH), PageChange(2, 999, b"open")], LIMIT_BYTES)
     statements = []
     store._db.set_trace_callback(statements.append)
     head = commit(store, delete([2]))
@@ -239,8 +239,8 @@ def test_a_restore_deletes_a_large_directory_in_steps(store, monkeypatch):
     monkeypatch.setattr(path_writer, "SWEPT_NAMES", 8)
     files = (FileEntry(b"a/b/%d" % number, FILE) for number in range(100))
     directories = (FileEntry(path, DIRECTORY) for path in (b"a", b"a/b"))
-    path_writer.write_paths(store, [*directories, *files], ROOM_BYTES)
-    counts = count_steps(store, partial(path_writer.TreeReplacement(store).finish, ROOM_BYTES))
+    path_writer.write_paths(store, [*directories, *files], LIMIT_BYTES)
+    counts = count_steps(store, partial(path_writer.TreeReplacement(store).finish, LIMIT_BYTES))
     assert max(counts) < sum(counts) / 5
     assert not store.commit(NO_POSITION).totals.entries
 
@@ -300,10 +300,10 @@ def test_new_rules_load_only_the_files_that_they_exclude(store, monkeypatch):
     directories = (FileEntry(path, DIRECTORY) for path in (b"data", b"data/0"))
     files = (FileEntry(b"data/%d" % number, FILE) for number in range(1, 300))
     logs = (FileEntry(path, FILE) for path in (b"data/1.log", b"data/0/1.log"))
-    path_writer.write_paths(store, [*directories, *files, *logs], ROOM_BYTES)
+    path_writer.write_paths(store, [*directories, *files, *logs], LIMIT_BYTES)
     store.commit(NO_POSITION)
     rules = {"folders": ["data"], "local_folders": [], "ignore": ["*.log"]}
-    tree = open_tree(store.reader, {**rules, "bytes_max": ROOM_BYTES, "owners": False})
+    tree = open_tree(store.reader, {**rules, "bytes_max": LIMIT_BYTES, "owners": False})
     monkeypatch.setattr(store.reader, "find_inode", find_inode := Mock(wraps=store.reader.find_inode))
     steps = len(list(tree.walks[0]))
     tree.buffer.settle()
@@ -315,7 +315,7 @@ def test_new_rules_load_only_the_files_that_they_exclude(store, monkeypatch):
 @pytest.mark.parametrize("operation", [VolumeStore.discard, VolumeStore.clear])
 def test_discarding_and_clearing_need_no_long_log(store, operation):
     old = commit(store, create([2], 2100))
-    store.write(delete([2]), ROOM_BYTES)
+    store.write(delete([2]), LIMIT_BYTES)
     changed_rows = []
 
     def note_transaction(statement):
@@ -335,7 +335,7 @@ def test_discarding_and_clearing_need_no_long_log(store, operation):
     [
         lambda store: None,
         VolumeStore.begin_mount,
-        lambda store: store.write(create([99]), ROOM_BYTES),
+        lambda store: store.write(create([99]), LIMIT_BYTES),
         lambda store: store.set_property(MARKER_INODE, b"marker"),
         receiving._prepare_store,
     ],
@@ -347,7 +347,7 @@ def test_interrupted_discarding_or_clearing_is_never_committed(tmp_path, monkeyp
         mount = store.begin_mount()
         if operation is VolumeStore.discard:
             store.apply_batch(
-                mount._replace(batch=1), [*delete(range(2, 9)), *create(range(20, 29))], ROOM_BYTES
+                mount._replace(batch=1), [*delete(range(2, 9)), *create(range(20, 29))], LIMIT_BYTES
             )
         store._database.commit = Mock(wraps=store._database.commit, side_effect=[*[DEFAULT] * 3, OSError])
         with pytest.raises(OSError, match=r"^$"):

@@ -106,7 +106,7 @@ async def test_a_restore_that_fails_halfway_says_that_the_program_has_changed(
 ) -> None:
     created = await wiki.create("first")
     await deploy(wiki, "newer")
-    failure = CollaError("disk_full", "There is no room.")
+    failure = CollaError("disk_full", "There is no space.")
     monkeypatch.setattr(volumes, "_replace_contents", AsyncMock(side_effect=failure))
     with pytest.raises(CollaError, match="already has the earlier program"):
         await restore._restore(wiki.make_call(SnapshotRestoreRequest(wiki.service.hex()), created.snapshot))
@@ -230,9 +230,9 @@ async def test_deleting_an_ordinary_row_spares_writes_that_another_node_has_set_
 
 async def test_a_full_disk_fails_a_snapshot_and_leaves_the_list_storable(wiki: Wiki) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        failure = CollaError("disk_full", "There is no room.")
+        failure = CollaError("disk_full", "There is no space.")
         patch.setattr(wiki.ben.storage.volume_replica.store, "set_history", MagicMock(side_effect=failure))
-        with pytest.raises(CollaError, match="no room"):
+        with pytest.raises(CollaError, match="no space"):
             await wiki.create("first")
     assert "manual" not in [row.reason for row in await wiki.list_rows()]
     assert len((await wiki.create("first")).nodes) == 3

@@ -102,10 +102,10 @@ async def test_lower_version_starts_only_if_it_belongs_to_the_release_of_the_dat
 
 async def test_missing_snapshot_is_reported_in_the_output(host: VolumeHost, tmp_path: Path) -> None:
     snapshots = Mock(_volumes=host.data)
-    snapshots._take = AsyncMock(side_effect=CollaError("no_capacity", "No node has room.", ""))
+    snapshots._take = AsyncMock(side_effect=CollaError("no_capacity", "No node has space.", ""))
     service = Service(SERVICE, Mock(), True, 1, release=ReleasePhase(7, "pending"))
     outputs = ReleaseOutputStore(tmp_path)
     warning = await SnapshotService.take_before_release(snapshots, service)
     await outputs.begin(SERVICE, 7, "attic").add_warning(warning)
     (line,) = outputs.read(SERVICE, 7)
-    assert line.text.startswith("[warning] No snapshot was kept") and "No node has room." in line.text
+    assert line.text.startswith("[warning] No snapshot was kept") and "No node has space." in line.text

@@ -421,7 +421,7 @@ async def test_full_volume_replica_reports_keeps_state_and_recovers(group: Group
     else:
         b.contributed_bytes = 900_000
     await program.commit(*file(b"film", randbytes(1_000_000)))
-    await eventually(lambda: b.node in a.volume_replica.room.quorum_room.refused_bytes)
+    await eventually(lambda: b.node in a.volume_replica.space.quorum.refused_bytes)
     assert b.volume_replica.contents.space == "full" and not b.events_of(VolumeReplicaFailed)
     assert await b.tree() == before and b.volume_replica.disk_bytes < 450_000
     b.contributed_bytes = 1 << 30

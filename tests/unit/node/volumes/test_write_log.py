@@ -48,7 +48,7 @@ from colla.node.volumes.storage.block_writer import OVERLAYS_MAX
 from colla.node.volumes.storage.errors import UnreadableStoreError
 from colla.node.volumes.storage.memtable import LOG_WEIGHT_BYTES_MAX, Memtable
 from colla.node.volumes.storage.path_reader import PathReader
-from colla.node.volumes.storage.store import LOG_ROOM_BYTES, VolumeStore, VolumeVersion
+from colla.node.volumes.storage.store import LOG_SPACE_BYTES, VolumeStore, VolumeVersion
 from colla.node.volumes.transfer.offline_export import export_store, find_volumes
 from colla.volume_format.changes import (
     HoleChange,
@@ -73,7 +73,7 @@ from colla.volume_format.rows import (
 from colla.volume_fs.protocol import BatchRefused
 
 BALLOT = VolumeBallot(0, 1, b"a" * 32)
-ROOM = sys.maxsize
+UNLIMITED = sys.maxsize
 DATA = 2
 DIRECTORY = [
     InodeChange(DATA, InodeRecord(stat.S_IFDIR | 0o755, links=1, parent=ROOT)),
@@ -91,7 +91,7 @@ def at(number: int) -> VolumePosition:
 def open_store(directory: Path) -> Iterator[VolumeStore]:
     with contextlib.closing(VolumeStore(directory / "store.db")) as store:
         if not store.metadata.head.number:
-            store.write(DIRECTORY, ROOM)
+            store.write(DIRECTORY, UNLIMITED)
             store.commit(at(0))
         yield store
 
@@ -105,7 +105,7 @@ def read_files(store: VolumeStore) -> dict[str, bytes]:
 def log_notes(store: VolumeStore, numbers: range) -> None:
     for number in numbers:
         rows = file_rows(DATA + number, b"%d" % number, Random(number).randbytes(5000))
-        assert store.try_log(at(number), encode_changes(rows), ROOM)
+        assert store.try_log(at(number), encode_changes(rows), UNLIMITED)
         store.sync()
 
 
@@ -160,7 +160,7 @@ def choose_changes(store: VolumeStore, chance: Random) -> list[RowChange]:
 def commit_directly(store: VolumeStore, changes: list[RowChange], number: int) -> None:
     store.checkpoint()
     with store.transaction():
-        store.apply_batch(MountState(store.mount_state.fencing_token, number), changes, ROOM)
+        store.apply_batch(MountState(store.mount_state.fencing_token, number), changes, UNLIMITED)
         store.commit(at(number))
 
 
@@ -184,7 +184,7 @@ async def test_records_give_the_same_tree_as_direct_commits(tmp_path: Path, seed
             mount = MountState(logged.mount_state.fencing_token, number)
             write = None
             try:
-                write = logged.try_log(at(number), encode_changes(changes), ROOM, mount)
+                write = logged.try_log(at(number), encode_changes(changes), UNLIMITED, mount)
                 commit_directly(direct, changes, number)
             except MalformedMessageError:
                 assert write is None, "an invalid record was logged"
@@ -209,39 +209,39 @@ def test_standbys_get_nothing_of_a_local_file(tmp_path: Path) -> None:
     with open_store(tmp_path) as store:
         changes = encode_changes([*shared, *file_rows(4, b"cache", b"only here", is_excluded=True)])
         with pytest.raises(MalformedMessageError, match="only a mount"):
-            store.try_log(at(1), changes, ROOM)
-        write = store.try_log(at(1), changes, ROOM, MountState(store.mount_state.fencing_token, 1))
+            store.try_log(at(1), changes, UNLIMITED)
+        write = store.try_log(at(1), changes, UNLIMITED, MountState(store.mount_state.fencing_token, 1))
     assert decode_changes(write.shared_changes) == shared
 
 
-def test_record_needs_room_for_its_checkpoint_and_keeps_the_size_limit(tmp_path: Path) -> None:
+def test_record_needs_space_for_its_checkpoint_and_keeps_the_size_limit(tmp_path: Path) -> None:
     changes = encode_changes(file_rows(3, b"note", bytes(50_000)))
     with open_store(tmp_path) as store:
-        assert not store.try_log(at(1), changes, LOG_ROOM_BYTES)
-        assert not store.try_log(at(1), changes, ROOM, bytes_max=50_000)
-        assert not store.try_log(at(2), changes, ROOM)
-        assert store.try_log(at(1), changes, ROOM)
+        assert not store.try_log(at(1), changes, LOG_SPACE_BYTES)
+        assert not store.try_log(at(1), changes, UNLIMITED, bytes_max=50_000)
+        assert not store.try_log(at(2), changes, UNLIMITED)
+        assert store.try_log(at(1), changes, UNLIMITED)
 
 
 @pytest.mark.parametrize("kind", ["truncation", "page"])
-def test_room_for_a_log_covers_its_costliest_checkpoint(tmp_path: Path, kind: str) -> None:
+def test_space_for_a_log_covers_its_costliest_checkpoint(tmp_path: Path, kind: str) -> None:
     """Each change turns a chunk, which all files share, into single pages."""
     content = Random(0).randbytes(BLOCK_BYTES)
     changes = []
     with open_store(tmp_path) as store:
         for inode in range(3, 43):
             rows = file_rows(inode, b"%d" % inode, content)
-            store.write([*rows, PageChange(inode, 0, content[-OVERLAYS_MAX * PAGE_BYTES :])], ROOM)
+            store.write([*rows, PageChange(inode, 0, content[-OVERLAYS_MAX * PAGE_BYTES :])], UNLIMITED)
             if kind == "truncation":
                 changes.append(InodeChange(inode, rows[0].record._replace(size=BLOCK_BYTES - 9)))
             else:
                 changes += [rows[0], PageChange(inode, OVERLAYS_MAX, b"x")]
         store.commit(at(1))
         before_bytes = store.used_bytes
-        assert store.try_log(at(2), encode_changes(changes), ROOM)
+        assert store.try_log(at(2), encode_changes(changes), UNLIMITED)
         share = (store.used_bytes - before_bytes) / LOG_WEIGHT_BYTES_MAX
         store.checkpoint()
-        assert store.used_bytes - before_bytes <= share * (LOG_ROOM_BYTES - LOG_WEIGHT_BYTES_MAX)
+        assert store.used_bytes - before_bytes <= share * (LOG_SPACE_BYTES - LOG_WEIGHT_BYTES_MAX)
 
 
 # -- damage -------------------------------------------------------------------------------------------------
@@ -314,7 +314,7 @@ def test_old_log_does_not_say_how_far_a_lost_database_had_got(tmp_path: Path) ->
     with open_store(tmp_path) as store:
         log_notes(store, range(1, 3))
         store.checkpoint()
-        store.write(file_rows(9, b"later", b"only in the database"), ROOM)
+        store.write(file_rows(9, b"later", b"only in the database"), UNLIMITED)
         store.commit(at(3))
     for name in "store.db", "store.db-synced":
         (tmp_path / name).write_bytes(b"")
@@ -484,9 +484,9 @@ async def test_current_version_needs_no_checkpoint_if_the_log_is_empty(hosts: li
     checkpoint.assert_not_called()
 
 
-async def test_standby_without_room_for_a_log_commits_each_record(hosts: list[VolumeHost]) -> None:
-    hosts[1].contributed_bytes = LOG_ROOM_BYTES
-    await eventually(lambda: hosts[1].volume_replica.room.estimate_capacity() < LOG_ROOM_BYTES)
+async def test_standby_without_space_for_a_log_commits_each_record(hosts: list[VolumeHost]) -> None:
+    hosts[1].contributed_bytes = LOG_SPACE_BYTES
+    await eventually(lambda: hosts[1].volume_replica.space.estimate_limit() < LOG_SPACE_BYTES)
     server = await FakeServer.launch(hosts[0])
     await server.commit(*file_rows(2, b"note", b"milk"))
     assert [len(host.volume_replica.tail.records) for host in hosts] == [1, 0, 1]
@@ -523,19 +523,22 @@ async def test_standby_that_learns_of_an_update_late_retains_the_same_snapshot(
     assert (await hosts[1].data.get_history(SERVICE).retain_recent("manual", *state)).id == taken.id
 
 
-async def test_logged_deletion_makes_room_at_once(hosts: list[VolumeHost]) -> None:
+async def test_logged_deletion_frees_space_at_once(hosts: list[VolumeHost]) -> None:
     file_bytes = 1 << 20
     for host in hosts:
-        host.contributed_bytes = 2 * LOG_ROOM_BYTES
+        host.contributed_bytes = 2 * LOG_SPACE_BYTES
     server = await FakeServer.launch(hosts[0])
     for inode in 2, 3, 4:
         await server.commit(*file_rows(inode, b"%d" % inode, Random(inode).randbytes(file_bytes)))
     primary = hosts[0].volume_replica
-    await primary.room.measure_room()
-    room_bytes = min(primary.budget.get_room(SERVICE).write_bytes, primary.room.get_quorum_room())
+    await primary.space.measure_space()
+    available_bytes = min(
+        primary.space_limiter.get_available_space(SERVICE).write_bytes,
+        primary.space.get_quorum_available_bytes(),
+    )
     await server.commit(NameChange(ROOT, b"2", 0), InodeChange(2, None))
     assert all(host.volume_replica.tail.records for host in hosts)
-    assert await primary.room.has_room(room_bytes + file_bytes // 2)
+    assert await primary.space.has_space(available_bytes + file_bytes // 2)
 
 
 async def test_checkpoint_on_a_full_disk_only_refuses_writes(hosts: list[VolumeHost]) -> None:
@@ -547,7 +550,7 @@ async def test_checkpoint_on_a_full_disk_only_refuses_writes(hosts: list[VolumeH
         patch.setattr(content, "add", Mock(side_effect=OSError(errno.ENOSPC, "the disk is full")))
         server.send(*photo, is_point=True)
         server.batch = (await server.expect(BatchRefused)).number - 1
-        await hosts[0].volume_replica.room.measure_room()
+        await hosts[0].volume_replica.space.measure_space()
     await server.commit(*photo)
     assert (await hosts[1].tree()).keys() == {b"note", b"photo"}
 

@@ -30,7 +30,7 @@ from support.volumes.volume_replicas import DEFINITION, SERVICE, VolumeHost, rea
 from colla.capture.protocol import FILE
 from colla.core.contract.effects import FenceVolume, FetchVolumeState
 from colla.core.contract.events import VolumeOperationSucceeded
-from colla.node.volumes.storage.store import LOG_ROOM_BYTES
+from colla.node.volumes.storage.store import LOG_SPACE_BYTES
 from colla.tasks import race
 
 pytestmark = pytest.mark.nightly
@@ -103,8 +103,8 @@ class DisturbedVolume:
         else:
             await self._hosts[0].feed(*self._hosts[1:])
 
-    async def _change_room(self) -> None:
-        self._hosts[2].contributed_bytes = self._rng.choice([1 << 20, LOG_ROOM_BYTES, 1 << 34])
+    async def _change_limit(self) -> None:
+        self._hosts[2].contributed_bytes = self._rng.choice([1 << 20, LOG_SPACE_BYTES, 1 << 34])
 
     async def _check_view(self, host: VolumeHost) -> None:
         tree = await host.tree()
@@ -130,7 +130,7 @@ class DisturbedVolume:
                 compare_trees(await asyncio.to_thread(describe_uncached, files), self._plain.tree)
             if rng.random() < 0.06:
                 await race(wait_replicated(), asyncio.sleep(rng.expovariate(300)))
-                print(fault := rng.choice([self._reelect, self._restart, self._change_room]))
+                print(fault := rng.choice([self._reelect, self._restart, self._change_limit]))
                 await fault()
             if rng.random() < 0.7:
                 await asyncio.wait_for(wait_replicated(), HANG_S)

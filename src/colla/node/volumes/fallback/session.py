@@ -22,14 +22,14 @@ from colla.model.ids import short_id
 from colla.model.volume import VolumeBallot, VolumePosition, add_reserve
 from colla.node.volumes.fallback.listing import VolumeListing
 from colla.node.volumes.fallback.size_limit import send_size_limits
-from colla.node.volumes.ingest.change_ingest import NO_ROOM, ChangeIngest
+from colla.node.volumes.ingest.change_ingest import NODES_FULL_TEXT, ChangeIngest
 from colla.node.volumes.ingest.session import CaptureSession
 from colla.node.volumes.ingest.sidecar_socket import SidecarSocket
 from colla.node.volumes.replica.read_view import ReadView
 from colla.node.volumes.storage.lost_files import LostFiles
 from colla.node.volumes.storage.path_reader import PathTooLongError
 from colla.node.volumes.storage.path_writer import write_paths
-from colla.node.volumes.storage.store import NoRoomError, VolumeVersion
+from colla.node.volumes.storage.store import NoSpaceError, VolumeVersion
 from colla.tasks import race
 from colla.volume_format.limits import DENSE_BYTES, MalformedMessageError
 from colla.volume_format.pages import HASH_BYTES, PAGE_BYTES, count_blocks
@@ -216,9 +216,9 @@ class FallbackSession(CaptureSession):
                     connection.pending.popleft()
                 try:
                     await self._ingest_changes(batch, ballot)
-                except NoRoomError:
-                    await self.volume_replica.room.refuse_transaction()
-                    await race(self._skip_refused_transaction(connection, batch[-1]), self.wait_for_room())
+                except NoSpaceError:
+                    await self.volume_replica.space.refuse_transaction()
+                    await race(self._skip_refused_transaction(connection, batch[-1]), self.wait_for_space())
                     # The next session compares the files. This shows if they fit.
                     self.ingest.barriers.request()
                     return
@@ -237,7 +237,7 @@ class FallbackSession(CaptureSession):
                     return
                 is_complete = isinstance(message, protocol.ConsistencyPoint)
             elif isinstance(message, protocol.FlushBarrierAck | protocol.FlushBarrierFailed):
-                self.ingest.barriers.fail(message.number, NO_ROOM)
+                self.ingest.barriers.fail(message.number, NODES_FULL_TEXT)
             elif not isinstance(message, protocol.WorkloadExited):  # That would acknowledge every barrier.
                 self.on_message(message)
 
@@ -253,9 +253,7 @@ class FallbackSession(CaptureSession):
         head = await volume_replica.write(partial(self._store_batch, batch, ballot, bytes_max))
         if isinstance(batch[-1], protocol.ConsistencyPoint):
             self.ingest.lag.on_committed(head.position.number)
-            volume_replica.room.quorum_room.note_transaction(
-                self._transaction_page_bytes, head.totals.size_bytes
-            )
+            volume_replica.space.quorum.note_transaction(self._transaction_page_bytes, head.totals.size_bytes)
             self._transaction_page_bytes = 0
         volume_replica.advance(head)
 
@@ -283,7 +281,7 @@ class FallbackSession(CaptureSession):
         batch: list[CapturedChange | protocol.ConsistencyPoint],
         ballot: VolumeBallot,
         bytes_max: int,
-        capacity_bytes: int,
+        limit_bytes: int,
     ) -> VolumeVersion:
         """Write changes to the store and commit them at a consistency point. Runs on the store's thread."""
         store = self.volume_replica.store
@@ -294,7 +292,7 @@ class FallbackSession(CaptureSession):
             changes = [change for change in batch if isinstance(change, CapturedChange)]
             if store.corrupt_pages:
                 self._repair_pages(changes)
-            write_paths(store, changes, capacity_bytes)
+            write_paths(store, changes, limit_bytes)
             if (trial := self.ingest.trial) is not None and trial.marker is not None:
                 store.set_property(MARKER_INODE, trial.marker.encode())
             tally = store.open_version.totals

@@ -7,6 +7,6 @@
 | `connector.py`, `sidecar_socket.py` | connecting to the program's sidecar, and its heartbeats |
 | `session.py` | the base class of the sessions in `mount/` and `fallback/` |
 | `trial.py` | the trial of a new version, and the marker of the last one that passed |
-| `write_allowance.py` | telling the program's side how much it may write |
+| `write_limit.py` | telling the program's side how much it may write |
 | `import_channel.py` | the requests of an import into a running volume |
 """

@@ -7,7 +7,7 @@ Invariants:
   that this replica did not write.
 - A consistency point gets the next transaction number, unless it changes nothing that is replicated.
 - During a trial (`trial.py`), no version is committed.
-- While this node has no room for a write, no barrier completes. That is no failure of the volume replica.
+- While this node has no space for a write, no barrier completes. That is no failure of the volume replica.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from colla.node.volumes.ingest.import_channel import ImportChannel
 from colla.node.volumes.ingest.lag import LagTracker
 from colla.node.volumes.ingest.sidecar_socket import SidecarLiveness
 from colla.node.volumes.ingest.trial import ReleaseMarker, VolumeTrial, read_marker
-from colla.node.volumes.ingest.write_allowance import AllowanceSender
+from colla.node.volumes.ingest.write_limit import WriteLimitSender
 from colla.node.volumes.replica import invariants
 from colla.node.volumes.replica.progress_meter import ProgressMeter
 from colla.node.volumes.replica.volume_replica import VolumeReplica
@@ -38,13 +38,13 @@ from colla.volume_format.rows import SETUP_INODE
 GATE_CLOSED_S_MAX = 15
 """How long a response waits at a closed output gate. This is longer than removing a dead voter takes."""
 NOTICE_INTERVAL_S = 60.0
-NO_ROOM = "the nodes that store the volume have no room for the service's latest writes"
+NODES_FULL_TEXT = "the nodes that store the volume have no space for the service's latest writes"
 GATE_POLL_S = 0.25
 SUPERSEDED = VolumeBlocker("overwritten")
 
 
 class VolumeOverLimitError(CollaError):
-    """The program's writes were not saved, because they exceed the volume's size or its nodes' room."""
+    """The program's writes were not saved, because they exceed the volume's size or available space."""
 
 
 class ChangeIngest:
@@ -69,7 +69,7 @@ class ChangeIngest:
         self.barriers = FlushBarriers(volume_replica)
         self.lag = LagTracker(volume_replica, self.barriers)
         self.liveness = SidecarLiveness()
-        self.allowance = AllowanceSender(volume_replica)
+        self.write_limit = WriteLimitSender(volume_replica)
         self._is_copying = False
         self.launch_meter = ProgressMeter(partial(volume_replica.context.post, ReplicaProgressed(replica)))
         self.capture_status: CaptureStatus | None = None
@@ -119,7 +119,7 @@ class ChangeIngest:
         a capture.
         """
         self.liveness.expects_heartbeats = True
-        self.allowance.close_reserve(self)
+        self.write_limit.close_reserve(self)
         if not self.barriers.requested:
             self._startup_barrier = self.barriers.request()
 
@@ -130,7 +130,7 @@ class ChangeIngest:
             MalformedMessageError: No such barrier was sent.
         """
         self.barriers.complete(number)
-        self.volume_replica.room.end_refusal()
+        self.volume_replica.space.end_refusal()
         if number == self._startup_barrier:
             self._acknowledged_transaction = self.barriers.transaction
         self.volume_replica.notify_waiters()
@@ -226,14 +226,14 @@ class ChangeIngest:
         return self.barriers.age_s
 
     @property
-    def lacks_room(self) -> bool:
+    def lacks_space(self) -> bool:
         """Whether the program has written more than this node or a quorum could store."""
-        return self.volume_replica.room.has_refused or self.volume_replica.room.is_quorum_full
+        return self.volume_replica.space.has_refused or self.volume_replica.space.is_quorum_full
 
     @property
     def is_over_limit(self) -> bool:
-        """Whether the program's files exceed the volume's size or its nodes' room, so no write is saved."""
-        return self.lacks_room or bool(self.capture_status and self.capture_status.code == "over_limit")
+        """Whether the program's files exceed the volume's size or available space, so no write is saved."""
+        return self.lacks_space or bool(self.capture_status and self.capture_status.code == "over_limit")
 
     @property
     def lag_since_s(self) -> float:
@@ -249,15 +249,15 @@ class ChangeIngest:
         self.lag.on_large_body()
 
     async def prepare_write(self, size_bytes: int, deletion: object | None = None) -> None:
-        """Renew a short allowance before a request reaches the program. A `deletion` opens the reserve."""
+        """Renew a low write limit before a request reaches the program. A `deletion` opens the reserve."""
         admitted_bytes = sum(spool.reserved_bytes for spool in self.volume_replica.spools)
-        if self.allowance.needs_renewal(max(size_bytes, admitted_bytes)):
+        if self.write_limit.needs_renewal(max(size_bytes, admitted_bytes)):
             if deletion is not None:
-                self.allowance.open_reserve(deletion)
+                self.write_limit.open_reserve(deletion)
             with contextlib.suppress(CollaError):  # The output gate reports the same to the client.
-                await self.volume_replica.room.measure_room()
-                self.allowance.update()
-                await self.wait_captured()  # The allowance reaches the server before this barrier.
+                await self.volume_replica.space.measure_space()
+                self.write_limit.update()
+                await self.wait_captured()  # The write limit reaches the server before this barrier.
 
     async def wait_for_release(self, *, exempt_before_s: float = -math.inf) -> None:
         """Call `wait_replicated`, and halt the volume replica if it returns early. All output passes here.
@@ -372,7 +372,7 @@ async def wait_at_gate(
         needs_quorum: Whether `predicate` depends on the standbys.
 
     Raises:
-        VolumeOverLimitError: The standbys that are needed have no room for the newest state.
+        VolumeOverLimitError: The standbys that are needed have no space for the newest state.
         CollaError: `volume_unavailable` if the primary lease is lost, the data is replaced, or this node has
             been forbidden to send responses for 15 seconds, for example for lack of a quorum.
     """
@@ -387,9 +387,9 @@ async def wait_at_gate(
 
     while not reason and not await volume_replica.wait_until(decided, GATE_POLL_S):
         size_bytes = volume_replica.latest.size_bytes
-        is_refused = volume_replica.room.quorum_room.is_refusing(volume_replica.authorized_peers, size_bytes)
-        if needs_quorum and is_refused and volume_replica.room.is_quorum_full and not predicate():
-            raise VolumeOverLimitError("volume_unavailable", NO_ROOM)
+        is_refused = volume_replica.space.quorum.is_refusing(volume_replica.authorized_peers, size_bytes)
+        if needs_quorum and is_refused and volume_replica.space.is_quorum_full and not predicate():
+            raise VolumeOverLimitError("volume_unavailable", NODES_FULL_TEXT)
         blocker = volume_replica.gate.find_blocker(volume_replica.context.boot_s())
         closed_s = closed_s + GATE_POLL_S if blocker else 0
         if closed_s >= GATE_CLOSED_S_MAX:

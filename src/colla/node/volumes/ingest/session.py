@@ -21,7 +21,7 @@ from colla.tasks import race
 from colla.volume_format.limits import MalformedMessageError
 from colla.volume_format.rows import SETUP_INODE
 
-ROOM_POLL_S = 1.0
+SPACE_POLL_S = 1.0
 
 
 class CaptureSession(abc.ABC):
@@ -50,8 +50,8 @@ class CaptureSession(abc.ABC):
         ingest = self.ingest
         try:
             if not hello.materialized:
-                self.volume_replica.room.end_refusal()
-                ingest.allowance.open_reserve(ingest)
+                self.volume_replica.space.end_refusal()
+                ingest.write_limit.open_reserve(ingest)
                 ingest.report_copy(is_copying=True)
             ingest.setup_marker = await read_setup_marker(self.volume_replica)
             await self.start(hello)
@@ -105,8 +105,10 @@ class CaptureSession(abc.ABC):
                 raise MalformedMessageError(f"unexpected {type(message).__name__} message")
         self.volume_replica.notify_waiters()
 
-    async def wait_for_room(self) -> None:
-        """Wait until there is notably more room than when a write was refused."""
+    async def wait_for_space(self) -> None:
+        """Wait until there is notably more space than when a write was refused."""
         volume_replica = self.volume_replica
-        while not await volume_replica.wait_until(lambda: volume_replica.room.has_gained_room, ROOM_POLL_S):
+        while not await volume_replica.wait_until(
+            lambda: volume_replica.space.has_gained_space, SPACE_POLL_S
+        ):
             pass

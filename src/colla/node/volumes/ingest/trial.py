@@ -50,7 +50,7 @@ def make_lost_trial_error() -> CollaError:
     return CollaError(
         "volume_unavailable",
         "The changes of the release command were not all stored.",
-        "Check that the volume has room, then deploy again.",
+        "Check that the volume has space, then deploy again.",
     )
 
 

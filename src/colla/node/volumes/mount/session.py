@@ -60,7 +60,7 @@ class MountSession(CaptureSession):
             self.ingest.reject(f"its writes cannot be stored: {error}")
             raise
         finally:
-            self.ingest.allowance.disconnect()
+            self.ingest.write_limit.disconnect()
             self._server.close()
 
     async def start(self, hello: protocol.SidecarHello) -> None:
@@ -82,7 +82,7 @@ class MountSession(CaptureSession):
         await self._batches.accept(greeting)
         self._server_bytes_max = greeting.bytes_max
         self._server.send(MountAccepted(self._batches.state.batch))
-        ingest.allowance.connect(greeting.written_bytes, self._server.send)
+        ingest.write_limit.connect(greeting.written_bytes, self._server.send)
         if not hello.materialized:
             await self.connection.send(encode(protocol.StartWorkload()))
 
@@ -143,17 +143,17 @@ class MountSession(CaptureSession):
         ingest = self.ingest
         ingest.lag.on_content(len(batch.changes))
         await self._flow.admit(batch.changes)
-        ingest.allowance.is_transaction_open = True
+        ingest.write_limit.is_transaction_open = True
         if not await self._batches.write(batch):
             ingest.lag.forget_transaction()
-            ingest.allowance.is_transaction_open = False
+            ingest.write_limit.is_transaction_open = False
             self._server.send(BatchRefused(batch.number))
             return
         if self._sidecar_status is None:
             ingest.launch_meter.advance()
         if batch.is_point:
             ingest.lag.on_committed(self.volume_replica.latest.position.number)
-            await ingest.allowance.on_point(batch.written_bytes)
+            await ingest.write_limit.on_point(batch.written_bytes)
 
     def _answer_barrier(self, barrier: int, batch: int) -> None:
         if batch <= self._batches.state.batch:
@@ -198,11 +198,11 @@ class MountSession(CaptureSession):
         self.volume_replica.notify_waiters()
 
     async def _send_limits(self) -> None:
-        """Follow resizes, and changes of the room that the program has not caused."""
+        """Follow resizes, and changes of the available space that the program has not caused."""
         volume_replica = self.volume_replica
         while True:
             bytes_max = add_reserve(volume_replica.context.bytes_max(volume_replica.service))
             if bytes_max not in (0, self._server_bytes_max):
                 self._server.send(SizeLimit(bytes_max))
             await sleep_until_tick(LIMIT_POLL_S)
-            self.ingest.allowance.follow_room()
+            self.ingest.write_limit.follow_available_space()

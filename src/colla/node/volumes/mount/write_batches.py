@@ -16,11 +16,11 @@ from functools import partial
 from typing import NamedTuple
 
 from colla.model.volume import VolumeBallot, VolumePosition, add_reserve
-from colla.node.volumes.ingest.change_ingest import NO_ROOM, ChangeIngest
+from colla.node.volumes.ingest.change_ingest import NODES_FULL_TEXT, ChangeIngest
 from colla.node.volumes.replica.fencing import make_fenced_error
 from colla.node.volumes.storage.store import (
     LoggedWrite,
-    NoRoomError,
+    NoSpaceError,
     StaleBatchError,
     VolumeStore,
     VolumeVersion,
@@ -38,7 +38,7 @@ class BatchRefusal(enum.Enum):
     """Why a valid write batch was not stored. The value is a sentence fragment for users."""
 
     OVER_LIMIT = "the data exceeds the `size` limit in [volume]"
-    NODES_FULL = NO_ROOM
+    NODES_FULL = NODES_FULL_TEXT
 
 
 class BatchProgress(NamedTuple):
@@ -105,13 +105,13 @@ class BatchWriter:
         except BatchOverLimitError:
             self.refusal = BatchRefusal.OVER_LIMIT
             return False
-        except NoRoomError:
-            await volume_replica.room.note_refusal()
+        except NoSpaceError:
+            await volume_replica.space.note_refusal()
             self.refusal = BatchRefusal.NODES_FULL
             return False
         self.state = state
         self.refusal = None
-        volume_replica.room.end_refusal()
+        volume_replica.space.end_refusal()
         self._last_number = volume_replica.latest.position.number
         return True
 
@@ -119,10 +119,10 @@ class BatchWriter:
         volume_replica = self._volume_replica
         position = VolumePosition(self._ballot, volume_replica.latest.position.number + 1)
 
-        def log(capacity_bytes: int) -> list[LoggedWrite]:
+        def log(limit_bytes: int) -> list[LoggedWrite]:
             if volume_replica.ballot != self._ballot:
                 raise make_fenced_error()
-            write = volume_replica.store.try_log(position, batch.changes, capacity_bytes, state, bytes_max)
+            write = volume_replica.store.try_log(position, batch.changes, limit_bytes, state, bytes_max)
             return [write] if write else []
 
         is_ordinary = batch.is_point and self._ingest.trial is None and self.refusal is None
@@ -156,9 +156,7 @@ class BatchWriter:
             self._send(BatchLogged(progress.logged))
         self._reported = progress
 
-    def _store(
-        self, state: MountState, batch: WriteBatch, bytes_max: int, capacity_bytes: int
-    ) -> VolumeVersion:
+    def _store(self, state: MountState, batch: WriteBatch, bytes_max: int, limit_bytes: int) -> VolumeVersion:
         """Apply and commit a write batch, and prepare its delta, in one visit of the store's thread."""
         if self._volume_replica.ballot != self._ballot:
             raise make_fenced_error()
@@ -168,8 +166,8 @@ class BatchWriter:
             total_bytes = _count_all_bytes(store)
             changes = iterate_changes(batch.changes)
             try:
-                store.apply_batch(state, changes, capacity_bytes)
-            except NoRoomError as error:
+                store.apply_batch(state, changes, limit_bytes)
+            except NoSpaceError as error:
                 # The store stops early, and snapshots must give way only if the rest fits too.
                 pages = (change.data for change in changes if isinstance(change, PageChange))
                 error.needed_bytes += sum(len(data.rstrip(b"\0")) for data in pages)

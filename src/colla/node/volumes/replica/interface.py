@@ -1,4 +1,4 @@
-"""What the parts of a `VolumeReplica` may use of it: its room, maintenance, scrubber and repairer."""
+"""What the parts of a `VolumeReplica` may use of it: its space, maintenance, scrubber and repairer."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from typing import Protocol, TypeVar
 
 from colla.model.ids import NodeId, ServiceId
 from colla.model.volume import GateState, VolumeContents
-from colla.node.volumes.replica.budget import NodeBudget, NodeSpace
 from colla.node.volumes.replica.context import StorageRole, VolumeContext
 from colla.node.volumes.replica.disk_faults import DiskFaults
 from colla.node.volumes.replica.retained_versions import LogTail
 from colla.node.volumes.replica.snapshot_entries import HistoryRecord
+from colla.node.volumes.replica.space_limiter import NodeSpace, SpaceLimiter
 from colla.node.volumes.storage.store import PageKey, VolumeStore, VolumeVersion
 from colla.node.volumes.storage.versions import LogEnd
 
@@ -26,7 +26,7 @@ class StoredVolume(Protocol):
     service: ServiceId
     directory: Path
     context: VolumeContext
-    budget: NodeBudget
+    space_limiter: SpaceLimiter
     faults: DiskFaults
     role: StorageRole
     gate: GateState

@@ -79,7 +79,7 @@ class ReplicaMaintenance:
                     await volume_replica.collect_garbage()
             except CollaError as error:
                 log.warning("volume of %s: maintenance failed: %s", short_id(volume_replica.service), error)
-            if reported != volume_replica.describe_contents(volume_replica.budget.recent_usage):
+            if reported != volume_replica.describe_contents(volume_replica.space_limiter.recent_usage):
                 reported = volume_replica.contents
                 volume_replica.context.post(VolumeContentsChanged(volume_replica.service, reported))
             self._warn_if_nearly_full()

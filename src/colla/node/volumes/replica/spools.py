@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Hashable, Sequence
 from dataclasses import dataclass, field
 
 RESERVATION_S = 30.0
-"""How long a complete body keeps its room in the volume while the program neither reads it nor responds."""
+"""How long a complete body keeps its space in the volume while the program neither reads it nor responds."""
 
 
 @dataclass(eq=False)
@@ -35,7 +35,7 @@ class Spool:
 
     @property
     def reserved_bytes(self) -> int:
-        """The room in the volume that is set aside for the body. No other spool then evicts this one."""
+        """The space in the volume that is set aside for the body. No other spool then evicts this one."""
         return self.unanswered_bytes if time.monotonic() - self.advanced_s < RESERVATION_S else 0
 
 

@@ -48,17 +48,17 @@ from colla.model.volume import (
     select_reported_branches,
 )
 from colla.node.volumes.replica import invariants
-from colla.node.volumes.replica.budget import NO_SPACE, NodeBudget, NodeSpace
 from colla.node.volumes.replica.context import StorageRole as StorageRole
 from colla.node.volumes.replica.context import VolumeContext as VolumeContext
 from colla.node.volumes.replica.disk_faults import DiskFaults
 from colla.node.volumes.replica.maintenance import ReplicaMaintenance
 from colla.node.volumes.replica.rebuild import LossDecision
 from colla.node.volumes.replica.repairer import PageRepairer
+from colla.node.volumes.replica.replica_space import ReplicaSpace
 from colla.node.volumes.replica.retained_versions import RetainedVersions
-from colla.node.volumes.replica.room import ReplicaRoom
 from colla.node.volumes.replica.scrubber import StoreScrubber
 from colla.node.volumes.replica.snapshot_entries import HistoryRecord
+from colla.node.volumes.replica.space_limiter import NO_SPACE, NodeSpace, SpaceLimiter
 from colla.node.volumes.replica.spools import Spool
 from colla.node.volumes.replica.store_recovery import CheckObserver, StoreHealth, StoreRecovery
 from colla.node.volumes.storage.store import (
@@ -66,7 +66,7 @@ from colla.node.volumes.storage.store import (
     CorruptPageError,
     CorruptStoreError,
     LoggedWrite,
-    NoRoomError,
+    NoSpaceError,
     OldContent,
     PageKey,
     VolumeStore,
@@ -116,7 +116,7 @@ class VolumeReplica(RetainedVersions):
         service: ServiceId,
         directory: Path,
         context: VolumeContext,
-        budget: NodeBudget,
+        space_limiter: SpaceLimiter,
         *,
         before_advance: Callable[[VolumeVersion], None],
         after_checkpoint: Callable[[], None],
@@ -153,8 +153,8 @@ class VolumeReplica(RetainedVersions):
         self.on_commit = on_commit
         self.on_write_lost = on_write_lost
         self.repair_page = repair_page
-        self.budget = budget
-        self.room = ReplicaRoom(self)
+        self.space_limiter = space_limiter
+        self.space = ReplicaSpace(self)
         self.scrubber = StoreScrubber(self)
         self.repairer = PageRepairer(self)
         self.faults = DiskFaults(service, directory, context, self._report_contents)
@@ -212,7 +212,7 @@ class VolumeReplica(RetainedVersions):
         It gives the last transaction that is flushed to disk, the sizes of the data and of the database,
         and the most recent branches that are on disk.
         """
-        return self.describe_contents(self.budget.settle_usage(self.service))
+        return self.describe_contents(self.space_limiter.settle_usage(self.service))
 
     @property
     def excluded_bytes(self) -> int:
@@ -236,7 +236,7 @@ class VolumeReplica(RetainedVersions):
             reclaimable_bytes=space.reclaimable_bytes + space.staged_bytes,
             plain_bytes=space.plain_bytes,
             used_bytes=synced.size_bytes + self.excluded_bytes,
-            space=self.room.classify_space(usage),
+            space=self.space.classify_space(usage),
             faults=self.faults.counts,
             damaged_position=synced.head.damaged_position if self.exists else self.recovery.damaged_position,
         )
@@ -281,8 +281,8 @@ class VolumeReplica(RetainedVersions):
         self.notify_waiters()
 
     async def write(self, work: Callable[[int], T]) -> T:
-        """Like `run`, within the node's budget. See `ReplicaRoom.write`."""
-        return await self.room.write(work)
+        """Like `run`, within the node's limit. See `ReplicaSpace.write`."""
+        return await self.space.write(work)
 
     async def _run_on(self, thread: WatchedThread, work: Callable[[], T]) -> T:
         with translate_store_errors(self.directory):
@@ -399,7 +399,7 @@ class VolumeReplica(RetainedVersions):
         self.role = StorageRole.FENCED
         self.ballot = NO_VOLUME_BALLOT
         self.authorized_peers = ()
-        self.room.end_refusal()
+        self.space.end_refusal()
         self.fenceable_tasks.cancel()
         self.notify_waiters()
 
@@ -431,7 +431,7 @@ class VolumeReplica(RetainedVersions):
         also have writes that no quorum has stored yet; `VolumeManager.read_view` waits for those.
 
         Raises:
-            CollaError: The checkpoint has found no room, or the disk failed.
+            CollaError: The checkpoint has found no space, or the disk failed.
         """
         await self.checkpoint()
         with self.pinned(self.head) as version:
@@ -456,9 +456,9 @@ class VolumeReplica(RetainedVersions):
         """Handle the error that ended a replication or change capture connection.
 
         After a disk error, this stops all writes and replication, reports the failure and discards
-        uncommitted changes. Other errors are ignored, and so is a lack of room.
+        uncommitted changes. Other errors are ignored, and so is a lack of space.
         """
-        if isinstance(error, NoRoomError):
+        if isinstance(error, NoSpaceError):
             return
         if isinstance(error, CollaError) and error.code in ("disk_full", "disk_failed", "unreadable"):
             if self.role is not StorageRole.FENCED:
@@ -507,7 +507,7 @@ class VolumeReplica(RetainedVersions):
         """Run `work`, which calls the store's `try_log`, like `write`. Return the number of records."""
         if self.needs_checkpoint():
             await self.checkpoint()
-        writes = await self.run(partial(work, self.room.estimate_capacity()))
+        writes = await self.run(partial(work, self.space.estimate_limit()))
         for write in writes:
             self.advance(write.end.head)  # The task that asked for a checkpoint may have been canceled.
             self._add_record(write)

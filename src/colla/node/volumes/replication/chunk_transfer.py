@@ -25,14 +25,14 @@ from functools import partial
 
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, short_id
-from colla.node.volumes.replica.budget import STORE_COST
+from colla.node.volumes.replica.space_limiter import STORE_COST
 from colla.node.volumes.replica.upload_limiter import IDLE_TIMEOUT_S
 from colla.node.volumes.replica.volume_replica import StorageRole, VolumeReplica
 from colla.node.volumes.replication import wire
 from colla.node.volumes.replication.encoding import PreparedDelta
 from colla.node.volumes.replication.repair import PageTransfer
 from colla.node.volumes.storage.chunks import VolumeChunk
-from colla.node.volumes.storage.store import ANONYMOUS_STAGED_S, NoRoomError, VolumeStore, VolumeVersion
+from colla.node.volumes.storage.store import ANONYMOUS_STAGED_S, NoSpaceError, VolumeStore, VolumeVersion
 from colla.tasks import race, run_all
 from colla.volume_format.limits import MalformedMessageError
 from colla.volume_format.pages import BLOCK_BYTES, ZERO_PAGE_HASH
@@ -266,18 +266,18 @@ class ChunkTransfer:
         return max(free_bytes, UNACKNOWLEDGED_MAX * BLOCK_BYTES)
 
     def _has_spare_space(self, chunk_count: int) -> bool:
-        spare_bytes = self.volume_replica.budget.count_spare_bytes(self.volume_replica.service)
+        spare_bytes = self.volume_replica.space_limiter.count_spare_bytes(self.volume_replica.service)
         return STORE_COST * chunk_count * BLOCK_BYTES <= spare_bytes
 
     async def _stage_in_spare_space(self, chunks: list[VolumeChunk]) -> bool:
         """Stage the chunks of an anonymous upload, or return False if something would have to give way."""
         volume_replica = self.volume_replica
-        spare_bytes = volume_replica.budget.count_spare_bytes(volume_replica.service)
-        capacity_bytes = volume_replica.disk_bytes + spare_bytes
+        spare_bytes = volume_replica.space_limiter.count_spare_bytes(volume_replica.service)
+        limit_bytes = volume_replica.disk_bytes + spare_bytes
         bytes_max = self._compute_staged_bytes_max()
         try:
             await volume_replica.run(
-                lambda: volume_replica.store.stage(chunks, capacity_bytes, bytes_max, ANONYMOUS_STAGED_S)
+                lambda: volume_replica.store.stage(chunks, limit_bytes, bytes_max, ANONYMOUS_STAGED_S)
             )
         except CollaError as error:
             if error.code != "disk_full":
@@ -290,10 +290,12 @@ class ChunkTransfer:
         bytes_max = self._compute_staged_bytes_max()
         needed_bytes = int(STORE_COST * sum(len(chunk.data) for chunk in chunks))
         volume_replica.staged_s = time.monotonic()
-        if not await volume_replica.budget.free_space_for_staging(volume_replica.service, needed_bytes):
-            raise NoRoomError(needed_bytes)
+        if not await volume_replica.space_limiter.free_space_for_staging(
+            volume_replica.service, needed_bytes
+        ):
+            raise NoSpaceError(needed_bytes)
         await volume_replica.write(
-            lambda capacity_bytes: volume_replica.store.stage(chunks, capacity_bytes, bytes_max)
+            lambda limit_bytes: volume_replica.store.stage(chunks, limit_bytes, bytes_max)
         )
 
     async def announce_to(self, node: NodeId) -> None:

@@ -54,10 +54,10 @@ async def write_difference(
     await volume_replica.run(store.discard)
     batches = PlanBatches(diff_versions(store, store.metadata.head.number, version.number))
 
-    def write(capacity_bytes: int) -> bool:
+    def write(limit_bytes: int) -> bool:
         if batches.current() and store.drop_some_local():
             return False
-        store.write(load_changes(store, version.number, batches.current()), capacity_bytes)
+        store.write(load_changes(store, version.number, batches.current()), limit_bytes)
         if batches.exhausted and store.open_version.totals.digest != version.totals.digest:
             raise CollaError(
                 "volume_corrupt",
@@ -246,7 +246,7 @@ class DeltaReceiver:
             # A half-received file already has its full size.
             size_bytes=min(volume_replica.store.open_version.totals.content_bytes, volume_replica.disk_bytes),
             inline_first=self._transfer.fetch_failed,
-            is_full=volume_replica.room.has_refused and not volume_replica.room.has_gained_room,
+            is_full=volume_replica.space.has_refused and not volume_replica.space.has_gained_space,
             restore_id=restore_id,
         )
         with contextlib.ExitStack() as pins:
@@ -285,7 +285,7 @@ class DeltaReceiver:
         store = volume_replica.store
         fetched: dict[bytes, VolumeChunk] = {}
 
-        def write(capacity_bytes: int) -> list[bytes] | None:
+        def write(limit_bytes: int) -> list[bytes] | None:
             """Return the missing chunks, or None if further local rows must be dropped first."""
             with store.transaction():
                 changes = decode_part(store, base.number, part)
@@ -294,7 +294,7 @@ class DeltaReceiver:
                     return missing
                 if changes and store.drop_some_local():
                     return None
-                store.write(changes, capacity_bytes, list(fetched.values()))
+                store.write(changes, limit_bytes, list(fetched.values()))
                 note_lost_pages(store, changes)
                 if part.end is not None:
                     if part.end.digest != store.open_version.totals.digest:

@@ -26,10 +26,14 @@ from colla.core.contract.events import CatchUpProgressed, TransactionStored, Vol
 from colla.model.ids import NodeId, short_id
 from colla.model.volume import VolumeBallot, VolumePosition
 from colla.node.volumes.replica import invariants
-from colla.node.volumes.replica.budget import MEASURE_INTERVAL_S, Room, compute_room
 from colla.node.volumes.replica.progress_meter import ByteCounter, ProgressMeter
 from colla.node.volumes.replica.retained_versions import LogTail
-from colla.node.volumes.replica.standby_room import StandbyRoom
+from colla.node.volumes.replica.space_limiter import (
+    MEASURE_INTERVAL_S,
+    AvailableSpace,
+    compute_available_space,
+)
+from colla.node.volumes.replica.standby_space import StandbySpace
 from colla.node.volumes.replica.volume_replica import SESSION_ERRORS, VolumeReplica
 from colla.node.volumes.replication import wire
 from colla.node.volumes.replication.chunk_transfer import ChunkTransfer
@@ -45,7 +49,7 @@ from colla.node.volumes.replication.sending import (
 from colla.node.volumes.replication.wire import ReplicationChannel
 from colla.node.volumes.storage.store import (
     LoggedWrite,
-    NoRoomError,
+    NoSpaceError,
     VolumeStore,
     VolumeVersion,
 )
@@ -114,13 +118,13 @@ class ReplicationSender:
         self._meter = _make_meter(volume_replica, node)
         self._catch_up = ByteCounter(self._report_catch_up)
         self._pause_s = RETRY_FIRST_S
-        self._room = volume_replica.room.quorum_room
+        self._room = volume_replica.space.quorum
         self._sent_added_bytes = 0
-        """The value of `QuorumRoom.added_bytes` for the last version that was sent."""
+        """The value of `QuorumSpace.added_bytes` for the last version that was sent."""
         self._pinned_added_bytes: deque[int] = deque()
         """The same for each version in `_sent`."""
         self._query: tuple[int, int] | None = None
-        """`QuorumRoom.measurement` and `_sent_added_bytes` for the `RoomQuery` that is not answered yet."""
+        """`QuorumSpace.measurement` and `_sent_added_bytes` for the `RoomQuery` that is not answered yet."""
         self._is_room_outdated = True
         """Whether a delta has been sent or a `RoomChanged` has arrived since the last query."""
         self._attempted_bytes: int | None = None
@@ -220,7 +224,7 @@ class ReplicationSender:
         if refused_bytes is None:
             return True
         overdue_s = time.monotonic() - self._retry_s
-        if overdue_s < 0 and not self._volume_replica.room.is_quorum_full:
+        if overdue_s < 0 and not self._volume_replica.space.is_quorum_full:
             return False
         has_shrunk = self._volume_replica.latest.size_bytes < refused_bytes
         return has_shrunk or not receiver.is_full or overdue_s > REFUSAL_EXPIRY_S
@@ -284,7 +288,9 @@ class ReplicationSender:
                 query = wire.RoomQuery(must_measure=measurement != self._room.measurement)
                 measurement = self._room.measurement
                 query_due_s = time.monotonic() + ROOM_QUERY_INTERVAL_S
-                room_bytes = volume_replica.budget.get_room(volume_replica.service).write_bytes
+                room_bytes = volume_replica.space_limiter.get_available_space(
+                    volume_replica.service
+                ).write_bytes
                 self._query = (measurement, self._sent_added_bytes)
                 self._is_room_outdated = False
                 if query.must_measure:  # The standby holds the state before a write until it is committed.
@@ -347,7 +353,7 @@ class ReplicationSender:
     def _on_room_reply(self, reply: wire.RoomReply) -> None:
         if self._query is None:
             raise MalformedMessageError("the standby answered a query that was not sent")
-        self._room.reports[self._node] = StandbyRoom(*self._query, reply.write_bytes, reply.reserve_bytes)
+        self._room.reports[self._node] = StandbySpace(*self._query, reply.write_bytes, reply.reserve_bytes)
         self._query = None
         self._volume_replica.notify_waiters()
 
@@ -399,7 +405,7 @@ class StandbySession:
         self._receiver = DeltaReceiver(transfer, channel, self._ballot.node, meter.advance)
         self._send_lock = asyncio.Lock()
         self._codec = LogStreamCodec()
-        self._reported_room: Room | None = None
+        self._reported_room: AvailableSpace | None = None
         """The room in the last `RoomReply`, or None if the primary is going to ask anyway."""
 
     async def run(self) -> None:
@@ -432,7 +438,7 @@ class StandbySession:
         volume_replica = self._volume_replica
         if is_synced:
             volume_replica.note_synced(volume_replica.latest)
-        volume_replica.room.end_refusal()
+        volume_replica.space.end_refusal()
         volume_replica.mark_committed(VolumePosition(self._ballot, committed))
 
     async def _receive(self) -> None:
@@ -449,8 +455,8 @@ class StandbySession:
             elif isinstance(message, wire.RoomQuery):
                 if message.must_measure:
                     await volume_replica.checkpoint()
-                    await volume_replica.budget.measure_usage()
-                room = volume_replica.budget.get_room(volume_replica.service)
+                    await volume_replica.space_limiter.measure_usage()
+                room = volume_replica.space_limiter.get_available_space(volume_replica.service)
                 self._reported_room = room
                 async with self._send_lock:
                     await self._channel.send(wire.RoomReply(room.write_bytes, room.reserve_bytes))
@@ -463,7 +469,9 @@ class StandbySession:
             await sleep_until_tick(MEASURE_INTERVAL_S)
             if (old := self._reported_room) is None:
                 continue
-            new = compute_room(self._volume_replica.budget.recent_usage, self._volume_replica.service)
+            new = compute_available_space(
+                self._volume_replica.space_limiter.recent_usage, self._volume_replica.service
+            )
             if is_close(old.write_bytes, new.write_bytes) and is_close(old.reserve_bytes, new.reserve_bytes):
                 continue
             self._reported_room = None
@@ -488,11 +496,11 @@ class StandbySession:
         writes: list[LoggedWrite] = []
         is_synced = False
 
-        def log(capacity_bytes: int) -> list[LoggedWrite]:
+        def log(limit_bytes: int) -> list[LoggedWrite]:
             nonlocal is_synced
             for number, changes in enumerate(records, message.first):
                 write = volume_replica.store.try_log(
-                    VolumePosition(self._ballot, number), changes, capacity_bytes
+                    VolumePosition(self._ballot, number), changes, limit_bytes
                 )
                 if write is None:
                     return writes
@@ -508,11 +516,11 @@ class StandbySession:
         volume_replica = self._volume_replica
         store = volume_replica.store
 
-        def commit(capacity_bytes: int) -> VolumeVersion | None:
+        def commit(limit_bytes: int) -> VolumeVersion | None:
             with store.transaction():
                 if store.drop_some_local():
                     return None
-                store.write(iterate_record_changes(records), capacity_bytes)
+                store.write(iterate_record_changes(records), limit_bytes)
                 return store.commit(VolumePosition(self._ballot, number))
 
         await volume_replica.checkpoint()
@@ -578,7 +586,7 @@ async def fetch(transfer: ChunkTransfer, source: NodeId, position: VolumePositio
         meter = _make_meter(volume_replica, source)
         await DeltaReceiver(transfer, channel, source, meter.advance).receive_first(commit)
         volume_replica.advance(volume_replica.store.metadata.head)
-        volume_replica.room.end_refusal()
+        volume_replica.space.end_refusal()
 
 
 def _commit_delta(store: VolumeStore, ballot: VolumeBallot, end: wire.DeltaEnd) -> None:
@@ -592,6 +600,6 @@ async def _receive_within_budget(volume_replica: VolumeReplica) -> AsyncIterator
     await free_local_files(volume_replica)
     try:
         yield
-    except NoRoomError:
-        await volume_replica.room.refuse_transaction()
+    except NoSpaceError:
+        await volume_replica.space.refuse_transaction()
         raise

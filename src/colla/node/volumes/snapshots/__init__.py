@@ -14,6 +14,6 @@
 | `service.py` | taking a snapshot of a volume's current state, reading it and replacing it |
 | `maintenance.py` | deleted and lost manual snapshots, and the purge of removed services |
 | `files.py` | browsing a snapshot |
-| `restore.py` | replacing a volume's contents, and the room for that |
+| `restore.py` | replacing a volume's contents, and the space for that |
 | `tunnel.py`, `tree_spool.py` | how another node's snapshot, or an archive, gets to the primary |
 """

@@ -23,9 +23,9 @@ from colla.model.ids import GroupId, ObjectId, ServiceId
 from colla.model.manifest import ChunkData
 from colla.node.objects import ObjectStore, StoredObject
 from colla.node.storage.settings import read_node_key, read_settings
-from colla.node.volumes.replica.budget import NodeBudget
 from colla.node.volumes.replica.read_view import ReadView
 from colla.node.volumes.replica.snapshot_entries import SnapshotEntry
+from colla.node.volumes.replica.space_limiter import SpaceLimiter
 from colla.node.volumes.replica.volume_replica import VolumeContext, VolumeReplica
 from colla.node.volumes.snapshots import retention
 from colla.node.volumes.snapshots.history import SnapshotHistory, VolumeHistory, release_history
@@ -58,7 +58,9 @@ class ArchivedHistory:
 
     @contextlib.asynccontextmanager
     async def _open_volume(self) -> AsyncIterator[VolumeReplica]:
-        no_space = NodeBudget(self.path, lambda: 0, lambda lacking_bytes: release_history((), lacking_bytes))
+        no_space = SpaceLimiter(
+            self.path, lambda: 0, lambda lacking_bytes: release_history((), lacking_bytes)
+        )
         # An archived store has no program and no peers, and its snapshots change only on request.
         volume_replica = VolumeReplica(
             self.service,

@@ -39,9 +39,9 @@ from colla.node.links import LinkStream
 from colla.node.links.peer_rpc import PeerRpc
 from colla.node.objects import ObjectStore
 from colla.node.objects.service import ObjectService
-from colla.node.volumes.replica.budget import count_available_bytes
 from colla.node.volumes.replica.read_view import ReadView
 from colla.node.volumes.replica.snapshot_entries import ServiceDefinition, SnapshotEntry
+from colla.node.volumes.replica.space_limiter import count_available_bytes
 from colla.node.volumes.snapshots import retention
 from colla.node.volumes.snapshots.archived import ArchivedHistory, load_archived
 from colla.node.volumes.snapshots.files import ProgramFiles, SnapshotFiles, list_page, read_subtree
@@ -286,7 +286,9 @@ class HeldSnapshots:
                 for program, size_bytes in _list_programs(local).items():
                     if program in retry_at_s or self._core().objects.holdings.holds(program):
                         continue
-                    if size_bytes > count_available_bytes(local.volume_replica.budget.usage, local.service):
+                    if size_bytes > count_available_bytes(
+                        local.volume_replica.space_limiter.usage, local.service
+                    ):
                         continue
                     try:
                         await self._object_service.ensure_local(

@@ -1,4 +1,4 @@
-"""Replaces the contents of a volume on its primary, after checking that the nodes have room for that.
+"""Replaces the contents of a volume on its primary, after checking that the nodes have space for that.
 
 The source is a snapshot in the volume's own store, a snapshot on another node, or a tree of paths. Only the
 difference is written, and for a snapshot only the content that differs is read and sent.
@@ -34,14 +34,14 @@ from colla.model.volume import VolumePosition, add_reserve
 from colla.node.links import LinkStream
 from colla.node.links.framing import FrameReader, encode_frame
 from colla.node.volumes.ingest.change_ingest import wait_at_gate
-from colla.node.volumes.replica.budget import (
-    STORE_COST,
-    compute_room,
-    count_storable_bytes,
-)
 from colla.node.volumes.replica.context import StorageRole
 from colla.node.volumes.replica.fencing import make_fenced_error, run_fenceable
 from colla.node.volumes.replica.snapshot_entries import SnapshotEntry, compute_snapshot_id
+from colla.node.volumes.replica.space_limiter import (
+    STORE_COST,
+    compute_available_space,
+    count_storable_bytes,
+)
 from colla.node.volumes.replica.volume_replica import VolumeReplica
 from colla.node.volumes.replication.receiving import receive_difference, write_difference
 from colla.node.volumes.replication.sending import measure_plan, send_version
@@ -82,8 +82,8 @@ class VolumeRestore:
     previous contents, or "" if the volume had never been written.
 
     Raises:
-        CollaError: The data are invalid or too large, there is no room (`disk_full`), the disk fails, or this
-            node is no longer primary.
+        CollaError: The data are invalid or too large, there is no space (`disk_full`), the disk fails, or
+            this node is no longer primary.
     """
 
     def __init__(self, volumes: ManagedVolumes, service: ServiceId) -> None:
@@ -92,42 +92,44 @@ class VolumeRestore:
         self._history = volumes.get_history(service)
         self._volume_replica = self._history.volume_replica
 
-    # -- room -----------------------------------------------------------------------------------------------
+    # -- space -----------------------------------------------------------------------------------------------
 
-    async def check_room_for_version(self, version: VolumeVersion) -> None:
-        """Raise `disk_full` unless there is room to restore a snapshot of the volume's own store."""
+    async def check_space_for_version(self, version: VolumeVersion) -> None:
+        """Raise `disk_full` unless there is space to restore a snapshot of the volume's own store."""
         volume_replica = self._volume_replica
         # This is an estimate, because the program is still writing. So it may lack the log's records.
         with self._history.read_version(version), volume_replica.pinned(volume_replica.head) as head:
             plan = diff_versions(volume_replica.store, head.number, version.number)
             content_bytes = await measure_plan(volume_replica, plan, _measure_changes)
-        await self._check_room(content_bytes, self._count_plain_growth(version.totals.size_bytes))
+        await self._check_space(content_bytes, self._count_plain_growth(version.totals.size_bytes))
 
-    async def check_room_for_difference(self, size_bytes: int) -> None:
+    async def check_space_for_difference(self, size_bytes: int) -> None:
         """Raise `disk_full` if another node's snapshot of `size_bytes` cannot fit, whatever it shares."""
         grown_bytes = max(0, size_bytes - self._volume_replica.head.totals.size_bytes)
-        await self._check_room(grown_bytes, self._count_plain_growth(size_bytes))
+        await self._check_space(grown_bytes, self._count_plain_growth(size_bytes))
 
-    async def check_room_for_tree(self, size_bytes: int, spooled_bytes: int = 0) -> None:
+    async def check_space_for_tree(self, size_bytes: int, spooled_bytes: int = 0) -> None:
         """Raise `disk_full` unless a tree of `size_bytes` fits, even if all of it is new."""
         plain_bytes = self._count_plain_growth(size_bytes)
-        await self._check_room(size_bytes, plain_bytes + size_bytes // PART_DIVISOR - spooled_bytes)
+        await self._check_space(size_bytes, plain_bytes + size_bytes // PART_DIVISOR - spooled_bytes)
 
     def _count_plain_growth(self, size_bytes: int) -> int:
         if self._volume_replica.context.can_mount(self._service):
             return 0
         return max(0, size_bytes - self._volume_replica.head.totals.size_bytes)
 
-    async def _check_room(self, content_bytes: int, further_bytes: int) -> None:
-        """Check the room for new content, and for `further_bytes` here. A repair may use the reserve."""
-        await self._volume_replica.room.measure_room()
-        storable_bytes = count_storable_bytes(self._volume_replica.budget.usage, self._service)
+    async def _check_space(self, content_bytes: int, further_bytes: int) -> None:
+        """Check the space for new content, and for `further_bytes` here. A repair may use the reserve."""
+        await self._volume_replica.space.measure_space()
+        storable_bytes = count_storable_bytes(self._volume_replica.space_limiter.usage, self._service)
         if (lacking_bytes := int(STORE_COST * content_bytes) + further_bytes - storable_bytes) > 0:
-            raise _make_no_room_error("primary lacks", lacking_bytes)
-        reserve_bytes = compute_room(self._volume_replica.budget.usage, self._service).reserve_bytes
-        excess_bytes = content_bytes - self._volume_replica.room.get_quorum_room() - reserve_bytes
+            raise _make_no_space_error("primary lacks", lacking_bytes)
+        reserve_bytes = compute_available_space(
+            self._volume_replica.space_limiter.usage, self._service
+        ).reserve_bytes
+        excess_bytes = content_bytes - self._volume_replica.space.get_quorum_available_bytes() - reserve_bytes
         if excess_bytes > 0:
-            raise _make_no_room_error("standbys lack", int(STORE_COST * excess_bytes))
+            raise _make_no_space_error("standbys lack", int(STORE_COST * excess_bytes))
 
     def _check_size_limit(self, size_bytes: int) -> None:
         if 0 < add_reserve(self._volume_replica.context.bytes_max(self._service)) < size_bytes:
@@ -140,7 +142,7 @@ class VolumeRestore:
         """Restore a snapshot of the volume's own store."""
         with self._history.read_version(version):
             self._check_size_limit(version.totals.size_bytes)
-            await self.check_room_for_version(version)
+            await self.check_space_for_version(version)
             await self._verify_content(version)
             return await self._replace(partial(write_difference, self._volume_replica, version))
 
@@ -151,7 +153,7 @@ class VolumeRestore:
         """
         volume_replica = self._volume_replica
         store = volume_replica.store
-        # The check of the room has just made a checkpoint.
+        # The check of the space has just made a checkpoint.
         with volume_replica.pinned(volume_replica.head) as head:
             batches = PlanBatches(diff_versions(store, head.number, version.number, name_no_chunk))
             while not batches.exhausted:
@@ -166,7 +168,7 @@ class VolumeRestore:
         if compute_snapshot_id(self._service, proof.position, proof.digest, proof.fingerprint) != snapshot_id:
             raise bad_data_error("the node has offered another state than that snapshot")
         self._check_size_limit(size_bytes)
-        await self.check_room_for_difference(size_bytes)
+        await self.check_space_for_difference(size_bytes)
         async with contextlib.aclosing(TreeSpool(volume_replica)) as spool:
             # Any version can be the base, because the restore first returns to it.
             with volume_replica.pinned(volume_replica.head) as base:
@@ -174,7 +176,7 @@ class VolumeRestore:
                     content_bytes = await self._spool_difference(stream, base, spool, proof)
                 plain_bytes = self._count_plain_growth(size_bytes)
                 freed_bytes = spool.size_bytes - spool.size_bytes // PART_DIVISOR
-                await self._check_room(content_bytes, plain_bytes - freed_bytes)
+                await self._check_space(content_bytes, plain_bytes - freed_bytes)
                 return await self._replace(partial(self._write_spooled_difference, base, spool, proof))
 
     async def _spool_difference(
@@ -215,9 +217,9 @@ class VolumeRestore:
         Args:
             tree: The complete new contents, which are read and validated before the program is stopped. Any
                 exception that it raises is propagated.
-            size_bytes: Their expected size. If there is no room for that, they are not even read.
+            size_bytes: Their expected size. If there is no space for that, they are not even read.
         """
-        await self.check_room_for_tree(size_bytes)
+        await self.check_space_for_tree(size_bytes)
         async with contextlib.aclosing(TreeSpool(self._volume_replica)) as spool:
             # Large holes do not count toward a volume's size, so these two are only lower bounds.
             dense_bytes = 0
@@ -232,8 +234,8 @@ class VolumeRestore:
                         written_bytes += len(change.data)
                 self._check_size_limit(overhead_bytes + max(dense_bytes, written_bytes))
                 await spool.append(b"".join(map(protocol.encode, batch)))
-            # Other writes may have taken the room meanwhile, and the announced size was only a claim.
-            await self.check_room_for_tree(overhead_bytes + spool.size_bytes, spool.size_bytes)
+            # Other writes may have taken the space meanwhile, and the announced size was only a claim.
+            await self.check_space_for_tree(overhead_bytes + spool.size_bytes, spool.size_bytes)
             return await self._replace(partial(self._write_tree, spool))
 
     async def _write_tree(self, spool: TreeSpool) -> None:
@@ -314,10 +316,10 @@ def _measure_changes(changes: list[PlannedChange]) -> int:
     return sum(ROW_BYTES + (change.size_bytes if isinstance(change, PageSpan) else 0) for change in changes)
 
 
-def _make_no_room_error(subject: str, lacking_bytes: int) -> CollaError:
+def _make_no_space_error(subject: str, lacking_bytes: int) -> CollaError:
     return CollaError(
         "disk_full",
-        f"There is no room for the restore: the volume's {subject} at least "
+        f"There is no space for the restore: the volume's {subject} at least "
         f"{(lacking_bytes >> 20) + 1:,} MiB. The data were not changed.",
         "Free disk space there or run `colla node contribute --disk +SIZE`, and try again. To get single "
         "files back without any space, run `colla volume export SERVICE@WHEN --path PATH`.",

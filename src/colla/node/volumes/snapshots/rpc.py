@@ -211,7 +211,7 @@ class SnapshotRequest(VolumeRequest, frozen=True):
 
     Attributes:
         operation: `capture` reports how file changes are being captured, and `replace` restores contents.
-            `check` only raises `disk_full` if there is no room for that. It answers with the name `snapshot`
+            `check` only raises `disk_full` if there is no space for that. It answers with the name `snapshot`
             if the volume's own store has that one. `faults` names the files that the disk has damaged.
             `mark` stores `setup_marker` in the data of the running program.
         snapshot: A snapshot on the receiving node. Without one, `replace` reads the call's inputs.

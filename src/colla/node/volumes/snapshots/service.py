@@ -257,15 +257,15 @@ class SnapshotService:
         await self._volumes.open_existing(request.service)
         return VolumeRestore(self._volumes, request.service)
 
-    async def _check_room(self, request: SnapshotRequest) -> str:
+    async def _check_space(self, request: SnapshotRequest) -> str:
         restore = await self._open_restore(request)
         if entry := self._find_own_entry(request):
-            await restore.check_room_for_version(entry.version)
+            await restore.check_space_for_version(entry.version)
             return entry.id
         if request.is_difference:
-            await restore.check_room_for_difference(request.size_bytes)
+            await restore.check_space_for_difference(request.size_bytes)
         else:
-            await restore.check_room_for_tree(request.size_bytes)
+            await restore.check_space_for_tree(request.size_bytes)
         return ""
 
     def _restore_difference(
@@ -294,7 +294,7 @@ class SnapshotService:
     ) -> SnapshotResponse:
         service = await self._wait_for_service(request.service)
         if request.operation == "check":
-            return SnapshotResponse(await self._check_room(request))
+            return SnapshotResponse(await self._check_space(request))
         if request.operation == "replace":
             return SnapshotResponse(await self._replace(request, chunks))
         if request.operation == "mark":

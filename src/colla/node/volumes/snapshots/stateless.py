@@ -202,9 +202,9 @@ class StatelessHistorySet:
         """Take and expire the snapshots that are due. Call `open_all` first."""
         core = self._core()
         # A node whose owner has withdrawn the space lets its snapshots expire.
-        has_room = max(1, core.objects.holdings.bytes_given()) <= core.contribution.disk_bytes
+        has_space = max(1, core.objects.holdings.bytes_given()) <= core.contribution.disk_bytes
         current = {}
-        for service in core.catalog.services() if has_room else ():
+        for service in core.catalog.services() if has_space else ():
             if service.specification.volume is not None or service.id in self._unread:
                 continue
             history = self._histories.get(service.id)

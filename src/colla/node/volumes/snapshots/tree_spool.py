@@ -1,7 +1,7 @@
 """Holds the changes of a restore on disk, so that the program runs on until all of them have arrived.
 
 The spool consists of several unnamed files, each of which is freed once it has been read. A restore therefore
-needs room for little more than one copy.
+needs space for little more than one copy.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import IO, Final
 
 from colla.node.volumes.replica.volume_replica import VolumeReplica
-from colla.node.volumes.storage.store import NoRoomError
+from colla.node.volumes.storage.store import NoSpaceError
 
 PART_DIVISOR: Final = 20
 """A file holds about this fraction of what was spooled up to its end. A terabyte then takes 230 files."""
@@ -29,7 +29,7 @@ class SpoolPart:
 
 
 class TreeSpool:
-    """Batches of encoded changes that count against a volume's budget. Coroutines raise `CollaError`."""
+    """Batches of encoded changes that are charged to a volume. Coroutines raise `CollaError`."""
 
     def __init__(self, volume_replica: VolumeReplica) -> None:
         self._volume_replica = volume_replica
@@ -37,12 +37,12 @@ class TreeSpool:
         self.size_bytes = 0
 
     async def append(self, batch: bytes) -> None:
-        """Add a batch that is not empty. Raises `NoRoomError` if it does not fit."""
+        """Add a batch that is not empty. Raises `NoSpaceError` if it does not fit."""
         volume_replica = self._volume_replica
-        budget = volume_replica.budget
+        space_limiter = volume_replica.space_limiter
         data = len(batch).to_bytes(LENGTH_BYTES) + batch
-        if not await budget.free_space(volume_replica.service, len(data), uses_reserve=True):
-            raise NoRoomError(len(data), is_disk_short=budget.usage.is_disk_short)
+        if not await space_limiter.free_space(volume_replica.service, len(data), uses_reserve=True):
+            raise NoSpaceError(len(data), is_disk_short=space_limiter.usage.is_disk_short)
         self._charge(len(data))
         # The store's thread finishes this before `aclose`, even after a cancellation.
         await volume_replica.run(lambda: self._write(data))
@@ -57,7 +57,7 @@ class TreeSpool:
 
     def _charge(self, size_bytes: int) -> None:
         self.size_bytes += size_bytes
-        self._volume_replica.budget.restoring_bytes[self._volume_replica.service] += size_bytes
+        self._volume_replica.space_limiter.restoring_bytes[self._volume_replica.service] += size_bytes
 
     async def drain(self) -> AsyncIterator[bytes]:
         """Yield the batches, and free their space."""

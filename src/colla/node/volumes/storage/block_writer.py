@@ -111,13 +111,13 @@ class BlockWriter:
         """
         if not are_pages_within(file.size, first_page, data):
             raise MalformedMessageError("the pages do not lie within a file")
-        room_bytes = file.size - first_page * PAGE_BYTES
+        left_bytes = file.size - first_page * PAGE_BYTES
         at = 0
         while at < len(data):
             block, index = divmod(first_page + at // PAGE_BYTES, BLOCK_PAGES)
             end = at + (BLOCK_PAGES - index) * PAGE_BYTES
             self._write_within_block(
-                file, block, index, VolumeChunk.from_data(data[at : min(end, room_bytes)])
+                file, block, index, VolumeChunk.from_data(data[at : min(end, left_bytes)])
             )
             at = end
 
@@ -308,9 +308,9 @@ class BlockWriter:
 
 def are_pages_within(size: int, first_page: int, data: bytes) -> bool:
     """Return whether each page begins within a file of `size` bytes, and has only zeros beyond it."""
-    room_bytes = size - first_page * PAGE_BYTES
+    left_bytes = size - first_page * PAGE_BYTES
     last_page_at = (len(data) - 1) // PAGE_BYTES * PAGE_BYTES
-    return last_page_at < room_bytes and data.count(0, room_bytes) >= len(data) - room_bytes
+    return last_page_at < left_bytes and data.count(0, left_bytes) >= len(data) - left_bytes
 
 
 def insert_block(connection: sqlite3.Connection, inode: int, row: BlockRow) -> None:

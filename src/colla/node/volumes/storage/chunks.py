@@ -126,7 +126,7 @@ class ChunkTable:
         return content
 
     def stage(self, staged: Sequence[VolumeChunk], expires_s: int, staged_bytes_max: int) -> None:
-        """Store chunks without a reference. Above `staged_bytes_max` of those, the oldest ones make room."""
+        """Store chunks without a reference. Above `staged_bytes_max` of those, the oldest are deleted."""
         for chunk in staged:
             self.put(chunk, expires_s)
         # Counting takes time in proportion to the staged chunks, so it is done once per step of growth.

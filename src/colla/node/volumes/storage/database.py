@@ -31,7 +31,7 @@ from msgspec.structs import replace
 from colla.model.formats import check_format_version
 from colla.model.volume import NO_POSITION, VolumePosition
 from colla.node.volumes.storage.content_file import ContentFile, ContentSpace
-from colla.node.volumes.storage.errors import CorruptStoreError, NoRoomError
+from colla.node.volumes.storage.errors import CorruptStoreError, NoSpaceError
 from colla.node.volumes.storage.sqlite_file import LogUse, SqliteFile, read_log_salt
 from colla.node.volumes.storage.sync_mark import (
     MARK_SUFFIX,
@@ -269,14 +269,14 @@ class StoreDatabase:
             self.roll_back()
             raise
 
-    def check_capacity(self, capacity_bytes: int | None, deleted_bytes: int = 0) -> None:
-        """Raise `NoRoomError` if the transaction grows beyond `capacity_bytes` or the disk's reserve.
+    def check_limit(self, limit_bytes: int | None, deleted_bytes: int = 0) -> None:
+        """Raise `NoSpaceError` if the transaction grows beyond `limit_bytes` or the disk's reserve.
 
         Args:
-            capacity_bytes: None for the write log's records, which have been admitted and acknowledged.
+            limit_bytes: None for the write log's records, which have been admitted and acknowledged.
             deleted_bytes: How much smaller it makes the files. Their space is free only after the commit.
         """
-        if capacity_bytes is None:
+        if limit_bytes is None:
             return
         self.content.record_freed()
         used_bytes = self._measure_pages()[0]
@@ -284,16 +284,16 @@ class StoreDatabase:
             used_bytes += self._waste_bytes
         if used_bytes <= self.used_bytes:
             return
-        if used_bytes <= capacity_bytes and shutil.disk_usage(self._path).free >= RESERVE_BYTES:
+        if used_bytes <= limit_bytes and shutil.disk_usage(self._path).free >= RESERVE_BYTES:
             self._grace_end_bytes = sys.maxsize
             return
         self._grace_end_bytes = min(self._grace_end_bytes, self.used_bytes + DELETION_GRACE_BYTES)
         if used_bytes > min(self._grace_end_bytes, self.used_bytes + deleted_bytes):
-            raise NoRoomError(used_bytes - self.used_bytes, is_disk_short=used_bytes <= capacity_bytes)
+            raise NoSpaceError(used_bytes - self.used_bytes, is_disk_short=used_bytes <= limit_bytes)
 
-    def has_room(self, size_bytes: int, capacity_bytes: int) -> bool:
-        """Return whether `check_capacity` would let the store grow by `size_bytes`."""
-        if self.is_log_pinned or self.used_bytes + size_bytes > capacity_bytes:
+    def has_space(self, size_bytes: int, limit_bytes: int) -> bool:
+        """Return whether `check_limit` would let the store grow by `size_bytes`."""
+        if self.is_log_pinned or self.used_bytes + size_bytes > limit_bytes:
             return False
         return shutil.disk_usage(self._path).free >= RESERVE_BYTES + size_bytes
 

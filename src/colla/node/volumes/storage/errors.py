@@ -71,7 +71,7 @@ class UnreadableStoreError(CollaError):
         )
 
 
-class NoRoomError(CollaError):
+class NoSpaceError(CollaError):
     """This node has refused a write that needs at least `needed_bytes` on disk. Nothing has failed."""
 
     def __init__(self, needed_bytes: int = 0, *, is_disk_short: bool = False) -> None:

@@ -57,29 +57,29 @@ _FILE_TYPES: Final = {kind: file_type for file_type, kind in ENTRY_KINDS.items()
 _ZERO_BLOCK: Final = bytes(BLOCK_BYTES)
 
 
-def write_paths(store: VolumeStore, changes: Iterable[CapturedChange], capacity_bytes: int) -> None:
+def write_paths(store: VolumeStore, changes: Iterable[CapturedChange], limit_bytes: int) -> None:
     """Apply all of `changes` to the open version, or none. This blocks, and may be repeated after an error.
 
     Raises:
         MalformedMessageError: A change does not fit the tree, for example because its parent is missing.
-        NoRoomError: The store would outgrow `capacity_bytes`, or the disk is nearly full.
+        NoSpaceError: The store would outgrow `limit_bytes`, or the disk is nearly full.
     """
     batch = list(changes)
     data_bytes = sum(len(change.data) for change in batch if isinstance(change, PageWrite))
     with store.transaction():
-        with _edit_tree(store, capacity_bytes + data_bytes) as editor:
+        with _edit_tree(store, limit_bytes + data_bytes) as editor:
             for change in batch:
                 editor.apply(change)
         # A refusal states the need of the whole batch, so that no snapshot gives way to a part of it.
         if data_bytes:
-            store.write((), capacity_bytes)
+            store.write((), limit_bytes)
 
 
 @contextlib.contextmanager
-def _edit_tree(store: VolumeStore, capacity_bytes: int) -> Iterator[_TreeEditor]:
+def _edit_tree(store: VolumeStore, limit_bytes: int) -> Iterator[_TreeEditor]:
     with store.transaction():
         store.drop_local()  # What only a mount had must be gone before anything is looked up.
-        rows = _RowBuffer(store, capacity_bytes)
+        rows = _RowBuffer(store, limit_bytes)
         yield _TreeEditor(store, rows)
         rows.flush()
 
@@ -87,9 +87,9 @@ def _edit_tree(store: VolumeStore, capacity_bytes: int) -> Iterator[_TreeEditor]
 class _RowBuffer:
     """Row changes that lie over the open version until `flush`, so that a file's inode is written once."""
 
-    def __init__(self, store: VolumeStore, capacity_bytes: int) -> None:
+    def __init__(self, store: VolumeStore, limit_bytes: int) -> None:
         self._store = store
-        self._capacity_bytes = capacity_bytes
+        self._limit_bytes = limit_bytes
         self._changes: list[RowChange] = []
         self._names: dict[tuple[int, bytes], int] = {}
         self._inodes: dict[int, tuple[int, InodeRecord]] = {}
@@ -136,7 +136,7 @@ class _RowBuffer:
     def flush(self) -> None:
         if self._changes:
             # No rules for local paths were applied to these rows, so the next mount has to do that.
-            self._store.write([make_property_change(RULES_INODE, b""), *self._changes], self._capacity_bytes)
+            self._store.write([make_property_change(RULES_INODE, b""), *self._changes], self._limit_bytes)
         self._changes.clear()
         self._names.clear()
         self._inodes.clear()
@@ -372,10 +372,10 @@ class TreeReplacement:
         self._stored_paths = self._list_stored_paths()
         self._unswept: list[bytes] = []
 
-    def write(self, batch: Iterable[FileChange], capacity_bytes: int) -> None:
+    def write(self, batch: Iterable[FileChange], limit_bytes: int) -> None:
         """Write the next part of the stream. Pages that it omits become zeros."""
         path, start, end = self._rest
-        with _edit_tree(self._store, capacity_bytes) as editor:
+        with _edit_tree(self._store, limit_bytes) as editor:
             for change in batch:
                 if isinstance(change, FileEntry):
                     editor.write_zeros(path, start, end)
@@ -418,9 +418,9 @@ class TreeReplacement:
                 else:
                     stack.append((below, iterate_shared_names(reader, row.inode, NEWEST)))
 
-    def finish(self, capacity_bytes: int) -> bool:
+    def finish(self, limit_bytes: int) -> bool:
         """Delete some of what the stream did not have, and return whether more may be left."""
-        with _edit_tree(self._store, capacity_bytes) as editor:
+        with _edit_tree(self._store, limit_bytes) as editor:
             editor.write_zeros(*self._rest)
             self._unswept = self._unswept or list(itertools.islice(self._stored_paths, SWEPT_NAMES))
             for path in self._unswept:

@@ -65,14 +65,14 @@ class RowWriter:
         reader: StoreReader,
         chunks: ChunkTable,
         metadata: StoreMetadata,
-        capacity_bytes: int | None,
+        limit_bytes: int | None,
     ) -> None:
         self._database = database
         self._connection = database.connection
         self._execute = database.connection.execute
         self._reader = reader
         self._before = metadata
-        self._capacity_bytes = capacity_bytes
+        self._limit_bytes = limit_bytes
         self._version = metadata.head.number + 1
         self._blocks = BlockWriter(database, reader, chunks, self._version, self.count_growth)
         self._inodes: dict[int, OpenInode] = {}
@@ -97,7 +97,7 @@ class RowWriter:
         self._has_added_data = False
 
     def apply(self, change: RowChange) -> None:
-        """Apply one change. Raises `MalformedMessageError`, `NoRoomError` and `CorruptStoreError`."""
+        """Apply one change. Raises `MalformedMessageError`, `NoSpaceError` and `CorruptStoreError`."""
         validate_change(change)
         if len(self._inodes) >= OPEN_INODES_MAX:
             self._store_inodes()
@@ -128,7 +128,7 @@ class RowWriter:
         """Return the store's new metadata, which is the same object if no row has changed.
 
         Raises:
-            NoRoomError: The store would outgrow its capacity, or the disk is nearly full.
+            NoSpaceError: The store would outgrow its limit, or the disk is nearly full.
             CorruptStoreError: A file has more blocks than its inode says.
         """
         self._store_inodes()
@@ -136,7 +136,7 @@ class RowWriter:
         is_deletion = self._added_rows < 0 and not self._has_added_data
         if not is_deletion or self._database.is_log_pinned:
             deleted_bytes = self._initial_bytes - self._size_bytes - self._local_bytes
-            self._database.check_capacity(self._capacity_bytes, deleted_bytes)
+            self._database.check_limit(self._limit_bytes, deleted_bytes)
         if not self._has_changed:
             return self._before
         return replace(
@@ -157,12 +157,12 @@ class RowWriter:
         )
 
     def count_growth(self, size_bytes: int, *, is_data: bool = True) -> None:
-        """Note that about `size_bytes` have been stored. Raises `NoRoomError`."""
+        """Note that about `size_bytes` have been stored. Raises `NoSpaceError`."""
         self._has_added_data |= is_data
         self._unchecked_bytes += size_bytes
         if self._unchecked_bytes > UNCHECKED_BYTES_MAX:
             self._unchecked_bytes = 0
-            self._database.check_capacity(self._capacity_bytes)
+            self._database.check_limit(self._limit_bytes)
 
     def _open_inode(self, number: int) -> OpenInode:
         if number not in self._inodes:

@@ -45,7 +45,7 @@ from colla.node.volumes.storage.database import RESERVE_BYTES, StoreDatabase, ge
 from colla.node.volumes.storage.errors import (
     CorruptPageError,
     CorruptStoreError,
-    NoRoomError,
+    NoSpaceError,
     PageFault,
     StaleBatchError,
     translate_store_errors,
@@ -108,7 +108,7 @@ __all__ = [
     "CorruptPageError",
     "CorruptStoreError",
     "LoggedWrite",
-    "NoRoomError",
+    "NoSpaceError",
     "OldContent",
     "PageKey",
     "StaleBatchError",
@@ -121,8 +121,8 @@ __all__ = [
 
 log = logging.getLogger(__name__)
 
-LOG_ROOM_BYTES = 13 * LOG_WEIGHT_BYTES_MAX
-"""The room for a full log and its checkpoint, in which one page can turn a chunk into twelve more."""
+LOG_SPACE_BYTES = 13 * LOG_WEIGHT_BYTES_MAX
+"""The space for a full log and its checkpoint, in which one page can turn a chunk into twelve more."""
 CORRUPT_PAGES_MAX = 4096
 CANCEL_POLL_STEPS = 100_000
 """How many instructions SQLite runs between two polls for a cancellation."""
@@ -275,7 +275,7 @@ class VolumeStore:
             raise
 
     def write(
-        self, changes: Iterable[RowChange], capacity_bytes: int, supplied: Sequence[VolumeChunk] = ()
+        self, changes: Iterable[RowChange], limit_bytes: int, supplied: Sequence[VolumeChunk] = ()
     ) -> None:
         """Apply all or none of `changes` to the open version. If there are any, `drop_local` comes first.
 
@@ -285,14 +285,14 @@ class VolumeStore:
 
         Raises:
             MalformedMessageError: A change is invalid or local, or content does not fit its file.
-            NoRoomError: The database would outgrow `capacity_bytes`, or the disk is nearly full.
+            NoSpaceError: The database would outgrow `limit_bytes`, or the disk is nearly full.
         """
         with self.transaction():
             remaining = iter(changes)
             if (first := next(remaining, None)) is not None:
                 self.drop_local()
                 remaining = chain([first], remaining)
-            writer = self._start_write(capacity_bytes)
+            writer = self._start_write(limit_bytes)
             for chunk in supplied:
                 self.chunks.put(chunk)
                 self._repair_from(chunk.data)
@@ -328,18 +328,18 @@ class VolumeStore:
             self._advance_fencing_token()
         return self.mount_state
 
-    def apply_batch(self, state: MountState, changes: Iterable[RowChange], capacity_bytes: int) -> None:
+    def apply_batch(self, state: MountState, changes: Iterable[RowChange], limit_bytes: int) -> None:
         """Apply a server's write batch like `write`, but with local rows, and make `state` the `mount_state`.
 
         Raises:
             StaleBatchError: `state` is not the next write batch of the current fencing token.
-            MalformedMessageError, NoRoomError: As in `write`.
+            MalformedMessageError, NoSpaceError: As in `write`.
         """
         fencing_token, batch = self.mount_state
         if state != (fencing_token, batch + 1) or self.metadata.changes.author not in (None, "mount"):
             raise StaleBatchError("the write batch does not follow the stored state")
         with self.transaction():
-            writer = self._start_write(capacity_bytes)
+            writer = self._start_write(limit_bytes)
             for change in changes:
                 if change[0] in (SETUP_INODE, MARKER_INODE):
                     raise MalformedMessageError("a mount may not change the marker of a set-up or a trial")
@@ -358,8 +358,8 @@ class VolumeStore:
             writer.apply(make_property_change(inode, value))
             self.metadata = writer.finish()
 
-    def _start_write(self, capacity_bytes: int | None) -> RowWriter:
-        return RowWriter(self._database, self.reader, self.chunks, self.metadata, capacity_bytes)
+    def _start_write(self, limit_bytes: int | None) -> RowWriter:
+        return RowWriter(self._database, self.reader, self.chunks, self.metadata, limit_bytes)
 
     def _apply(self, writer: RowWriter, change: RowChange) -> None:
         if isinstance(change, PageChange):
@@ -377,16 +377,16 @@ class VolumeStore:
     def stage(
         self,
         staged: Sequence[VolumeChunk],
-        capacity_bytes: int,
+        limit_bytes: int,
         staged_bytes_max: int,
         keep_s: int = STAGED_S,
     ) -> None:
-        """Store chunks that no version needs yet (`ChunkTable.stage`). Raises `NoRoomError`."""
+        """Store chunks that no version needs yet (`ChunkTable.stage`). Raises `NoSpaceError`."""
         with self.transaction():
             self.chunks.stage(staged, int(time.time()) + keep_s, staged_bytes_max)
             for chunk in staged:
                 self._repair_from(chunk.data)
-            self._database.check_capacity(capacity_bytes)
+            self._database.check_limit(limit_bytes)
 
     def commit(
         self, position: VolumePosition, last_inode: int = 0, restore_id: bytes | None = None
@@ -480,7 +480,7 @@ class VolumeStore:
         self,
         position: VolumePosition,
         changes: bytes,
-        capacity_bytes: int,
+        limit_bytes: int,
         mount: MountState | None = None,
         bytes_max: int = 0,
     ) -> LoggedWrite | None:
@@ -497,7 +497,7 @@ class VolumeStore:
         Raises:
             MalformedMessageError: A change could not be valid in any tree.
         """
-        if not self._can_log(position, mount) or not self._database.has_room(LOG_ROOM_BYTES, capacity_bytes):
+        if not self._can_log(position, mount) or not self._database.has_space(LOG_SPACE_BYTES, limit_bytes):
             return None
         try:
             check = RecordCheck(self._memtable, changes)
@@ -647,7 +647,7 @@ class VolumeStore:
         head = self.metadata.head.number
         try:
             with self.transaction():
-                # Unreferenced chunks go first, because the budget counts them again and again.
+                # Unreferenced chunks go first, because `SpaceLimiter` counts them again and again.
                 has_more = delete_chunks() or self._collector.collect(head, wanted) or delete_chunks()
         except BaseException:
             self._collector.reset()

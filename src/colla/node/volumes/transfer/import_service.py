@@ -116,7 +116,7 @@ async def open_local_import(volumes: ImportVolumes, service: ServiceId) -> Async
             raise import_error(str(error)) from error
         if call.step == WRITE or call.added_bytes:
             _check_limits(ingest.volume_replica, call, is_over_limit=ingest.is_over_limit)
-            await _make_room(ingest.volume_replica, call)
+            await _free_space(ingest.volume_replica, call)
         if runs := [change.data for change in changes if isinstance(change, protocol.PageWrite)]:
             await transfer.precopy(runs, BACKLOG_S)
         return await channel.exchange(call.step, call.overwrite, call.frames)
@@ -148,7 +148,7 @@ async def open_initial_import(
         if call.added_bytes:
             _check_limits(volume_replica, call)
         if call.step == WRITE or call.added_bytes:
-            await _make_room(volume_replica, call)
+            await _free_space(volume_replica, call)
         try:
             return await importer.perform(call.step, call.frames)
         except MalformedMessageError as error:
@@ -172,13 +172,18 @@ def _check_limits(volume_replica: VolumeReplica, call: ImportCall, *, is_over_li
         )
 
 
-async def _make_room(volume_replica: VolumeReplica, call: ImportCall) -> None:
+async def _free_space(volume_replica: VolumeReplica, call: ImportCall) -> None:
     """Check that all announced files fit, and free the space for those in this call."""
     content_bytes = call.added_bytes + len(call.frames)
-    has_room = await volume_replica.room.has_room(content_bytes)
-    if not (has_room and await volume_replica.budget.make_room(volume_replica.service, len(call.frames))):
+    has_space = await volume_replica.space.has_space(content_bytes)
+    if not (
+        has_space
+        and await volume_replica.space_limiter.free_space_for_content(
+            volume_replica.service, len(call.frames)
+        )
+    ):
         hint = "Free disk space on them, or run `colla node contribute --disk SIZE` there."
-        raise CollaError("disk_full", "The nodes that store the volume have no room for the files.", hint)
+        raise CollaError("disk_full", "The nodes that store the volume have no space for the files.", hint)
 
 
 class ImportService:

@@ -12,11 +12,11 @@ its client continues from what the program has received.
 Invariants:
 - The program receives exactly the client's body. A wrong guess about the files only wastes bandwidth.
 - If this node cannot deliver the rest of a body, it aborts the connection, so that no response leaves.
-- A body is refused for lack of room only if it does not fit beside the volume's data, less a file that the
+- A body is refused for lack of space only if it does not fit beside the volume's data, less a file that the
   request names and may therefore replace. If the program keeps both, the reserve bounds the volume.
 - The spooled bodies that the program is working on fit into its volume together.
 - The other spools hold at most twice the volume's free size, beyond which some are evicted (`spools.py`).
-- A body reaches the program only if the node's budget and a quorum have room for it (`budget.py`).
+- A body reaches the program only if this node and a quorum have space for it (`space_limiter.py`).
 - Nothing gives way to the body of an *anonymous* caller, whom colla has not identified, until it is written.
 """
 
@@ -45,12 +45,12 @@ from colla.model.errors import CollaError
 from colla.model.ids import short_id
 from colla.node.volumes.ingest.change_ingest import (
     GATE_POLL_S,
-    NO_ROOM,
+    NODES_FULL_TEXT,
     ChangeIngest,
     VolumeOverLimitError,
 )
 from colla.node.volumes.ingest.lag import BULK_BYTES
-from colla.node.volumes.replica.budget import count_available_bytes
+from colla.node.volumes.replica.space_limiter import count_available_bytes
 from colla.node.volumes.replica.spools import Spool, choose_spool_to_evict
 from colla.node.volumes.replication.chunk_transfer import ANONYMOUS_BYTES_MAX, ChunkTransfer
 from colla.node.volumes.uploads.relaxed_reads import RelaxedRead
@@ -202,7 +202,7 @@ class VolumeRequestPolicy:
     async def _wait_replicated(self, chunk: bytes, silent_s: float) -> None:
         read = self._relaxed_read
         ingest = self._ingest
-        ingest.allowance.close_reserve(self)
+        ingest.write_limit.close_reserve(self)
         await ingest.wait_for_release(
             exempt_before_s=read.classify_chunk(chunk, silent_s, ingest.write_request_s)
             if read
@@ -210,13 +210,13 @@ class VolumeRequestPolicy:
         )
 
     def _over_limit_error(self, outcome: str) -> RequestRejectedError:
-        if not self._ingest.lacks_room:
+        if not self._ingest.lacks_space:
             return _over_limit_error(outcome)
         return RequestRejectedError(
             507,
             "disk_full",
-            f"{outcome} because {NO_ROOM}. Until they fit, the service accepts no changes except DELETE "
-            "requests. Ask its owner to run `colla status`.",
+            f"{outcome} because {NODES_FULL_TEXT}. Until they fit, the service accepts no changes except "
+            "DELETE requests. Ask its owner to run `colla status`.",
         )
 
     async def _on_input(self) -> None:
@@ -247,10 +247,10 @@ class VolumeRequestPolicy:
             raise self._over_limit_error("The request was refused")
         if request.length is None:
             return StreamedUpload(request, self._ingest, self._transfer, self.connect, is_anonymous)
-        if not _has_room(self._ingest, request.length, self._ingest.volume_replica.latest.size_bytes):
+        if not _fits_size_limit(self._ingest, request.length, self._ingest.volume_replica.latest.size_bytes):
             raise _volume_full_error()
-        is_small = request.length < UPLOAD_BYTES_MIN and _has_room(self._ingest, request.length)
-        if is_small and _is_room_ready(self._ingest, request.length):
+        is_small = request.length < UPLOAD_BYTES_MIN and _fits_size_limit(self._ingest, request.length)
+        if is_small and _is_space_ready(self._ingest, request.length):
             self._is_small_write = request.method not in SAFE_METHODS
             return None
         if any(name.lower() == RESUMABLE_UPLOAD_HEADER for name, _ in request.headers):
@@ -269,7 +269,7 @@ def _find_visitor_network(request: RequestSummary) -> str:
 
 
 class UnsavedWriteStream:
-    """A `ByteStream` that gives a 507 in place of a response that is discarded for lack of room.
+    """A `ByteStream` that gives a 507 in place of a response that is discarded for lack of space.
 
     It awaits `on_input` before each write. `explain` makes the 507 from the start of a sentence.
     """
@@ -324,17 +324,17 @@ def _over_limit_error(outcome: str) -> RequestRejectedError:
     )
 
 
-def _is_room_ready(ingest: ChangeIngest, body_bytes: int) -> bool:
+def _is_space_ready(ingest: ChangeIngest, body_bytes: int) -> bool:
     """Return whether a body is small, or the nodes can store it before anything has given way here."""
     if body_bytes <= SMALL_BODY_BYTES:
         return True
     volume_replica = ingest.volume_replica
-    room = volume_replica.budget.get_room(volume_replica.service)
-    return body_bytes <= min(room.ready_bytes, volume_replica.room.get_quorum_room())
+    available = volume_replica.space_limiter.get_available_space(volume_replica.service)
+    return body_bytes <= min(available.ready_bytes, volume_replica.space.get_quorum_available_bytes())
 
 
-async def _make_node_room(ingest: ChangeIngest, body_bytes: int, is_anonymous: bool) -> bool:
-    """Free this node's space for the content of a body, or return False if it or a quorum has no room.
+async def _free_node_space(ingest: ChangeIngest, body_bytes: int, is_anonymous: bool) -> bool:
+    """Free this node's space for the content of a body, or return False if it or a quorum has no space.
 
     The program may refuse an anonymous body, so the space for that is freed only as the program writes.
     Anybody can claim a length, so its refusal causes no advice either.
@@ -342,15 +342,15 @@ async def _make_node_room(ingest: ChangeIngest, body_bytes: int, is_anonymous: b
     volume_replica = ingest.volume_replica
     if body_bytes <= SMALL_BODY_BYTES:
         return True
-    budget = volume_replica.budget
+    space_limiter = volume_replica.space_limiter
     service = volume_replica.service
-    has_room = await volume_replica.room.has_room(body_bytes)
+    has_space = await volume_replica.space.has_space(body_bytes)
     if is_anonymous:
-        return has_room
-    if has_room:
-        has_room = await budget.make_room(service, body_bytes)
-    budget.note_upload(service, body_bytes, has_room=has_room)
-    return has_room
+        return has_space
+    if has_space:
+        has_space = await space_limiter.free_space_for_content(service, body_bytes)
+    space_limiter.note_upload(service, body_bytes, has_space=has_space)
+    return has_space
 
 
 def _count_free_bytes(ingest: ChangeIngest) -> float:
@@ -360,7 +360,7 @@ def _count_free_bytes(ingest: ChangeIngest) -> float:
     return bytes_max - volume_replica.latest.size_bytes - volume_replica.excluded_bytes
 
 
-def _has_room(ingest: ChangeIngest, body_bytes: int, replaced_bytes: int = 0) -> bool:
+def _fits_size_limit(ingest: ChangeIngest, body_bytes: int, replaced_bytes: int = 0) -> bool:
     """Return whether a body is small, or fits beside the volume's data without `replaced_bytes` of it."""
     return body_bytes <= max(SMALL_BODY_BYTES, _count_free_bytes(ingest) + replaced_bytes)
 
@@ -408,7 +408,7 @@ def _disk_full_error(is_anonymous: bool) -> RequestRejectedError:
     return RequestRejectedError(
         507,
         "disk_full",
-        "The upload was refused because the nodes that store the service's data have no room. Ask its "
+        "The upload was refused because the nodes that store the service's data have no space. Ask its "
         f"owner {remedy}.",
     )
 
@@ -468,13 +468,13 @@ class StreamedUpload:
         content = self._chunks.feed(data)
         self._received_bytes += len(content)
         # The length is unknown, and the program may not keep a stream, so only a full volume refuses it.
-        await self._require_room(min(self._received_bytes, STEP_BYTES), content)
+        await self._require_space(min(self._received_bytes, STEP_BYTES), content)
         await self._stream(data, content, is_last=self._chunks.done)
 
-    async def _require_room(self, size_bytes: int, content: bytes) -> None:
+    async def _require_space(self, size_bytes: int, content: bytes) -> None:
         """Raise a 507 unless the volume and its nodes can take `size_bytes` more. `content` comes next."""
-        await self._check_room(size_bytes, content)
-        if not await _make_node_room(self._ingest, size_bytes, self._is_anonymous):
+        await self._check_space(size_bytes, content)
+        if not await _free_node_space(self._ingest, size_bytes, self._is_anonymous):
             raise _disk_full_error(self._is_anonymous)
 
     async def _stream(self, data: bytes, content: bytes, *, is_last: bool) -> None:
@@ -486,18 +486,18 @@ class StreamedUpload:
             await self._precopy(content, STREAMED_BACKLOG_S, is_last=is_last)
         await self._deliver(data, pause_after_s=0.0, is_last=is_last)
 
-    async def _check_room(self, body_bytes: int, content: bytes = b"") -> None:
+    async def _check_space(self, body_bytes: int, content: bytes = b"") -> None:
         """Raise a 507 unless the body fits into the volume. `content` is the next part of the body."""
         if self._is_form:
             self._form_start += content[: SMALL_BODY_BYTES - len(self._form_start)]
-        if self._replaced_bytes is None and not _has_room(self._ingest, body_bytes):
+        if self._replaced_bytes is None and not _fits_size_limit(self._ingest, body_bytes):
             names = _list_file_names(self._head, self._form_start)
             try:
                 self._replaced_bytes = await _measure_largest_file(self._ingest, names)
             except CollaError as error:
                 await self.abort()
                 raise ConnectionResetError(error.message) from error
-        if not _has_room(self._ingest, body_bytes, self._replaced_bytes or 0):
+        if not _fits_size_limit(self._ingest, body_bytes, self._replaced_bytes or 0):
             raise _volume_full_error()
 
     async def _open(self, head: bytes) -> None:
@@ -581,17 +581,19 @@ class ResumableUpload(StreamedUpload):
             await self._check_length()
             await self._open(self._head)
         # The client may never send the rest, so space is freed for only one step at a time.
-        await self._require_room(min(self._length - self._received_bytes, STEP_BYTES), data)
+        await self._require_space(min(self._length - self._received_bytes, STEP_BYTES), data)
         self._received_bytes += len(data)
         await self._stream(data, data, is_last=self._received_bytes >= self._length)
 
     async def _check_length(self) -> None:
-        """Raise a 507 unless the volume and its nodes have room for the whole body. Nothing gives way yet."""
-        await self._check_room(self._length)
+        """Raise a 507 unless the whole body fits into the volume and on its nodes. Nothing gives way yet."""
+        await self._check_space(self._length)
         volume_replica = self._ingest.volume_replica
-        if not await volume_replica.room.has_room(self._length):
+        if not await volume_replica.space.has_space(self._length):
             if not self._is_anonymous:
-                volume_replica.budget.note_upload(volume_replica.service, self._length, has_room=False)
+                volume_replica.space_limiter.note_upload(
+                    volume_replica.service, self._length, has_space=False
+                )
             raise _disk_full_error(self._is_anonymous)
 
 
@@ -641,11 +643,11 @@ class SpooledUpload(StreamedUpload):
             # The program cannot ask for the body, because it sees the request only afterward.
             self._head, expects_continue = _EXPECT_CONTINUE.subn(b"", head + HEAD_END)
             if not self._is_form:
-                await self._check_room(self._length)
-            await self._check_node_room()
+                await self._check_space(self._length)
+            await self._check_node_space()
             # Only the start of a form shows whether it fits by replacing a file.
             if (
-                _has_room(self._ingest, self._length, self._replaced_bytes or 0)
+                _fits_size_limit(self._ingest, self._length, self._replaced_bytes or 0)
                 and not await self._may_spool()
             ):
                 await self._stop_spooling(head + HEAD_END)
@@ -662,7 +664,7 @@ class SpooledUpload(StreamedUpload):
         content = bytes(self._unwritten)
         self._unwritten = bytearray()
         await self._check_open()
-        await self._check_room(self._length, content)
+        await self._check_space(self._length, content)
         if not await self._may_spool():
             await self._stop_spooling(self._head)
             await self._pass_on(content)
@@ -672,7 +674,7 @@ class SpooledUpload(StreamedUpload):
         await self._precopy(content, SPOOLED_BACKLOG_S, is_last=is_last)
         if is_last:
             await self._transfer.wait_precopied()
-            await self._reserve_room()
+            await self._claim_space()
             await self._open(self._head)
             # A program may respond without reading the body, so the caller must not wait for the delivery.
             self._delivery = spawn(self._deliver_spool(), lambda _: spawn(self.abort()))
@@ -690,8 +692,8 @@ class SpooledUpload(StreamedUpload):
         if total_bytes > min(ANONYMOUS_BYTES_MAX, 2 * free_bytes):
             return False
         # The content must fit as well, or writing it would evict the spools from which it comes.
-        content_cost = volume_replica.budget.get_space(volume_replica.service).write_cost * total_bytes
-        if left_bytes + content_cost > volume_replica.budget.count_spare_bytes(volume_replica.service):
+        content_cost = volume_replica.space_limiter.get_space(volume_replica.service).write_cost * total_bytes
+        if left_bytes + content_cost > volume_replica.space_limiter.count_spare_bytes(volume_replica.service):
             return False
         try:
             return await self._transfer.has_anonymous_allowance(left_bytes)
@@ -718,31 +720,39 @@ class SpooledUpload(StreamedUpload):
     def _count_spool_space_bytes(self) -> int:
         """Return what the volume's spools may take, so that the node can still store this body's content."""
         volume_replica = self._ingest.volume_replica
-        space = volume_replica.budget.usage
+        space = volume_replica.space_limiter.usage
         spooled_bytes = sum(spool.size_bytes for spool in volume_replica.spools if not spool.is_anonymous)
         available_bytes = count_available_bytes(space, volume_replica.service) + spooled_bytes
-        content_cost = volume_replica.budget.get_space(volume_replica.service).write_cost * self._length
-        # Bodies that never end must leave room for the program's other writes.
+        content_cost = (
+            volume_replica.space_limiter.get_space(volume_replica.service).write_cost * self._length
+        )
+        # Bodies that never end must leave space for the program's other writes.
         return min(available_bytes - math.ceil(content_cost), available_bytes // 2)
 
-    async def _check_node_room(self) -> None:
-        """Raise a 507 unless the nodes would have room for the body if it were the only one."""
+    async def _check_node_space(self) -> None:
+        """Raise a 507 unless the nodes would have space for the body if it were the only one."""
         if self._is_anonymous:  # It can do without a spool.
-            if not await _make_node_room(self._ingest, self._length, is_anonymous=True):
+            if not await _free_node_space(self._ingest, self._length, is_anonymous=True):
                 raise _disk_full_error(self._is_anonymous)
             return
         volume_replica = self._ingest.volume_replica
-        if min(self._count_spool_space_bytes(), volume_replica.room.get_quorum_room()) < self._length:
-            await volume_replica.room.measure_room()
-        if min(self._count_spool_space_bytes(), volume_replica.room.get_quorum_room()) < self._length:
-            volume_replica.budget.note_upload(volume_replica.service, self._length, has_room=False)
+        if (
+            min(self._count_spool_space_bytes(), volume_replica.space.get_quorum_available_bytes())
+            < self._length
+        ):
+            await volume_replica.space.measure_space()
+        if (
+            min(self._count_spool_space_bytes(), volume_replica.space.get_quorum_available_bytes())
+            < self._length
+        ):
+            volume_replica.space_limiter.note_upload(volume_replica.service, self._length, has_space=False)
             raise _disk_full_error(self._is_anonymous)
 
     async def _grow_spool(self, added_bytes: int) -> None:
         """Count more bytes as spooled, and evict other spools until all fit. May raise a 507."""
         volume_replica = self._ingest.volume_replica
         spool = self._spool
-        await self._check_node_room()
+        await self._check_node_space()
         await self._check_open()
         free_bytes = _count_free_bytes(self._ingest) + (self._replaced_bytes or 0)
         total_bytes_max = min(2 * free_bytes, self._count_spool_space_bytes())
@@ -752,7 +762,7 @@ class SpooledUpload(StreamedUpload):
             return  # `_may_spool` has found spare space.
         await self._evict_others(total_bytes_max)
         # The added bytes are charged already.
-        if not await volume_replica.budget.free_space(volume_replica.service, 0):
+        if not await volume_replica.space_limiter.free_space(volume_replica.service, 0):
             raise _disk_full_error(self._is_anonymous)
 
     async def _evict_others(self, total_bytes_max: float) -> None:
@@ -767,26 +777,26 @@ class SpooledUpload(StreamedUpload):
         await self.abort()
         await asyncio.to_thread(self._close_file)  # The caller needs the disk space at once.
 
-    async def _reserve_room(self) -> None:
-        """Reserve room for the complete body until the program responds, or raise a 507.
+    async def _claim_space(self) -> None:
+        """Claim space for the complete body until the program responds, or raise a 507.
 
         How much the program keeps of the bodies before this one is known only when it has answered them, so
         this waits for those answers before it refuses a body because of them.
         """
         ingest = self._ingest
         while True:
-            await self._check_node_room()
-            await self._check_room(self._length)
+            await self._check_node_space()
+            await self._check_space(self._length)
             await self._check_open()
             earlier_bytes = self._count_reserved_bytes()
             if not earlier_bytes and not self._is_anonymous:
                 await self._evict_others(self._count_spool_space_bytes())
             total_bytes = earlier_bytes + self._length
             fits = self._fits_beside_unanswered()
-            if fits and await _make_node_room(ingest, total_bytes, self._is_anonymous):
+            if fits and await _free_node_space(ingest, total_bytes, self._is_anonymous):
                 await self._check_open()
                 if self._count_reserved_bytes() <= earlier_bytes and self._fits_beside_unanswered():
-                    break  # No other body has taken the room meanwhile.
+                    break  # No other body has taken the space meanwhile.
             elif fits and not earlier_bytes:
                 raise _disk_full_error(self._is_anonymous)
             await asyncio.sleep(GATE_POLL_S)
@@ -805,7 +815,7 @@ class SpooledUpload(StreamedUpload):
             return await super().read(max_bytes)
         finally:
             # The response has passed the output gate, so the volume's size includes what the program kept.
-            self._release_room()
+            self._release_space()
 
     def _fits_beside_unanswered(self) -> bool:
         """Return whether the volume can take this body as well as those that its program is working on."""
@@ -814,10 +824,10 @@ class SpooledUpload(StreamedUpload):
 
     def _count_reserved_bytes(self) -> int:
         """Return the length of the identified callers' bodies that this node's programs are working on."""
-        volumes = self._ingest.volume_replica.budget.usage.volumes
+        volumes = self._ingest.volume_replica.space_limiter.usage.volumes
         return sum(volume.admitted_bytes for volume in volumes.values())
 
-    def _release_room(self) -> None:
+    def _release_space(self) -> None:
         self._spool.unanswered_bytes = 0
         self._forget_unused_spool()
 
@@ -877,7 +887,7 @@ class SpooledUpload(StreamedUpload):
             self._delivery.cancel()
             await asyncio.wait([self._delivery])
         self._close_spool()
-        self._release_room()
+        self._release_space()
         await super().finish()
 
     async def abort(self) -> None:
@@ -885,5 +895,5 @@ class SpooledUpload(StreamedUpload):
             self._delivery.cancel()
         self._has_head.set()
         self._close_spool()
-        self._release_room()
+        self._release_space()
         await super().abort()

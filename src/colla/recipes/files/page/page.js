@@ -181,7 +181,7 @@ else up2k_hooks.push(showUploads)
 // `fileman`, `get_evpath`, `jwrite`, `noq_href`, `QS`, `rcm`, `uricom_dec` and `vsplit` are its globals too.
 // page_requests.py describes the requests. A path here is not encoded, and does not start with a slash.
 ;(() => {
-  const NO_ROOM_STATUSES = [409, 507]  // The second is from colla, which then admits only DELETE requests.
+  const NO_SPACE_STATUSES = [409, 507]  // The second is from colla, which then admits only DELETE requests.
   const EXPLAINED_STATUSES = [412, 423]  // The response is a sentence for people.
   const DAY_MS = 86_400_000
   const TYPING_PAUSE_MS = 200
@@ -295,14 +295,14 @@ else up2k_hooks.push(showUploads)
     let text = 'The trash is shared. Anyone here can put files back for up to 30 days.'
     const oldest = displaced === 1 ? 'oldest item' : `${displaced} oldest items`
     if (displaced) {
-      text += ` To make room, the ${oldest} in the trash will be deleted for good. Earlier versions go first.`
+      text += ` To free space, the ${oldest} in the trash will be deleted for good. Earlier versions go first.`
     }
     if (!await ask(`Move ${nameAll(paths)} to the trash?`, text, 'Move to trash', 'usual')) return
     await send('POST', '/?delete', request)
     return 'Moved to the trash'
   }
   async function deleteForGood(paths) {
-    const text = 'The trash has no room for this, so you cannot put it back. It will be gone for everyone.'
+    const text = 'The trash has no space for this, so you cannot put it back. It will be gone for everyone.'
     if (!await ask(`Delete ${nameAll(paths)} for good?`, text, 'Delete for good', 'grave')) return
     for (const path of paths) await send('DELETE', `${getAddress(path)}?permanent`)
     return 'Deleted for good'
@@ -311,7 +311,7 @@ else up2k_hooks.push(showUploads)
     const paths = getSelectedPaths()
     if (!paths.length) return
     return moveToTrash(paths).catch(error => {
-      if (NO_ROOM_STATUSES.includes(error.status)) return deleteForGood(paths)
+      if (NO_SPACE_STATUSES.includes(error.status)) return deleteForGood(paths)
       throw error
     })
   })
@@ -518,7 +518,7 @@ else up2k_hooks.push(showUploads)
       const notes = response.locked_by.map(user => `${user} has locked this file in a network drive.`)
       if (!response.keeps_versions) {
         notes.push('The current version will not be kept when somebody saves over it, because the trash has '
-          + 'no room for it. Download it first if you may need it.')
+          + 'no space for it. Download it first if you may need it.')
       }
       if (!response.versions.length) notes.push('This file has no earlier versions.')
       const makeRow = item => makeItemRow(item, `Version of ${timeFormat.format(item.modified_ms)}`, '', run)

@@ -10,7 +10,7 @@ import enum
 import errno
 from typing import Final, NamedTuple
 
-from colla.volume_fs.protocol import WriteAllowance
+from colla.volume_fs.protocol import WriteLimit
 from colla.volume_fs.write_batches import Inode, InodeCharge
 from colla.volume_fs.write_buffer import WriteBuffer
 
@@ -19,7 +19,7 @@ DEPTH_MAX: Final = 256
 LENGTH_BYTES_MAX: Final = 512 << 30
 """The longest file. On a node that cannot mount, its block hashes take half of an inventory."""
 ENTRY_BYTES: Final = 512
-"""About what an empty file costs, and the least that a changed name counts toward the `WriteAllowance`."""
+"""About what an empty file costs, and the least that a changed name counts toward the `WriteLimit`."""
 MARGIN_DIVISOR: Final = 64
 """This part of the size limit is left for colla's own files, so that a full volume can still be deployed."""
 GRACE_DIVISOR: Final = 8
@@ -37,7 +37,7 @@ class VolumeLimit(enum.Enum):
 
     SIZE = enum.auto()
     DISK_USE = enum.auto()
-    ALLOWANCE = enum.auto()
+    WRITE = enum.auto()
     PATH = enum.auto()
     LENGTH = enum.auto()
 
@@ -45,7 +45,7 @@ class VolumeLimit(enum.Enum):
 _ERRNOS: Final = {VolumeLimit.PATH: errno.ENAMETOOLONG, VolumeLimit.LENGTH: errno.EFBIG}
 
 
-class VolumeQuotaError(OSError):
+class VolumeLimitError(OSError):
     """A request would exceed `limit`."""
 
     def __init__(self, limit: VolumeLimit) -> None:
@@ -59,7 +59,7 @@ class FileSystemSpace(NamedTuple):
     Attributes:
         size_bytes: The size that the volume's owner has set. It does not include the reserve.
         free_bytes: What all files leave of that size.
-        available_bytes: The part of the free space that the nodes have room for.
+        available_bytes: The part of the free space that is available on the nodes.
     """
 
     size_bytes: int
@@ -67,7 +67,7 @@ class FileSystemSpace(NamedTuple):
     available_bytes: int
 
 
-class VolumeQuota:
+class VolumeLimiter:
     """The usage and limits of one mounted volume.
 
     Attributes:
@@ -75,7 +75,7 @@ class VolumeQuota:
         disk_bytes: The size of all files, including excluded ones and deleted ones that are open.
         entries: The number of all names.
         is_seeding: Whether the sidecar is still adding the deployed files. It may use the margins.
-        is_refused: Whether the node has no room for the oldest write batch.
+        is_refused: Whether the node has no space for the oldest write batch.
     """
 
     def __init__(self, buffer: WriteBuffer, bytes_max: int = NO_LIMIT) -> None:
@@ -86,57 +86,57 @@ class VolumeQuota:
         self.size_bytes = usage.size_bytes
         self.disk_bytes = usage.size_bytes + usage.local_bytes
         self.entries = usage.entries + usage.local_entries
-        self.allowance = WriteAllowance(NO_LIMIT, NO_LIMIT)
+        self.write_limit = WriteLimit(NO_LIMIT, NO_LIMIT)
         self.is_seeding = True
         self.is_refused = False
 
     @property
     def allowed_bytes(self) -> int:
-        """How much more the volume's nodes have room for, without their reserve."""
+        """How much is still available on the volume's nodes, without their reserve."""
         if self.is_refused:
             return 0
         if self.is_seeding:
             return NO_LIMIT
-        return max(0, self.allowance.written_bytes_max - self._buffer.written_bytes)
+        return max(0, self.write_limit.written_bytes_max - self._buffer.written_bytes)
 
     @property
-    def room_bytes(self) -> int:
+    def left_bytes(self) -> int:
         """How far `size_bytes` may grow."""
         margin_bytes = 0 if self.is_seeding else self.bytes_max // MARGIN_DIVISOR
         return max(0, self.bytes_max - margin_bytes - self.size_bytes)
 
     @property
-    def _disk_room_bytes(self) -> int:
+    def _disk_left_bytes(self) -> int:
         # Excluded files must not prevent a deployment. The node allows twice the limit too.
         return max(0, (2 * self.bytes_max if self.is_seeding else self.bytes_max) - self.disk_bytes)
 
     def is_worth_freeing(self, size_bytes: int) -> bool:
-        """Return whether the nodes have so little room that the next write may need these deleted bytes."""
+        """Return whether the nodes have so little space that the next write may need these deleted bytes."""
         return size_bytes > max(NOTABLE_BYTES_MIN, self.allowed_bytes // NOTABLE_DIVISOR)
 
     def check_growth(self, size_bytes: int, disk_bytes: int, *, has_grace: bool = False) -> None:
-        """Raise `VolumeQuotaError` unless the two totals may grow by this much.
+        """Raise `VolumeLimitError` unless the two totals may grow by this much.
 
         Args:
             has_grace: Whether a full volume needs this, as for a move to a trash or for SQLite's WAL index.
                 It may take half of the margin.
         """
-        room_bytes = self.room_bytes
-        disk_room_bytes = self._disk_room_bytes
+        left_bytes = self.left_bytes
+        disk_left_bytes = self._disk_left_bytes
         if has_grace:
             bytes_max = self.bytes_max
-            room_bytes = max(room_bytes, bytes_max - bytes_max // MARGIN_DIVISOR // 2 - self.size_bytes)
-            disk_room_bytes = max(disk_room_bytes, bytes_max + bytes_max // GRACE_DIVISOR - self.disk_bytes)
-        if size_bytes > room_bytes:
-            raise VolumeQuotaError(VolumeLimit.SIZE)
-        if disk_bytes > disk_room_bytes:
-            raise VolumeQuotaError(VolumeLimit.DISK_USE)
+            left_bytes = max(left_bytes, bytes_max - bytes_max // MARGIN_DIVISOR // 2 - self.size_bytes)
+            disk_left_bytes = max(disk_left_bytes, bytes_max + bytes_max // GRACE_DIVISOR - self.disk_bytes)
+        if size_bytes > left_bytes:
+            raise VolumeLimitError(VolumeLimit.SIZE)
+        if disk_bytes > disk_left_bytes:
+            raise VolumeLimitError(VolumeLimit.DISK_USE)
 
-    def check_allowance(self, more_bytes: int, *, is_database: bool = False) -> None:
-        """Raise `VolumeQuotaError` unless the nodes have room. SQLite, which writes to delete, gets more."""
-        reserve_bytes = self.allowance.database_bytes_max - self._buffer.written_bytes if is_database else 0
+    def check_write_limit(self, more_bytes: int, *, is_database: bool = False) -> None:
+        """Raise `VolumeLimitError` beyond the `WriteLimit`. SQLite, which writes to delete, gets more."""
+        reserve_bytes = self.write_limit.database_bytes_max - self._buffer.written_bytes if is_database else 0
         if more_bytes > max(self.allowed_bytes, reserve_bytes):
-            raise VolumeQuotaError(VolumeLimit.ALLOWANCE)
+            raise VolumeLimitError(VolumeLimit.WRITE)
 
     def charge(self, inode: Inode, charged: InodeCharge) -> None:
         """Replace what an inode counts toward `size_bytes` and `disk_bytes`."""

@@ -31,11 +31,11 @@ from colla.core.contract.effects import ReplicateFromPrimary
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId
 from colla.model.volume import VolumeBallot, VolumePosition, compute_fitting_size
-from colla.node.volumes.replica.budget import (
+from colla.node.volumes.replica.space_limiter import (
     NodeSpace,
     PlainCopy,
     VolumeSpace,
-    compute_room,
+    compute_available_space,
     count_storable_bytes,
 )
 from colla.node.volumes.snapshots.restore import VolumeRestore
@@ -142,8 +142,8 @@ async def test_write_gets_the_space_that_is_collected_while_it_waits(
     monkeypatch.setattr("colla.node.volumes.replica.volume_replica.RECENT_S", 3600)
     assert await store(primary, NEIGHBOR, file(b"film", randbytes(6 * MIB)))
     assert await store(primary, NEIGHBOR, [PathDeletion(b"film")])
-    budget = primary.volume_replica.budget
-    release_history = budget._release_history
+    space_limiter = primary.volume_replica.space_limiter
+    release_history = space_limiter._release_history
     collections = []
 
     async def release_after_a_collection(lacking_bytes: int) -> bool:
@@ -151,12 +151,12 @@ async def test_write_gets_the_space_that_is_collected_while_it_waits(
         await primary.data.get_volume_replica(NEIGHBOR).drop_recent_versions()
         return await release_history(lacking_bytes)
 
-    monkeypatch.setattr(budget, "_release_history", release_after_a_collection)
-    assert await budget.free_space(NEIGHBOR, 12 * MIB)
+    monkeypatch.setattr(space_limiter, "_release_history", release_after_a_collection)
+    assert await space_limiter.free_space(NEIGHBOR, 12 * MIB)
     assert collections
 
 
-async def test_standby_keeps_room_for_a_neighbor_against_a_modified_primary(pair: Pair) -> None:
+async def test_standby_keeps_space_for_a_neighbor_against_a_modified_primary(pair: Pair) -> None:
     _, standby = pair
     await standby.do(ReplicateFromPrimary, VolumeBallot(1, 1, NodeId(b"modified")))
     await fill(standby, SERVICE)
@@ -164,7 +164,7 @@ async def test_standby_keeps_room_for_a_neighbor_against_a_modified_primary(pair
     assert await store(standby, NEIGHBOR, file(b"page", randbytes(200_000)))
 
 
-async def test_two_volumes_that_use_up_their_reserves_leave_room_for_a_third(pair: Pair) -> None:
+async def test_two_volumes_that_use_up_their_reserves_leave_space_for_a_third(pair: Pair) -> None:
     _, standby = pair
     large = [ServiceId(letter * len(SERVICE)) for letter in (b"x", b"y")]
     for size_bytes in (MIB // 4, MIB // 64):
@@ -188,7 +188,7 @@ def test_default_size_fits_into_a_small_share_of_a_large_node(share_bytes: int, 
         plain_bytes=0 if can_mount else size_bytes,
     )
     space = NodeSpace(10 << 30, 10 << 30, {SERVICE: volume})
-    assert compute_room(space, SERVICE).write_bytes >= size_bytes
+    assert compute_available_space(space, SERVICE).write_bytes >= size_bytes
     assert volume.charged_bytes + count_storable_bytes(space, SERVICE) <= share_bytes
 
 
@@ -206,7 +206,7 @@ async def test_history_gives_way_to_temporary_files_which_refuse_no_write(pair: 
     primary, _ = pair
     await make_history(primary, 8)
     assert measure_disk(primary) > 8 * MIB
-    primary.data.budget.scratch_bytes = 10 * MIB
+    primary.data.space_limiter.scratch_bytes = 10 * MIB
     await eventually(lambda: measure_disk(primary) <= CONTRIBUTED_BYTES - 10 * MIB)
     assert await store(primary, NEIGHBOR, file(b"page", randbytes(4 * MIB)))
 
@@ -274,7 +274,7 @@ async def test_plain_files_that_cannot_fit_cost_no_snapshot_and_no_neighbor(pair
     await host.become_primary()
     with pytest.raises(CollaError, match="used up"):
         await host.data.prepare_live_directory(SERVICE)
-    await host.data.budget.restore_headroom()
+    await host.data.space_limiter.restore_headroom()
     assert history.find(snapshot.id)
     assert host.volume_replica.contents.charged_bytes < CONTRIBUTED_BYTES
     assert await store(host, NEIGHBOR, file(b"page", randbytes(MIB)))
@@ -297,28 +297,28 @@ async def test_excluded_files_count(pair: Pair, method: str) -> None:
 
 
 @pytest.mark.parametrize("small", ["primary", "standbys"])
-async def test_restore_without_room_is_refused_before_it_begins(pair: Pair, small: str) -> None:
+async def test_restore_without_space_is_refused_before_it_begins(pair: Pair, small: str) -> None:
     primary, standby = pair
     program, ids = await make_history(primary, 4)
     size_bytes = 8 * MIB
     if small == "standbys":
         primary.contributed_bytes *= 4
-        primary.volume_replica.room.get_quorum_room = lambda: MIB
+        primary.volume_replica.space.get_quorum_available_bytes = lambda: MIB
     changes = file(b"film", randbytes(size_bytes))
     tree = stream(changes)
-    with pytest.raises(CollaError, match=f"no room for the restore: the volume's {small}"):
+    with pytest.raises(CollaError, match=f"no space for the restore: the volume's {small}"):
         await VolumeRestore(primary.data, SERVICE).restore_tree(tree, size_bytes)
     assert await anext(tree) == changes[0]
     assert all(map(primary.data.get_history(SERVICE).find, ids))
     # A size that was understated does not get as far as stopping the program either.
-    with pytest.raises(CollaError, match=r"no room for the restore|used up"):
+    with pytest.raises(CollaError, match=r"no space for the restore|used up"):
         await VolumeRestore(primary.data, SERVICE).restore_tree(stream(changes))
     assert not primary.requests
     await program.commit(*file(b"note", b"still writable"))
     assert await standby.tree() == program.tree
 
 
-async def test_staged_restore_makes_its_own_room(pair: Pair) -> None:
+async def test_staged_restore_frees_its_own_space(pair: Pair) -> None:
     primary, standby = pair
     program, _ = await make_history(primary, 10)
     program.die()
@@ -329,7 +329,7 @@ async def test_staged_restore_makes_its_own_room(pair: Pair) -> None:
     assert await measure_disk_at_rest(primary) + len(film) <= CONTRIBUTED_BYTES
 
 
-async def test_own_snapshot_is_restored_without_room_for_a_copy(pair: Pair) -> None:
+async def test_own_snapshot_is_restored_without_space_for_a_copy(pair: Pair) -> None:
     primary, standby = pair
     program = await primary.launch()
     await program.commit(*file(b"table", randbytes(4 * MIB)))
@@ -351,13 +351,13 @@ async def test_node_that_mounts_restores_and_runs_a_volume_of_most_of_its_space(
     await VolumeRestore(primary.data, SERVICE).restore_tree(stream(file(b"film", film)), len(film))
     await standby.become_primary(primary)
     await standby.data.prepare_live_directory(SERVICE, is_mounted=True)
-    assert standby.data.budget.can_run(SERVICE)
+    assert standby.data.space_limiter.can_run(SERVICE)
     assert standby.volume_replica.contents.charged_bytes < 1.1 * len(film)
 
 
 async def test_plain_copy_of_a_backup_gives_way_only_between_its_runs(pair: Pair) -> None:
     _, standby = pair
-    copies = standby.data.budget.backup_copies
+    copies = standby.data.space_limiter.backup_copies
 
     async def delete() -> None:
         del copies[SERVICE]

@@ -1,7 +1,7 @@
-"""What a volume's primary knows of the room on its standbys.
+"""What a volume's primary knows of the available space on its standbys.
 
 The figures come from untrusted peers. They only limit the program's writes, and never decide a commit. A
-standby that understates its room is passed over, and one that overstates it refuses a delta later.
+standby that understates its space is passed over, and one that overstates it refuses a delta later.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ LAGGING_STATES = 2
 """The states that a standby needs at once in order to catch up, however often they were rewritten."""
 
 
-class StandbyRoom(NamedTuple):
+class StandbySpace(NamedTuple):
     """One standby's answer to a `RoomQuery`.
 
     Attributes:
-        measurement: The latest value of `QuorumRoom.measurement` that it reflects.
-        added_bytes: The same for `QuorumRoom.added_bytes`.
-        write_bytes: The room for ordinary writes beyond that.
-        reserve_bytes: The further room for deletions.
+        measurement: The latest value of `QuorumSpace.measurement` that it reflects.
+        added_bytes: The same for `QuorumSpace.added_bytes`.
+        write_bytes: The space that is available for ordinary writes beyond that.
+        reserve_bytes: The reserve for deletions.
     """
 
     measurement: int
@@ -32,8 +32,8 @@ class StandbyRoom(NamedTuple):
     reserve_bytes: int
 
 
-class QuorumRoom:
-    """The room of the best standbys that a commit needs. `can_commit` says whether some standbys suffice."""
+class QuorumSpace:
+    """The available space of the best standbys that a commit needs. `can_commit` says which ones suffice."""
 
     def __init__(self, can_commit: Callable[[Collection[NodeId]], bool]) -> None:
         self._can_commit = can_commit
@@ -41,30 +41,37 @@ class QuorumRoom:
         """How much new content the program's transactions have had in all."""
         self._size_bytes = 0
         self.measurement = 0
-        """Raising this asks all standbys to measure their room now."""
-        self.reports: dict[NodeId, StandbyRoom] = {}
+        """Raising this asks all standbys to measure their space now."""
+        self.reports: dict[NodeId, StandbySpace] = {}
         self.refused_bytes: dict[NodeId, int] = {}
-        """For each standby that had no room for its last delta, the volume's size in that delta."""
+        """For each standby that had no space for its last delta, the volume's size in that delta."""
 
     def note_transaction(self, content_bytes: int, size_bytes: int) -> None:
         """Count a transaction's new content. `size_bytes` is the size of the volume after it."""
         self.added_bytes += content_bytes
         self._size_bytes = size_bytes
 
-    def _count_left_bytes(self, room: StandbyRoom) -> int:
-        return room.write_bytes - min(self.added_bytes - room.added_bytes, LAGGING_STATES * self._size_bytes)
+    def _count_left_bytes(self, report: StandbySpace) -> int:
+        return report.write_bytes - min(
+            self.added_bytes - report.added_bytes, LAGGING_STATES * self._size_bytes
+        )
 
     def get_write_bytes(self) -> float:
         """Return how much more content can be committed, which is infinite if that is not known."""
-        return self._find_room({node: self._count_left_bytes(room) for node, room in self.reports.items()})
+        return self._find_available_bytes(
+            {node: self._count_left_bytes(report) for node, report in self.reports.items()}
+        )
 
     def get_total_bytes(self) -> float:
         """Return the same with the reserves for deletions."""
-        return self._find_room(
-            {node: self._count_left_bytes(room) + room.reserve_bytes for node, room in self.reports.items()}
+        return self._find_available_bytes(
+            {
+                node: self._count_left_bytes(report) + report.reserve_bytes
+                for node, report in self.reports.items()
+            }
         )
 
-    def _find_room(self, limits: Mapping[NodeId, int]) -> float:
+    def _find_available_bytes(self, limits: Mapping[NodeId, int]) -> float:
         limits = {**limits, **dict.fromkeys(self.refused_bytes, 0)}
         for limit in (math.inf, *sorted(limits.values(), reverse=True)):
             if self._can_commit([node for node in limits if limits[node] >= limit]):
@@ -72,13 +79,15 @@ class QuorumRoom:
         return math.inf
 
     def is_measured(self, measurement: int) -> bool:
-        """Return whether the standbys that have answered `measurement` have as much room as any others."""
+        """Return whether the standbys that have answered `measurement` have as much space as any others."""
         fresh = {
-            node: self._count_left_bytes(room)
-            for node, room in self.reports.items()
-            if room.measurement >= measurement
+            node: self._count_left_bytes(report)
+            for node, report in self.reports.items()
+            if report.measurement >= measurement
         }
-        return len(fresh) == len(self.reports) or self._find_room(fresh) == self.get_write_bytes() > 0
+        return (
+            len(fresh) == len(self.reports) or self._find_available_bytes(fresh) == self.get_write_bytes() > 0
+        )
 
     def is_refusing(self, standbys: Collection[NodeId], size_bytes: float = math.inf) -> bool:
         """Return whether a commit needs one of `standbys` that has refused a state of up to `size_bytes`."""

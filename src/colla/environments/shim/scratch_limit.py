@@ -2,7 +2,7 @@
 
 Many programs keep an upload in a temporary file, so whatever fits into the volume must fit there too.
 
-Invariant: beyond their fixed quota, these files leave `DISK_FREE_BYTES_MIN` of the disk free. Only the node
+Invariant: beyond their base limit, these files leave `DISK_FREE_BYTES_MIN` of the disk free. Only the node
 knows whether those of all replicas fit into its contribution, so it is told each one's `excess_bytes`.
 """
 
@@ -18,22 +18,22 @@ INODE_BYTES: Final = 16 << 10
 """The space that a free inode stands for, as in ext4, so that empty files cannot use up all inodes."""
 
 
-class ScratchQuota:
-    """The limit on a replica's temporary files: a fixed quota, or its volume's free size if that is more.
+class ScratchLimiter:
+    """The limit on a replica's temporary files: a base limit, or its volume's free size if that is more.
 
     Args:
-        fixed_bytes: What is always allowed.
-        disk_free_bytes_min: How much of their disk must be free while the files exceed `fixed_bytes`.
+        base_bytes: What is always allowed.
+        disk_free_bytes_min: How much of their disk must be free while the files exceed `base_bytes`.
 
     Attributes:
         bytes_max: The limit after the latest `check`.
-        excess_bytes: How far the files exceeded `fixed_bytes` then.
+        excess_bytes: How far the files exceeded `base_bytes` then.
     """
 
-    def __init__(self, fixed_bytes: int, disk_free_bytes_min: int) -> None:
-        self.fixed_bytes = fixed_bytes
+    def __init__(self, base_bytes: int, disk_free_bytes_min: int) -> None:
+        self.base_bytes = base_bytes
         self._disk_free_bytes_min = disk_free_bytes_min
-        self.bytes_max = fixed_bytes
+        self.bytes_max = base_bytes
         self.excess_bytes = 0
 
     def check(
@@ -46,14 +46,14 @@ class ScratchQuota:
 
         Args:
             directories: Where the files are.
-            measure_volume: Returns the volume's free bytes. It is called only beyond the fixed quota.
+            measure_volume: Returns the volume's free bytes. It is called only beyond the base limit.
         """
-        self.excess_bytes = max(0, used_bytes - self.fixed_bytes)
+        self.excess_bytes = max(0, used_bytes - self.base_bytes)
         if not self.excess_bytes:
-            self.bytes_max = self.fixed_bytes
+            self.bytes_max = self.base_bytes
             return None
         # Copying a file into the volume lowers its free size while the temporary file still exists.
-        self.bytes_max = max(self.bytes_max, self.fixed_bytes, measure_volume())
+        self.bytes_max = max(self.bytes_max, self.base_bytes, measure_volume())
         if used_bytes > self.bytes_max:
             return "bytes"
         if any(measure_available_bytes(directory) < self._disk_free_bytes_min for directory in directories):

@@ -1,11 +1,12 @@
-"""The one budget for the disk space of a node's volumes, their history and their uploads (decision 0173).
+"""The one limit on the disk space of a node's volumes, their history and their uploads (decision 0173).
 
-`compute_room` is the arithmetic. `NodeBudget` measures its inputs, and deletes what must give way. Space is
-*charged* to a volume if it cannot give way. Sizes are bytes on disk, unless they are called *content*.
+`compute_available_space` is the arithmetic. `SpaceLimiter` measures its inputs, and deletes what must give
+way. Space is *charged* to a volume if it cannot give way. Sizes are bytes on disk, unless they are called
+*content*.
 
 docs/explanation/disk-space.md has a worked example. Its *limit* is `NodeSpace.limit_bytes`, its *available
-space* is `count_available_bytes`, and its *reserve* is `count_reserve_bytes`. A `Room` gives the last two as
-content, which costs `VolumeSpace.write_cost` for each byte. That page leaves out these rules:
+space* is `count_available_bytes`, and its *reserve* is `count_reserve_bytes`. An `AvailableSpace` gives the
+last two as content, which costs `VolumeSpace.write_cost` for each byte. That page leaves out these rules:
 
 - A 32nd of the limit, up to `STORE_SLACK_BYTES`, is kept for SQLite's log. A log can be larger than that, so
   a very small limit can be exceeded.
@@ -126,7 +127,7 @@ class NodeSpace:
         contributed_bytes: The contribution, less what objects and hosted backups take of it.
         limit_bytes: The same, or less if the disk does not have that much.
         disk_free_bytes: What can be written before stores refuse even deletions.
-        scratch_bytes: The temporary files of replicas beyond their fixed allowances. They are not charged, so
+        scratch_bytes: The temporary files of replicas beyond their base limits. They are not charged, so
             they refuse no write, but caches and history give way to them.
     """
 
@@ -158,7 +159,7 @@ class NodeSpace:
 
     @property
     def deletion_reserve_bytes(self) -> int:
-        """How far one volume may grow after its room has run out, because deleting takes writes too."""
+        """How far one volume may grow beyond its available space, because deleting takes writes too."""
         # On a disk that others have filled, the limit is next to nothing, and the disk's margin takes this.
         least_bytes = min(self.contributed_bytes, DISK_MARGIN_BYTES_MAX // 2)
         return min(DELETION_RESERVE_BYTES_MAX, max(self.limit_bytes, self.charged_bytes, least_bytes) // 64)
@@ -187,7 +188,7 @@ class NodeSpace:
         return self.free_bytes - self.headroom_bytes - scratch_bytes
 
 
-class Room(NamedTuple):
+class AvailableSpace(NamedTuple):
     """How many bytes of new content a volume may write on one node. Overwriting counts as new content.
 
     Attributes:
@@ -255,15 +256,15 @@ def count_excess_bytes(space: NodeSpace) -> int:
     return min(-space.spare_bytes, dispensable_bytes - space.deletion_reserve_bytes)
 
 
-def compute_room(space: NodeSpace, service: ServiceId) -> Room:
-    """Return a volume's room. A volume that the node does not have counts as an empty standby."""
+def compute_available_space(space: NodeSpace, service: ServiceId) -> AvailableSpace:
+    """Return a volume's available space. One that the node does not have counts as an empty standby."""
     volume = space.volumes.get(service, NO_SPACE)
     write_bytes = max(0, count_available_bytes(space, service)) / volume.write_cost
     reserve_bytes = count_reserve_bytes(space, service) / volume.write_cost
     free_bytes = max(0, space.free_bytes)
     # The store needs no further space for staged chunks, or else takes theirs.
     ready_bytes = min(write_bytes, free_bytes, (free_bytes + volume.staged_bytes) / volume.write_cost)
-    return Room(int(write_bytes), int(reserve_bytes), int(ready_bytes))
+    return AvailableSpace(int(write_bytes), int(reserve_bytes), int(ready_bytes))
 
 
 @dataclass(eq=False)
@@ -271,7 +272,7 @@ class PlainCopy:
     """The files of a volume that a backup keeps for restic where it cannot mount a version.
 
     Attributes:
-        delete: Deletes them, which the budget may do unless they are in use.
+        delete: Deletes them, which `SpaceLimiter` may do unless they are in use.
     """
 
     size_bytes: int
@@ -280,7 +281,7 @@ class PlainCopy:
 
 
 class SpaceConsumer(Protocol):
-    """A volume as the budget sees it. `VolumeAccount` implements and describes this."""
+    """A volume as `SpaceLimiter` sees it. `VolumeAccount` implements and describes this."""
 
     @property
     def unwritten_bytes(self) -> int: ...
@@ -295,7 +296,7 @@ class SpaceConsumer(Protocol):
     async def drop_staged_chunks(self) -> None: ...
 
 
-class NodeBudget:
+class SpaceLimiter:
     """Admits every use of space by this node's volumes. Methods that are not coroutines do no I/O.
 
     Args:
@@ -330,7 +331,7 @@ class NodeBudget:
         self._refusals: dict[ServiceId, tuple[int, float]] = {}
         """The size of each volume's last refused upload, and when it is forgotten (monotonic clock)."""
         self._exhaustions: dict[ServiceId, tuple[int, float]] = {}
-        """The same for the last room that each volume's program has used up."""
+        """The same for the available space that each volume's program has last used up."""
         self._release_lock = asyncio.Lock()
         self._recent_usage = NodeSpace(0, 0, {})
         self._recent_usage_s = -math.inf
@@ -406,9 +407,9 @@ class NodeBudget:
         self._disk_free_bytes = disk.free - RESERVE_BYTES
 
     def _update_overdraft(self, space: NodeSpace, service: ServiceId) -> bool:
-        """Charge a volume's own growth beyond its room to its reserve, and return whether that changed.
+        """Charge a volume's growth beyond its available space to its reserve, and return whether it changed.
 
-        A volume thus keeps its reserve if neighbors or other programs have taken its room.
+        A volume thus keeps its reserve if neighbors or other programs have taken its available space.
         """
         volume = space.volumes.get(service, NO_SPACE)
         last = self._last_spaces.get(service, volume)
@@ -428,9 +429,9 @@ class NodeBudget:
 
     # -- admitting ------------------------------------------------------------------------------------------
 
-    def get_room(self, service: ServiceId) -> Room:
+    def get_available_space(self, service: ServiceId) -> AvailableSpace:
         """Return how much new content a volume may write here."""
-        return compute_room(self.settle_usage(service), service)
+        return compute_available_space(self.settle_usage(service), service)
 
     def count_spare_bytes(self, service: ServiceId) -> int:
         """Return what anonymous uploads to a volume may add on disk, so that nothing has to give way."""
@@ -442,9 +443,9 @@ class NodeBudget:
         # What is being freed now is meant for another write.
         return 0 if self._release_lock.locked() else max(0, min(free_bytes, allowed_bytes))
 
-    def note_upload(self, service: ServiceId, content_bytes: int, *, has_room: bool) -> None:
+    def note_upload(self, service: ServiceId, content_bytes: int, *, has_space: bool) -> None:
         """Remember a refused upload for a while, so that `colla status` can say what it needs."""
-        if not has_room:
+        if not has_space:
             self._refusals[service] = (content_bytes, time.monotonic() + REFUSAL_MEMORY_S)
         elif content_bytes >= self.get_refused_bytes(service):
             self._refusals.pop(service, None)
@@ -455,7 +456,7 @@ class NodeBudget:
         return content_bytes if time.monotonic() < until_s else 0
 
     def note_exhaustion(self, service: ServiceId, content_bytes: int) -> None:
-        """Remember for a while that a program has used up a room of `content_bytes`.
+        """Remember for a while that a program has used up all `content_bytes` that were available.
 
         Later measurements would not show that, because a rewrite gets back the space of what it replaces.
         """
@@ -463,7 +464,7 @@ class NodeBudget:
         self._exhaustions[service] = (content_bytes, time.monotonic() + REFUSAL_MEMORY_S)
 
     def get_exhausted_bytes(self, service: ServiceId) -> int:
-        """Return the room that `note_exhaustion` remembers, or 0."""
+        """Return the amount that `note_exhaustion` remembers, or 0."""
         content_bytes, until_s = self._exhaustions.get(service, (0, 0.0))
         return content_bytes if time.monotonic() < until_s else 0
 
@@ -489,11 +490,11 @@ class NodeBudget:
             return True
         return space.charged_bytes + (0 if volume.has_plain_files else unwritten_bytes) <= space.usable_bytes
 
-    async def make_room(self, service: ServiceId, content_bytes: int) -> bool:
-        """Raise a volume's `Room.ready_bytes` to `content_bytes`, or return False if it has no such room."""
+    async def free_space_for_content(self, service: ServiceId, content_bytes: int) -> bool:
+        """Raise a volume's `ready_bytes` to `content_bytes`, or return False if less is available."""
 
         def count_needed_bytes(space: NodeSpace) -> int | None:
-            if compute_room(space, service).write_bytes < content_bytes:
+            if compute_available_space(space, service).write_bytes < content_bytes:
                 return None
             volume = space.volumes.get(service, NO_SPACE)
             return max(content_bytes, math.ceil(content_bytes * volume.write_cost) - volume.staged_bytes)
