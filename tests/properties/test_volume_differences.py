@@ -35,7 +35,15 @@ from colla.volume_format.changes import (
 )
 from colla.volume_format.limits import MalformedMessageError
 from colla.volume_format.pages import BLOCK_BYTES, PAGE_BYTES, ZERO_BLOCK_HASH
-from colla.volume_format.rows import ROOT, ROOT_RECORD, InodeRecord, LocalState, MountState, NameState
+from colla.volume_format.rows import (
+    INODE_MAX,
+    ROOT,
+    ROOT_RECORD,
+    InodeRecord,
+    LocalState,
+    MountState,
+    NameState,
+)
 
 LIMIT_BYTES = 1 << 40
 SIZES = (0, 1, 5000, BLOCK_BYTES, BLOCK_BYTES + 1, 150_000, 5 * BLOCK_BYTES)
@@ -330,3 +338,25 @@ def test_receiver_that_never_splits_or_repeats_a_range_is_refused(
         for _ in range(2 * comparison.DEPTH_MAX):
             answers = [[RangeSum(asked.first, asked.last, b"")] * copies for asked in sender.take_ranges()]
             list(sender.plan_round(answers))
+
+
+def make_row_sums(*numbers: int) -> list[RangeSum]:
+    return [RangeSum((number, b""), None, b"") for number in numbers]
+
+
+@pytest.mark.parametrize(
+    "answers",
+    [
+        pytest.param([[]], id="missing answer"),
+        pytest.param([make_row_sums(3, 2), []], id="descending"),
+        pytest.param([[RangeSum((INODE_MAX, b"beyond"), None, b"")], []], id="outside the range"),
+        pytest.param([make_row_sums(*range(comparison.PARTS_MAX + 1)), []], id="too many parts"),
+    ],
+)
+def test_sums_that_do_not_fit_their_ranges_are_refused(
+    make_store: StoreFactory, answers: list[list[RangeSum]]
+) -> None:
+    sender = RangeComparison(make_store(), EMPTY_VERSION, name_every_chunk)
+    sender.take_ranges()
+    with pytest.raises(MalformedMessageError):
+        list(sender.plan_round(answers))

@@ -91,6 +91,10 @@ async def test_standby_refuses_a_bad_delta_with_the_right_digest(tmp_path: Path,
     [
         ([PageSpan(10, 0, 5)], 4),
         ([PageSpan(10, 0, 9), PageSpan(10, 0, -5)], 4),
+        ([PageSpan(0, 0, 4)], 4),
+        ([PageSpan(1 << 63, 0, 4)], 4),
+        ([PageSpan(10, 0, 4, -1 << 63)], 4),
+        ([PageSpan(10, 0, 4, ROOT, -1)], 4),
         ([PageSpan(10, -1, 4)], 4),
         ([PageSpan(10, 1 << 63, 4, ROOT)], 4),
         ([PageSpan(10, 0, 4, 1 << 63)], 4),
@@ -107,6 +111,23 @@ async def test_standby_refuses_a_bad_delta_with_the_right_digest(tmp_path: Path,
 def test_invalid_part_is_rejected(tmp_path: Path, plan: list[PlannedChange], size_bytes: int) -> None:
     with closing(VolumeStore(tmp_path / "store.db")) as store, pytest.raises(MalformedMessageError):
         decode_part(store, 0, build_part(plan, size_bytes))
+
+
+@pytest.mark.parametrize("items", ["text", [encode_changes(VALID)]], ids=["no list", "two changes in one"])
+def test_malformed_plan_is_rejected(tmp_path: Path, items: object) -> None:
+    part = wire.DeltaPart(wire.compress(msgspec.msgpack.encode(items)), wire.compress(b""))
+    with closing(VolumeStore(tmp_path / "store.db")) as store, pytest.raises(MalformedMessageError):
+        decode_part(store, 0, part)
+
+
+def test_part_cannot_be_compressed_against_a_local_file(tmp_path: Path) -> None:
+    local_file = InodeChange(11, FILE._replace(links=0))
+    with closing(VolumeStore(tmp_path / "store.db")) as store:
+        store.apply_batch(store.begin_mount()._replace(batch=1), [*VALID, local_file], 1 << 30)
+        base = store.commit(NO_POSITION).number
+        assert decode_part(store, base, build_part([PageSpan(12, 0, 4, delta_base=10)], 4))
+        with pytest.raises(MalformedMessageError):
+            decode_part(store, base, build_part([PageSpan(12, 0, 4, delta_base=11)], 4))
 
 
 @pytest.mark.extended

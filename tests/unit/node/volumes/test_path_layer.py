@@ -164,9 +164,13 @@ def test_new_content_raises_the_ctime_even_if_the_clock_goes_back(store, monkeyp
         [PageWrite(b"nothing", 0, b"x")],
         [FileEntry(b"f", FILE, size=1), PageWrite(b"f", 1, b"x")],
         [FileEntry(b"f", FILE, size=9), PageWrite(b"f", 0, b"x")],
+        [FileEntry(b"f", FILE, size=1), PageWrite(b"f", 0, bytes(PAGE_BYTES))],
+        [FileEntry(b"f", FILE, size=1), PageWrite(b"f", -1, b"")],
+        [FileEntry(b"d", DIRECTORY), PageWrite(b"d", 0, b"")],
         [FileEntry(b"f", FILE, size=FILE_BYTES_MAX + 1)],
         [FileEntry(b"f", FILE, link=b"nothing")],
         [FileEntry(b"d", DIRECTORY), FileEntry(b"f", FILE, link=b"d")],
+        [FileEntry(b"d", DIRECTORY), FileEntry(b"d", FILE, link=b"d")],
         [FileEntry(b"f", FILE), FileCopy(b"f", b"nothing")],
     ],
 )
@@ -175,6 +179,13 @@ def test_invalid_tree_changes_are_rejected_atomically(store, lie):
         write_paths(store, lie, LIMIT_BYTES)
     assert store.commit(NO_POSITION) == EMPTY_VERSION
     assert not list(PathReader(store, store.open_version).walk())
+
+
+@pytest.mark.parametrize("source", [FileEntry(b"source", DIRECTORY), FileEntry(b"source", FILE, size=1)])
+def test_copy_needs_a_file_of_the_same_size(store, source):
+    commit(store, source)
+    with pytest.raises(MalformedMessageError):
+        commit(store, FileEntry(b"copy", FILE), FileCopy(b"copy", b"source"))
 
 
 def test_a_deep_tree_is_read_until_a_rename_makes_it_too_long_and_can_be_replaced(store):

@@ -300,6 +300,7 @@ def test_invalid_open_version_is_refused_also_after_a_restart(tmp_path: Path, li
         PageChange(9, 0, b"x"),
         PageChange(ROOT, 0, b"x"),
         PageChange(2, 1, b"\0"),
+        PageChange(2, 0, bytes(PAGE_BYTES + 1)),
         PageChange(2, 0, b"xx"),
         PageChange(2, -1, b"x"),
         HoleChange(2, 0, 1 << 63),
@@ -372,6 +373,12 @@ def test_hostile_numbers_do_not_exhaust_the_inodes(store: VolumeStore) -> None:
     commit(store, file(RULES_INODE - 1) + file(FREE_INODES_MIN))
     store.commit(NO_POSITION, 1 << 70)
     assert store.reader.find_next_inode() == FREE_INODES_MIN + 1
+
+
+def test_batch_does_not_join_the_uncommitted_rows_of_a_node(store: VolumeStore) -> None:
+    store.write(file(2), LIMIT_BYTES)
+    with pytest.raises(StaleBatchError):
+        apply_batch(store, file(3))
 
 
 def test_only_other_writers_fence_a_mount(store: VolumeStore) -> None:

@@ -81,6 +81,7 @@ DIRECTORY = [
 ]
 NOTES = 3
 SECTORS_PER_NOTE = 2
+NOTE_CHANGES = encode_changes(file_rows(3, b"note", b"text"))
 
 
 def at(number: int) -> VolumePosition:
@@ -221,6 +222,37 @@ def test_record_needs_space_for_its_checkpoint_and_keeps_the_size_limit(tmp_path
         assert not store.try_log(at(1), changes, UNLIMITED, bytes_max=50_000)
         assert not store.try_log(at(2), changes, UNLIMITED)
         assert store.try_log(at(1), changes, UNLIMITED)
+
+
+def test_only_the_next_batch_of_the_current_mount_is_logged(tmp_path: Path) -> None:
+    with open_store(tmp_path) as store:
+        token = store.begin_mount().fencing_token
+        assert not store.try_log(at(1), NOTE_CHANGES, UNLIMITED, MountState(token, 2))
+        assert not store.try_log(at(1), NOTE_CHANGES, UNLIMITED, MountState(token + 1, 1))
+        assert store.try_log(at(1), NOTE_CHANGES, UNLIMITED, MountState(token, 1))
+
+
+def test_record_of_a_peer_is_not_logged_over_local_rows(tmp_path: Path) -> None:
+    with open_store(tmp_path) as store:
+        local_rows = file_rows(4, b"cache", b"", is_excluded=True)
+        store.apply_batch(store.begin_mount()._replace(batch=1), local_rows, UNLIMITED)
+        store.commit(at(1))
+        assert not store.try_log(at(2), NOTE_CHANGES, UNLIMITED)
+
+
+def test_record_is_not_logged_over_uncommitted_rows(tmp_path: Path) -> None:
+    with open_store(tmp_path) as store:
+        store.write(file_rows(4, b"unfinished", b""), UNLIMITED)
+        assert not store.try_log(at(1), NOTE_CHANGES, UNLIMITED)
+
+
+def test_full_log_takes_no_further_record(tmp_path: Path) -> None:
+    data = bytes(3 * BLOCK_BYTES)
+    changes = encode_changes(file_rows(3, b"note", data))
+    numbers = range(1, LOG_WEIGHT_BYTES_MAX // len(data) + 3)
+    with open_store(tmp_path) as store:
+        assert not all(store.try_log(at(number), changes, UNLIMITED) for number in numbers)
+        assert store.try_log(at(store.checkpoint().position.number + 1), changes, UNLIMITED)
 
 
 @pytest.mark.parametrize("kind", ["truncation", "page"])
