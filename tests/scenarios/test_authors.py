@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
+from support.error_codes import raises_code
 
 from colla.api.variables import ChangeVariablesRequest
 from colla.core.contract.effects import RequestRefusal
@@ -32,7 +33,6 @@ from colla.core.services.requests import (
     TransferService,
     UpdateService,
 )
-from colla.model.errors import CollaError
 from colla.model.ids import MemberId, ServiceId
 from colla.model.record import TOPIC_CATALOG, RecordKey, encode_body
 from colla.model.service import (
@@ -147,7 +147,7 @@ def test_the_next_owner_gets_neither_a_program_nor_a_shell_onto_the_creators_nod
     shop.set_rules(shop.owner, own_only=False, denied_members=(shop.get_member(shop.eve).hex(),))
     shop.change(shop.eve, command=("theirs",))
     assert shop.is_running(shop.other) and shop.owner.core.services.executor.get_replica(shop.id) is None
-    with pytest.raises(CollaError, match="denies"):
+    with raises_code("not_allowed", match="denies"):
         check_exec_permission(shop.owner.core, shop.eve.core.identity.node, shop.id)
 
 
@@ -328,7 +328,7 @@ def test_a_signature_survives_the_encoding_of_its_settings(shop: Shop) -> None:
 def test_an_administrators_command_needs_the_rules_for_members(shop: Shop) -> None:
     caller = shop.administrator.core.identity.node
     shop.set_rules(shop.owner, exec=True)
-    with pytest.raises(CollaError, match="the request comes from"):
+    with raises_code("not_allowed", match="the request comes from"):
         check_exec_permission(shop.owner.core, caller, shop.id)
     shop.set_rules(shop.owner, own_only=False)
     check_exec_permission(shop.owner.core, caller, shop.id)

@@ -10,6 +10,7 @@ from unittest.mock import AsyncMock, patch
 import msgspec
 import pytest
 from msgspec.structs import replace
+from support.error_codes import raises_code
 from support.sim.sim_groups import EffectRecorder, inject_message, start_sim_group
 from support.sim.volume_scenarios import SimulatedWiki
 
@@ -27,7 +28,6 @@ from colla.gateway.identity_proxy import RequestRejectedError
 from colla.gateway.interface import ANONYMOUS_CALLER, MEMBER_CALLER
 from colla.gateway.tunnels import TunnelHeader
 from colla.model import compatibility
-from colla.model.errors import CollaError
 from colla.model.formats import PEER_PROTOCOL_VERSION
 from colla.model.ids import MemberId, ReplicaId, ServiceId
 from colla.model.record import TOPIC_CATALOG, RecordKey, sign_record
@@ -337,7 +337,7 @@ def test_an_old_node_neither_restores_nor_copies_a_newer_rollback_target() -> No
     club.use_new_setting(club.administrator)
     club.update(club.administrator, request_timeout_s=0.0)
     assert not club.read(club.owner).is_too_new
-    with pytest.raises(CollaError, match="earlier version of shop"):
+    with raises_code("format_too_new", match="earlier version of shop"):
         club.owner.core.catalog.rollback_settings(club.id)
     club.update(club.owner, stop_grace_s=3.0)
     assert club.administrator.core.catalog.find_previous(club.id).earlier is None
@@ -398,11 +398,11 @@ def test_a_deploy_asks_before_it_costs_the_last_node_or_the_spare() -> None:
         check_old_nodes(club.owner.core.context, existing, replace(existing.specification, **NEW_SETTING))
 
     upgrade(club.group, club.owner)
-    with pytest.raises(CollaError, match=r"n0 and n2 is too old .* shop would have no spare"):
+    with raises_code("old_nodes", match=r"n0 and n2 is too old .* shop would have no spare"):
         check()
     club.owner.contribute(replace(club.owner.settings.contribution, paused=True))
     club.group.run(3.0)
-    with pytest.raises(CollaError, match="no online node could run shop"):
+    with raises_code("old_nodes", match="no online node could run shop"):
         check()
     upgrade(club.group, club.administrator, club.other)
     check()

@@ -7,6 +7,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
+from support.error_codes import raises_code
 
 from colla.api.jobs import OneOffRequest
 from colla.api.services import DeployRequest, RollbackRequest
@@ -269,7 +270,7 @@ async def test_rollback_after_a_failed_release_does_not_claim_to_change_anything
     group, service = start_shop()
     deploy(group, service, "false")
     group.run_until(lambda: group[0].core.catalog.service(service).release.reverted, 30.0, "it fails")
-    with pytest.raises(CollaError, match="already in effect"):
+    with raises_code("no_version", match="already in effect"):
         await volume_routes._rollback(make_api_call(group, service, RollbackRequest()))
 
 

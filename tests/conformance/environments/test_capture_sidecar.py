@@ -17,6 +17,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from support.error_codes import raises_code
 from support.volumes.bad_sectors import UNAVAILABLE_REASON, FaultyDisk, SectorFault
 from support.volumes.captured_program import CapturedProgram
 
@@ -405,12 +406,12 @@ def test_crowded_directory_gets_a_read_only_copy_that_is_removed_once_it_is_not_
 def test_system_directories_and_volumes_in_use_are_rejected(followed):
     followed.start()
     said = msgspec.structs.replace(followed.spec.specification, volume=VolumeSpec(paths=("/tmp/x",)))
-    with pytest.raises(EnvironmentCallError, match="is a system directory"):
+    with raises_code("directory_not_owned", match="is a system directory", kind=EnvironmentCallError):
         followed.driver.check(msgspec.structs.replace(followed.spec, specification=said), True)
     second = msgspec.structs.replace(followed.spec, replica=followed.spec.replica[::-1])
     place = followed._runtime.replica_paths(second.replica_id)
     place.create(ReplicaRecord(spec=second, started_at=0.0))
-    with pytest.raises(EnvironmentCallError, match="still using its volume"):
+    with raises_code("launch_failed", match="still using its volume", kind=EnvironmentCallError):
         asyncio.run(followed.driver.launch(second, place))
     place.delete()
 
@@ -625,7 +626,8 @@ def test_temporary_files_beyond_the_base_limit_do_not_fill_the_disk(followed, mo
     monkeypatch.setattr("colla.environments.process.DISK_FREE_BYTES_MIN", 1 << 60)
     followed.start(max_size_bytes=32 << 20)
     (followed.place.scratch / "tmp/upload").write_bytes(bytes(20 << 20))
-    assert "disk cannot spare" in followed.wait_for_exit().message
+    ending = followed.wait_for_exit()
+    assert ending.cause == "scratch_full" and "disk cannot spare" in ending.message
 
 
 @pytest.fixture

@@ -15,6 +15,7 @@ import pytest
 import pytest_asyncio
 from support.environments import oci
 from support.environments.container_harness import ContainerHarness, isolated_podman, run_in, shell
+from support.error_codes import raises_code
 from support.waiting import eventually
 
 from colla.environments.container.engine import container_name
@@ -231,9 +232,9 @@ async def test_shared_memory_has_its_size_and_is_open_to_any_user(
 
 async def test_unrunnable_images_are_rejected(bench: ContainerHarness) -> None:
     spec = bench.make_spec(SITE, image={"architecture": "s390x"})
-    with pytest.raises(EnvironmentCallError, match="is built for s390x"):
+    with raises_code("image_other_architecture", match="is built for s390x", kind=EnvironmentCallError):
         await bench.launch(spec)
-    with pytest.raises(EnvironmentCallError, match="is not a valid port"):
+    with raises_code("port_malformed", kind=EnvironmentCallError):
         await bench.launch(bench.make_spec(SITE, env={"PORT": "http"}))
 
 
@@ -261,7 +262,7 @@ async def test_exit_is_reported_after_engine_outage(tmp_path: Path) -> None:
             program = read_report(place.path).init_processes["app"].pid
             engine_module.stop_podman_service(bench.runtime)
             try:
-                with pytest.raises(EnvironmentCallError, match="engine failed"):
+                with raises_code("engine_failed", match="engine failed", kind=EnvironmentCallError):
                     await asyncio.to_thread(engine.remove, spec.replica)
                 os.kill(program, signal.SIGKILL)
                 ended = asyncio.create_task(replica.wait_for_exit())

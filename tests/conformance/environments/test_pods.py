@@ -267,9 +267,8 @@ async def test_limits_apply_to_the_whole_pod(bench: ContainerHarness) -> None:
     replica, _ = await bench.launch(
         bench.pod_spec(image(), *programs, limits=ResourceLimits(0, 64 << 20, 64))
     )
-    assert (
-        await replica.wait_for_exit()
-    ).message == "Its containers together needed more memory than the service's limit allows."
+    ending = await replica.wait_for_exit()
+    assert ending.reason == "out_of_memory" and "containers together" in ending.message
 
 
 @pytest.mark.skipif(not os.access("/dev/fuse", os.W_OK), reason="this user cannot open /dev/fuse")

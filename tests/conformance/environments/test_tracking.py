@@ -16,6 +16,7 @@ from pathlib import Path
 
 import psutil
 import pytest
+from support.error_codes import raises_code
 from support.volumes.capture_methods import CAN_MOUNT
 from support.volumes.captured_program import CapturedProgram
 from support.waiting import eventually
@@ -525,7 +526,7 @@ def test_program_finds_no_way_past_the_mount(program):
 def test_link_in_the_place_of_a_persistent_directory_is_not_mounted(program, tmp_path):
     program.confirm(f'(data / "inner").symlink_to("{tmp_path}")')
     program.stop()
-    with pytest.raises(EnvironmentCallError, match="not a directory in the volume"):
+    with raises_code("launch_failed", match="not a directory in the volume", kind=EnvironmentCallError):
         program.start(paths=("/data/inner",))
     program.place.delete()
 

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 from support.environments import wheels
+from support.error_codes import raises_code
 from typer.testing import Result
 
 from colla.api.objects import ObjectPutResponse
@@ -197,14 +198,14 @@ def test_compose_file_reads_no_variable_image_or_repository_of_this_computer(
     for repository in ("file:///home/anna/diary", "git@example.org:anna/diary", "https://example.org/diary"):
         with pytest.raises(GrantRequiredError, match=f"read:{repository}"):
             read(f"build: '{repository}#main'")
-    with pytest.raises(CollaError, match="a file on this computer"):
+    with raises_code("bad_image", match="a file on this computer"):
         engine.qualify_dockerfile_images("FROM tarball:/home/anna/backup.tar", {})
 
 
 @pytest.mark.parametrize("name", ["colla.toml", "Dockerfile"])
 def test_settings_may_not_be_a_link_to_the_outside(tmp_path: Path, name: str) -> None:
     write(tmp_path, {"other": "", "it/Containerfile": "", f"it/{name}": "->../other"})
-    with pytest.raises(CollaError, match="points outside"):
+    with raises_code("link_refused", match="points outside"):
         plan_deploy(tmp_path / "it")
 
 

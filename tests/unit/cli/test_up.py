@@ -17,6 +17,7 @@ from unittest.mock import AsyncMock, call
 
 import msgspec
 import pytest
+from support.error_codes import raises_code
 from typer.testing import Result
 
 from colla.api.recovery import RecoveryFile
@@ -161,7 +162,7 @@ def test_create_starts_the_node(colla: RunColla, spawned: list[Path]) -> None:
 @pytest.mark.extended
 @pytest.mark.parametrize("spawned", [WORKS_THEN_CRASHES], indirect=True)
 async def test_a_slow_node_is_waited_for_while_it_works(home: Path, spawned: list[Path]) -> None:
-    with pytest.raises(up.CollaError, match="exited with code 7"):
+    with raises_code("start_failed", match="exited with code 7"):
         await up.start_in_background(home / "club", timeout_s=2.0)
 
 

@@ -16,6 +16,7 @@ import psutil
 import pytest
 from aiohttp import web
 from support.api_samples import Samples
+from support.error_codes import raises_code
 from support.waiting import eventually
 
 from colla.api.local_node import NodeEventInfo
@@ -135,14 +136,14 @@ def test_status_changes_become_events(tmp_path: Path, samples: Any) -> None:
 async def test_a_timeout_reports_the_last_status(tmp_path: Path, samples: Any) -> None:
     hosts = make_hosts(tmp_path, "nas")
     watcher = observer.GroupObserver(hosts["nas"], hosts, DemoTimeline())
-    with pytest.raises(CollaError, match="Timed out after 0 s waiting for all replicas") as raised:
+    with raises_code("timeout", match="Timed out after 0 s waiting for all replicas") as raised:
         await watcher.wait_for("all replicas", lambda view: True, 0.01)
     assert "does not respond" in raised.value.hint
     await watcher._update_status(
         GroupStatusResponse(samples.node, samples.nodes, (samples.service("site", "nas"),))
     )
     await watcher.wait_for("anything", lambda view: True, 1)
-    with pytest.raises(CollaError) as raised:
+    with raises_code("timeout") as raised:
         await watcher.wait_for("more", lambda view: False, 0.01)
     assert "site: 1/3, master vps" in raised.value.hint and "old offline" in raised.value.hint
 
@@ -267,7 +268,7 @@ async def test_commands_run_on_a_node(tmp_path: Path) -> None:
     try:
         await node.run_colla("group", "create", "choir", "--no-up", "--member", "ana", "--node-name", "nas")
         assert node.directory == tmp_path / "nas" / "choir"
-        with pytest.raises(CollaError, match=r"`colla status` on nas failed \(3\)") as raised:
+        with raises_code("failed", match=r"`colla status` on nas failed \(3\)") as raised:
             await node.run_colla("status")
         assert "colla up" in raised.value.message
     finally:
@@ -306,7 +307,7 @@ async def test_a_host_reaches_nothing_outside_the_demo(
 
 
 def test_a_node_without_a_group_has_no_directory(tmp_path: Path) -> None:
-    with pytest.raises(CollaError, match="no group yet"):
+    with raises_code("no_group"):
         _ = DemoHost(tmp_path, "nas", "ana").directory
 
 
@@ -386,7 +387,7 @@ async def test_an_invalid_site_is_rejected_before_any_node_starts(
 
     monkeypatch.setattr(runner, "DemoCluster", lambda *arguments, **options: pytest.fail("started"))
     (tmp_path / "app.py").write_text("")
-    with pytest.raises(CollaError, match="not a website"):
+    with raises_code("not_a_site"):
         await runner.run_demo(CommandOutput(), "hashing", tmp_path, keep=False)
-    with pytest.raises(CollaError, match="does not exist"):
+    with raises_code("directory_missing"):
         await runner.run_demo(CommandOutput(), "hashing", tmp_path / "nowhere", keep=False)

@@ -10,6 +10,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from msgspec.structs import replace
+from support.error_codes import raises_code
 
 from colla.api.services import ReplicaFailureInfo
 from colla.cli.output import CommandOutput
@@ -91,13 +92,13 @@ async def test_a_wrong_answer_of_the_wiki_fails(tmp_path: Path, status: int, tex
 
 async def test_a_wiki_that_acknowledges_nothing_fails(tmp_path: Path) -> None:
     async with connect_clients(tmp_path, lambda *_: web.Response(status=503), timeout_s=0.1) as wiki:
-        with pytest.raises(CollaError, match="waiting for the wiki to acknowledge more writes"):
+        with raises_code("timeout", match="waiting for the wiki to acknowledge more writes"):
             await write_and_count(wiki)
 
 
 @pytest.mark.parametrize(("status", "error"), [(200, "wrong body of /"), (404, "service_unknown")])
 def test_a_wrong_answer_of_the_site_fails(status: int, error: str) -> None:
-    with pytest.raises(CollaError, match=f"The site gave a wrong answer: {error}"):
+    with raises_code("wrong_answer", match=f"The site gave a wrong answer: {error}"):
         short_form.count_site_answers([*SLOW_REQUESTS, RequestRecord(6, 0.01, "site", status, "", error)])
 
 
@@ -129,9 +130,9 @@ def test_the_long_form_excuses_a_missing_answer_only_while_the_computer_is_overl
     later = [replace(record, at_s=70) for record in SLOW_REQUESTS]
     long_form.check_requests(later[:2], history)
     for record in later[2:]:
-        with pytest.raises(CollaError, match=record.error):
+        with raises_code("requests_failed", match=record.error):
             long_form.check_requests([record], history)
-    with pytest.raises(CollaError, match="wrong answer"):
+    with raises_code("wrong_answer"):
         long_form.check_requests([RequestRecord(1, 0.01, "site", 200, "r1", "wrong body")], history)
 
 
@@ -141,7 +142,7 @@ def test_a_failed_replica_stops_the_demo_unless_a_power_cut_can_explain_it() -> 
     ]
     check_failures("wiki", (broken[0], replace(broken[1], code="node_failed")))
     for failures in broken, [replace(broken[0], code="failed")]:
-        with pytest.raises(CollaError, match="No sandbox"):
+        with raises_code("does_not_start", match="No sandbox"):
             check_failures("wiki", tuple(failures))
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.error_codes import raises_code
 
 from colla.environments.container import engine
 from colla.environments.container.engine import ContainerEngine, has_init
@@ -69,7 +70,7 @@ def test_docker_mode_is_detected(
     ],
 )
 def test_docker_that_cannot_isolate_is_refused(options: list[str] | None, reason: str) -> None:
-    with pytest.raises(EnvironmentCallError, match=reason):
+    with raises_code("no_engine", match=reason, kind=EnvironmentCallError):
         engine.parse_docker_info({"SecurityOptions": options, "DockerRootDir": "/docker/100000.200000"})
 
 
@@ -103,6 +104,8 @@ def disconnecting_engine() -> Iterator[str]:
 
 def test_engine_disconnect_is_a_retryable_error(disconnecting_engine: str) -> None:
     assert ContainerEngine(disconnecting_engine).call("GET", "/version") == {"ApiVersion": "1.41"}
-    with pytest.raises(EnvironmentCallError, match="The container engine failed") as failed:
+    with raises_code(
+        "engine_failed", match="The container engine failed", kind=EnvironmentCallError
+    ) as failed:
         ContainerEngine(disconnecting_engine).call("GET", "/version")
     assert failed.value.retryable

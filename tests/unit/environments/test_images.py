@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 import zstandard
 from support.environments import oci
+from support.error_codes import raises_code
 
 from colla.environments.container.image import (
     InvalidLayerError,
@@ -58,7 +59,7 @@ def test_digest_mismatch_is_rejected(tmp_path: Path) -> None:
     image = read_image(oci.write_directory(tmp_path, oci.image(["/bin/true"])))
     with (tmp_path / image.files[1]).open("ab") as layer:
         layer.write(b"x")
-    with pytest.raises(EnvironmentCallError, match="does not match its digest"):
+    with raises_code("image_corrupt", kind=EnvironmentCallError):
         image.write_archive(io.BytesIO())
 
 
@@ -94,7 +95,7 @@ def test_invalid_image_is_rejected(tmp_path: Path, spoil: Spoil, code: str) -> N
 
 
 def test_images_for_other_systems(tmp_path: Path) -> None:
-    with pytest.raises(EnvironmentCallError, match="only Linux"):
+    with raises_code("image_not_linux", kind=EnvironmentCallError):
         read_image(oci.write_directory(tmp_path, oci.image(["/bin/true"], os="windows")))
 
 

@@ -12,6 +12,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 from support.environments import oci
+from support.error_codes import raises_code
 from support.waiting import eventually
 
 from colla.environments.kubernetes import driver as driver_module
@@ -202,7 +203,9 @@ async def test_outage_of_the_api_server_changes_no_health(cluster: ScriptedClust
 
 async def test_renewed_token_is_loaded_and_a_rejected_one_is_explained(cluster: ScriptedCluster) -> None:
     cluster.token = "second"
-    with pytest.raises(EnvironmentCallError, match="rejects the node's token") as raised:
+    with raises_code(
+        "kubernetes_permission", match="rejects the node's token", kind=EnvironmentCallError
+    ) as raised:
         await cluster.launch(1)
     assert raised.value.retryable
     cluster.kubeconfig.write_text(cluster.kubeconfig.read_text().replace("first", "second"))
@@ -215,7 +218,7 @@ async def test_full_quota_does_not_close_the_connections_of_other_replicas(clust
     await cluster.launch(1)
     session = cluster.driver._cluster._api._session
     cluster.is_full = True
-    with pytest.raises(EnvironmentCallError, match="quota of the Kubernetes namespace is full"):
+    with raises_code("kubernetes_quota", kind=EnvironmentCallError):
         await cluster.launch(2)
     assert not session.is_closed
 
@@ -225,7 +228,7 @@ async def test_replicas_cannot_use_up_the_connections(
 ) -> None:
     monkeypatch.setattr(driver_module, "PODS_MAX", 1)
     first = await cluster.launch(1)
-    with pytest.raises(EnvironmentCallError, match="at most 1 replicas"):
+    with raises_code("too_many_replicas", match="at most 1 replicas", kind=EnvironmentCallError):
         await cluster.launch(2)
     await first.stop("SIGTERM", 0)
     await cluster.launch(3)

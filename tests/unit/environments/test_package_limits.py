@@ -6,6 +6,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from support.error_codes import raises_code
 
 from colla.environments import packages
 from colla.environments.protocol import EnvironmentCallError
@@ -47,5 +48,5 @@ def test_slow_measurements_do_not_starve_the_installer(monkeypatch):
 
 
 def test_installation_that_takes_too_long_fails(monkeypatch):
-    with pytest.raises(EnvironmentCallError, match="took longer"):
+    with raises_code("packages_failed", match="took longer", kind=EnvironmentCallError):
         install(monkeypatch, 2 * packages.BUILD_S_MAX)

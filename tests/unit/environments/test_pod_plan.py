@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 from support.environments import oci
+from support.error_codes import raises_code
 
 from colla.environments.conformance.subject import make_replica_spec
 from colla.environments.container.mounts import PodMounts, resolve_in_root, resolve_user_ids
@@ -49,7 +50,7 @@ def artifact(tmp_path_factory: pytest.TempPathFactory) -> Path:
     ],
 )
 def test_unsafe_or_invalid_pod_is_rejected(artifact: Path, wrong: dict[str, Any], said: str) -> None:
-    with pytest.raises(EnvironmentCallError, match=said):
+    with raises_code("pod_malformed", match=said, kind=EnvironmentCallError):
         resolve_containers(
             make_replica_spec(artifact, containers=(ContainerSpec("db"), ContainerSpec("web", **wrong)))
         )
@@ -78,7 +79,7 @@ def test_workers_get_no_persistent_path_inside_another(tmp_path: Path, outer: st
         return resolve_containers(convert_to_pod(spec))
 
     assert resolve(f"{outer}-2")
-    with pytest.raises(EnvironmentCallError, match="a volume subpath"):
+    with raises_code("pod_malformed", match="a volume subpath", kind=EnvironmentCallError):
         resolve(f"{outer}/a/b")
 
 

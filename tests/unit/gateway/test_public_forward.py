@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator
 from types import SimpleNamespace
 
 import pytest
+from support.error_codes import raises_code
 from support.node.link_streams import stream_pair
 from support.waiting import eventually
 
@@ -20,7 +21,6 @@ from colla.gateway.interface import ANONYMOUS_CALLER
 from colla.gateway.public_forward import PublicTcpForward, PublicUdpForward, PublicUdpSession
 from colla.model.contribution import Contribution
 from colla.model.domains import PublicPort
-from colla.model.errors import CollaError
 from colla.model.service import ContainerPort, ContainerSpec, Specification
 from colla.model.service_ports import check_ports, list_extra_ports, list_public_ports
 from colla.node.domains import published_ports
@@ -53,7 +53,7 @@ def test_pod_ports_are_public_by_either_number_but_never_the_http_port() -> None
     ],
 )
 def test_unusable_port_is_refused_at_deploy(specification: Specification, reason: str) -> None:
-    with pytest.raises(CollaError, match=reason):
+    with raises_code("bad_option", match=reason):
         check_ports(specification)
 
 

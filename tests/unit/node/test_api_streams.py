@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from aiohttp.http import StreamWriter
 from aiohttp.test_utils import make_mocked_request
+from support.error_codes import raises_code
 
 from colla.model.errors import CollaError
 from colla.node.api import ROUTES
@@ -40,5 +41,5 @@ async def test_command_reports_a_missing_replica_although_the_search_is_slow(mon
     monkeypatch.setattr(f"{route.handler.__module__}.choose_command_node", search_slowly)
     request = make_mocked_request("POST", "/")
     monkeypatch.setattr(type(request), "read", AsyncMock(return_value=b'{"command": ["ls"]}'))
-    with pytest.raises(CollaError, match="No replica"):
+    with raises_code("service_down", match="No replica"):
         await serve_route(Mock(), route, request, {"name": "app"})

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from support.error_codes import raises_code
 
 from colla.model.contribution import NO_CONTRIBUTION, Contribution
-from colla.model.errors import CollaError
 from colla.node.replicas.custom_environments import CustomEnvironments
 from colla.node.storage.group_directory import create_group
 from colla.node.storage.settings import CustomEnvironmentConfig, SettingsStore
@@ -33,7 +33,7 @@ class EnvironmentOwner:
 def test_only_available_environments_can_be_contributed(tmp_path: Path) -> None:
     owner = EnvironmentOwner(tmp_path)
     owner.programs.check_contributed_kinds(Contribution(environments=("static", "lisp")))
-    with pytest.raises(CollaError, match="no environment 'cobol'"):
+    with raises_code("bad_contribution", match="no environment 'cobol'"):
         owner.programs.check_contributed_kinds(Contribution(environments=("static", "cobol")))
 
 
@@ -44,11 +44,11 @@ async def test_detach_removes_setting_and_runtime_directory(tmp_path: Path) -> N
     await owner.programs.remove("lisp")
     assert owner.given[-1] == ("static",) and owner.settings.current.custom_environments == ()
     assert not (tmp_path / "run" / "lisp").exists()
-    with pytest.raises(CollaError, match="no custom environment 'lisp'"):
+    with raises_code("not_found", match="no custom environment 'lisp'"):
         await owner.programs.remove("lisp")
 
 
 @pytest.mark.parametrize("command", [(), ("x\0",), ("x" * 5000,), ("x",) * 65])
 async def test_invalid_command_is_rejected(tmp_path: Path, command: tuple[str, ...]) -> None:
-    with pytest.raises(CollaError, match="The command is empty, too long"):
+    with raises_code("bad_program", match="The command is empty, too long"):
         await EnvironmentOwner(tmp_path).programs.add(command)

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
+from support.error_codes import raises_code
 from support.waiting import eventually
 
 from colla.api.losses import Loss
@@ -126,5 +127,5 @@ async def test_an_offline_administrator_does_not_count(
     with monkeypatch.context() as patch:
         patch.setattr(type(node.core.membership), "members", lambda _: (own, replace(own, id=b"ben")))
         patch.setattr(type(node.core.shared.membership_admin), "leave", lambda *_: None)
-        with pytest.raises(CollaError, match="No other node of an administrator is online"):
+        with raises_code("last_administrator", match="No other node of an administrator is online"):
             await node.leave(skip_drain=False, force=False, operation=ApiOperation())

@@ -12,6 +12,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 from msgspec.structs import replace
+from support.error_codes import raises_code
 from support.waiting import eventually
 
 from colla.core.domains.address_records import DYNDNS_WINDOW_S, ProviderSchedule, choose_addresses
@@ -133,7 +134,7 @@ def test_secret_opens_only_on_its_node_and_for_its_server() -> None:
 )
 def test_unusable_provider_settings_are_refused(changes: dict[str, str], secret: str) -> None:
     check_provider("club.org", PROVIDER, "token")
-    with pytest.raises(CollaError, match="were not changed"):
+    with raises_code("bad_domain", match="were not changed"):
         check_provider("club.org", replace(PROVIDER, **changes), secret)
 
 
@@ -154,19 +155,19 @@ async def test_only_a_provider_that_the_owner_entered_may_be_in_the_lan(kind: st
     async with await asyncio.start_server(note, "127.0.0.1", 0) as server:
         address = f"{host}:{server.sockets[0].getsockname()[1]}"
         provider = replace(PROVIDER, kind=kind, server=f"https://{address}" if kind == "dyndns2" else address)
-        with pytest.raises(CollaError, match="not on the public Internet"):
+        with raises_code("dns_failed", match="not on the public Internet"):
             await update_records(provider, "a2V5", ["1.2.3.4"], lambda _: DestinationGuard.load())
         assert connections == []
-        with pytest.raises(CollaError, match="cannot be reached"):
+        with raises_code("dns_failed", match="cannot be reached"):
             await update_records(provider, "a2V5", ["1.2.3.4"], load_exempt_guard)
         assert connections
 
 
 async def test_mistyped_server_name_is_refused_and_does_not_crash_the_writer() -> None:
     provider = replace(PROVIDER, server="https://update..dns.example")
-    with pytest.raises(CollaError, match="https"):
+    with raises_code("dns_refused", match="https"):
         await update_records(provider, "token", ["1.2.3.4"], load_exempt_guard)
-    with pytest.raises(CollaError, match="were not changed"):
+    with raises_code("bad_domain", match="were not changed"):
         check_provider("club.org", provider, "token")
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from support.error_codes import raises_code
 
 from colla.capture import protocol
 from colla.capture.deployed_files import add_initial_files
@@ -70,7 +71,7 @@ def test_data_directory_without_any_version_is_refused(tmp_path: Path) -> None:
 
 def test_unreadable_directory_version_is_not_ignored(directory: Path) -> None:
     (directory / "format-version").write_text("two")
-    with pytest.raises(CollaError, match="format-version cannot be read"):
+    with raises_code("bad_settings", match="format-version cannot be read"):
         read_settings(directory)
 
 

@@ -19,6 +19,7 @@ import aiohttp
 import dns.message
 import msgspec
 import pytest
+from support.error_codes import raises_code
 from support.free_ports import pick_port
 from support.waiting import eventually
 
@@ -36,7 +37,6 @@ from colla.gateway.interface import (
 from colla.gateway.port_forward import PortForwardManager
 from colla.gateway.tunnels import SocketStream
 from colla.model.contribution import Contribution, check_policy
-from colla.model.errors import CollaError
 from colla.model.ids import MemberId, NodeId, ObjectId, ReplicaId, ServiceId
 from colla.model.service import EGRESS_USE, SignedSpecification
 from colla.node.ingress.service_access import GatewayListeners, parse_gateway_address
@@ -127,7 +127,7 @@ async def test_busy_port_fails_if_fixed_and_otherwise_moves_with_event() -> None
         taken.listen()
         port = taken.getsockname()[1]
         try:
-            with pytest.raises(CollaError, match="port"):
+            with raises_code("port_in_use"):
                 await listeners.open_local(port, fixed=True)
             await listeners.open_local(port, fixed=False)
             assert listeners.address != f"127.0.0.1:{port}"
@@ -163,7 +163,7 @@ async def test_listeners_also_bind_ipv6_loopback() -> None:
 
 @pytest.mark.parametrize("text", ["80", ":80", "0.0.0.0:", "0.0.0.0:0", "0.0.0.0:70000", "0.0.0.0:http"])
 def test_invalid_gateway_address_is_rejected(text: str) -> None:
-    with pytest.raises(CollaError, match="not a valid gateway address"):
+    with raises_code("bad_gateway"):
         parse_gateway_address(text)
 
 

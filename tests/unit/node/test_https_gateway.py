@@ -212,7 +212,8 @@ def test_an_absurd_expiry_of_a_former_gateway_does_not_break_the_check() -> None
     manager = SimpleNamespace(list_revocations=lambda: [due], store=SimpleNamespace(revocations={}))
     service = SimpleNamespace(certificates=manager, rpc=PeerRpc(None, None))
     checker = DomainChecker(lambda: SimpleNamespace(node_name=bytes.decode), service)
-    assert "is not revoked yet" in checker._check_revocations(CLUB)[0].text
+    (finding,) = checker._check_revocations(CLUB)
+    assert (finding.status, finding.code) == ("warning", "certificates")
 
 
 def test_records_are_compared_with_the_gateways() -> None:

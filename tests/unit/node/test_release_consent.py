@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
+from support.error_codes import raises_code
 from support.node.release_bundles import write_failing_bundle
 from support.waiting import eventually
 
@@ -92,7 +93,7 @@ async def test_consent_to_an_offer_that_was_replaced_is_refused(node: NodeDaemon
     async with Client(node.directory) as client:
         seen = await client.get_upgrade()
         await node.releases.publish([write_failing_bundle(tmp_path / "second.sh", "9.2")])
-        with pytest.raises(CollaError, match="no longer offered"):
+        with raises_code("not_found", match="no longer offered"):
             await client.accept_upgrade(seen.offer)
 
 
@@ -166,7 +167,9 @@ async def test_consent_does_not_extend_to_other_content_of_the_same_version(
 async def test_status_names_the_node_that_is_too_old(node: NodeDaemon) -> None:
     node.core.shared.admission.incompatible |= {node.identity.node: False, NodeId(bytes(32)): True}
     (warning,) = list_upgrade_warnings(node.core, describe_upgrade(node))
-    assert warning.text.startswith("attic runs an older version of colla that is incompatible")
+    assert warning.code == "incompatible_version" and warning.node == "attic"
+    assert [(fix.action, fix.node) for fix in warning.fixes] == [("upgrade_node", "attic")]
+    assert warning.text.startswith("attic runs an older version")
 
 
 def test_the_python_of_a_program_that_was_installed_by_hand_is_known(tmp_path: Path) -> None:

@@ -397,7 +397,8 @@ async def test_preparation_without_progress_ends(tmp_path: Path, monkeypatch: py
     monkeypatch.setattr("colla.node.replicas.manager.PREPARE_IDLE_S_MAX", 0.01)
     replicas, client = attach_mock(tmp_path)
     client.prepare = hang
-    assert "no progress" in (await replicas.launch(LAUNCH)).why
+    failure = await replicas.launch(LAUNCH)
+    assert failure.code == "environment_failed" and "no progress" in failure.why
 
 
 async def test_start_period_grows_with_each_timeout_until_the_program_is_ready(tmp_path: Path) -> None:

@@ -11,8 +11,8 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from support.error_codes import raises_code
 
-from colla.model.errors import CollaError
 from colla.node.dashboard import uploads
 from colla.node.dashboard.upload_plan import plan_upload
 from colla.node.dashboard.uploads import UploadManager
@@ -54,10 +54,10 @@ async def test_uploads_cannot_escape_their_directory(upload_store: UploadManager
         ["n" * 256],
         ["d"] * 33,
     ):
-        with pytest.raises(CollaError, match="file name is invalid"):
+        with raises_code("bad_request", match="file name is invalid"):
             await upload_store.receive_file(UPLOAD_ID, parts, pieces(b"x"))
     for upload_id in ("..", "a/b", "", "x" * 65):
-        with pytest.raises(CollaError, match="upload id is invalid"):
+        with raises_code("bad_request", match="upload id is invalid"):
             await upload_store.receive_file(upload_id, ["x"], pieces(b"x"))
     assert names_below(tmp_path) == ["index.html"]
 
@@ -85,7 +85,7 @@ async def test_concurrent_uploads_do_not_delete_each_other(
 @pytest.mark.parametrize("private", [".env", "home/.ssh/config", "id_rsa"])
 def test_files_that_look_private_are_rejected(tmp_path: Path, private: str) -> None:
     assert plan_upload(create_files(tmp_path, "site/index.html", "site/.git/HEAD", "site/.venv/id_rsa"))
-    with pytest.raises(CollaError, match="every member of the group"):
+    with raises_code("looks_private"):
         plan_upload(create_files(tmp_path, f"site/{private}"))
 
 
@@ -99,9 +99,9 @@ async def test_upload_size_and_file_count_are_limited(
     monkeypatch.setattr(uploads, "FILES_MAX", 2)
     monkeypatch.setattr(uploads, "BYTES_MAX", 8)
     await upload_store.receive_file(UPLOAD_ID, ["a"], pieces(b"1234"))
-    with pytest.raises(CollaError, match="GiB"):
+    with raises_code("too_large", match="GiB"):
         await upload_store.receive_file(UPLOAD_ID, ["b"], pieces(b"1234", b"5"))
-    with pytest.raises(CollaError, match="at most 2 files"):
+    with raises_code("too_large", match="at most 2 files"):
         await upload_store.receive_file(UPLOAD_ID, ["c"], pieces())
 
 
@@ -141,7 +141,7 @@ def test_index_page_is_generated_for_plain_files(tmp_path: Path) -> None:
 
 
 def test_source_that_needs_build_is_rejected(tmp_path: Path) -> None:
-    with pytest.raises(CollaError, match="built first"):
+    with raises_code("not_recognized", match="built first"):
         plan_upload(create_files(tmp_path, "shop/Dockerfile", "shop/main.c"))
 
 
@@ -152,5 +152,5 @@ async def test_file_that_arrived_in_part_is_not_deployed(upload_store: UploadMan
 
     with pytest.raises(asyncio.CancelledError):
         await upload_store.receive_file(UPLOAD_ID, ["index.html"], truncated())
-    with pytest.raises(CollaError, match="only in part"):
+    with raises_code("bad_request", match="only in part"):
         await upload_store.deploy(UPLOAD_ID, SimpleNamespace(name="site", replace=True))

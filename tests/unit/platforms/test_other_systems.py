@@ -11,11 +11,11 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
+from support.error_codes import raises_code
 
 from colla import platforms
 from colla.model.bundle_header import build_windows_invite, parse_bundle_header, split_windows_invite
 from colla.model.contribution import NO_CONTRIBUTION
-from colla.model.errors import CollaError
 from colla.node.storage import settings
 from colla.node.storage.durable_files import replace_file
 from colla.node.volumes.storage.store import VolumeStore
@@ -76,7 +76,7 @@ def test_macos_votes_only_if_the_owner_opts_in(monkeypatch: pytest.MonkeyPatch) 
 def test_only_static_sites_run_outside_linux(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(platforms, "IS_LINUX", False)
     platforms.check_environments(["static"])
-    with pytest.raises(CollaError, match="only on Linux"):
+    with raises_code("not_supported", match="only on Linux"):
         platforms.check_environments(["static", "process"])
 
 

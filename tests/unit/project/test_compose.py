@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from support.error_codes import raises_code
 
 from colla.model.base_url import apply_base_url, choose_base_url
 from colla.model.contribution import UNTRUSTED_PROCESSES_MAX
@@ -257,7 +258,7 @@ def test_missing_values_are_generated_or_requested(read: Read) -> None:
     project = read(text)
     assert project.generated == ("DB_PASSWORD",) and "SMTP_PASSWORD" not in resolved_env(project)
     assert project.plan.build_request("", 0).generated_secrets == ("DB_PASSWORD",)
-    with pytest.raises(CollaError, match=r"- TAG.*\n- LICENCE: from the shop"):
+    with raises_code("values_missing", match=r"- TAG.*\n- LICENCE: from the shop"):
         project.check_required_variables()
     answered = read(text, options=DeployOptions(env={"TAG": "1", "LICENCE": "x", "MORE": "y"}))
     assert resolved_env(answered)["MORE"] == "y" and "MORE" not in resolved_env(answered, 1)
@@ -428,7 +429,9 @@ def test_volume_option_must_match_a_mount(read: Read) -> None:
     for directory in ("state/a", "./state", ".", "state/a/b", "db", "/var/db/", "/a/b"):
         assert read(text, options=DeployOptions(volume_paths=(directory,))).volumes
     for directory in ("./stat", "/data", "/var"):
-        with pytest.raises(CollaError, match=f"volume {directory}: the file mounts no such directory"):
+        with raises_code(
+            "compose_unsupported", match=f"volume {directory}: the file mounts no such directory"
+        ):
             read(text, options=DeployOptions(volume_paths=(directory,)))
 
 
@@ -501,7 +504,7 @@ def test_a_repository_is_fetched_to_be_built(
     )
     line = "git init -b new && git add . && git -c user.name=a -c user.email=a@b commit -m a"
     subprocess.run(line, shell=True, cwd=tmp_path / "far", check=True)
-    with pytest.raises(CollaError, match="FROM afar"), stage_project(project, print):
+    with raises_code("image_not_built", match="FROM afar"), stage_project(project, print):
         pass
 
 
@@ -529,19 +532,19 @@ def test_unsupported_keys_are_reported_together(read: Read) -> None:
 
 
 @pytest.mark.parametrize(
-    "text",
+    ("text", "code"),
     [
-        one_service("env_file: ../own"),
-        one_service("volumes: ['../own:/o']"),
-        one_service("extends: {file: ../own, service: a}"),
-        "include: [../own]",
-        one_service("configs: [c]") + "configs: {c: {file: /etc/passwd}}",
-        one_service("secrets: [c]") + "secrets: {c: {file: ../own}}",
-        one_service("build: .."),
+        (one_service("env_file: ../own"), "compose_unsupported"),
+        (one_service("volumes: ['../own:/o']"), "compose_unsupported"),
+        (one_service("extends: {file: ../own, service: a}"), "bad_compose"),
+        ("include: [../own]", "bad_compose"),
+        (one_service("configs: [c]") + "configs: {c: {file: /etc/passwd}}", "compose_unsupported"),
+        (one_service("secrets: [c]") + "secrets: {c: {file: ../own}}", "compose_unsupported"),
+        (one_service("build: .."), "compose_unsupported"),
     ],
 )
-def test_untrusted_file_cannot_read_local_files(read: Read, tmp_path: Path, text: str) -> None:
-    with pytest.raises(CollaError, match="is outside the app's own files"):
+def test_untrusted_file_cannot_read_local_files(read: Read, tmp_path: Path, text: str, code: str) -> None:
+    with raises_code(code, match="is outside the app's own files"):
         read(text, {"../own": "A=1"}, confined_to=tmp_path / "shop")
 
 
@@ -613,7 +616,7 @@ def test_x_colla_has_the_volume_keys_of_colla_toml(read: Read) -> None:
     ],
 )
 def test_an_old_or_invalid_x_colla_key_is_rejected(read: Read, own: str, message: str) -> None:
-    with pytest.raises(CollaError, match=message):
+    with raises_code("compose_unsupported", match=message):
         read(f"{BLOG}x-colla: {{{own}}}")
 
 
@@ -662,7 +665,7 @@ def test_jobs_run_in_the_container_under_which_they_are_listed(read: Read) -> No
         ("dump:", "tidy:", "two jobs"),
         ("$$DB", "$DB_PASSWORD", "file's variables"),
     ):
-        with pytest.raises(CollaError, match=words):
+        with raises_code("compose_unsupported", match=words):
             read(text.replace(old, new), options=DeployOptions(env={"DB_PASSWORD": "hush"}))
 
 

@@ -7,6 +7,7 @@ import sqlite3
 from pathlib import Path
 
 import pytest
+from support.error_codes import raises_code
 
 from colla.model.errors import CollaError
 from colla.project.deploy_plan import DEFAULT_OPTIONS, DeployOptions, plan_deploy, stage_plan
@@ -267,7 +268,7 @@ def test_site_with_compiled_browser_code_is_uploaded_as_it_is(tmp_path: Path) ->
 
 
 def test_hint_names_the_build_output(tmp_path: Path) -> None:
-    with pytest.raises(CollaError) as raised:
+    with raises_code("not_recognized") as raised:
         plan_deploy(write_files(tmp_path, "src/a.js", "dist/index.html"))
     assert str(tmp_path / "dist") in raised.value.hint
 

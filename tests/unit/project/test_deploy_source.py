@@ -11,6 +11,7 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
+from support.error_codes import raises_code
 
 from colla.model.errors import CollaError
 from colla.project import engine
@@ -234,11 +235,11 @@ def test_server_of_a_repository_cannot_redirect_into_the_lan(
 def test_server_of_a_catalog_cannot_redirect_into_the_lan(redirector, scheme: str, monkeypatch) -> None:
     monkeypatch.setenv("no_proxy", "*")
     url, paths = redirector
-    with pytest.raises(CollaError, match="it redirects to an address"):
+    with raises_code("bad_catalog", match="it redirects to an address"):
         read_catalog(f"{url}/{scheme}/device")
     assert paths == [f"/{scheme}/device"]
     monkeypatch.setattr("colla.http.destinations.is_external_address", lambda *_: True)
-    with pytest.raises(CollaError, match="SSL"):  # A public address is contacted, and this one has no TLS.
+    with raises_code("bad_catalog", match="SSL"):  # A public address is contacted, and this one has no TLS.
         read_catalog(f"{url}/https/device")
 
 
@@ -282,8 +283,11 @@ def test_remote_build_context_runs_nothing_and_gets_no_submodule(
         assert not (tmp_path / "owned").exists()
         assert {"Dockerfile", "theme/index.html", ".git"}.intersection(*contexts) == {"Dockerfile"}
         assert any("submodules" in warning for warning in plan.warnings)
-    for keys in (f"'{url}#:../..'", f"{{context: '{url}#:docs', dockerfile: ../../../x}}"):
-        with pytest.raises(CollaError, match=r"outside (the directory|that repository)"):
+    for keys, code, reason in (
+        (f"'{url}#:../..'", "link_refused", "outside the directory"),
+        (f"{{context: '{url}#:docs', dockerfile: ../../../x}}", "image_not_built", "outside that repository"),
+    ):
+        with raises_code(code, match=reason):
             stage_project(read_pod(tmp_path, f"build: {keys}", f"read:{url}"), print).__enter__()
 
 

@@ -7,9 +7,9 @@ import shlex
 from pathlib import Path
 
 import pytest
+from support.error_codes import raises_code
 
 from colla.files.source_files import scan, walk
-from colla.model.errors import CollaError
 from colla.model.manifest import EMPTY_DIRECTORY_MARKER, is_excluded
 from colla.node.objects.store import ObjectStore
 from colla.project.compose.project import read_compose
@@ -76,7 +76,7 @@ def test_a_directory_with_only_a_virtual_environment_runs(tmp_path: Path, name: 
         assert scan(ready.directory, is_excluded)[1]
     write(tmp_path, {f"{name}/lib/python3.11/site-packages/x-1.0.dist-info/METADATA": ""})
     assert plan_deploy(tmp_path, options).packages.source == name
-    with pytest.raises(CollaError, match="has no files"):
+    with raises_code("directory_empty"):
         plan_deploy(tmp_path, DeployOptions(name="it"))
 
 
@@ -158,7 +158,7 @@ def test_a_link_that_leaves_the_project_is_refused(tmp_path: Path, start: str, t
     write(tmp_path, {f"it/{start}": "", "secret/key": "key"})
     (tmp_path / "it/theme").symlink_to(target.format(tmp_path))
     plan = plan_deploy(tmp_path / "it")
-    with pytest.raises(CollaError, match=r"'theme' points outside"), stage_plan(plan) as ready:
+    with raises_code("link_refused", match=r"'theme' points outside"), stage_plan(plan) as ready:
         scan(ready.directory)
 
 
@@ -169,7 +169,7 @@ def test_planning_opens_no_pipe_through_a_link(tmp_path: Path, name: str) -> Non
     os.mkfifo(tmp_path / "pipe")
     (write(tmp_path / "it", {"app.py": ""}) / name).symlink_to("../pipe")
     plan = plan_deploy(tmp_path / "it")
-    with pytest.raises(CollaError, match=f"'{name}' points outside"), stage_plan(plan):
+    with raises_code("link_refused", match=f"'{name}' points outside"), stage_plan(plan):
         pass
 
 

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 import zstandard
+from support.error_codes import raises_code
 
 from colla.model.errors import CollaError
 from colla.project.deploy_plan import plan_deploy, stage_plan
@@ -106,7 +107,7 @@ def test_huge_archive_is_refused_before_it_is_unpacked(tmp_path: Path) -> None:
     header = tarfile.TarInfo("layer")
     header.size = 17 << 30
     (tmp_path / "image.tgz").write_bytes(gzip.compress(header.tobuf()))
-    with pytest.raises(CollaError, match="more than 16 GiB"):
+    with raises_code("bad_image", match="more than 16 GiB"):
         unpack_image(tmp_path / "image.tgz", tmp_path)
 
 
@@ -145,7 +146,7 @@ def test_invalid_image_is_rejected(tmp_path: Path, files: dict[str, bytes | str]
 
 def test_invalid_archive_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "image.tar").write_bytes(b"no archive at all")
-    with pytest.raises(CollaError, match="cannot be read"):
+    with raises_code("bad_image", match="cannot be read"):
         unpack_image(tmp_path / "image.tar", tmp_path)
 
 

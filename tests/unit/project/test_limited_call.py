@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from support.error_codes import raises_code
 
 from colla.files.bounded_tar import open_tar
 from colla.model.errors import CollaError
@@ -27,9 +28,9 @@ from colla.project.limited_call import call_with_limits
 
 @pytest.mark.extended
 def test_work_that_exceeds_a_limit_is_stopped() -> None:
-    with pytest.raises(CollaError, match=r"The file was not read, .* more than 1 s of processor time"):
+    with raises_code("too_large", match=r"The file was not read, .* more than 1 s of processor time"):
         call_with_limits(partial(re.match, "(a+)+b", "a" * 99), "The file", 1)
-    with pytest.raises(CollaError, match="more than 1024 MiB of memory"):
+    with raises_code("too_large", match="more than 1024 MiB of memory"):
         call_with_limits(partial(bytearray, 2 << 30), "The file")
 
 
@@ -88,7 +89,7 @@ def test_hostile_pax_header_is_refused_before_it_is_parsed(tmp_path: Path, paylo
     padding = bytes(-len(payload) % 512)
     archive = header.tobuf(tarfile.USTAR_FORMAT) + payload + padding + tarfile.TarInfo("file").tobuf()
     (tmp_path / "image.tar").write_bytes(archive)
-    with pytest.raises(CollaError, match=r"pax header is malformed|header has an invalid size"):
+    with raises_code("bad_image", match=r"pax header is malformed|header has an invalid size"):
         unpack_image(tmp_path / "image.tar", tmp_path)
 
 

@@ -13,6 +13,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 from support.environments import oci
+from support.error_codes import raises_code
 
 from colla.model.errors import CollaError
 from colla.model.service import IMPORTS_MAX, Specification
@@ -162,7 +163,7 @@ async def test_other_owners_stay_or_need_an_engine(group: RecordingDestination) 
     assert (await group.deploy({}))["./data"].owner is None
     group.interrupt_imports()
     os.chown(group.project / "data/rows", 100_998, 100_998)
-    with pytest.raises(CollaError, match="only be read through its container engine"):
+    with raises_code("unreadable", match="only be read through its container engine"):
         await group.deploy({})
 
 
@@ -170,8 +171,9 @@ async def test_a_directory_outside_the_project_needs_a_grant(
     group: RecordingDestination, tmp_path: Path
 ) -> None:
     files = compose(f"{tmp_path}/photos:/photos") | {"../photos/a": PRIVATE}
-    with pytest.raises(CollaError, match=f"copy:{tmp_path}/photos"):
+    with raises_code("grant_required") as raised:
         await group.deploy(files)
+    assert f"copy:{tmp_path}/photos" in [detail.name for detail in raised.value.details]
     inputs = ComposeInputs(confined_to=group.project)
     assert not read_compose(group.project / "compose.yaml", inputs).plan.data, "an upload cannot even ask"
     assert await group.deploy({}, grants=(f"copy:{tmp_path}/photos",))
@@ -195,7 +197,7 @@ async def test_a_build_must_not_copy_the_data_unasked(group: RecordingDestinatio
         "data/rows": PRIVATE,
         ".dockerignore": "x",
     }
-    with pytest.raises(CollaError, match=r"add data to \.dockerignore"):
+    with raises_code("grant_required", match=r"add data to \.dockerignore"):
         await group.deploy(compose("./data:/data", keys="build: .") | files)
     assert await group.deploy({".dockerignore": ignored})
 
@@ -246,7 +248,7 @@ async def test_a_program_that_is_its_own_volume_keeps_its_databases_private(
 
 
 async def test_a_program_keeps_the_data_directory_that_it_ships(group: RecordingDestination) -> None:
-    with pytest.raises(CollaError, match=r"copy:\./data.*--no-copy \./data"):
+    with raises_code("grant_required", match=r"copy:\./data.*--no-copy \./data"):
         await group.deploy({"run.sh": "", "data/countries.csv": "Peru"}, volume_paths=("/data",))
     for no_copy in (("data",), ()):
         assert not await group.deploy({}, volume_paths=("/data",), no_copy=no_copy)
@@ -355,13 +357,13 @@ async def test_a_pattern_outside_the_mounts_is_reported(group: RecordingDestinat
 
 
 async def test_the_former_setting_background_is_refused_with_advice(group: RecordingDestination) -> None:
-    with pytest.raises(CollaError, match="background") as caught:
+    with raises_code("bad_colla_toml", match="background") as caught:
         await group.deploy({"colla.toml": 'command = ["true"]\n[volume]\nbackground = ["thumbs"]\n'})
     assert "list them in `exclude`" in caught.value.hint
 
 
 async def test_a_single_file_of_data_is_not_uploaded_unasked(group: RecordingDestination) -> None:
-    with pytest.raises(CollaError, match=r"read:\./film\.mkv.*every member"):
+    with raises_code("grant_required", match=r"read:\./film\.mkv.*every member"):
         await group.deploy(compose("./film.mkv:/film.mkv:ro") | {"film.mkv": "\0Peru"})
     await group.deploy({}, grants=("read:./film.mkv",))
     assert b"Peru" in group.uploaded
@@ -372,7 +374,7 @@ async def test_a_single_file_of_data_is_not_uploaded_unasked(group: RecordingDes
 )
 async def test_a_build_must_not_copy_music_unasked(group: RecordingDestination, copied: str) -> None:
     files = {"Dockerfile": f"FROM scratch\nCOPY {copied}\n", "a/music/1.mp3": SONG}
-    with pytest.raises(CollaError, match=r"add a/music to \.dockerignore"):
+    with raises_code("grant_required", match=r"add a/music to \.dockerignore"):
         await group.deploy(compose("./a/music:/music:ro", keys="build: .") | files)
     assert await group.deploy({"Dockerfile": "FROM scratch\nCOPY a/src .\nCOPY --from=x . .\n"})
 
@@ -419,7 +421,7 @@ async def test_an_inner_directory_that_is_named_too_late_stays_in_the_upload(
 
 async def test_every_database_moves_in_or_the_deploy_is_refused(group: RecordingDestination) -> None:
     files = {f"user-{number}.store": f"SQLite format 3\0{PRIVATE}" for number in range(IMPORTS_MAX + 1)}
-    with pytest.raises(CollaError, match="databases and directories"):
+    with raises_code("bad_volume", match="databases and directories"):
         await group.deploy({"run.sh": ""} | files, volume_paths=(".",))
     (group.project / "user-0.store").unlink()
     assert len(await group.deploy({}, volume_paths=(".",))) == IMPORTS_MAX
@@ -430,9 +432,9 @@ async def test_a_dockerfile_alone_must_not_copy_the_data_unasked(
     group: RecordingDestination, target: str
 ) -> None:
     files = {"Dockerfile": "FROM scratch\nCOPY . .\n", "data/rows": PRIVATE}
-    with pytest.raises(CollaError, match=r"add data to \.dockerignore"):
+    with raises_code("grant_required", match=r"add data to \.dockerignore"):
         await group.deploy(files, volume_paths=(target,))
     await group.deploy({".dockerignore": "data"}, volume_paths=(target,))
     assert f"./data does not move into the volume at {target}" in group.remarks
-    with pytest.raises(CollaError, match=r"read:\./data"):
+    with raises_code("grant_required", match=r"read:\./data"):
         await group.deploy({".dockerignore": ""})

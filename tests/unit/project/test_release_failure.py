@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from unittest.mock import AsyncMock
 
-import pytest
 from support.api_samples import Samples
+from support.error_codes import raises_code
 
 from colla.api.release_phase import ReleasePhaseInfo
-from colla.model.errors import CollaError
 from colla.project.release_phase import wait_for_release
 
 
@@ -18,6 +17,6 @@ async def test_hint_quotes_the_error_of_the_command() -> None:
     line = samples.line("vps", "[release] sqlite3.OperationalError: no such table: orders")
     client.get_service.return_value = samples.service("shop")
     client.get_release_phase.return_value = ReleasePhaseInfo(7, "failed", 2, "vps", lines=(line,))
-    with pytest.raises(CollaError) as failure:
+    with raises_code("release_failed") as failure:
         await wait_for_release(client, AsyncMock(release=7))
     assert "no such table: orders" in failure.value.hint

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from support.error_codes import raises_code
 
 from colla.model.errors import CollaError
 from colla.model.service import VolumeSpec
@@ -59,7 +60,7 @@ def test_options_apply_to_image_volumes(tmp_path: Path) -> None:
     request = plan.with_image_volumes(("/db",)).build_request("00", 1)
     assert request.specification.volume == VolumeSpec(("/db",), "available", 2)
     assert (request.replicas, request.volume_unspecified) == (1, ("max_size_bytes",))
-    with pytest.raises(CollaError, match="--consistency applies only"):
+    with raises_code("bad_volume", match="--consistency applies only"):
         plan.with_image_volumes(())
 
 
@@ -71,12 +72,12 @@ def test_the_volume_size_may_have_a_unit(tmp_path: Path, size: str, expected: in
 
 @pytest.mark.parametrize("size", ['"large"', '"0G"', "0", "-1"])
 def test_an_invalid_volume_size_is_rejected(tmp_path: Path, size: str) -> None:
-    with pytest.raises(CollaError, match='size = "10G"'):
+    with raises_code("bad_volume", match='size = "10G"'):
         planned(tmp_path, f"volume.size = {size}", DeployOptions())
 
 
 def test_spread_is_sites_or_nodes(tmp_path: Path) -> None:
     plan = planned(tmp_path, 'volume.spread = "nodes"', DeployOptions())
     assert plan.specification.volume == VolumeSpec(spread="nodes")
-    with pytest.raises(CollaError, match="not a valid value for `spread`"):
+    with raises_code("bad_volume", match="not a valid value for `spread`"):
         planned(tmp_path, 'volume.spread = "lan"', DeployOptions())

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 from support.environments import wheels as support
+from support.error_codes import raises_code
 
 from colla.environments.packages import read_bundle
 from colla.host.uv_program import find_uv
@@ -288,7 +289,7 @@ def test_unreachable_index_is_not_blamed_on_the_packages(
     monkeypatch.setenv("UV_DEFAULT_INDEX", "http://127.0.0.1:1/simple")
     monkeypatch.setenv("UV_HTTP_RETRIES", "0")
     with (
-        pytest.raises(CollaError) as caught,
+        raises_code("packages_missing") as caught,
         staged(service, PackageRequirements("requirements.txt", TARGETS)),
     ):
         pass

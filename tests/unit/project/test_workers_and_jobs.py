@@ -6,6 +6,7 @@ from importlib import resources
 from pathlib import Path
 
 import pytest
+from support.error_codes import raises_code
 
 from colla.cron import load_time_zone
 from colla.model.errors import CollaError
@@ -99,7 +100,7 @@ def test_a_time_zone_must_be_spelled_as_on_linux(monkeypatch: pytest.MonkeyPatch
     (tmp_path / "zoneinfo/utc").write_bytes(resources.files("tzdata").joinpath("zoneinfo/UTC").read_bytes())
     (tmp_path / "zones").write_text("UTC\n")
     monkeypatch.setattr(resources, "files", lambda _: tmp_path)
-    with pytest.raises(CollaError, match="no time zone"):
+    with raises_code("bad_job", match="no time zone"):
         load_time_zone("utc")
 
 

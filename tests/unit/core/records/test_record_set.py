@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from support.error_codes import raises_code
 
 from colla.core.contract.config import RecordConfig
 from colla.core.contract.effects import DurableState, Notify, Persist, StoreLocalEntry, StoreRecord
@@ -60,7 +61,7 @@ def test_overwrite_replaces_and_references_previous_record(lab: ModuleType) -> N
 def test_write_on_a_full_disk_says_so(lab: ModuleType) -> None:
     book = lab.make_book()
     book._outbox.disk_full = True
-    with pytest.raises(CollaError, match="disk is full"):
+    with raises_code("disk_full"):
         book.write(NOTES, [(lab.key("a"), b"")], lab.instant())
 
 

@@ -12,6 +12,7 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 from msgspec.structs import replace
+from support.error_codes import raises_code
 from support.node.rpc_network import RpcNetwork
 from support.node.s3_server import CREDENTIALS, serve_s3
 from support.waiting import eventually
@@ -205,7 +206,7 @@ async def test_another_member_gets_no_key_and_no_lock(nodes: OwnerNodes) -> None
         (coordination.LIST_INITIAL_KEYS, "/disk"),
         (coordination.KEEP_INITIAL_KEY, BackupTarget("/disk", "key")),
     ):
-        with pytest.raises(CollaError, match="Only the nodes of one member"):
+        with raises_code("not_allowed", match="Only the nodes of one member"):
             await nodes.network.nodes[b"attic"].call(b"desk", method, request, None)
 
 
@@ -213,7 +214,7 @@ async def test_a_lock_ends_with_its_holder_and_a_waiter_that_gives_up_keeps_none
     desk = nodes.start(b"desk")._coordinator
     laptop = nodes.start(b"laptop")._coordinator
     async with desk.hold_lock("/disk"), laptop.hold_lock("/other"):
-        with pytest.raises(CollaError, match="desk is still busy"):
+        with raises_code("busy", match="desk is still busy"):
             async with laptop.hold_lock("/disk", 0.05):
                 pytest.fail("two nodes have the lock")
     await nodes.network.wait_until_idle()

@@ -17,6 +17,7 @@ from unittest.mock import AsyncMock, Mock
 import aiohttp
 import pytest
 from msgspec.structs import replace
+from support.error_codes import raises_code
 from support.node.hosting_group import ANNA, BEN, CARLA, MB, HostingGroup, name_file, stream
 from support.node.restic_repositories import KEY, create_fast_repository, list_packs, run_restic
 from support.waiting import eventually
@@ -374,5 +375,5 @@ async def test_a_key_file_that_would_exhaust_the_owners_memory_is_refused(reposi
     forged = json.dumps(json.loads(key.read_text()) | {"n": 1 << 19}).encode()
     key.unlink()
     await repository.write("keys", forged)
-    with pytest.raises(CollaError, match="forged"):
+    with raises_code("backup_failed", match="forged"):
         await repository.restic.open()

@@ -17,6 +17,7 @@ from unittest.mock import AsyncMock, Mock
 
 import psutil
 import pytest
+from support.error_codes import raises_code
 from support.node.restic_repositories import KEY, create_fast_repository
 from support.volumes.capture_methods import CAN_MOUNT
 from support.volumes.stored_files import damage_content, destroy_rows, plan_long_paths
@@ -228,7 +229,7 @@ async def test_damaged_rows_that_only_a_backup_reads_are_repaired_for_the_next(
     await group.back_up(standby)  # The node's own connection now has the rows in its cache.
     await local.run(lambda: local.store.reader.query("PRAGMA wal_checkpoint(TRUNCATE)"))
     destroy_rows(local.store.path, table)
-    with pytest.raises(CollaError, match="could not be read for the backup"):
+    with raises_code("backup_failed", match="could not be read for the backup"):
         await group.back_up(standby)
     await eventually(lambda: standby.events_of(VolumeReplicaFailed), "the node has found the damage")
     await standby.do(FenceVolume, b"")
@@ -263,7 +264,7 @@ async def test_a_page_that_nobody_has_costs_a_backup_only_its_file(
 async def test_an_incomplete_backup_that_cannot_be_marked_is_removed(group: BackupGroup) -> None:
     await corrupt_photo(*group.hosts)
     group.repository.mark = AsyncMock()  # `restic tag` ends with status 0 even if it could not write.
-    with pytest.raises(CollaError, match="tag"):
+    with raises_code("backup_failed", match="tag"):
         await group.back_up(group.primary)
     assert not await group.repository.list_snapshots()
 
@@ -276,7 +277,7 @@ async def test_a_lost_file_does_not_excuse_another_that_restic_cannot_read(group
         add = source.mount.lost.add
         source.mount.lost.add = lambda path, error: path == b"photo" and add(path, error)
         source.mount.file_count = 0  # The other members of a backup count as files too.
-        with pytest.raises(CollaError, match="cannot be used"):
+        with raises_code("backup_failed", match="cannot be used"):
             await group.store(source)
     assert not await group.repository.list_snapshots()
 
@@ -298,7 +299,7 @@ async def test_a_standby_that_lags_waits_or_fails(
     _, current, lagging = group.hosts
     await group.primary.feed(current)
     await group.commit(PageWrite(b"db", 0, b"acked"))
-    with monkeypatch.context() as patch, pytest.raises(CollaError, match="all acknowledged writes"):
+    with monkeypatch.context() as patch, raises_code("busy", match="all acknowledged writes"):
         patch.setattr(committed_state, "CATCH_UP_S", 0.05)
         await group.back_up(lagging)
     assert not group.list_plain_files()
@@ -359,6 +360,6 @@ async def test_a_sparse_file_with_many_names_is_named_before_restic_starts(
     monkeypatch.setattr(version_mount, "METHODS", methods)
     sparse = FileEntry(b"hole", FILE, size=length)
     await group.commit(sparse, *(replace(sparse, path=b"name%d" % n, link=b"hole") for n in range(1000)))
-    with pytest.raises(CollaError, match=r"far longer than its size.* 'hole'\."):
+    with raises_code("backup_failed", match=r"far longer than its size.* 'hole'\."):
         async with group.open(group.primary):
             pass

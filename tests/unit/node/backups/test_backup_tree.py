@@ -14,6 +14,7 @@ from random import Random
 
 import pytest
 from msgspec.structs import replace
+from support.error_codes import raises_code
 
 from colla.capture.fallback.inventory import VolumeInventory, diff_inventories, locate_hash, resize_hashes
 from colla.capture.protocol import (
@@ -156,7 +157,7 @@ async def test_random_changes_and_interruptions_end_in_the_exact_state(
                 changes.append([dataclasses.replace(source, path=path, link=source.path)])
             volume.commit(*rng.choice(changes))
         if rng.random() < 0.3:
-            with pytest.raises(CollaError, match="gone"):
+            with raises_code("unreachable", match="gone"):
                 await volume.update(fail_after=rng.randrange(4))
         else:
             await volume.update()
@@ -187,20 +188,20 @@ async def test_no_file_on_disk_is_setuid(volume: BackedUpVolume) -> None:
 
 
 @pytest.mark.parametrize(
-    "attack",
+    ("attack", "code"),
     [
-        make_file(b"link/victim", b"evil"),
-        [PageWrite(b"link/victim", 0, b"evil")],
-        [PageWrite(b"direct", 0, b"evil")],
-        make_file(b"../../../outside/victim", b"evil"),
-        [PathDeletion(b"../../../outside")],
-        [FileEntry(b"hard", FILE, link=b"link/victim")],
-        [FileEntry(b"hard", FILE, link=b"../../../outside/victim")],
-        [FileEntry(b"huge", FILE, size=1 << 40)],
+        (make_file(b"link/victim", b"evil"), "bad_volume_data"),
+        ([PageWrite(b"link/victim", 0, b"evil")], "bad_volume_data"),
+        ([PageWrite(b"direct", 0, b"evil")], "bad_volume_data"),
+        (make_file(b"../../../outside/victim", b"evil"), "bad_volume_data"),
+        ([PathDeletion(b"../../../outside")], "bad_volume_data"),
+        ([FileEntry(b"hard", FILE, link=b"link/victim")], "bad_volume_data"),
+        ([FileEntry(b"hard", FILE, link=b"../../../outside/victim")], "bad_volume_data"),
+        ([FileEntry(b"huge", FILE, size=1 << 40)], "backup_failed"),
     ],
 )
 async def test_a_malicious_primary_cannot_leave_the_directory(
-    tmp_path: Path, attack: list[FileChange]
+    tmp_path: Path, attack: list[FileChange], code: str
 ) -> None:
     victim = tmp_path / "outside" / "victim"
     victim.parent.mkdir()
@@ -217,7 +218,7 @@ async def test_a_malicious_primary_cannot_leave_the_directory(
 
         await PlainCopyWriter(BackupTree(tmp_path / "service" / "files")).update(read_changes, 0, LIMIT_BYTES)
 
-    with pytest.raises(CollaError, match="cannot be backed up"):
+    with raises_code(code, match="cannot be backed up"):
         await update(*links, *attack)
     await update(PathDeletion(b"link/victim"), *make_file(b"direct", b"evil", 0o777), PathDeletion(b"link"))
     assert victim.stat() == before and victim.read_text() == "safe"
@@ -233,7 +234,7 @@ async def test_a_restore_does_not_follow_links_or_accept_a_short_file(
     for damage in (lambda: file.symlink_to(tmp_path / "secret"), lambda: file.write_text("da")):
         file.unlink()
         damage()
-        with pytest.raises(CollaError, match="cannot be restored"):
+        with raises_code("bad_backup", match="cannot be restored"):
             await volume.assert_restores(volume.files, tmp_path)
 
 
@@ -250,12 +251,12 @@ async def test_no_member_of_a_restored_backup_may_be_a_link(
     (volume.files / PROGRAM).mkdir()
     await restore()
     (volume.files / member).symlink_to((volume.files / member).rename(tmp_path / "private"))
-    with pytest.raises(CollaError, match="cannot be restored"):
+    with raises_code("bad_backup", match="cannot be restored"):
         await restore()
 
 
 async def test_a_volume_that_does_not_fit_is_refused_before_it_is_read(tmp_path: Path) -> None:
-    with pytest.raises(CollaError, match="one more copy"):
+    with raises_code("disk_full", match="one more copy"):
         await PlainCopyWriter(BackupTree(tmp_path)).update(
             lambda _: pytest.fail("it was read"), 1 << 60, 1 << 61
         )
@@ -281,7 +282,7 @@ async def test_a_restore_does_not_hold_all_entries_in_memory(tmp_path: Path) -> 
 def test_the_files_stay_locked_while_a_restic_outlives_its_node(tmp_path: Path) -> None:
     with lock_directory(tmp_path) as lock:
         orphan = subprocess.Popen(["cat"], stdin=subprocess.PIPE, pass_fds=[lock])
-    with orphan, pytest.raises(CollaError, match="still backing up"), lock_directory(tmp_path):
+    with orphan, raises_code("busy", match="still backing up"), lock_directory(tmp_path):
         pass
     with lock_directory(tmp_path):
         pass
@@ -307,7 +308,7 @@ def test_usual_addresses_are_accepted(address: str) -> None:
     ],
 )  # fmt: skip
 def test_unsupported_addresses_are_refused(address: str) -> None:
-    with pytest.raises(CollaError, match="not the address"):
+    with raises_code("bad_option", match="not the address"):
         check_target(BackupTarget(address, "key"))
 
 
@@ -325,13 +326,13 @@ async def test_restic_would_pass_a_host_to_ssh_as_an_option(
 
 
 def test_credentials_cannot_set_other_variables() -> None:
-    with pytest.raises(CollaError, match="invalid"):
+    with raises_code("bad_option", match="invalid"):
         check_target(BackupTarget("s3:host/bucket", "key", {"RESTIC_PASSWORD_COMMAND": "id"}))
 
 
 async def test_a_missing_restic_is_explained(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(CollaError, match="apt install restic"):
+    with raises_code("restic_missing"):
         await ResticRepository(BackupTarget(str(tmp_path), "key"), tmp_path).create()
 
 
@@ -349,7 +350,7 @@ async def test_a_second_backup_reads_one_photo_and_a_commit_that_keeps_size_and_
     target = BackupTarget(str(tmp_path / "repository"), "the key")
     rng = Random(2)
     repository = ResticRepository(target, tmp_path / "cache")
-    with pytest.raises(CollaError, match="No repository"):
+    with raises_code("no_repository"):
         await repository.open()
     await repository.create()
     photos = [
@@ -365,7 +366,7 @@ async def test_a_second_backup_reads_one_photo_and_a_commit_that_keeps_size_and_
     assert (second.files_new, second.files_changed, second.files_unmodified) == (1, 2, 50)
     await repository.restore(second.snapshot_id, tmp_path / "out")
     await volume.assert_restores(tmp_path / "out", tmp_path)
-    with pytest.raises(CollaError, match="does not open"):
+    with raises_code("wrong_key"):
         await ResticRepository(replace(target, backup_key="other"), tmp_path / "cache").open()
 
 

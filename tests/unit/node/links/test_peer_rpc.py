@@ -11,6 +11,7 @@ from typing import Any, Literal
 
 import msgspec
 import pytest
+from support.error_codes import raises_code
 from support.node.link_streams import MemoryStream, stream_pair
 from support.node.rpc_network import RpcNetwork
 
@@ -117,7 +118,7 @@ async def test_an_error_reaches_the_caller_whole(group: Group, caller: NodeId) -
 @pytest.mark.parametrize("caller", [ANNA, SERVER])
 async def test_failed_inputs_do_not_look_complete(group: Group, caller: NodeId) -> None:
     inputs = produce(b"a", CollaError("bad_volume_data", "The source is corrupt."))
-    with pytest.raises(CollaError, match="The source is corrupt"):
+    with raises_code("bad_volume_data", match="The source is corrupt"):
         _ = [response async for response in group.nodes[caller].stream(SERVER, ECHO, 0, None, inputs)]
     await group.wait_until_idle()
     assert "complete" not in group.log
@@ -125,7 +126,7 @@ async def test_failed_inputs_do_not_look_complete(group: Group, caller: NodeId) 
 
 async def test_an_unauthorized_caller_runs_nothing_and_evicts_nobody(group: Group) -> None:
     running = [await group.start(ANNA), await group.start(ANNA)]
-    with pytest.raises(CollaError, match="Only members"):
+    with raises_code("not_allowed", match="Only members"):
         await group.start(EVE)
     assert group.log == ["started", "started"]
     for stream in running:
@@ -133,9 +134,9 @@ async def test_an_unauthorized_caller_runs_nothing_and_evicts_nobody(group: Grou
 
 
 async def test_an_unknown_method_or_node_is_reported(group: Group) -> None:
-    with pytest.raises(CollaError, match="does not know this request"):
+    with raises_code("not_supported", match="does not know this request"):
         await group.nodes[ANNA].call(SERVER, replace(HOLD, name="other"), 0, None)
-    with pytest.raises(CollaError, match="The connection to gone failed: nobody is there"):
+    with raises_code("unreachable", match="The connection to gone failed: nobody is there"):
         await group.nodes[ANNA].call(NodeId(b"gone"), HOLD, 0, None)
 
 
@@ -143,10 +144,10 @@ async def test_members_share_the_limit_fairly_and_the_node_has_its_own(group: Gr
     evicted, *running = [await group.start(caller) for caller in (ANNA, ANNA, SERVER, SERVER)]
     for caller in (ANNA, SERVER):
         for method in (HOLD, ECHO):
-            with pytest.raises(CollaError, match="too many"):
+            with raises_code("busy"):
                 await group.nodes[caller].call(SERVER, method, 0, None)
     running.append(await group.start(BEN))
-    with pytest.raises(CollaError, match="too many"):
+    with raises_code("busy"):
         await anext(evicted)
     for stream in running:
         await stream.aclose()
@@ -157,7 +158,7 @@ async def test_a_limit_for_each_node_evicts_nobody(group: Group) -> None:
     group.server.register(method, group.hold, authorize=group.server.require_member)
     running = [group.nodes[caller].stream(SERVER, method, 0, None) for caller in (ANNA, ANNA, BEN, BEN)]
     assert [await anext(stream) for stream in running] == ["first"] * 4 and "ended" not in group.log
-    with pytest.raises(CollaError, match="too many"):
+    with raises_code("busy"):
         await group.nodes[ANNA].call(SERVER, method, 0, None)
     for stream in running:
         await stream.aclose()
@@ -279,8 +280,8 @@ async def test_an_unknown_value_says_which_node_to_upgrade() -> None:
         return "green"
 
     group.server.register(old, paint, authorize=group.server.require_member)
-    with pytest.raises(CollaError, match="Upgrade it to this node's version"):
+    with raises_code("not_supported", match="Upgrade it to this node's version"):
         await group.nodes[ANNA].call(SERVER, new, "green", 5.0)
-    with pytest.raises(CollaError, match="Upgrade colla on anna"):
+    with raises_code("format_too_new", match="Upgrade colla on anna"):
         await group.nodes[ANNA].call(SERVER, old, "red", 5.0)
     await group.wait_until_idle()

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 import pytest
 from msgspec.structs import replace
+from support.error_codes import raises_code
 from support.volumes.volume_replicas import (
     DEFINITION,
     SERVICE,
@@ -25,7 +26,6 @@ from colla.api.snapshots import SnapshotReason
 from colla.capture.protocol import FileChange, PageWrite, PathDeletion
 from colla.core.contract.effects import DropVolumeReplica, SaveBranch
 from colla.core.contract.events import VolumeOperationFailed
-from colla.model.errors import CollaError
 from colla.node.volumes.snapshots import retention
 from colla.node.volumes.snapshots.history import STANDBY_DELAY_S, VolumeHistory, release_history
 from colla.node.volumes.snapshots.retention import HOUR_S, WEEK_S, count_freed_bytes
@@ -128,7 +128,7 @@ async def test_a_standby_takes_its_own_hourly_snapshot_unless_it_is_asked(
 
 
 async def test_a_standby_retains_only_a_state_that_it_had(group: SnapshotGroup) -> None:
-    with pytest.raises(CollaError, match="does not have that state"):
+    with raises_code("not_found", match="does not have that state"):
         await get_history(group.standby).retain_recent(
             "manual", group.primary.volume_replica.head.position, bytes(16)
         )
@@ -139,7 +139,7 @@ async def test_a_request_gives_a_former_owner_no_later_state(group: SnapshotGrou
     group.standby.definition = replace(DEFINITION, specification=replace(SPECIFICATION, version=2))
     assert (await history.retain("update", service_version=1)).definition == DEFINITION
     group.standby.definition = replace(group.standby.definition, owner=b"i" * 32)
-    with pytest.raises(CollaError, match="has not seen version 1"):
+    with raises_code("not_found", match="has not seen version 1"):
         await history.retain("update", service_version=1)
 
 
@@ -272,7 +272,7 @@ async def test_collecting_what_a_snapshot_uses_is_detected(
     else:
         monkeypatch.setattr(VolumeStore, "collect_garbage", ignore_snapshots)
     await group.standby.volume_replica.drop_recent_versions()
-    with pytest.raises(CollaError, match="corrupt"):
+    with raises_code("volume_corrupt"):
         await group.standby.tree(snapshot_id)
 
 
@@ -281,7 +281,7 @@ async def test_reading_a_snapshot_that_has_just_gone_is_no_corruption(group: Sna
     entry = history.find(await group.keep_photo(1))
     await history.delete([entry.id])
     with (
-        pytest.raises(CollaError, match="no longer"),
+        raises_code("not_found", match="no longer"),
         group.primary.data.get_history(SERVICE).read_version(entry.version) as view,
     ):
         await anext(view.changes())

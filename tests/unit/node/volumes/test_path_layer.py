@@ -14,11 +14,11 @@ from random import Random
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from support.error_codes import raises_code
 from support.volumes.stored_files import plan_long_paths, plan_rename
 from support.volumes.volume_replicas import file
 
 from colla.capture.protocol import DIRECTORY, FILE, SYMLINK, FileCopy, FileEntry, PageWrite, PathDeletion
-from colla.model.errors import CollaError
 from colla.model.volume import NO_POSITION
 from colla.node.volumes.replica.read_view import ReadView
 from colla.node.volumes.snapshots.rpc import decode_tree, encode_tree
@@ -202,7 +202,7 @@ async def test_export_has_everything_but_a_path_that_is_too_long(store, tmp_path
     store.write(plan_long_paths(store, b"data"), LIMIT_BYTES)
     volume_replica = Mock(store=store, run=AsyncMock(side_effect=lambda work: work()))
     view = ReadView(volume_replica, store.commit(NO_POSITION))
-    with pytest.raises(CollaError, match=r"incomplete.*data/ddd.*has everything else"):
+    with raises_code("path_too_long", match=r"incomplete.*data/ddd.*has everything else"):
         await write_archive(tmp_path / "a.tar", decode_tree(encode_tree(view.changes())), {}, ["/data"])
     with tarfile.open(tmp_path / "a.tar") as archive:
         assert archive.extractfile("data/z").read() == b"after" and len(archive.getnames()) == 3 + 8
@@ -281,7 +281,7 @@ async def test_a_stream_may_link_only_to_an_earlier_file(tmp_path, link):
         FileEntry(b"data/s", SYMLINK, target=b"/etc/passwd"),
         FileEntry(b"data/f", FILE, link=link),
     ]
-    with pytest.raises(CollaError, match="cannot be used"):
+    with raises_code("bad_volume_data"):
         await write_archive(tmp_path / "a.tar", read_in_thread(iter(tree)), {}, ["/data"])
 
 

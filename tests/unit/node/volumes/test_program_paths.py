@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 from support.environments import oci
+from support.error_codes import raises_code
 from support.volumes.snapshot_nodes import start_wiki
 
 from colla.capture.file_tree import VolumeScope
 from colla.capture.protocol import DIRECTORY, FILE, FileEntry
-from colla.model.errors import CollaError
 from colla.model.service import VOLUMES, ContainerMount, ContainerSpec, Service, Specification, VolumeSpec
 from colla.model.volume_layout import VolumeLayout
 from colla.node.api import volume_files
@@ -56,14 +56,14 @@ def test_an_import_goes_to_the_mount(path: str, stored: bytes) -> None:
     "path", ["/volumes/music", "/volumes", "/srv", "/srv/music/tmp", "web:/data", "/data"]
 )
 def test_an_import_needs_exactly_one_mount(path: str) -> None:
-    with pytest.raises(CollaError) as raised:
+    with raises_code("bad_path") as raised:
         volume_files._resolve_target(SERVICE, path)
     assert "db:/data or " in raised.value.hint
 
 
 def test_an_import_is_refused_if_a_mount_would_hide_part_of_it(tmp_path: Path) -> None:
     volume_files._check_visible(SERVICE, oci.write_directory(tmp_path / "a", {"a/1": b""}), "/srv/music")
-    with pytest.raises(CollaError, match="/srv/music/a/new is another mount"):
+    with raises_code("bad_path", match="/srv/music/a/new is another mount"):
         volume_files._check_visible(
             SERVICE, oci.write_directory(tmp_path / "b", {"a/new/1": b""}), "/srv/music"
         )
@@ -103,7 +103,7 @@ async def test_an_archive_is_restored_only_to_what_is_mounted(tmp_path: Path) ->
 
     for name in ("srv/music/1", "volumes/music-1/1"):
         assert await restore(name) == [b"volumes", b"volumes/music-1", b"volumes/music-1/1"]
-    with pytest.raises(CollaError, match="none of the volume's directories"):
+    with raises_code("bad_archive", match="none of the volume's directories"):
         await restore("volumes/music/1")
 
 
@@ -142,5 +142,5 @@ async def test_a_snapshot_looks_like_the_containers(tmp_path: Path, monkeypatch:
         assert await read_paths(b"srv") == ["srv", "srv/music", *below]
         assert await read_paths(b"srv/music/a") == ["a", "a/new", "a/new/1"]
         assert await read_paths(b"volumes/old/3") == ["3"]
-        with pytest.raises(CollaError, match="no file or directory /srv/music/lost"):
+        with raises_code("not_found", match="no file or directory /srv/music/lost"):
             await list_paths(b"srv/music/lost")

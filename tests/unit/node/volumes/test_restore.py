@@ -12,6 +12,7 @@ from random import randbytes
 
 import pytest
 from msgspec.structs import replace
+from support.error_codes import raises_code
 from support.node.link_streams import MemoryStream
 from support.volumes import stored_files
 from support.volumes.snapshot_nodes import SnapshotNode, Wiki, start_wiki
@@ -151,19 +152,19 @@ async def test_restoring_one_note_sends_and_writes_nothing_for_the_other_files(
 
 
 @pytest.mark.parametrize(
-    ("fault", "reason"),
+    ("fault", "code", "reason"),
     [
-        ("other proof", "offered another state"),
-        ("other data", "sent another state"),
-        ("other data under the right digest", "sent another state"),
-        ("holder leaves", "^The connection failed"),
-        ("holder fails", "The disk has failed"),
-        ("full primary", "used up"),
-        ("full standbys", "standbys lack"),
+        ("other proof", "bad_volume_data", "offered another state"),
+        ("other data", "bad_volume_data", "sent another state"),
+        ("other data under the right digest", "bad_volume_data", "sent another state"),
+        ("holder leaves", "bad_volume_data", "^The connection failed"),
+        ("holder fails", "bad_volume_data", "The disk has failed"),
+        ("full primary", "disk_full", "used up"),
+        ("full standbys", "disk_full", "standbys lack"),
     ],
 )
 async def test_failed_restore_from_another_node_changes_nothing(
-    wiki: Wiki, monkeypatch: pytest.MonkeyPatch, fault: str, reason: str
+    wiki: Wiki, monkeypatch: pytest.MonkeyPatch, fault: str, code: str, reason: str
 ) -> None:
     await wiki.write(randbytes(3 * MIB))
     snapshot = (await wiki.create("first")).snapshot
@@ -204,7 +205,7 @@ async def test_failed_restore_from_another_node_changes_nothing(
             patch.setattr(wiki.ben.storage, "contributed_bytes", 5 * MIB)
         else:
             patch.setattr(primary.space, "get_quorum_available_bytes", lambda: MIB)
-        with pytest.raises(CollaError, match=reason):
+        with raises_code(code, match=reason):
             await restore_from(wiki, wiki.eve, snapshot)
 
     assert (primary.head, primary.store.local_bytes, wiki.ben.history.entries) == before
@@ -284,7 +285,7 @@ async def test_restore_replaces_a_corrupt_file_that_has_grown(wiki: Wiki, source
     await wiki.sidecar.commit(*file(b"notes", b"somewhat longer"))
     await stop_program(wiki)
     await damage_content(wiki.ben, b"somewhat longer")
-    with pytest.raises(CollaError, match="restore a snapshot"):
+    with raises_code("volume_corrupt", match="restore a snapshot"):
         await wiki.ben.storage.tree()
     if source == "archive":
         await restore_tree(wiki, file(b"notes", b"short"))
@@ -299,7 +300,7 @@ async def test_a_standby_can_use_neither_end_of_the_tunnel(wiki: Wiki) -> None:
         (OFFER_SNAPSHOT, SnapshotRef(wiki.service, entry.id)),
         (RESTORE_DIFFERENCE, SnapshotRequest(wiki.service, "capture", entry.id)),
     ):
-        with pytest.raises(CollaError, match="may not manage"):
+        with raises_code("not_allowed", match="may not manage"):
             await wiki.eve.rpc.call(wiki.ben.host.node, method, request, None)
 
 
@@ -307,7 +308,7 @@ async def test_local_rows_make_no_new_snapshot_and_outlast_a_restore_without_cha
     first = await wiki.create("first")
     await stop_program(wiki)
     await write_excluded_file(wiki)
-    with pytest.raises(CollaError, match="has not changed since its snapshot first"):
+    with raises_code("name_taken", match="has not changed since its snapshot first"):
         await wiki.create("second")
     await restore_from(wiki, wiki.ben, first.snapshot)
     assert wiki.ben.storage.volume_replica.store.local_bytes

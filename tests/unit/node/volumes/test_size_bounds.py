@@ -13,13 +13,13 @@ from random import randbytes
 
 import pytest
 from msgspec.structs import replace
+from support.error_codes import raises_code
 from support.volumes.capture_methods import TRACKING, only_tracking
 from support.volumes.file_server import FileServer
 from support.volumes.volume_replicas import DEFINITION, SERVICE, VolumeHost, file, real_capture, three_hosts
 from support.waiting import eventually
 
 from colla.capture.protocol import DIRECTORY, FILE, SYMLINK, FileChange, FileEntry, PageWrite
-from colla.model.errors import CollaError
 from colla.model.ids import ServiceId
 from colla.model.volume import VolumePosition, add_reserve
 from colla.node.monitoring.space_advice import NodeFacts, VolumeFacts, find_shortage
@@ -189,5 +189,5 @@ async def test_restore_stops_reading_links_beyond_the_size(tmp_path: Path) -> No
     async with three_hosts(tmp_path) as (primary, standby, _):
         primary.bytes_max = SIZE_BYTES
         await primary.become_primary(standby)
-        with pytest.raises(CollaError, match="exceeds the size limit"):
+        with raises_code("too_large", match="exceeds the size limit"):
             await VolumeRestore(primary.data, SERVICE).restore_tree(read_archive())

@@ -12,6 +12,7 @@ from random import Random
 import aiohttp
 import pytest
 from aiohttp.test_utils import RawTestServer
+from support.error_codes import raises_code
 from support.volumes.snapshot_nodes import start_wiki
 
 from colla.api.paths import VOLUMES_NAME
@@ -142,7 +143,7 @@ async def test_a_file_is_read_from_the_archive_of_a_removed_node(album, tmp_path
     for stored in ben.history.volume_replica.directory.glob("store.db*"):
         shutil.copy(stored, path)
     await album.wiki.lose(ben)
-    with pytest.raises(CollaError, match="does not have"):
+    with raises_code("not_found", match="does not have"):
         await album.list("data/a")
     archived = ArchivedHistory(album.wiki.service, path, ben.core.identity, ben.volumes.context)
     await archived.load()
@@ -189,12 +190,12 @@ async def test_a_forged_or_interrupted_stream_leaves_no_file(album, tmp_path):
         [directory, FileEntry(b"a/l", SYMLINK, target=b"/"), *file(b"a/l/x", b"evil")],
     ):
         album.forge(*map(encode, lie), b"")
-        with pytest.raises(CollaError, match="cannot be used"):
+        with raises_code("bad_volume_data"):
             await album.export("data/a", tmp_path / "out")
     for parents, path in (([], b"a"), ([directory], b"a/large")):
         pages = [PageWrite(path, 256 * index, b"x" * (1 << 20)) for index in range(3)]
         album.forge(*map(encode, [*parents, FileEntry(path, FILE, size=4 << 20), *pages]))
-        with pytest.raises(CollaError, match="incomplete"):
+        with raises_code("bad_volume_data", match="incomplete"):
             await album.export("data/a", tmp_path / "out")
         with pytest.raises(aiohttp.ClientPayloadError):
             await album.download("data/a")
@@ -206,7 +207,7 @@ async def test_a_forged_or_interrupted_stream_leaves_no_file(album, tmp_path):
 )
 def test_a_forged_listing_is_refused(paths):
     page = DirectoryPage(tuple(ListedFile(path, FILE, 0, 0) for path in paths))
-    with pytest.raises(CollaError, match="misplaced"):
+    with raises_code("bad_volume_data", match="misplaced"):
         check_page(page, PathRequest(b"", "", b"data", after=b"m"))
 
 

@@ -13,13 +13,13 @@ from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from support.error_codes import raises_code
 from support.node.rpc_network import RpcNetwork
 
 from colla.capture.protocol import DIRECTORY, FILE, SYMLINK, FileEntry, PageWrite, PathDeletion, encode
 from colla.core.contract.roles import Role
 from colla.core.contract.views import MemberInfo
 from colla.core.services.requests import RemoveService
-from colla.model.errors import CollaError
 from colla.model.service import AllowedNodes, Service, SignedSpecification
 from colla.model.volume import VolumeReplicaStatus
 from colla.node.backups.committed_state import READ_CHANGES, CommittedStateReader
@@ -93,7 +93,7 @@ async def test_export_is_readable_by_tar_and_round_trips(tmp_path):
     assert archive.secrets == {"KEY": "sesame"}
     assert await collect_tree(archive.read_tree()) == await collect_tree(as_stream(EDGE_CASE_TREE))
     archive.close()
-    with pytest.raises(CollaError, match="already exists"):
+    with raises_code("target_exists"):
         await write_archive(target, as_stream([]), {}, ["/data"])
 
 
@@ -108,7 +108,7 @@ async def test_export_is_readable_by_tar_and_round_trips(tmp_path):
     ],
 )
 async def test_export_rejects_unsafe_entries_and_leaves_no_partial_file(tmp_path, lie):
-    with pytest.raises(CollaError, match="cannot be used"):
+    with raises_code("bad_volume_data"):
         await write_archive(tmp_path / "out.tar", as_stream([*EDGE_CASE_TREE[:4], lie]), {}, ["/data"])
     assert not list(tmp_path.iterdir())
 
@@ -137,7 +137,7 @@ def test_tar_with_extreme_headers_is_rejected(tmp_path, said):
     info.pax_headers = said
     with tarfile.open(tmp_path / "a.tgz", "w:gz") as tar:
         tar.addfile(info)
-    with pytest.raises(CollaError, match=r"invalid size|out of range"):
+    with raises_code("bad_archive", match=r"invalid size|out of range"):
         VolumeArchive(tmp_path / "a.tgz", ["/data"], keep_owners=False)
 
 
@@ -179,7 +179,7 @@ def test_invalid_or_truncated_tar_is_rejected(tmp_path, name, length, why):
     with tarfile.open(fileobj=made, mode="w") as tar:
         tar.addfile(info, io.BytesIO(b"x"))
     (tmp_path / "a.tar").write_bytes(made.getvalue()[:length])
-    with pytest.raises(CollaError, match=why):
+    with raises_code("bad_archive", match=why):
         VolumeArchive(tmp_path / "a.tar", ["/data"], keep_owners=False)
 
 
@@ -236,7 +236,7 @@ def connect_to_primary(caller: bytes, role: Role, data) -> tuple[PeerRpc, Mock]:
 )
 async def test_serving_node_enforces_authorization(asker, role, method, sent):
     rpc, _ = connect_to_primary(asker, role, Mock())
-    with pytest.raises(CollaError, match=r"allowed to run wiki|may not manage the volume of wiki"):
+    with raises_code("not_allowed", match=r"allowed to run wiki|may not manage the volume of wiki"):
         await rpc.call(b"primary", method, sent, None)
 
 
@@ -257,11 +257,11 @@ async def test_truncated_or_malformed_contents_and_inventories_are_errors(chunks
             yield chunk
 
     rpc, _ = connect_to_primary(b"anna", Role.MEMBER, Mock(open_existing=AsyncMock()))
-    for method, sent in (
-        (MANAGE_VOLUME, SnapshotRequest(b"wiki", "replace")),
-        (READ_CHANGES, VolumeRequest(b"wiki")),
+    for method, sent, code in (
+        (MANAGE_VOLUME, SnapshotRequest(b"wiki", "replace"), "bad_volume_data"),
+        (READ_CHANGES, VolumeRequest(b"wiki"), "bad_request"),
     ):
-        with pytest.raises(CollaError, match=reason):
+        with raises_code(code, match=reason):
             await rpc.call(b"primary", method, sent, None, upload())
 
 
@@ -272,5 +272,5 @@ async def test_each_call_of_an_import_is_authorized(monkeypatch):
     async with ImportService(None, None, rpc).open(b"primary", b"wiki") as perform:
         assert await perform(ImportCall()) == b"verdicts"
         core.membership.owner_of = lambda _: None
-        with pytest.raises(CollaError, match="may not manage the volume"):
+        with raises_code("not_allowed", match="may not manage the volume"):
             await perform(ImportCall())

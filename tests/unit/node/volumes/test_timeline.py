@@ -9,6 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
+from support.error_codes import raises_code
 from support.volumes.snapshot_nodes import SnapshotNode, Wiki, start_wiki
 
 from colla.api.snapshots import (
@@ -50,8 +51,9 @@ async def test_a_snapshot_is_one_row_and_only_confirmed_copies_are_reported(wiki
     created = await wiki.create("first")
     assert (len(created.nodes), created.findings) == (3, ())
     assert len((await wiki.find("first")).holders) == 3
-    for name in ("first", "unchanged", "3h", "yesterday"):
-        with pytest.raises(CollaError, match="name"):
+    codes = {"first": "name_taken", "unchanged": "name_taken", "3h": "bad_name", "yesterday": "bad_name"}
+    for name, code in codes.items():
+        with raises_code(code):
             await wiki.create(name)
 
     await wiki.write(b"third")
@@ -154,7 +156,7 @@ async def test_a_node_that_does_not_store_the_volume_must_be_named(
     snapshot = (await wiki.create("first")).snapshot
     await wiki.lose(wiki.anna, wiki.ben)
     monkeypatch.setattr(snapshots, "list_storing_nodes", lambda status: [wiki.ben.host.node])
-    with pytest.raises(CollaError, match="None of your online nodes"):
+    with raises_code("choose_node"):
         await wiki.plan(snapshot)
 
 
@@ -166,10 +168,10 @@ async def test_a_standby_can_neither_request_read_nor_delete_snapshots(wiki: Wik
     ref = SnapshotRef(wiki.service, manual.id)
     head = eve.history.head
     request = RetainVersionRequest(wiki.service, "manual", 1, head.position, head.totals.digest)
-    with pytest.raises(CollaError, match="not a standby of the caller"):
+    with raises_code("not_allowed", match="not a standby of the caller"):
         await eve.rpc.call(victim, RETAIN_VERSION, request, None)
     for attempt in (eve.snapshots.delete, eve.snapshots.load_definition):
-        with pytest.raises(CollaError, match="may not manage"):
+        with raises_code("not_allowed", match="may not manage"):
             await attempt(victim, ref)
     assert not (await eve.snapshots.search(SnapshotQuery(), [victim])).rows
 

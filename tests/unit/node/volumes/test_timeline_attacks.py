@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 from msgspec.structs import replace
+from support.error_codes import raises_code
 from support.volumes.snapshot_nodes import Wiki, start_wiki
 
 from colla.api.snapshots import SnapshotCreateRequest, SnapshotRestoreRequest, SnapshotsQuery
@@ -108,7 +109,7 @@ async def test_a_restore_that_fails_halfway_says_that_the_program_has_changed(
     await deploy(wiki, "newer")
     failure = CollaError("disk_full", "There is no space.")
     monkeypatch.setattr(volumes, "_replace_contents", AsyncMock(side_effect=failure))
-    with pytest.raises(CollaError, match="already has the earlier program"):
+    with raises_code("disk_full", match="already has the earlier program"):
         await restore._restore(wiki.make_call(SnapshotRestoreRequest(wiki.service.hex()), created.snapshot))
 
 
@@ -158,7 +159,7 @@ async def test_a_node_that_does_not_store_the_volume_must_be_named_for_an_export
     wiki.eve.lie("list-snapshots", SnapshotListing((replace(real, id=INVENTED_ID),)))
     monkeypatch.setattr(snapshots, "list_storing_nodes", lambda status: [wiki.ben.host.node])
     arguments = (ApiContext(wiki.anna), wiki.service.hex(), INVENTED_ID)
-    with pytest.raises(CollaError, match="None of your online nodes"):
+    with raises_code("choose_node"):
         await snapshots.locate_snapshot(*arguments)
     assert (await snapshots.locate_snapshot(*arguments, wiki.eve.host.name)).node == wiki.eve.host.node
 
@@ -184,7 +185,7 @@ async def test_a_primary_cannot_move_a_name_to_a_later_state(wiki: Wiki) -> None
     await wiki.ben.snapshot_service._take(wiki.service, "manual", "first")
     wiki.group.transfer(wiki.service, wiki.anna.host, wiki.eve.host)
     wiki.group.run(3.0)
-    with pytest.raises(CollaError, match="Several snapshots"):
+    with raises_code("bad_request", match="Several snapshots"):
         select_snapshot(await wiki.list_rows(), "wiki", "first")
     await wiki.eve.maintain()
     assert select_snapshot(await wiki.list_rows(), "wiki", "first").id == created.snapshot
@@ -206,7 +207,7 @@ async def test_a_delegate_cannot_make_a_manual_snapshot_disappear(
     await wiki.create("first")
     wiki.group.run(3.0)
     (manual,) = wiki.anna.core.services.manual_snapshots.read(wiki.service).listed
-    with pytest.raises(CollaError, match="Only the owner"):
+    with raises_code("not_allowed", match="Only the owner"):
         await wiki.ben.snapshots.delete(wiki.anna.core.identity.node, SnapshotRef(wiki.service, manual.id))
     with pytest.raises(AssertionError, match="Only the owner"):
         await wiki.ben.submit(SetManualSnapshot(wiki.service, manual.id, None))
@@ -222,7 +223,7 @@ async def test_a_delegate_cannot_make_a_manual_snapshot_disappear(
 async def test_deleting_an_ordinary_row_spares_writes_that_another_node_has_set_aside(wiki: Wiki) -> None:
     entry = await wiki.anna.history.retain("hourly")
     await wiki.ben.history.save_branch(5, 0)
-    with pytest.raises(CollaError, match="set aside"):
+    with raises_code("not_allowed", match="set aside"):
         await wiki.delete(entry.id)
     assert (await find_summary(wiki, entry.id)).acknowledged_writes == 5
     assert (await wiki.delete(entry.id)).deleted_on == (wiki.ben.host.name,)
@@ -232,7 +233,7 @@ async def test_a_full_disk_fails_a_snapshot_and_leaves_the_list_storable(wiki: W
     with pytest.MonkeyPatch.context() as patch:
         failure = CollaError("disk_full", "There is no space.")
         patch.setattr(wiki.ben.storage.volume_replica.store, "set_history", MagicMock(side_effect=failure))
-        with pytest.raises(CollaError, match="no space"):
+        with raises_code("disk_full"):
             await wiki.create("first")
     assert "manual" not in [row.reason for row in await wiki.list_rows()]
     assert len((await wiki.create("first")).nodes) == 3

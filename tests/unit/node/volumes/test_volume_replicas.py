@@ -16,6 +16,7 @@ from random import randbytes
 from unittest.mock import Mock
 
 import pytest
+from support.error_codes import raises_code
 from support.volumes.capture_methods import for_each_method
 from support.volumes.stored_files import damage_content
 from support.volumes.volume_replicas import (
@@ -373,7 +374,7 @@ async def test_corrupt_page_is_repaired_from_other_volume_replica(group: Group) 
     _, b, c, program = group
     await restart(b, damaged=PHOTO[9000:9016])
     await restart(c, damaged=PHOTO[99000:99016])
-    with pytest.raises(CollaError, match="photo"):
+    with raises_code("volume_corrupt", match="photo"):
         await b.tree()
     await b.become_primary(c)
     assert (await b.launch()).tree == program.tree
@@ -450,7 +451,7 @@ async def test_volume_warns_at_80_percent_and_enforces_size_limit(group: Group) 
     a.bytes_max = 400_000
     await program.commit(*file(b"more", PHOTO[:30_000]))
     assert await eventually(lambda: a.notices) == ["volume_nearly_full"]
-    with pytest.raises(CollaError, match="exceeds the `size` limit"):
+    with raises_code("volume_unavailable", match="exceeds the `size` limit"):
         await program.commit(FileEntry(b"hole", FILE, size=500_000))
 
 
@@ -591,7 +592,7 @@ async def test_waiting_for_replication_fails_when_commit_is_impossible(
         program.die()
     else:
         await program.send(protocol.FlushBarrierFailed(mark.number, "too much"))
-    with pytest.raises(CollaError, match="no space" if "disk" in how else None):
+    with raises_code("volume_unavailable", match="no space" if "disk" in how else None):
         await held
 
 
