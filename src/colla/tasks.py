@@ -187,6 +187,23 @@ def spawn_awaited(work: Awaitable[T]) -> asyncio.Task[T]:
     return task
 
 
+async def wait_shielded(work: asyncio.Future[T]) -> T:
+    """Return the result of `work`, or raise its exception. Canceling the caller does not cancel the work.
+
+    Since Python 3.14, `asyncio.shield` reports every exception of work whose caller was canceled, even one
+    that other code handles. Here, asyncio reports only an exception that nobody retrieves.
+    """
+    if not work.done():
+        await asyncio.wait([work])
+    return work.result()
+
+
+def discard_exception(work: asyncio.Future[Any]) -> None:
+    """Mark the exception of finished work as retrieved, so that asyncio does not report it."""
+    if not work.cancelled():
+        work.exception()
+
+
 def start_thread(
     work: Callable[[], object], name: str, *, restart: bool = False, on_failure: FailureHandler | None = None
 ) -> threading.Thread:
@@ -400,7 +417,7 @@ class TaskScope(BackgroundTasks):
             close: Releases the task's result, such as a connection, at the end of the block. See `keep`.
         """
         task = self._add(spawn_awaited(work))
-        task.add_done_callback(_has_result)  # asyncio would log the error of a task that lost a race.
+        task.add_done_callback(discard_exception)  # asyncio would log the error of a task that lost a race.
         if close is not None:
             self._closers[task] = close
         return task

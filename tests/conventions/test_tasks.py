@@ -10,8 +10,9 @@ import pytest
 
 STARTERS = frozenset({
     "create_task", "ensure_future", "run_coroutine_threadsafe", "Task", "Thread", "start_new_thread",
+    "shield",
 })  # fmt: skip
-FUTURE_MAKERS = frozenset({"run_in_executor", "to_thread", "wrap_future", "gather", "shield"})
+FUTURE_MAKERS = frozenset({"run_in_executor", "to_thread", "wrap_future", "gather"})
 EXECUTOR_WORDS = ("thread", "executor", "pool", "writers", "jobs")
 ALLOWED = {
     "src/colla/tasks.py": {"create_task", "Thread"},
@@ -57,9 +58,7 @@ def test_background_work_starts_through_the_tasks_module(product_sources: list[A
         for line, name in find_unsupervised(source.tree)
         if name not in ALLOWED.get(source.path, ())
     ]
-    assert not found, (
-        "Use spawn, spawn_linked, spawn_restarting, spawn_awaited or start_thread of colla.tasks."
-    )
+    assert not found, "Use one of the spawn functions, wait_shielded or start_thread of colla.tasks."
 
 
 @pytest.mark.parametrize(
@@ -72,6 +71,7 @@ def test_background_work_starts_through_the_tasks_module(product_sources: list[A
         ("threading.Timer(1, f).start()", True),
         ("self._thread.submit(f)", True),
         ("loop.run_in_executor(None, f)", True),
+        ("await asyncio.shield(task)", True),
         ("await loop.run_in_executor(None, f)", False),
         ("async with asyncio.TaskGroup() as group:\n    group.create_task(f())", False),
         ("spawn(f())", False),

@@ -104,6 +104,25 @@ async def test_cancellation_before_the_first_step_reaches_the_work(failures: Tas
     assert future.cancelled() and not failures.list_failures()
 
 
+async def test_shielded_work_outlives_its_caller_and_is_reported_only_if_nobody_handles_it(
+    failures: TaskFailureLog,
+) -> None:
+    async def abandon(error: Exception) -> asyncio.Future[None]:
+        work: asyncio.Future[None] = asyncio.Future()
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0):
+                await tasks.wait_shielded(work)
+        work.set_exception(error)
+        await asyncio.sleep(0)  # The callbacks of the work run.
+        return work
+
+    with pytest.raises(ValueError):
+        await tasks.wait_shielded(await abandon(ValueError()))
+    await abandon(EOFError())
+    gc.collect()
+    assert [failure.cause for failure in failures.list_failures()] == ["EOFError"]
+
+
 async def test_failed_callback_is_recorded(failures: TaskFailureLog) -> None:
     def divide() -> float:
         return 1 / 0

@@ -45,7 +45,7 @@ from colla.files.bad_sectors import ignore_bad_sectors
 from colla.host.uv_program import UV_HINT, find_uv
 from colla.model.ids import digest
 from colla.model.wheelhouse import DIRECTORY, LOCK_BYTES_MAX, LockedWheel, WheelTarget, read_lock
-from colla.tasks import spawn_awaited
+from colla.tasks import spawn_awaited, wait_shielded
 
 BUILD_S_MAX: Final = 300.0
 UNPACKED_BYTES_MAX: Final = 4 << 30
@@ -195,7 +195,7 @@ class VirtualenvCache:
                 self._builds[bundle.key].add_done_callback(lambda _: self._builds.pop(bundle.key))
         if bundle.key in self._builds:
             # A thread cannot be canceled, so a build outlives its caller, and the next caller joins it.
-            await asyncio.shield(self._builds[bundle.key])
+            await wait_shielded(self._builds[bundle.key])
         return self.path(bundle)
 
     async def repair(self, bundle: WheelBundle) -> None:

@@ -97,7 +97,7 @@ from colla.platforms.files import lock_exclusively, open_descriptor
 from colla.platforms.local_http import LocalSocketSite
 from colla.platforms.local_sockets import open_local_connection
 from colla.platforms.processes import handle_signal
-from colla.tasks import TaskFailureLog, TaskScope, describe_failure, spawn, spawn_awaited
+from colla.tasks import TaskFailureLog, TaskScope, describe_failure, spawn, spawn_awaited, wait_shielded
 from colla.ticks import sleep_until_tick
 
 # -- interfaces that each kind of environment implements --
@@ -933,7 +933,7 @@ class EnvironmentServer:
                 task = spawn_awaited(self._start(spec))
                 self._starting[spec.replica] = task
                 task.add_done_callback(lambda _: self._starting.pop(spec.replica, None))
-            known = await asyncio.shield(task)
+            known = await wait_shielded(task)
         if known.record.spec != spec.without_secrets:
             raise make_error(
                 "replica_differs",

@@ -42,6 +42,7 @@ from colla.model.service import LimitName
 from colla.platforms.files import has_exact_spelling
 from colla.platforms.local_sockets import start_local_server
 from colla.platforms.processes import raise_open_file_limit
+from colla.tasks import wait_shielded
 
 CHUNK_BYTES: Final = 256 << 10
 CACHED_FILE_BYTES_MAX: Final = 64 << 10
@@ -381,7 +382,7 @@ class StaticReplica:
         """Return immediately, because the site listens from the start."""
 
     async def wait_for_exit(self) -> ReplicaExit:
-        return await asyncio.shield(self._ended)
+        return await wait_shielded(self._ended)
 
     async def stop(self, signal: StopSignal, grace_s: float) -> None:
         """Stop accepting, close idle connections, and give active requests `grace_s` seconds."""

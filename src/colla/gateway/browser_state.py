@@ -34,6 +34,7 @@ from aiohttp import web
 
 from colla.gateway.http1 import Headers, split_header_list
 from colla.model.ids import ServiceId, digest
+from colla.tasks import spawn_awaited, wait_shielded
 
 MARKER_COOKIE_PREFIX = "colla-origin-"
 MARKER_LIFETIME_S = 400 * 24 * 3600
@@ -108,7 +109,7 @@ class OriginHistory:
         if len(self._bindings) > ORIGINS_MAX:
             del self._bindings[next(iter(self._bindings))]
         if binding is not before and self._save is not None:
-            await asyncio.shield(self._save(self._bindings))
+            await wait_shielded(spawn_awaited(self._save(self._bindings)))
         return binding
 
 

@@ -26,7 +26,7 @@ from colla.gateway.interface import (
 from colla.gateway.upstream_pool import UpstreamConnection, UpstreamConnectionPool
 from colla.gateway.url_rewrite import UrlRewriter
 from colla.model.ids import ServiceId
-from colla.tasks import spawn_awaited
+from colla.tasks import spawn_awaited, wait_shielded
 
 RESPONSE_BUFFER_BYTES_MAX = 256 * 1024
 """Responses up to this size are buffered, so that the request can be retried if the replica fails midway."""
@@ -270,7 +270,7 @@ class UpstreamAttempt:
         while self._chunks:
             yield self._chunks.pop(0)
         # The background task may still be in a read that began before the switch to streaming.
-        await asyncio.shield(self.task)
+        await wait_shielded(self.task)
         if self.failure is not None:
             raise ConnectionResetError(str(self.failure)) from self.failure
         assert connection is not None

@@ -83,6 +83,17 @@ async def test_stopping_transfer_notifies_waiters() -> None:
     assert caught.value.code == "not_found"
 
 
+async def test_transfer_that_is_stopped_before_its_first_step_is_forgotten() -> None:
+    transfers = TransferRegistry()
+    work = BlockingWork()
+    asking = asyncio.create_task(transfers.run("film", make_transfer(), work))
+    await asyncio.create_task(transfers.stop("mine"))
+    with pytest.raises(CollaError) as caught:
+        await asking
+    assert caught.value.code == "stopped"
+    assert work.begun == 0 and transfers.running() == []
+
+
 async def test_failure_reaches_all_waiters_and_clears_transfer() -> None:
     transfers = TransferRegistry()
 

@@ -36,7 +36,7 @@ from colla.model.formats import FormatHeader, check_format_version
 from colla.model.service import SettingOrigins, SignedSpecification
 from colla.node.storage.durable_files import replace_file, translate_disk_errors
 from colla.node.volumes.transfer.tree_stream import BATCH_BYTES, read_in_thread
-from colla.tasks import spawn_awaited
+from colla.tasks import spawn_awaited, wait_shielded
 from colla.volume_format.pages import PAGE_BYTES
 
 BACKUP_VERSION: Final = 4
@@ -133,7 +133,7 @@ class BackupTree:
         running = spawn_awaited(asyncio.to_thread(work))
         try:
             with translate_disk_errors(self.files):
-                return await asyncio.shield(running)
+                return await wait_shielded(running)
         except asyncio.CancelledError:
             self._canceled.set()
             await asyncio.gather(running, return_exceptions=True)

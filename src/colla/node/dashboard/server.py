@@ -35,7 +35,7 @@ from colla.gateway.visitors import has_proxy_headers
 from colla.model.errors import CollaError
 from colla.node.api.routes import ApiRoute, NodeComponents, respond_or_report_error, serve_route
 from colla.node.dashboard.revision import compute_revision
-from colla.tasks import spawn_awaited
+from colla.tasks import spawn_awaited, wait_shielded
 
 if TYPE_CHECKING:
     from colla.node.dashboard.uploads import UploadManager
@@ -266,4 +266,4 @@ class DashboardServer:
         task = spawn_awaited(work)
         self._in_flight[task] = None
         task.add_done_callback(partial(self._in_flight.pop))
-        return await asyncio.shield(task)
+        return await wait_shielded(task)

@@ -95,7 +95,7 @@ from colla.node.runner import CoreClient, now
 from colla.node.volumes import VolumeManager
 from colla.node.volumes.uploads.request_bodies import VolumeRequestPolicy
 from colla.platforms import get_user_id, get_user_name
-from colla.tasks import spawn_awaited
+from colla.tasks import discard_exception, spawn_awaited
 
 TUNNEL_STREAM = "tunnel"
 MEMBERS_ONLY = "This service is only for members of its group. Access it through a member's local gateway."
@@ -166,7 +166,6 @@ class NodeResolver:
         if service is None:
             return None
         if service.active:
-            # Since Python 3.14, `asyncio.shield` would log a lookup that fails after the timeout as an error.
             await asyncio.wait([self._start_lookup(service.id, timeout_s)], timeout=timeout_s)
         return self._describe_location(service)
 
@@ -181,8 +180,7 @@ class NodeResolver:
 
     def _on_lookup_done(self, service: ServiceId, done: asyncio.Future[object]) -> None:
         self._lookups.pop(service, None)
-        if not done.cancelled():
-            done.exception()  # Mark the exception as retrieved, in case no waiter is left.
+        discard_exception(done)  # No waiter may be left.
 
     def find_denial(self, service: ServiceId, port: int | None) -> RequestRejectedError | TunnelError | None:
         """Return why this node's member may not use a port of the service, or None if they may."""

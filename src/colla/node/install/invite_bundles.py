@@ -27,7 +27,7 @@ from colla.model.findings import Finding, Fix
 from colla.model.versions import is_newer
 from colla.node.install.upgrades.release_store import ReleaseStore
 from colla.node.storage.durable_files import translate_disk_errors
-from colla.tasks import BackgroundTasks
+from colla.tasks import BackgroundTasks, wait_shielded
 from colla.version import build_version
 
 log = logging.getLogger(__name__)
@@ -79,7 +79,7 @@ class InviteBundles:
         """
         if installer.file:
             return installer
-        result = await asyncio.shield(self.start_fetch(installer))
+        result = await wait_shielded(self.start_fetch(installer))
         if isinstance(result, CollaError):
             raise result
         return result

@@ -32,7 +32,7 @@ from colla.model.ids import NodeId
 from colla.model.relays import TOKEN_SEPARATOR
 from colla.node.links import FRAME_BYTES_MAX, RELAY_PREFIX, LinkCounters, LinkError, PathInfo, iroh_calls
 from colla.node.links.endpoint import describe_error, parse_close_reason
-from colla.tasks import BackgroundTasks, spawn_awaited
+from colla.tasks import BackgroundTasks, discard_exception, spawn_awaited, wait_shielded
 
 _Result = TypeVar("_Result")
 
@@ -630,8 +630,9 @@ class IrohLink:
                 # stream never closes and counts against the peer's limit forever, so opening is not canceled.
                 opening = spawn_awaited(self._open_in_slot(kind, header))
                 try:
-                    return await asyncio.shield(opening)
+                    return await wait_shielded(opening)
                 except asyncio.CancelledError:
+                    opening.add_done_callback(discard_exception)  # Closing the link cancels the next task.
                     self._background.spawn(self._abort_when_open(opening))
                     raise
         except TimeoutError:
@@ -759,7 +760,10 @@ class IrohLink:
     # -- background tasks -------------------------------------------------------------------------------
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        return self._background.spawn(self._guarded(work), lambda _: self._end("internal error"))
+        task = self._background.spawn(self._guarded(work), lambda _: self._end("internal error"))
+        # A task that is canceled before its first step never awaits the work.
+        task.add_done_callback(lambda _: work.close())
+        return task
 
     async def _guarded(self, work: Coroutine[Any, Any, None]) -> None:
         try:

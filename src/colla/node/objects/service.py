@@ -68,7 +68,7 @@ from colla.node.objects.store import ChunkScrubber, ScrubResult
 from colla.node.objects.transfer import ObjectFetcher
 from colla.node.operations import ApiOperation
 from colla.node.runner import CoreClient
-from colla.tasks import spawn_awaited
+from colla.tasks import spawn_awaited, wait_shielded
 
 TRANSFERS_MAX = 32
 ID_CHARS_MAX = 64
@@ -197,12 +197,13 @@ class TransferRegistry:
             running = transfer
             running.id = running.id[:ID_CHARS_MAX] or secrets.token_hex(8)
             self._running[dedup_key] = running
-            running.task = spawn_awaited(self._run_and_unregister(dedup_key, work(running)))
+            running.task = spawn_awaited(work(running))
+            running.task.add_done_callback(lambda _: self._running.pop(dedup_key))
         else:
             running.join(transfer)
         assert running.task is not None
         try:
-            return await asyncio.shield(running.task)
+            return await wait_shielded(running.task)
         except asyncio.CancelledError:
             if running.task.cancelled():
                 raise CollaError(
@@ -226,12 +227,6 @@ class TransferRegistry:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-
-    async def _run_and_unregister(self, dedup_key: Hashable, work: Awaitable[Any]) -> Any:
-        try:
-            return await work
-        finally:
-            del self._running[dedup_key]
 
 
 class ContentKeyWrapper:

@@ -65,7 +65,7 @@ from colla.node.objects.materializer import (
 )
 from colla.node.storage.durable_files import ignore_disk_full, translate_disk_errors
 from colla.platforms.files import open_descriptor
-from colla.tasks import spawn_awaited
+from colla.tasks import discard_exception, spawn_awaited, wait_shielded
 
 JOB_THREADS = 4
 """Threads for puts, materialization and reads. More would only cause disk seeks."""
@@ -494,12 +494,11 @@ class ObjectStore:
         running = spawn_awaited(self._run(lambda: put.run(path, encrypted, exclude)))
         self._puts[put] = None
         try:
-            return await asyncio.shield(running)
+            return await wait_shielded(running)
         except asyncio.CancelledError:
             put.stop()
             await asyncio.wait([running])
-            if not running.cancelled():
-                running.exception()  # Retrieve the stopped put's error, so that asyncio does not log it.
+            discard_exception(running)  # A stopped put is expected to fail.
             raise
         finally:
             del self._puts[put]

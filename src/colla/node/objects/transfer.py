@@ -40,7 +40,7 @@ from colla.node.objects.chunk_store import (
     ObjectIncompleteError,
 )
 from colla.node.objects.store import ObjectStore, OnProgress, TransferProgress
-from colla.tasks import spawn, spawn_awaited
+from colla.tasks import discard_exception, spawn, spawn_awaited, wait_shielded
 
 OBJECT_STREAM = "object"
 CHUNKS_PER_REQUEST_MAX = 64
@@ -525,7 +525,7 @@ class ObjectFetcher:
         if on_progress is not None:
             running.listeners.append(on_progress)
         try:
-            return await asyncio.shield(running.task)
+            return await wait_shielded(running.task)
         finally:
             running.waiting -= 1
             if on_progress is not None:
@@ -547,5 +547,4 @@ class ObjectFetcher:
         if not task.done():
             task.cancel()
         await asyncio.wait([task])
-        if not task.cancelled():
-            task.exception()  # Any waiter has already received the exception.
+        discard_exception(task)  # Any waiter has already received the exception.

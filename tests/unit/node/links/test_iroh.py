@@ -12,6 +12,7 @@ import sys
 import tomllib
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import iroh
 import pytest
@@ -22,6 +23,7 @@ from colla.model.errors import CollaError
 from colla.node.links import FRAME_BYTES_MAX, LinkError, iroh_calls, iroh_patches
 from colla.node.links.endpoint import describe_error, parse_close_reason
 from colla.node.links.iroh_links import LinkHello, LinkListener
+from colla.node.links.link import IrohLink
 from colla.node.links.reachability import Reachability
 
 
@@ -266,6 +268,14 @@ async def test_stream_with_invalid_header_is_rejected(raw) -> None:
             await bad.recv().read(1)
     assert links.counters().drops == {"stream_refused": 3}
     assert heard.streams.empty() and heard.up
+
+
+async def test_link_that_ends_before_it_admits_a_stream_closes_the_coroutine() -> None:
+    link = IrohLink(*[Mock()] * 6)
+    admission = link._admit(Mock())
+    link._spawn(admission)
+    await link.wait_closed()
+    assert inspect.getcoroutinestate(admission) == inspect.CORO_CLOSED
 
 
 async def test_iroh_errors_are_made_readable(bind) -> None:
