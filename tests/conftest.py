@@ -28,6 +28,7 @@ from typing import Any
 import pytest
 import pytest_timeout
 from hypothesis import settings
+from support.loop_exceptions import fail_on_loop_exceptions
 from support.nightly import PARTS, PERMITTED_SKIPS, part_of
 from support.tiers import TIERS, may_have_standard_tests, tier_of
 from support.waiting import POLL_S_MAX, LoadAwareDeadline
@@ -96,6 +97,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     for marker in MARKERS:
         config.addinivalue_line("markers", marker)
+    fail_on_loop_exceptions(config)
     # The requirement is for this run as a whole, not for its workers or for a pytest that a test starts.
     if os.environ.pop("COLLA_REQUIRE_PARTITION", ""):
         config.pluginmanager.register(PartitionSkipCheck(), "partition-skips")

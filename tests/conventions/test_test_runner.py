@@ -110,6 +110,42 @@ def test_socket_that_fails_later():
     socket.socket().close()
     pathlib.Path("ran").mkdir()
 """
+UNNOTICED_FAILURES = """
+import asyncio, gc, socket
+
+async def fail():
+    raise KeyError
+
+def test_never_awaited():
+    fail()
+
+async def test_failed_callback():
+    asyncio.get_running_loop().call_soon(int, "text")
+    await asyncio.sleep(0)
+
+def test_never_retrieved():
+    async def abandon():
+        await asyncio.wait([asyncio.create_task(fail())])
+    asyncio.run(abandon())
+    gc.collect()
+
+async def test_own_handler():
+    asyncio.get_running_loop().set_exception_handler(lambda *_: None)
+    await test_failed_callback()
+
+async def test_noise():
+    socket.socket()
+    asyncio.Future().set_exception(BrokenPipeError())
+    handlers = asyncio.Queue()
+    async def handle(reader, writer):
+        handlers.put_nowait(asyncio.current_task())
+        await asyncio.Future()
+    server = await asyncio.start_server(handle, "127.0.0.1", 0)
+    with socket.create_connection(server.sockets[0].getsockname()):
+        handler = await handlers.get()
+        handler.cancel()
+        await asyncio.wait([handler])
+"""
 
 
 @pytest.fixture
@@ -161,6 +197,14 @@ def test_ci_fails_when_no_partition_test_ran(project: Path) -> None:
     status, printed = run_tests(project, NIGHTLY, "--tier=all", COLLA_REQUIRE_PARTITION="1")
     assert status == 1
     assert "no partition test ran" in printed and "1 passed" in printed
+
+
+@pytest.mark.extended
+def test_unawaited_coroutines_and_unhandled_exceptions_fail_their_tests(project: Path) -> None:
+    _, printed = run_tests(project, UNNOTICED_FAILURES)
+    failed = re.findall(r"^FAILED test_it.py::test_(\w+)", printed, re.MULTILINE)
+    assert failed == ["never_awaited", "failed_callback", "never_retrieved"], printed
+    assert "3 failed, 2 passed" in printed and "event loop of test_it.py::test_never_retrieved" in printed
 
 
 @pytest.mark.extended

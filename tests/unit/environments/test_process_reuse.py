@@ -16,6 +16,7 @@ from typing import Any, cast
 
 import msgspec
 import pytest
+from support.loop_exceptions import expect_loop_exceptions
 
 from colla.environments.client import EnvironmentClient
 from colla.environments.conformance.subject import make_replica_spec
@@ -165,12 +166,14 @@ async def test_replica_ends_when_its_monitoring_fails(tmp_path: Path, broken: li
     paths.create(record := ReplicaRecord(spec=SPEC, started_at=1.0, handle="h"))
     events = ReplicaEventLog("ef" * 16)
     program = FaultyProgram(*broken)
+    reported = expect_loop_exceptions()
     replica = ManagedReplica(cast(Any, program), paths, record, cast(Any, program), events)
     replica.start_monitoring(recovered=True)
     await replica.wait_until_exited(30)
     (exited,) = [event for event in events.after(0) if isinstance(event, ReplicaExitedEvent)]
     assert exited.exit.reason == "lost" and "monitors it failed (OSError: Invalid" in exited.exit.message
     assert replica.phase == "exited" and (program.stopped.is_set() or program.abandoned)
+    assert [type(error) for error in reported] == [OSError] * len(broken)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the OOM killer is part of Linux")

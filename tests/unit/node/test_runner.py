@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 
 import pytest
+from support.loop_exceptions import expect_loop_exceptions
 from support.waiting import eventually
 
 from colla.core.contract.codec import PeerMessage, Timer
@@ -315,11 +316,13 @@ async def test_failing_effect_does_not_block_others(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     world = FakeExecutor()
+    reported = expect_loop_exceptions()
     effects = [send("unspeakable"), send("one"), store(1), send("unspeakable"), send("two")]
     running = await run(world, FakeCore(lambda event: [], effects))
     world.complete_persist(1)
     await world.until(lambda: world.sent == ["one", "two"])
     assert caplog.text.count("was not executed") == 2
+    assert [type(error) for error in reported] == [ValueError, ValueError]
     await end(world, running)
 
 

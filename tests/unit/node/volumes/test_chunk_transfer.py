@@ -47,8 +47,6 @@ async def group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
         "ARRIVAL_WAIT_S_MAX",
     ):
         monkeypatch.setattr(chunk_transfer, name, 600.0)
-    defects: list[object] = []
-    asyncio.get_running_loop().set_exception_handler(lambda _, context: defects.append(context))
     async with three_hosts(tmp_path) as (a, b, c):
         await a.become_primary(b, c)
         program = await a.launch()
@@ -58,7 +56,6 @@ async def group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
         )
         a.sent_bytes = 0
         yield a, b, c, program
-    assert not defects
 
 
 async def precopy(host: VolumeHost, data: bytes) -> None:

@@ -74,8 +74,6 @@ async def group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     monkeypatch.setattr(repairer, "RETRY_FIRST_S", 3600.0)
     monkeypatch.setattr(scrubber, "VERIFY_AFTER_S", 3600.0)
     monkeypatch.setattr(scrubber, "VERIFY_SHARE", 1.0)
-    defects: list[object] = []
-    asyncio.get_running_loop().set_exception_handler(lambda _, context: defects.append(context))
     async with three_hosts(tmp_path) as (a, b, c):
         a.quorum_size = 1
         await a.become_primary(b, c)
@@ -83,7 +81,6 @@ async def group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
         await program.commit(*file(OLD, PHOTOS[OLD]))
         await a.wait_replicated_to(a, b, c)
         yield a, b, c, program
-    assert not defects
 
 
 def get_page(name: bytes, page: int) -> bytes:

@@ -306,11 +306,12 @@ async def test_damage_during_a_removal_deletes_no_snapshot(volume) -> None:
     save = history.save
 
     async def save_and_find_damage() -> None:
+        history.save = save  # The history's maintenance saves it again later.
         await save()
         with pytest.raises(CorruptStoreError):
             await replica.run(Mock(side_effect=CorruptStoreError("the scrub says so")))
 
-    with patch.object(history, "save", Mock(side_effect=[save_and_find_damage()])):
+    with patch.object(history, "save", save_and_find_damage):
         assert isinstance(await volume.primary.do(DropVolumeReplica, False), VolumeOperationFailed)
     await volume.primary.do(FenceVolume, b"")
     await volume.check_whole()

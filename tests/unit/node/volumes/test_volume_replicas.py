@@ -71,8 +71,6 @@ async def group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     """Yield three nodes and the primary's sidecar. The first node is primary, and all hold one file."""
     monkeypatch.setattr(maintenance, "MAINTENANCE_INTERVAL_S", 0.05)
     monkeypatch.setattr(volume_replicas, "RECENT_S", 0.0)
-    defects: list[object] = []
-    asyncio.get_running_loop().set_exception_handler(lambda _, context: defects.append(context))
     async with three_hosts(tmp_path) as (a, b, c):
         await a.become_primary(b, c)
         program = await a.launch()
@@ -81,7 +79,6 @@ async def group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
         await a.wait_replicated_to(a, b, c)
         a.sent_bytes = 0
         yield a, b, c, program
-    assert not defects
 
 
 async def restart(host: VolumeHost, damaged: bytes = b"") -> VolumeContents:
