@@ -13,44 +13,28 @@ from __future__ import annotations
 
 import contextlib
 import sqlite3
-import struct
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import NamedTuple
 
 from colla.files.bad_sectors import read_sectors
+from colla.files.sqlite_wal import (
+    FRAME_HEADER_BYTES,
+    WAL_HEADER_BYTES,
+    WAL_SUFFIX,
+    WalFrame,
+    parse_frame_salt,
+    parse_wal_header,
+    read_wal_frames,
+)
 from colla.node.storage.durable_files import path_exists
 
-WAL_SUFFIX = "-wal"
-_WAL_HEADER = struct.Struct(">8I")
-"""Magic number, format version, page size, checkpoint number, two salts and two checksums."""
-_FRAME_HEADER = struct.Struct(">6I")
-"""Page number, database size in pages for a commit frame (otherwise 0), two salts and two checksums."""
-_CHECKSUMMED_HEADER_BYTES = 8
-"""How many bytes of a frame header the checksum covers. It also covers the whole page."""
-_BIG_ENDIAN = 1
-"""The bit of the magic number that selects the byte order of the checksums."""
+_UNKNOWN_FRAME = WalFrame(0, 0, 0, is_read=True, is_current=False, is_intact=False)
+"""Stands for a corrupt header, or for a frame whose page number and commit size cannot be trusted."""
 _ROW_STEPS_MAX = 62
 _DATABASE_MAGIC = b"SQLite format 3\0"
 _PAGE_COUNT = slice(28, 32)
 """The place of the database's size in its header. If that is 0, SQLite takes the size of the file."""
-
-
-class WalFrame(NamedTuple):
-    """One frame of a SQLite write-ahead log, which holds one database page.
-
-    Attributes:
-        page: The page number, or 0 if it is unknown.
-        offset: The byte offset of the page's content in the log.
-        commit_size_pages: The database size if this frame commits a transaction, otherwise 0.
-        valid: Whether the checksums match.
-    """
-
-    page: int
-    offset: int
-    commit_size_pages: int
-    valid: bool
 
 
 class WriteAheadLog:
@@ -62,7 +46,7 @@ class WriteAheadLog:
         self.data, self._has_bad_sectors = read_sectors(path) if path_exists(path) else (b"", False)
         self.page_bytes = 0
         self.frames: list[WalFrame] = []
-        if len(self.data) >= _WAL_HEADER.size + _FRAME_HEADER.size:
+        if len(self.data) >= WAL_HEADER_BYTES + FRAME_HEADER_BYTES:
             self._read(database)
 
     def has_lost_writes(self) -> bool:
@@ -73,7 +57,7 @@ class WriteAheadLog:
         """
         if self._has_bad_sectors:
             return True
-        first_invalid = next((index for index, frame in enumerate(self.frames) if not frame.valid), None)
+        first_invalid = next((index for index, frame in enumerate(self.frames) if not frame.is_intact), None)
         if first_invalid is None:
             return False
         ends = next(
@@ -84,11 +68,13 @@ class WriteAheadLog:
             ),
             None,
         )
-        return ends is not None and any(frame.valid for frame in self.frames[ends + 1 :])
+        return ends is not None and any(frame.is_intact for frame in self.frames[ends + 1 :])
 
     def apply(self, database: Path) -> None:
         """Write the log's pages, even corrupt ones, into the file `database`, up to the last valid commit."""
-        ends = [index for index, frame in enumerate(self.frames) if frame.valid and frame.commit_size_pages]
+        ends = [
+            index for index, frame in enumerate(self.frames) if frame.is_intact and frame.commit_size_pages
+        ]
         if not ends:
             return
         pages = self.frames[ends[-1]].commit_size_pages
@@ -100,43 +86,31 @@ class WriteAheadLog:
             file.truncate(pages * self.page_bytes)
 
     def _read(self, database: Path) -> None:
-        data = self.data
-        magic, _, page_bytes, _, *salts, first, second = _WAL_HEADER.unpack_from(data)
-        order = ">" if magic & _BIG_ENDIAN else "<"
-        sums = (first, second)
-        if _checksum(order, (0, 0), data[: _WAL_HEADER.size - _CHECKSUMMED_HEADER_BYTES]) != sums:
+        header = parse_wal_header(self.data)
+        if not header.is_intact:
             # With a corrupt header, SQLite would ignore the whole log. The header's values can be found
             # elsewhere.
-            self.frames.append(WalFrame(0, 0, 0, valid=False))
-            order = ">" if sys.byteorder == "big" else "<"
+            self.frames.append(_UNKNOWN_FRAME)
             page_bytes = _page_bytes(database)
-            salts = _find_salts(data, salts, page_bytes)
-        self.page_bytes = page_bytes
-        step = _FRAME_HEADER.size + page_bytes
-        last = 0
-        for offset in range(_WAL_HEADER.size, len(data) - step + 1, step):
-            page, pages, *frame_salts, first, second = _FRAME_HEADER.unpack_from(data, offset)
-            content = offset + _FRAME_HEADER.size
-            current = frame_salts == salts
-            checksummed = (
-                data[offset : offset + _CHECKSUMMED_HEADER_BYTES] + data[content : content + page_bytes]
-            )
-            valid = current and _checksum(order, sums, checksummed) == (first, second)
-            self.frames.append(WalFrame(page if current else 0, content, pages if current else 0, valid))
-            last = len(self.frames) if current else last
-            sums = (first, second)
-        # The remaining frames are left over from an earlier log that was already checkpointed.
-        del self.frames[last:]
+            salt = _find_salt(self.data, header.salt, page_bytes)
+            header = header._replace(is_big_endian=sys.byteorder == "big", page_bytes=page_bytes, salt=salt)
+        self.page_bytes = header.page_bytes
+        for frame in read_wal_frames(header, len(self.data), lambda at, size: self.data[at : at + size]):
+            self.frames.append(frame if frame.is_current else _UNKNOWN_FRAME)
+        # The frames after the last current one are left over from an earlier log that was checkpointed.
+        while self.frames and not self.frames[-1].is_current:
+            self.frames.pop()
 
 
-def _find_salts(log: bytes, damaged: list[int], page_bytes: int) -> list[int]:
-    """Return the salts of a log in whose corrupt header they read as `damaged`."""
-    first = list(_FRAME_HEADER.unpack_from(log, _WAL_HEADER.size)[2:4])
-    second_at = _WAL_HEADER.size + _FRAME_HEADER.size + page_bytes
+def _find_salt(log: bytes, damaged: bytes, page_bytes: int) -> bytes:
+    """Return the salt of a log in whose corrupt header it reads as `damaged`."""
+    first = parse_frame_salt(log, WAL_HEADER_BYTES)
     # A bad sector also destroys the header of the first frame.
-    if any(salt and salt in damaged for salt in first) or len(log) < second_at + _FRAME_HEADER.size:
+    is_confirmed = any(any(half) and half in (damaged[:4], damaged[4:]) for half in (first[:4], first[4:]))
+    second_at = WAL_HEADER_BYTES + FRAME_HEADER_BYTES + page_bytes
+    if is_confirmed or len(log) < second_at + FRAME_HEADER_BYTES:
         return first
-    return list(_FRAME_HEADER.unpack_from(log, second_at)[2:4])
+    return parse_frame_salt(log, second_at)
 
 
 def copy_for_salvage(database: Path, log: WriteAheadLog, copy: Path, empty: Path) -> None:
@@ -213,12 +187,3 @@ def _page_bytes(database: Path) -> int:
     with database.open("rb") as file:
         size = int.from_bytes(file.read(18)[16:], "big")
     return 65536 if size == 1 else max(size, 512)
-
-
-def _checksum(order: str, before: tuple[int, int], data: bytes) -> tuple[int, int]:
-    first, second = before
-    words = struct.unpack(f"{order}{len(data) // 4}I", data)
-    for index in range(0, len(words), 2):
-        first = (first + words[index] + second) & 0xFFFFFFFF
-        second = (second + words[index + 1] + first) & 0xFFFFFFFF
-    return first, second

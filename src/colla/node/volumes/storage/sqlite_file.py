@@ -15,10 +15,12 @@ import io
 import os
 import struct
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
 
 from colla.capture.file_tree import SQLITE_MAGIC
+from colla.files.sqlite_wal import WAL_HEADER_BYTES, WAL_SUFFIX, parse_wal_header, read_wal_frames
 from colla.node.volumes.storage.scratch import ScratchTable
 
 HEADER_BYTES: Final = 100
@@ -33,8 +35,6 @@ NON_ROOT_PAGE: Final = 5
 """The type that the pointer map gives to the pages of a B-tree below its root."""
 DAMAGE_ERRORS: Final = (ValueError, IndexError, struct.error)
 _INTEGER_BYTES: Final = (0, 1, 2, 3, 4, 6, 8, 8, 0, 0)
-_LOG_HEADER: Final = struct.Struct(">I12x8sII")
-_FRAME_HEADER: Final = struct.Struct(">II8sII")
 _POINTER: Final = struct.Struct(">BI")
 
 
@@ -80,7 +80,7 @@ class SqliteFile:
         with contextlib.ExitStack() as stack:
             self._file = stack.enter_context(_open_or_empty(path))
             self._page_count = self._file.seek(0, os.SEEK_END) // page_bytes
-            self._log = stack.enter_context(_open_or_empty(Path(f"{path}-wal")))
+            self._log = stack.enter_context(_open_or_empty(Path(f"{path}{WAL_SUFFIX}")))
             self._index_log(log_use)
             self.close = stack.pop_all().close
 
@@ -100,43 +100,34 @@ class SqliteFile:
 
     def _index_log(self, log_use: LogUse) -> None:
         log_bytes = self._log.seek(0, os.SEEK_END)
-        if log_bytes < _LOG_HEADER.size:
+        if log_bytes < WAL_HEADER_BYTES:
             return
-        header = self._read(self._log, 0, _LOG_HEADER.size).ljust(_LOG_HEADER.size, b"\0")
-        magic, salt, *previous = _LOG_HEADER.unpack(header)
-        words = ">II" if magic & 1 else "<II"
-        if not magic or _extend_checksum([0, 0], words, header[:24]) != previous:
+        read = partial(self._read, self._log)
+        header = parse_wal_header(read(0, WAL_HEADER_BYTES).ljust(WAL_HEADER_BYTES, b"\0"))
+        if not header.magic or not header.is_intact:
             self.has_lost_commits = True
             self.has_unread_log = self.has_read_errors
             return
-        self.log_salt = salt
+        self.log_salt = header.salt
         uncommitted = {}
         is_after_damage = False
         is_after_end = False
-        frame_bytes = _FRAME_HEADER.size + self._page_bytes
-        for offset in range(_LOG_HEADER.size, log_bytes - frame_bytes + 1, frame_bytes):
-            if not (frame := self._read(self._log, offset, frame_bytes)):
+        for frame in read_wal_frames(header._replace(page_bytes=self._page_bytes), log_bytes, read):
+            if not frame.is_read:
                 self.has_lost_commits = True
                 self.has_unread_log |= not is_after_end
-            is_read = bool(frame)
-            frame = frame.ljust(frame_bytes, b"\0")
-            page, committed_pages, frame_salt, *stored = _FRAME_HEADER.unpack_from(frame)
-            is_after_end |= is_read and frame_salt != salt
-            # Each checksum continues the one that the frame before has stored.
-            covered = frame[:8] + frame[_FRAME_HEADER.size :]
-            is_intact = frame_salt == salt and _extend_checksum(previous, words, covered) == stored
-            previous = stored
-            is_after_damage |= not is_intact
-            self.has_lost_commits |= is_after_damage and frame_salt == salt and committed_pages > 0
+            is_after_end |= frame.is_read and not frame.is_current
+            is_after_damage |= not frame.is_intact
+            self.has_lost_commits |= is_after_damage and frame.is_current and frame.commit_size_pages > 0
             is_used = log_use is LogUse.INTACT_FRAMES or (
                 log_use is LogUse.INTACT_PREFIX and not is_after_damage
             )
-            if not (is_intact and is_used):
+            if not (frame.is_intact and is_used):
                 continue
-            uncommitted[page] = offset + _FRAME_HEADER.size
-            if committed_pages:
+            uncommitted[frame.page] = frame.offset
+            if frame.commit_size_pages:
                 self._frames.update(uncommitted)
-                self._page_count = committed_pages
+                self._page_count = frame.commit_size_pages
                 self.has_unread_log = False
                 uncommitted.clear()
 
@@ -248,9 +239,9 @@ class SqliteFile:
 
 def read_log_salt(path: Path) -> bytes:
     """Return the salt of the log of the database at `path`, or b"" if that is empty. Raises `OSError`."""
-    with _open_or_empty(Path(f"{path}-wal")) as log:
-        header = log.read(_LOG_HEADER.size)
-    return _LOG_HEADER.unpack(header)[1] if len(header) == _LOG_HEADER.size else b""
+    with _open_or_empty(Path(f"{path}{WAL_SUFFIX}")) as log:
+        header = log.read(WAL_HEADER_BYTES)
+    return parse_wal_header(header).salt if len(header) == WAL_HEADER_BYTES else b""
 
 
 def _open_or_empty(path: Path) -> IO[bytes]:
@@ -258,14 +249,6 @@ def _open_or_empty(path: Path) -> IO[bytes]:
         return path.open("rb", buffering=0)
     except FileNotFoundError:
         return io.BytesIO()
-
-
-def _extend_checksum(checksum: list[int], words: str, data: bytes) -> list[int]:
-    first, second = checksum
-    for even, odd in struct.iter_unpack(words, data):
-        first = (first + even + second) & 0xFFFFFFFF
-        second = (second + odd + first) & 0xFFFFFFFF
-    return [first, second]
 
 
 def _read_varint(data: bytes, start: int) -> tuple[int, int]:
