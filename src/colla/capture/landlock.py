@@ -14,7 +14,7 @@ import os
 import stat
 import struct
 import sys
-from typing import Any
+from typing import NotRequired, TypedDict
 
 ABI_MIN = 6
 """The oldest usable Landlock ABI. Version 6 (Linux 6.12) scopes signals and abstract sockets; 4 added TCP."""
@@ -56,13 +56,23 @@ def get_landlock_abi() -> int:
     return max(0, abi)
 
 
-def apply_landlock(policy: dict[str, Any], port: int) -> None:
+class LandlockPolicy(TypedDict):
+    """What a confined process may still do. Paths that do not exist are skipped."""
+
+    read: list[str]
+    write: list[str]
+    connect: bool
+    """Whether it may connect to its own port."""
+    ways: NotRequired[list[int]]
+    """The other ports that it may connect to. The shim adds them to a program's policy once they are open."""
+    filter: str
+    """The seccomp program in hexadecimal."""
+
+
+def apply_landlock(policy: LandlockPolicy, port: int) -> None:
     """Irreversibly confine this process with Landlock and seccomp, and drop its capabilities.
 
     Args:
-        policy: `read` and `write` list the allowed paths; missing paths are skipped. `connect` says whether
-            the program may connect to its own port, and `ways` lists other ports that it may connect to.
-            `filter` is the seccomp program in hexadecimal.
         port: The only TCP port that the program may bind.
     Raises:
         OSError: A restriction could not be applied. The program must not be started.

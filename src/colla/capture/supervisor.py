@@ -31,7 +31,10 @@ import sys
 import threading
 import time
 from collections.abc import Sequence
-from typing import Any, Final, NotRequired, Protocol, TypedDict
+from typing import TYPE_CHECKING, Final, NotRequired, Protocol, TypedDict
+
+if TYPE_CHECKING:
+    from .landlock import LandlockPolicy
 
 FREEZE_WAIT_S: Final = 1.0
 """How long the processes have to come to a stop."""
@@ -86,7 +89,7 @@ class SidecarConfig(TypedDict):
     """The supervisor's descriptor of `root`, if no path leads there (see `private_mounts`)."""
     filter: NotRequired[str]
     """A seccomp filter, in hexadecimal, that the sidecar applies to itself."""
-    fence: NotRequired[dict[str, Any]]
+    fence: NotRequired[LandlockPolicy]
     """The Landlock rules that the sidecar applies to itself (see `landlock.apply_landlock`)."""
 
 

@@ -20,8 +20,9 @@ import sys
 import time
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
+from colla.environments.shim.config import CgroupFreezerConfig
 from colla.model.service import LimitName, ResourceLimits
 
 CPU_PERIOD_US: Final = 100_000
@@ -213,13 +214,11 @@ class ReplicaCgroup:
         """The `cgroup.procs` files. A process joins the cgroup by writing 0 to each of them."""
         return [directory / "cgroup.procs" for directory in self.directories]
 
-    def open_freezer(self, stack: contextlib.ExitStack) -> dict[str, Any] | None:
+    def open_freezer(self, stack: contextlib.ExitStack) -> CgroupFreezerConfig | None:
         """Open the cgroup files with which the program's parent process can later suspend and resume it.
 
         Returns:
-            None if cgroups cannot suspend processes here. Otherwise, the descriptors `enter` (to join the
-            cgroup), `freeze` and `state`, the values `on` and `off` to write to `freeze`, and the value
-            `frozen` to expect in `state`. The descriptors are closed when `stack` exits.
+            None if cgroups cannot suspend processes here. The descriptors are closed when `stack` exits.
 
         Raises:
             OSError: A file cannot be opened.
@@ -231,7 +230,9 @@ class ReplicaCgroup:
         files.append(os.open(self.program / names[2], os.O_RDONLY | os.O_CLOEXEC))
         for file in files:
             stack.callback(os.close, file)
-        return dict(zip(("enter", "freeze", "state", "on", "off", "frozen"), (*files, *words), strict=True))
+        enter, freeze, state = files
+        on, off, frozen = words
+        return CgroupFreezerConfig(enter=enter, freeze=freeze, state=state, on=on, off=off, frozen=frozen)
 
     def pids(self) -> list[int]:
         """Return the pids in the cgroup, as seen from this process's PID namespace."""

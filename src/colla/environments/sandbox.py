@@ -40,7 +40,7 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from colla.capture import landlock
 from colla.capture.supervisor import find_hash_package
@@ -497,7 +497,7 @@ class Landlock:
 
     def build_policy(
         self, artifact: Path, writable: Sequence[Path], packages: Path | None, connect: bool
-    ) -> dict[str, Any]:
+    ) -> landlock.LandlockPolicy:
         """Return the rules that confine a service's program, in the form that `apply_landlock` takes.
 
         The program can always read the system directories and the Python interpreter.
@@ -519,7 +519,9 @@ class Landlock:
         }
 
     @staticmethod
-    def build_sidecar_policy(program_policy: dict[str, Any], volume_dir: str) -> dict[str, Any]:
+    def build_sidecar_policy(
+        program_policy: landlock.LandlockPolicy, volume_dir: str
+    ) -> landlock.LandlockPolicy:
         """Derive the Landlock policy of the capture sidecar, which reads volume changes, from the program's.
 
         The sidecar may write only to `volume_dir` and cannot create sockets.

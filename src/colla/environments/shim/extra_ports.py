@@ -34,7 +34,7 @@ class ExtraPortServer:
     def __init__(
         self,
         listener: int,
-        ports: list[list[Any]],
+        ports: list[list[int | str]],
         selector: selectors.BaseSelector,
         list_reserved: Callable[[], Collection[int]],
         relay: Callable[[socket.socket, socket.socket, bytes], None],

@@ -2,7 +2,7 @@
 
 Like containerd's shim, it owns what must outlive the environment server: the listener, the log and the status
 file. A replica therefore keeps running, and its exit is recorded, whatever happens to the environment or the
-agent. It is started with `python -I -S -c` and reads its configuration from a file descriptor (see
+agent. It is started with `python -I -S -c` and reads its `ShimConfig` from a file descriptor (see
 `sandbox`). The shim
 
 - accepts on the inherited Unix socket and relays bytes to the program's port (`port_finder`), which is
@@ -44,7 +44,7 @@ import socket
 import stat
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
 from colla.capture.freezer import Freezer, is_stopped
@@ -54,6 +54,7 @@ from .port_finder import PortFinder, choose_free_port
 from .scratch_limit import ScratchLimiter, measure_available_bytes
 
 if TYPE_CHECKING:
+    from .config import CgroupFreezerConfig, DiskLimitConfig, EgressConfig, OutboundPortConfig, ShimConfig
     from .terminal import TerminalRelay
 
 CONNECTIONS_MAX = 4096
@@ -86,12 +87,12 @@ class Shim:
     containerd's shim, it keeps running when colla's daemon restarts.
     """
 
-    def __init__(self, config: dict[str, Any]) -> None:
+    def __init__(self, config: ShimConfig) -> None:
         self.config = config
         for fd in (config["listener"], config["status"], *config["logs"]):
             os.set_inheritable(fd, False)
-        if config.get("scratch_excess") is not None:
-            os.set_inheritable(config["scratch_excess"], False)
+        if (excess_file := config.get("scratch_excess")) is not None:
+            os.set_inheritable(excess_file, False)
         self.selector: selectors.BaseSelector = selectors.DefaultSelector()
         self.listener = socket.socket(fileno=config["listener"])
         self.log = LogSegments(config["logs"], config["log_bytes_max"])
@@ -123,11 +124,11 @@ class Shim:
         self.outbound_ports = [OutboundPort(self, way) for way in config["ways"]]
         self.step_egress: Callable[[], float | None] = lambda: None
         self.accept_remaining: Callable[[], None] = lambda: None
-        if config.get("egress") and not self.start_direct_egress(config["egress"]):
-            self.outbound_ports.append(OutboundPort(self, config["egress"]["proxy"]))
+        if (egress := config["egress"]) and not self.start_direct_egress(egress):
+            self.outbound_ports.append(OutboundPort(self, egress["proxy"]))
         if config.get("fence"):
             config["fence"]["ways"] = [way.port for way in self.outbound_ports]
-        if config.get("ports_listener") is not None:
+        if config["ports_listener"] is not None:
             from .extra_ports import ExtraPortServer
 
             ports = config["ports_listener"], config["extra_ports"]
@@ -165,7 +166,7 @@ class Shim:
 
     # --- egress ---
 
-    def start_direct_egress(self, egress: dict[str, Any]) -> bool:
+    def start_direct_egress(self, egress: EgressConfig) -> bool:
         """Start to carry the program's ordinary connections to the node, or return False if it cannot."""
         if egress["channel"] is None and "fence" not in self.config:  # It can connect by itself.
             return False
@@ -243,7 +244,7 @@ class Shim:
             self.outputs.append(output)
             self.selector.register(fd, selectors.EVENT_READ, self.on_output)
 
-    def spawn_worker(self, name: str, command: list[str]) -> int:
+    def spawn_worker(self, name: str, command: Sequence[str]) -> int:
         """Start a worker like the program, log its output under its name, and return its pid.
 
         If the command cannot be executed, the worker logs why and exits with code 127. Raises `OSError` if no
@@ -496,7 +497,7 @@ def main() -> NoReturn:
     The first command-line argument is the number of a file descriptor that holds the JSON configuration.
     """
     with open(int(sys.argv[1]), "rb") as file:
-        config = json.load(file)
+        config: ShimConfig = json.load(file)
     if not config["contained"]:
         prctl(PR_SET_CHILD_SUBREAPER, 1)
     Shim(config).run()
@@ -526,7 +527,7 @@ def move_fd_above_3(fd: int) -> int:
     return other
 
 
-def exec_program(config: dict[str, Any], env: dict[str, str], writes: list[int]) -> NoReturn:
+def exec_program(config: ShimConfig, env: dict[str, str], writes: list[int]) -> NoReturn:
     """Replace the calling process, a freshly forked child, with `config["command"]`.
 
     First it starts a new session and applies the configured cgroup, resource limits, working directory and
@@ -569,7 +570,7 @@ def exec_program(config: dict[str, Any], env: dict[str, str], writes: list[int])
             from colla.capture.landlock import apply_landlock
 
             apply_landlock(config["fence"], int(env["PORT"]))
-        os.execvpe(command[0], command, env)
+        os.execvpe(command[0], list(command), env)
     except OSError as problem:
         os.write(writes[2], f"{config['command'][0]}: {problem.strerror or problem}\n".encode())
     except BaseException as problem:
@@ -629,8 +630,8 @@ class HealthCheckRunner:
         nowhere = move_fd_above_3(os.open(os.devnull, os.O_RDWR))
         self.pid = os.fork()
         if not self.pid:
-            command = {"command": self.config["check"], "listen": "port"}
-            exec_program(self.config | command, self.shim.env | {HEALTH_CHECK_VARIABLE: "1"}, [nowhere] * 3)
+            config = self.config | {"command": self.config["check"], "listen": "port"}
+            exec_program(config, self.shim.env | {HEALTH_CHECK_VARIABLE: "1"}, [nowhere] * 3)
         os.close(nowhere)
 
     def on_exit(self, status: int) -> None:
@@ -930,13 +931,11 @@ class ShimControlRequest:
         self.connection.close()
 
 
-def create_freezer(cgroup: dict[str, Any] | None) -> Freezer[int]:
+def create_freezer(cgroup: CgroupFreezerConfig | None) -> Freezer[int]:
     """Create the freezer for the program and for the health checks and exec commands of its replica.
 
     Args:
-        cgroup: The program's cgroup, or None to use signals. The keys `enter`, `freeze` and `state`
-            hold descriptors of the cgroup's files. The keys `on` and `off` hold the texts to write to
-            `freeze`, and the key `frozen` holds the text that `state` shows once all processes are suspended.
+        cgroup: The program's cgroup, or None to use signals.
     """
 
     def set_frozen(descriptor: int, frozen: bool) -> bool:
@@ -946,8 +945,8 @@ def create_freezer(cgroup: dict[str, Any] | None) -> Freezer[int]:
 
     if not cgroup:
         return Freezer(list, set_frozen, list_descendants)
-    for name in ("enter", "freeze", "state"):
-        os.set_inheritable(cgroup[name], False)
+    for fd in (cgroup["enter"], cgroup["freeze"], cgroup["state"]):
+        os.set_inheritable(fd, False)
     return Freezer(lambda: [cgroup["freeze"]], set_frozen, list)
 
 
@@ -1215,7 +1214,7 @@ class OutboundPort:
     environment variables tell the program its number.
     """
 
-    def __init__(self, shim: Shim, config: dict[str, Any]) -> None:
+    def __init__(self, shim: Shim, config: OutboundPortConfig) -> None:
         self.shim = shim
         self.socket_path = config["socket"]
         self.preamble = config["first"].encode()
@@ -1349,7 +1348,7 @@ class DiskLimitMonitor:
     keep in a temporary directory instead of a volume.
     """
 
-    def __init__(self, config: dict[str, Any], files_max: int = 0, depth_max: int = 0) -> None:
+    def __init__(self, config: DiskLimitConfig, files_max: int = 0, depth_max: int = 0) -> None:
         self.depth_max = depth_max or DEPTH_MAX
         self.volume_home = config.get("kept_home")
         """The volume's home directory, which is mounted inside the scratch directory but not counted."""

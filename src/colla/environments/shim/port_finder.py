@@ -21,7 +21,10 @@ import socket
 import sys
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from .config import ShimConfig
 
 ASSIGNABLE_PORTS = range(11_000, 18_000)
 """These are below the usual ephemeral ports, and below the ranges of the node's own listeners."""
@@ -51,7 +54,7 @@ class PortFinder:
 
     def __init__(
         self,
-        config: dict[str, Any],
+        config: ShimConfig,
         port: int,
         selector: selectors.BaseSelector,
         write_status: Callable[..., None],

@@ -10,7 +10,7 @@ import contextlib
 import os
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 
 RESTART_FIRST_S = 1.0
 """The first delay of the exponential backoff."""
@@ -21,7 +21,7 @@ RESTART_S_MAX = 60.0
 class WorkerProcess:
     """One worker across its restarts. `pid` is 0 while it waits until `due_s` on the monotonic clock."""
 
-    def __init__(self, name: str, command: list[str]) -> None:
+    def __init__(self, name: str, command: Sequence[str]) -> None:
         self.name = name
         self.command = command
         self.pid = 0
@@ -41,8 +41,8 @@ class WorkerSupervisor:
 
     def __init__(
         self,
-        commands: dict[str, list[str]],
-        spawn: Callable[[str, list[str]], int],
+        commands: Mapping[str, Sequence[str]],
+        spawn: Callable[[str, Sequence[str]], int],
         note: Callable[[str, str], None],
     ) -> None:
         self.workers = [WorkerProcess(*named_command) for named_command in commands.items()]
