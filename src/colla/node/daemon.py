@@ -58,7 +58,6 @@ from colla.node import shutdown
 from colla.node.alerts.service import AlertService
 from colla.node.api import ROUTES
 from colla.node.api.departure import HANDOVER_S_MAX, GroupDeparture
-from colla.node.api.diagnostics import DISK_FULL, CorruptionMonitor
 from colla.node.api.routes import LocalApiServer
 from colla.node.api.terminals import serve_terminals
 from colla.node.backups.committed_state import CommittedStateReader
@@ -95,9 +94,10 @@ from colla.node.links.port_mapping import PortMapper
 from colla.node.links.relay_policy import follow_public_relays
 from colla.node.logs import NodeEventLog
 from colla.node.memory import trim_periodically
+from colla.node.monitoring.corruption import CorruptionMonitor
 from colla.node.monitoring.service import MonitoringService
 from colla.node.monitoring.sites import choose_site
-from colla.node.monitoring.space import SpaceMonitor
+from colla.node.monitoring.space import DISK_FULL, SpaceMonitor
 from colla.node.objects import ChunkCorruption, ObjectStore, serve_objects
 from colla.node.objects.service import ObjectService
 from colla.node.objects.store import ChunkScrubber

@@ -49,7 +49,6 @@ from colla.model.contribution import Contribution
 from colla.model.errors import DECODE_ERRORS, CollaError
 from colla.model.ids import KEY_BYTES, MemberId, NodeId, ObjectId, parse_hex
 from colla.model.service import Service
-from colla.node.api.diagnostics import CorruptionMonitor
 from colla.node.api.removal_notice import describe_removal
 from colla.node.backups.host import BackupHost
 from colla.node.backups.recovery import RecoveryService
@@ -65,6 +64,7 @@ from colla.node.links.forwarding import PacketForwarding
 from colla.node.links.peer_rpc import PeerRpc
 from colla.node.links.port_mapping import PortMapper
 from colla.node.logs import NodeEventLog
+from colla.node.monitoring.corruption import CorruptionMonitor
 from colla.node.monitoring.service import MonitoringService
 from colla.node.monitoring.space import SpaceMonitor
 from colla.node.objects import ObjectStore

@@ -21,8 +21,9 @@ from colla.core.contract.roles import Permission
 from colla.core.node import Core
 from colla.core.volumes.placement import describe_candidate
 from colla.core.volumes.quorum import is_eligible_voter
-from colla.model.errors import CollaError
-from colla.model.findings import Finding
+from colla.model import finding_kinds as kinds
+from colla.model.errors import CollaError, disk_full_error
+from colla.model.findings import Finding, Fix
 from colla.model.ids import NodeId, ServiceId, short_id
 from colla.node.links.peer_rpc import PeerRpc, RpcMethod
 from colla.node.monitoring import space_advice
@@ -41,6 +42,14 @@ log = logging.getLogger(__name__)
 
 NODES_ASKED_MAX: Final = 64
 RPC_TIMEOUT_S: Final = 2.0
+DISK_FULL: Final = Finding(
+    "problem",
+    kinds.DISK.code,
+    f"{disk_full_error().message} The node is read-only: it can locate services, but cannot change or "
+    "start anything.",
+    "Free some disk space. The node then recovers automatically.",
+    (Fix("show_disk_usage"),),
+)
 
 
 class ShortageQuery(msgspec.Struct, frozen=True):

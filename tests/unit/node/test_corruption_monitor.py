@@ -14,7 +14,7 @@ from support.waiting import eventually
 from colla.core.contract.effects import LocalEvent
 from colla.core.contract.events import CoreEvent, ReplicaExited
 from colla.model.ids import ReplicaId, ServiceId
-from colla.node.api import diagnostics
+from colla.node.monitoring import corruption
 from colla.node.objects import ObjectStore
 from colla.node.replicas.manager import ReplicaManager, TrackedReplica
 
@@ -24,8 +24,8 @@ REPLICA = ReplicaId(b"r" * 16)
 async def test_modified_file_stops_replica_but_added_file_does_not(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(diagnostics, "VERIFY_INTERVAL_S", 0.001)
-    monkeypatch.setattr(diagnostics, "VERIFY_DUTY_CYCLE", 1.0)
+    monkeypatch.setattr(corruption, "VERIFY_INTERVAL_S", 0.001)
+    monkeypatch.setattr(corruption, "VERIFY_DUTY_CYCLE", 1.0)
     (tmp_path / "site").mkdir()
     (tmp_path / "site" / "page").write_text("we sing")
     store = await ObjectStore.open(tmp_path / "objects", 1 << 30, print)
@@ -36,7 +36,7 @@ async def test_modified_file_stops_replica_but_added_file_does_not(
     replicas._clients["static"] = AsyncMock()
     replicas._endpoints[REPLICA] = None
     replicas._tracked[REPLICA] = TrackedReplica("static", ServiceId(b"s" * 16), 1, files.hex())
-    verifying = asyncio.create_task(diagnostics.CorruptionMonitor(told.append).verify_periodically(replicas))
+    verifying = asyncio.create_task(corruption.CorruptionMonitor(told.append).verify_periodically(replicas))
     try:
         served.chmod(0o755)
         (served / "added").touch()
