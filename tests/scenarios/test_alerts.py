@@ -55,7 +55,7 @@ from colla.model.node_platform import NodePlatform
 from colla.model.record import TOPIC_ALERTS, RecordKey, encode_body
 from colla.model.service import AllowedNodes, JobSpec, SecretText, VolumeSpec
 from colla.model.volume import VolumeBlocker
-from colla.node.api.alerts import describe_subscription
+from colla.node.alerts.subscriptions import describe_subscription
 from sim.environment import ReplicaBehavior
 from sim.group import DEFAULT_CONTRIBUTION, SimGroup
 from sim.host import SimHost

@@ -57,7 +57,6 @@ from colla.model.ids import GroupId, MemberId, NodeId, ServiceId
 from colla.node import shutdown
 from colla.node.alerts.service import AlertService
 from colla.node.api import ROUTES
-from colla.node.api.departure import HANDOVER_S_MAX, GroupDeparture
 from colla.node.api.routes import LocalApiServer
 from colla.node.api.terminals import serve_terminals
 from colla.node.backups.committed_state import CommittedStateReader
@@ -66,6 +65,7 @@ from colla.node.backups.hosted_store import HostedRepositoryStore
 from colla.node.backups.recovery import RecoveryService
 from colla.node.backups.service import BackupService
 from colla.node.dashboard.server import DashboardServer
+from colla.node.departure.procedure import HANDOVER_S_MAX, GroupDeparture
 from colla.node.directory_guard import DirectoryGuard, abandon_directory, wait_for_previous_node
 from colla.node.domains.service import HttpsService
 from colla.node.effects import NodeEffectPerformer

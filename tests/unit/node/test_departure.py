@@ -19,8 +19,8 @@ from colla.model.contribution import NO_CONTRIBUTION
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId
 from colla.model.volume import VolumeBallot, VolumeContents, VolumePosition, VolumeReplicaStatus, VolumeStatus
-from colla.node.api.losses import LossFinder, has_other_copy, list_departure_losses
 from colla.node.daemon import NodeDaemon
+from colla.node.departure.losses import LossFinder, has_other_copy, list_departure_losses
 from colla.node.operations import ApiOperation
 from colla.node.storage.group_directory import create_group
 from colla.node.volumes.replica.volume_replica import STORE_FILE

@@ -12,9 +12,9 @@ from colla.model import finding_kinds as kinds
 from colla.model.contribution import Contribution
 from colla.model.findings import Finding, Fix, warn_about_service
 from colla.model.ids import NodeId, ServiceId
-from colla.node.api.fault_tolerance import list_dependencies
 from colla.node.api.health import is_redundant, merge_findings
 from colla.node.dashboard.read_only import _redact
+from colla.node.departure.dependencies import list_dependencies
 
 
 def test_only_findings_with_the_same_code_and_fix_are_merged() -> None:

@@ -7,9 +7,9 @@ from unittest.mock import Mock
 import pytest
 
 from colla.model.ids import NodeId
-from colla.node.api.losses import LossFinder
 from colla.node.backups.host_client import make_hosted_address
 from colla.node.backups.schedule import BackupRunStatus
+from colla.node.departure.losses import LossFinder
 
 HOST = NodeId(b"h" * 32)
 

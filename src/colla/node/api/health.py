@@ -24,13 +24,13 @@ from colla.model.service import Service
 from colla.model.service_state import ServicePhase, ServiceState
 from colla.model.volume import VolumeStatus
 from colla.node.api.diagnostics import omit_explained_disks
-from colla.node.api.fault_tolerance import list_dependencies
 from colla.node.api.members import list_findings
 from colla.node.api.missing_tools import is_explained_by, list_tool_warnings
 from colla.node.api.removal_notice import describe_removal
 from colla.node.api.routes import WRITE_ERRORS, ApiCall, RouteTable
 from colla.node.api.services import list_services
 from colla.node.api.volumes import fetch_volume_status, list_disk_warnings
+from colla.node.departure.dependencies import list_dependencies
 from colla.node.monitoring.causes import group_by_cause, leaves_one_disk, list_causes
 from colla.node.monitoring.connectivity import describe_relayed_links, format_names
 from colla.node.monitoring.dismissible import (

@@ -44,13 +44,13 @@ from colla.node.api.diagnostics import (
     diagnose_tracking,
     omit_explained_disks,
 )
+from colla.node.api.losses import SUCCESSOR_ERRORS
 from colla.node.api.nat_traversal import (
     advise_joiner,
     check_reachability,
 )
 from colla.node.api.removal_notice import describe_removal, is_removed
 from colla.node.api.routes import ApiCall, NodeComponents, RouteTable
-from colla.node.api.successors import SUCCESSOR_ERRORS
 from colla.node.api.volumes import list_undismissed_losses
 from colla.node.links.relay_policy import find_public_relays
 from colla.node.monitoring.connectivity import (

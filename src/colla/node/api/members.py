@@ -64,7 +64,7 @@ from colla.model.keys import SecretKey
 from colla.model.own_login import warn_about_setup
 from colla.model.service_state import list_container_warnings
 from colla.model.text import ELSEWHERE, escape_controls
-from colla.node.api.alerts import list_alert_warnings
+from colla.node.alerts.subscriptions import list_alert_warnings
 from colla.node.api.audit import secret_rotation_warnings
 from colla.node.api.backups import list_missing_backup_warnings
 from colla.node.api.diagnostics import diagnose_core, list_name_conflicts

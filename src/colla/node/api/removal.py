@@ -28,11 +28,11 @@ from colla.model.ids import MemberId, NodeId
 from colla.model.record import TOPIC_ALERTS, TOPIC_CATALOG, TOPIC_DOMAINS
 from colla.model.service import Service
 from colla.node.api.audit import secret_rotation_warnings
-from colla.node.api.losses import LossFinder
 from colla.node.api.members import REMOVAL_ERRORS, describe_invite
 from colla.node.api.recovery import describe_ended_file, warn_about_removed_files
 from colla.node.api.routes import ApiCall, RouteTable
 from colla.node.backups.plan_store import BACKUP_NAMES
+from colla.node.departure.losses import LossFinder
 from colla.node.runner import now
 
 SERVICE_CHANGE_KINDS = (

@@ -26,9 +26,9 @@ from colla.model.record import TOPIC_SNAPSHOTS, RecordKey, encode_body
 from colla.model.service import SecretText
 from colla.model.service_settings import ServiceSettings
 from colla.node.api import restore, snapshots
-from colla.node.api.losses import LossFinder
 from colla.node.api.routes import ApiCall
 from colla.node.api.volumes import read_secrets
+from colla.node.departure.losses import LossFinder
 from colla.node.volumes.snapshots.retention import HOUR_S, correct_times
 from colla.node.volumes.snapshots.rpc import (
     RETAIN_VERSION,

@@ -25,19 +25,13 @@ from colla.model.domains import GroupDomain, HostBinding
 from colla.model.errors import CollaError
 from colla.model.ids import MemberId, ServiceId
 from colla.model.service import ALL_MEMBERS, Service
-from colla.node.api.routes import ApiCall, NodeComponents, RouteTable
+from colla.node.departure.interface import DepartingNode
 
 log = logging.getLogger(__name__)
 
-SUCCESSOR_ERRORS = ("not_found", "guest", "not_allowed", "busy")
 
-routes = RouteTable()
-
-
-@routes.get("successors", dashboard="write")
-async def _list_successor_options(call: ApiCall[None]) -> SuccessorOptions:
-    """List who could take over if this node left, and what. It is empty unless this is the last node."""
-    core = call.core
+def list_successor_options(core: Core) -> SuccessorOptions:
+    """Return who could take over if this node left, and what. It is empty unless this is the last node."""
     if not is_last_node(core):
         return SuccessorOptions()
     me = core.context.require_member()
@@ -166,7 +160,7 @@ class Succession:
                     text = f"{name} uses {core.display_name(used)}, which is not offered and would stop."
                     yield Loss("services", name, text)
 
-    async def carry_out(self, node: NodeComponents, *, force: bool) -> None:
+    async def carry_out(self, node: DepartingNode, *, force: bool) -> None:
         """Write the offers, the changes to domains and the role. A repetition writes only what is missing.
 
         Args:

@@ -27,9 +27,9 @@ from colla.core.objects.requests import ObjectPlaced, PlaceObject
 from colla.core.volumes.requests import HandOverVolumes
 from colla.model.errors import CollaError
 from colla.model.ids import NodeId, ServiceId
-from colla.node.api.losses import LossFinder, list_departure_losses
-from colla.node.api.routes import NodeComponents
-from colla.node.api.successors import resolve_succession
+from colla.node.departure.interface import DepartingNode
+from colla.node.departure.losses import LossFinder, list_departure_losses
+from colla.node.departure.successors import resolve_succession
 from colla.node.objects.service import PLACE_TIMEOUT_S
 from colla.node.operations import ApiOperation
 from colla.node.shutdown import ShutdownTimer
@@ -64,7 +64,7 @@ class GroupDeparture:
     """One attempt of this node to leave its group. It may cause the losses whose keys are `accepted`."""
 
     def __init__(
-        self, node: NodeComponents, accepted: Collection[str] = (), choice: SuccessorChoice = NO_SUCCESSOR
+        self, node: DepartingNode, accepted: Collection[str] = (), choice: SuccessorChoice = NO_SUCCESSOR
     ) -> None:
         self._node = node
         self._submit = node.core_client.submit
