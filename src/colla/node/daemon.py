@@ -248,8 +248,8 @@ class NodeDaemon:
             run_directory,
             self.objects,
             post,
-            lambda: self.core.contribution.unsandboxed,
-            lambda kind: next(
+            unsandboxed=lambda: self.core.contribution.unsandboxed,
+            command_for_kind=lambda kind: next(
                 (
                     environment.command
                     for environment in settings.current.custom_environments
@@ -257,8 +257,8 @@ class NodeDaemon:
                 ),
                 (),
             ),
-            lambda token: build_workload_access(run_directory, token),
-            self.identity.secret.seed,
+            workload_access=lambda token: build_workload_access(run_directory, token),
+            secret=self.identity.secret.seed,
             volumes=self.volumes,
             get_allowance=lambda service, creator: self.core.services.executor.get_allowance(
                 self.core.context.find_share_holder(service, creator)
@@ -266,6 +266,8 @@ class NodeDaemon:
             is_trusted=lambda service: self.core.services.executor.is_trusted(service),
             own_address=lambda service: self.tunnels.find_own_address(service),
             find_base_url=lambda service: self.tunnels.find_base_url(service),
+            list_pinned=lambda: self.standby.list_pinned(),
+            launch_stateful=lambda effect: self.release_phase.launch_stateful(effect),
         )
         self.core = self._make_core()
         self.links.is_member = lambda node: self.core.membership.node(node) is not None
@@ -285,6 +287,7 @@ class NodeDaemon:
             lambda node: self.core.node_name(node),
             self.volumes.perform,
             self.alerts.execute,
+            lambda effect: self.release_phase.run_command(effect),
         )
         stack.push_async_callback(self.performer.close)
 
@@ -373,12 +376,17 @@ class NodeDaemon:
         self._create_gateway(resolver, tunnels)
         self.jobs = JobService(self)
         self.replica_rpc = ReplicaRpc(
-            core, links, self.rpc, replicas, core_client.submit, self.jobs.start_run
+            core,
+            links,
+            self.rpc,
+            replicas,
+            core_client.submit,
+            self.jobs.start_run,
+            lambda service, release: self.release_phase.outputs.read(service, release),
+            lambda: self.standby.report_readiness(self.last_runs.update()),
         )
         self.standby = StandbyPreparer(core, replicas, self.files.ensure_local, self.runner.post)
         self.last_runs = LastRuns(core, self.directory)
-        replicas.list_pinned = self.standby.list_pinned
-        self.replica_rpc.report_readiness = lambda: self.standby.report_readiness(self.last_runs.update())
         serve_terminals(self)
         self.workload_api = WorkloadApiServer(
             core, replicas, core_client, self.node_events, self.files, resolver, self.volumes
@@ -457,7 +465,7 @@ class NodeDaemon:
         )
 
     def _create_release_phase_runner(self, stack: contextlib.AsyncExitStack) -> None:
-        runner = ReleasePhaseRunner(
+        self.release_phase = ReleasePhaseRunner(
             self.directory / "release-output",
             lambda: self.core,
             self.replicas,
@@ -467,10 +475,7 @@ class NodeDaemon:
             self.core_client.submit,
             self.runner.post,
         )
-        self.replicas.launch_stateful = runner.launch_stateful
-        self.replicas.run_release_command = runner.run_command
-        self.replica_rpc.read_release_output = runner.outputs.read
-        stack.push_async_callback(runner.close)
+        stack.push_async_callback(self.release_phase.close)
 
     def _create_https_service(self, stack: contextlib.AsyncExitStack) -> None:
         self.https = HttpsService(

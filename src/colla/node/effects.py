@@ -80,6 +80,7 @@ class NodeEffectPerformer:
         node_name: Callable[[NodeId], str],
         perform_volume_effect: Callable[[VolumeEffect], None],
         execute_alert_effect: Callable[[DeliverAlert | SurveyServices], Awaitable[CoreEvent]],
+        run_release_command: Callable[[RunReleaseCommand], None],
     ) -> None:
         """Create the performer. `post` delivers the results of effects to the core as events."""
         self._post = post
@@ -93,6 +94,7 @@ class NodeEffectPerformer:
         self._node_events = node_events
         self._perform_volume_effect = perform_volume_effect
         self._execute_alert_effect = execute_alert_effect
+        self._run_release_command = run_release_command
         self._node_name = node_name
         self._running: dict[asyncio.Task[None], None] = {}
         self._dials = asyncio.Semaphore(CONCURRENT_DIALS_MAX)
@@ -120,7 +122,7 @@ class NodeEffectPerformer:
             case VolumeEffect():
                 self._perform_volume_effect(effect)
             case RunReleaseCommand():
-                self._replicas.run_release_command(effect)
+                self._run_release_command(effect)
             case Respond():
                 self._core_client.on_response(effect)
             case Notify(notice=notice):

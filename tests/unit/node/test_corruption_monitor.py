@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 from support.cluster.hardware_faults import flip_bit
+from support.node.replica_manager import create_replica_manager
 from support.waiting import eventually
 
 from colla.core.contract.effects import LocalEvent
@@ -16,7 +17,7 @@ from colla.core.contract.events import CoreEvent, ReplicaExited
 from colla.model.ids import ReplicaId, ServiceId
 from colla.node.monitoring import corruption
 from colla.node.objects import ObjectStore
-from colla.node.replicas.manager import ReplicaManager, TrackedReplica
+from colla.node.replicas.manager import TrackedReplica
 
 REPLICA = ReplicaId(b"r" * 16)
 
@@ -32,7 +33,7 @@ async def test_modified_file_stops_replica_but_added_file_does_not(
     told: list[CoreEvent | LocalEvent] = []
     files = (await store.put(tmp_path / "site")).object
     served = await store.materialize(files, tmp_path / "artifacts" / "static" / files.hex())
-    replicas = cast(Any, ReplicaManager(tmp_path, store, told.append, lambda: False))
+    replicas = cast(Any, create_replica_manager(tmp_path, store, told.append))
     replicas._clients["static"] = AsyncMock()
     replicas._endpoints[REPLICA] = None
     replicas._tracked[REPLICA] = TrackedReplica("static", ServiceId(b"s" * 16), 1, files.hex())

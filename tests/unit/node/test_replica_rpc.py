@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing, nullcontext
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from support.node.rpc_network import RpcNetwork
@@ -131,7 +131,7 @@ class FakeCluster(RpcNetwork):
         rpc = self.add(core)
         client = SimpleNamespace(submit=self.trace)
         self.asking[name] = ReplicaRpc(
-            lambda: core, links, rpc, replicas, self.trace, AsyncMock(return_value=7)
+            lambda: core, links, rpc, replicas, self.trace, AsyncMock(return_value=7), Mock(), Mock()
         )
         self.components[name] = SimpleNamespace(core=core, rpc=rpc, replicas=replicas, core_client=client)
         serve_terminals(self.components[name])

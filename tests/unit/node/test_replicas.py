@@ -15,6 +15,7 @@ from unittest.mock import AsyncMock
 
 import psutil
 import pytest
+from support.node.replica_manager import create_replica_manager
 from support.sandboxes import needs_bubblewrap
 from support.waiting import eventually
 
@@ -52,7 +53,7 @@ def find_by_argument(argument: str) -> list[int]:
 @pytest.fixture
 def replicas(tmp_path: Path) -> ReplicaManager:
     told: list[CoreEvent] = []
-    return ReplicaManager(tmp_path, cast(ObjectStore, None), told.append, lambda: False)
+    return create_replica_manager(tmp_path, cast(ObjectStore, None), told.append)
 
 
 async def test_stop_fails_while_environment_is_unavailable(replicas: ReplicaManager) -> None:
@@ -104,7 +105,7 @@ async def test_stop_aborts_a_launch_that_hangs(tmp_path: Path) -> None:
     async def record(replica: ReplicaId, *grace_s: float) -> None:
         stopped.append(replica)
 
-    replicas = ReplicaManager(tmp_path, cast(Any, SimpleNamespace(materialize=hang)), print, lambda: False)
+    replicas = create_replica_manager(tmp_path, cast(Any, SimpleNamespace(materialize=hang)), print)
     info = SimpleNamespace(capabilities=())
     cast(Any, replicas)._clients["x-mine"] = SimpleNamespace(info=info, stop=record, delete=record)
     specification = SignedSpecification(
@@ -139,7 +140,7 @@ async def test_cluster_pulls_no_image_of_another_member_from_its_own_network(
     tmp_path: Path, registry: str, is_trusted: bool, is_refused: bool
 ) -> None:
     store = SimpleNamespace(materialize=AsyncMock(side_effect=OSError("the launch went on")))
-    replicas = ReplicaManager(tmp_path, cast(Any, store), print, bool, is_trusted=lambda _: is_trusted)
+    replicas = create_replica_manager(tmp_path, cast(Any, store), print, is_trusted=lambda _: is_trusted)
     cast(Any, replicas)._supervisors["kubernetes"] = None
     cast(Any, replicas)._clients["kubernetes"] = AsyncMock(info=SimpleNamespace(capabilities=()))
     specification = SignedSpecification(
@@ -163,7 +164,7 @@ async def test_object_larger_than_signed_size_is_not_unpacked(tmp_path: Path) ->
     store = await ObjectStore.open(tmp_path / "objects", 1 << 30, lambda damage: None)
     try:
         stored = await store.put(source)
-        replicas = ReplicaManager(tmp_path / "run", store, lambda event: None, lambda: False)
+        replicas = create_replica_manager(tmp_path / "run", store, lambda event: None)
         cast(Any, replicas)._clients["static"] = SimpleNamespace(info=SimpleNamespace(capabilities=()))
         specification = SignedSpecification(
             name="web",
@@ -189,7 +190,7 @@ async def test_environment_picks_up_a_new_tool_once_it_has_no_replicas(
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
     (broken := tmp_path / "bwrap").symlink_to("/bin/false")
     events: list[Any] = []
-    replicas = ReplicaManager(tmp_path / "run", AsyncMock(), events.append, bool)
+    replicas = create_replica_manager(tmp_path / "run", AsyncMock(), events.append)
     following = asyncio.create_task(replicas.follow_installed_tools())
     try:
         await replicas.set_kinds(("process",))
@@ -226,7 +227,7 @@ async def test_idle_environment_is_stopped_and_restarted_on_demand(
         object_bytes=stored.size,
         environment="static",
     )
-    replicas = ReplicaManager(tmp_path / "run", store, told.append, lambda: False)
+    replicas = create_replica_manager(tmp_path / "run", store, told.append)
     on_call: list[str] = []
     resting = asyncio.create_task(replicas.stop_idle_environments(on_call.__contains__))
     try:
@@ -263,7 +264,7 @@ def make_client(shutdown_error: Exception | None = None) -> AsyncMock:
 
 async def test_environment_that_fails_to_shut_down_stays_managed(tmp_path: Path) -> None:
     events: list[Any] = []
-    replicas = ReplicaManager(tmp_path, AsyncMock(), events.append, bool)
+    replicas = create_replica_manager(tmp_path, AsyncMock(), events.append)
     failing = make_client(protocol.EnvironmentCallError("environment_failed", "It failed.", "Try again."))
     reconnected = make_client()
     clients = {"container": [failing, reconnected], "process": [make_client()], "static": [make_client()]}
@@ -289,7 +290,7 @@ async def test_environment_that_fails_to_shut_down_stays_managed(tmp_path: Path)
 
 
 async def test_node_shuts_down_although_an_environment_fails_to(tmp_path: Path, caplog) -> None:
-    replicas = ReplicaManager(tmp_path, AsyncMock(), lambda event: None, bool)
+    replicas = create_replica_manager(tmp_path, AsyncMock(), lambda event: None)
     failing = make_client(protocol.EnvironmentCallError("environment_failed", "It failed.", "Try again."))
     replicas._clients["container"] = failing
     await replicas.close(keep_replicas=False)
@@ -332,8 +333,8 @@ async def test_replicas_are_recognized_by_labels_after_restart(tmp_path: Path) -
         removed.append(path)
 
     store = cast(ObjectStore, SimpleNamespace(remove_materialized=remove))
-    replicas = ReplicaManager(tmp_path, store, lambda event: None, lambda: False, secret=b"seed")
-    earlier = ReplicaManager(tmp_path, store, lambda event: None, lambda: False, secret=b"seed")
+    replicas = create_replica_manager(tmp_path, store, lambda event: None)
+    earlier = create_replica_manager(tmp_path, store, lambda event: None)
     service = ServiceId(b"s" * 16)
     directories = tmp_path / "artifacts" / "process"
     for name in ("used", "left", ".being-made"):
@@ -381,7 +382,7 @@ LAUNCH = LaunchReplica(
 
 def attach_mock(directory: Path) -> tuple[Any, AsyncMock]:
     """Return a manager, and the mock that is its process environment."""
-    replicas: Any = ReplicaManager(directory, AsyncMock(), print, bool)
+    replicas: Any = create_replica_manager(directory, AsyncMock(), print)
     info = SimpleNamespace(
         capabilities=("prepare",), isolation="none", lacks_resource_limits=False, uses_capture_fallback=False
     )

@@ -26,7 +26,7 @@ import msgspec
 from blake3 import blake3
 
 from colla.api.paths import STOPPING_LOG_PREFIX
-from colla.core.contract.effects import LaunchReplica, RunReleaseCommand, StopReplica, SurveyReplicas
+from colla.core.contract.effects import LaunchReplica, StopReplica, SurveyReplicas
 from colla.core.contract.events import (
     CoreEvent,
     EnvironmentsChanged,
@@ -55,7 +55,7 @@ from colla.http.destinations import is_internal_host
 from colla.model.base_url import apply_base_url, substitute_base_url
 from colla.model.codes import fallback
 from colla.model.command_words import list_service_programs
-from colla.model.contribution import HOST_ROOT_ISOLATION, NO_CONTRIBUTION, Contribution
+from colla.model.contribution import HOST_ROOT_ISOLATION, Contribution
 from colla.model.encrypted_variables import list_tags
 from colla.model.errors import CollaError
 from colla.model.failures import FailureCode
@@ -257,15 +257,18 @@ class ReplicaManager:
         directory: Path,
         store: ObjectStore,
         post: Callable[[CoreEvent], None],
+        *,
+        secret: bytes,
+        volumes: VolumeManager,
         unsandboxed: Callable[[], bool],
-        command_for_kind: Callable[[str], tuple[str, ...]] = lambda kind: (),
-        workload_access: Callable[[str], protocol.WorkloadApiAccess | None] = lambda token: None,
-        secret: bytes = b"",
-        get_allowance: Callable[[ServiceId, MemberId], Contribution] = lambda *_: NO_CONTRIBUTION,
-        volumes: VolumeManager | None = None,
-        is_trusted: Callable[[ServiceId], bool] = lambda service: False,
-        own_address: Callable[[ServiceId], tuple[tuple[str, ...], tuple[int, ...]]] = lambda _: ((), ()),
-        find_base_url: Callable[[ServiceId], str | None] = lambda service: None,
+        command_for_kind: Callable[[str], tuple[str, ...]],
+        workload_access: Callable[[str], protocol.WorkloadApiAccess | None],
+        get_allowance: Callable[[ServiceId, MemberId], Contribution],
+        is_trusted: Callable[[ServiceId], bool],
+        own_address: Callable[[ServiceId], tuple[tuple[str, ...], tuple[int, ...]]],
+        find_base_url: Callable[[ServiceId], str | None],
+        list_pinned: Callable[[], list[str]],
+        launch_stateful: Callable[[LaunchReplica], Awaitable[CoreEvent]],
     ) -> None:
         """Create the manager.
 
@@ -279,6 +282,8 @@ class ReplicaManager:
             secret: The key from which the replicas' tokens are derived.
             get_allowance: Returns the resources that this node offers to a service, given its creator.
             is_trusted: Returns whether a service belongs to the node's owner or to an allowed member.
+            list_pinned: Returns the hexadecimal IDs of the objects whose artifacts a standby needs.
+            launch_stateful: Launches a replica that has a volume, with its release phase if one is due.
         """
         self.directory = directory
         self._artifacts = directory / "artifacts"
@@ -299,8 +304,7 @@ class ReplicaManager:
         self._tracked: dict[ReplicaId, TrackedReplica] = {}
         self._failures: dict[ServiceId, tuple[ReplicaFailureRecord, ...]] = {}
         self._attempts: dict[ServiceId, StartAttempts] = {}
-        self.list_pinned: Callable[[], list[str]] = list
-        """Returns the hexadecimal IDs of the objects whose artifacts a standby needs. The daemon sets it."""
+        self._list_pinned = list_pinned
         self._unsurveyed_kinds: dict[str, None] = {}
         """The kinds that have not listed their replicas since this node started."""
         self._endpoints: dict[ReplicaId, Endpoint] = {}
@@ -318,9 +322,7 @@ class ReplicaManager:
         self._own_address = own_address
         self._find_base_url = find_base_url
         self._hidden: dict[ReplicaId, None] = {}
-        self.launch_stateful: Callable[[LaunchReplica], Awaitable[CoreEvent]] = self.start
-        self.run_release_command: Callable[[RunReleaseCommand], None] = lambda effect: None
-        """The daemon connects these two to the `ReleasePhaseRunner`, which itself needs this manager."""
+        self._launch_stateful = launch_stateful
 
     async def set_kinds(self, kinds: tuple[str, ...]) -> None:
         """Start and stop runtimes, such as `container`, so that exactly those in `kinds` are enabled.
@@ -451,7 +453,7 @@ class ReplicaManager:
         try:
             async with asyncio.timeout(None) as deadline:
                 self._launches[effect.replica] = (deadline, ended)
-                return await (self.launch_stateful if effect.specification.volume else self.start)(effect)
+                return await (self._launch_stateful if effect.specification.volume else self.start)(effect)
         except TimeoutError:
             return LaunchFailed(effect.id, effect.replica, "it was stopped while starting")
         finally:
@@ -547,7 +549,7 @@ class ReplicaManager:
         trial: VolumeTrial | None,
     ) -> tuple[str, str]:
         """Return the `volume_dir` and `volume_store` of a replica that is about to start."""
-        if not (tracked.has_volume and self._volumes):
+        if not tracked.has_volume:
             return "", ""
         is_mounted = not client.info.uses_capture_fallback
         live = await self._volumes.prepare_live_directory(
@@ -600,7 +602,7 @@ class ReplicaManager:
                 )
             return await self._clients[tracked.kind].follow(replica)
 
-        if tracked.has_volume and self._volumes and replica in self._tracked:
+        if tracked.has_volume and replica in self._tracked:
             ingest = self._volumes.attach(tracked.service, replica, get_capture_socket, trial)
             ingest.liveness.expects_heartbeats |= has_started
             if replica not in self._watchdogs:
@@ -1118,8 +1120,7 @@ class ReplicaManager:
                     self._post(ReplicaProgressed(replica))
                 case protocol.ReplicaReadyEvent():
                     self._attempts.pop(self._tracked[replica].service, None)
-                    if self._volumes:
-                        self._volumes.on_replica_ready(replica)
+                    self._volumes.on_replica_ready(replica)
                     self._post(ReplicaReady(replica))
                 case protocol.ReplicaUnhealthyEvent():
                     self._post(ReplicaUnhealthy(replica, event.message))
@@ -1143,8 +1144,7 @@ class ReplicaManager:
         for line in replica_exit.last_lines:
             if line.startswith(protocol.STOP_TIMEOUT_TAG):  # The replica's own log is deleted with it.
                 log.warning("replica %s: %s", short_id(replica), escape_controls(line))
-        if self._volumes:
-            await self._volumes.on_replica_ended(replica)
+        await self._volumes.on_replica_ended(replica)
         is_crash = replica_exit.reason not in ("stopped", "lost")
         self._post(ReplicaExited(replica, _summarize_exit(replica_exit), is_crash, code))
 
@@ -1235,8 +1235,7 @@ class ReplicaManager:
         if (eviction := self._evictions.pop(replica, None)) is not None:
             eviction.task.cancel()
         self._remove_endpoint(replica)
-        if self._volumes:
-            await self._volumes.on_replica_ended(replica)
+        await self._volumes.on_replica_ended(replica)
         if tracked is not None and not keep_artifact:
             await self._remove_unused_artifacts(tracked.kind)
 
@@ -1245,13 +1244,13 @@ class ReplicaManager:
         directory = self._artifacts / kind
         if kind in self._unsurveyed_kinds or not directory.exists():
             return
-        kept = (".", *self.list_pinned())  # Names that start with a dot are still being materialized.
+        kept = (".", *self._list_pinned())  # Names that start with a dot are still being materialized.
         for path in [path for path in sorted(directory.iterdir()) if not path.name.startswith(kept)]:
             async with self._artifact_locks.setdefault(path, asyncio.Lock()):
                 used = any(
                     (tracked.kind, tracked.object) == (kind, path.name) for tracked in self._tracked.values()
                 )
-                if not used and path.name not in self.list_pinned():
+                if not used and path.name not in self._list_pinned():
                     await self._store.remove_materialized(path)
         self._artifact_locks = {path: held for path, held in self._artifact_locks.items() if held.locked()}
 

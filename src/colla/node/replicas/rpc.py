@@ -175,17 +175,21 @@ class ReplicaRpc:
         replicas: ReplicaManager,
         submit: Callable[[AuditExec], Awaitable[object]],
         start_job: Callable[[ServiceId, str, int], Awaitable[int]],
+        read_release_output: Callable[[ServiceId, int], Sequence[ServiceLogLine]],
+        report_readiness: Callable[[], ReadinessReport],
     ) -> None:
+        """Register the RPCs.
+
+        Args:
+            read_release_output: Returns the stored output of a release phase. Blocking.
+            report_readiness: Returns which services this node could start, and what it still lacks for them.
+        """
         self._submit = submit
         self._start_job = start_job
         self.run_inputs: dict[str, asyncio.Queue[TerminalInput]] = {}
         """The input of each `colla run` that a client of this node has started, by the client's ID for it."""
-        self.read_release_output: Callable[[ServiceId, int], Sequence[ServiceLogLine]] = lambda *_: ()
-        """Returns the stored output of a release phase. The daemon sets it."""
-        self.report_readiness: Callable[[], ReadinessReport] = lambda: (
-            core().services.executor.report_readiness(now())
-        )
-        """The daemon replaces this with the `StandbyPreparer`'s fuller report."""
+        self._read_stored_output = read_release_output
+        self._report_readiness = report_readiness
         self._core = core
         self._links = links
         self._replicas = replicas
@@ -530,7 +534,7 @@ class ReplicaRpc:
         elif network.nat is NatKind.SYMMETRIC:
             obstacle = "symmetric_nat"
         return msgspec.structs.replace(
-            self.report_readiness(),
+            self._report_readiness(),
             platform=WheelTarget.from_platform(
                 sys.version_info[:2], sys.platform, platform.machine()
             ).platform,
@@ -544,7 +548,7 @@ class ReplicaRpc:
     ) -> AsyncGenerator[ServiceLogLine, None]:
         service = self._core().catalog.service(request.service)
         release_id = service.release.id if service else 0
-        for stored in await asyncio.to_thread(self.read_release_output, request.service, release_id):
+        for stored in await asyncio.to_thread(self._read_stored_output, request.service, release_id):
             if stored.number > request.after:
                 yield stored
 
