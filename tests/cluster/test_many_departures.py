@@ -29,7 +29,7 @@ JOIN = ("join", "--no-lan", "--gateway-port", "0")
 async def add_departures(founder: RealNode, count: int) -> None:
     """Store the records of `count` departures and removals in the database of the stopped `founder`."""
     group = GroupId(bytes.fromhex(read_settings(founder.directory).group))
-    store = RecordStore.open(founder.directory / DATABASE, lambda event: None)
+    store = RecordStore.open(founder.directory / DATABASE, lambda event: None, lambda: None)
     try:
         stored = [signed for (topic, _), signed in store.load().records.items() if topic == TOPIC_MEMBERSHIP]
         facts = (parse_fact(group, verify_record(group, signed)) for signed in stored)

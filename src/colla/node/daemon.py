@@ -207,18 +207,25 @@ class NodeDaemon:
 
     async def _open_disk(self, stack: contextlib.AsyncExitStack) -> None:
         self.store = await asyncio.to_thread(
-            RecordStore.open, self.directory / DATABASE, self.node_events.publish
+            RecordStore.open,
+            self.directory / DATABASE,
+            self.node_events.publish,
+            lambda: self.directory_guard.check(),
         )
         stack.push_async_callback(self.store.close)
         self.directory_guard = DirectoryGuard(
             self.store.lock_path,
             lambda: abandon_directory(self.directory, self.replicas.list_replica_kinds()),
         )
-        self.store.check_directory = self.directory_guard.check
         if not is_start_check():
             await wait_for_previous_node(self.directory)
-        limit_bytes = self.settings.current.contribution.disk_bytes + OWN_OBJECTS_BYTES
-        self.objects = await ObjectStore.open(self.directory / "objects", limit_bytes, self._on_corrupt_chunk)
+        quota_bytes = self.settings.current.contribution.disk_bytes + OWN_OBJECTS_BYTES
+        self.objects = await ObjectStore.open(
+            self.directory / "objects",
+            quota_bytes,
+            self._on_corrupt_chunk,
+            lambda object_id: self.held_snapshots.needs_object(object_id),
+        )
         stack.push_async_callback(self.objects.close)
         self.scrubber = ChunkScrubber(self.objects, self.directory / "objects")
 
@@ -458,7 +465,6 @@ class NodeDaemon:
             self.directory, core, self.volumes, self.objects, self.files, self.rpc, self.runner.post
         )
         stack.push_async_callback(self.held_snapshots.stateless.save, with_clock=True)
-        self.objects.is_needed = self.held_snapshots.needs_object
         self.space = SpaceMonitor(self.directory, core, self.volumes, self.held_snapshots, self.rpc)
         self.snapshot_maintenance = SnapshotMaintenance(
             core, self.held_snapshots, self.snapshots, self.core_client, self.runner.post

@@ -33,7 +33,7 @@ class SqliteDisk:
 
     def _open(self, directory: Path) -> None:
         self._directory = directory
-        self._store = RecordStore.open(directory / NAME, lambda notice: None)
+        self._store = RecordStore.open(directory / NAME, lambda notice: None, lambda: None)
 
     def load(self) -> DurableState:
         durable = self._store.load()

@@ -147,7 +147,7 @@ class MovableClocks:
 
 async def record_low_uptime(node: RealNode) -> RealNode:
     """Store an uptime history in which the node was off for half of the last week, like a laptop."""
-    store = RecordStore.open(node.directory / "group.db", print)
+    store = RecordStore.open(node.directory / "group.db", print, lambda: None)
     store.load()
     hours = msgspec.msgpack.encode((time.time(), 7 * 86400.0, [(6 * 86400.0, 3.5 * 86400.0)]))
     await store.persist(Persist(1, (StoreLocalEntry(UPTIME_ENTRY, hours),)))

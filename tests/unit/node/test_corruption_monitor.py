@@ -29,7 +29,7 @@ async def test_modified_file_stops_replica_but_added_file_does_not(
     monkeypatch.setattr(corruption, "VERIFY_DUTY_CYCLE", 1.0)
     (tmp_path / "site").mkdir()
     (tmp_path / "site" / "page").write_text("we sing")
-    store = await ObjectStore.open(tmp_path / "objects", 1 << 30, print)
+    store = await ObjectStore.open(tmp_path / "objects", 1 << 30, print, lambda _: False)
     told: list[CoreEvent | LocalEvent] = []
     files = (await store.put(tmp_path / "site")).object
     served = await store.materialize(files, tmp_path / "artifacts" / "static" / files.hex())

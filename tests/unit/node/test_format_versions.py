@@ -100,7 +100,7 @@ async def test_record_database_of_another_version_is_not_repaired(
     with contextlib.closing(sqlite3.connect(tmp_path / "group.db")) as database:
         database.execute(f"PRAGMA user_version = {version}")
     monkeypatch.setattr(WriteAheadLog, "has_lost_writes", lambda _: True)
-    store = RecordStore.open(tmp_path / "group.db", lambda _: None)
+    store = RecordStore.open(tmp_path / "group.db", lambda _: None, lambda: None)
     with refused(tmp_path, version):
         store.load()
     await store.close()

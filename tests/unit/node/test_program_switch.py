@@ -173,7 +173,7 @@ def test_a_program_under_test_does_not_outlive_the_next_start(node: InstalledNod
 
 async def test_a_second_start_does_not_disturb_a_check(node: InstalledNode) -> None:
     node.set_pending(PASSES)
-    store = RecordStore.open(node.directory / "group.db", lambda event: None)
+    store = RecordStore.open(node.directory / "group.db", lambda event: None, lambda: None)
     with pytest.raises(CollaError) as refusal:
         node.start("1")
     await store.close()

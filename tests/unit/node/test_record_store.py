@@ -37,7 +37,7 @@ class StoreOpener:
         self.stores: list[RecordStore] = []
 
     def __call__(self) -> RecordStore:
-        self.stores.append(RecordStore.open(self.path, self.notices.append))
+        self.stores.append(RecordStore.open(self.path, self.notices.append, lambda: None))
         return self.stores[-1]
 
     async def populate(self) -> None:
@@ -197,7 +197,7 @@ async def test_second_open_reports_pid_of_lock_holder(opener: StoreOpener) -> No
 def open_elsewhere(path: Path) -> str:
     """Open the store in another process and return its error output."""
     code = "import sys; from pathlib import Path; from colla.node.storage.record_store import RecordStore;"
-    code += "RecordStore.open(Path(sys.argv[1]), print)"
+    code += "RecordStore.open(Path(sys.argv[1]), print, lambda: None)"
     ended = subprocess.run([sys.executable, "-c", code, str(path)], capture_output=True, text=True)
     assert ended.returncode == 1
     return ended.stderr
@@ -221,7 +221,7 @@ from pathlib import Path
 from colla.core.contract.effects import Persist, StoreLocalEntry
 from colla.node.storage.record_store import RecordStore
 async def main():
-    store = RecordStore.open(Path(sys.argv[1]), print)
+    store = RecordStore.open(Path(sys.argv[1]), print, lambda: None)
     store.load()
     for number in range(1_000_000):
         await asyncio.gather(*(
@@ -430,7 +430,7 @@ class CrashImage:
     async def write(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(store_module, "IDLE_S", 3600.0)
         living = self.path.with_name("living.db")
-        store = RecordStore.open(living, lambda notice: None)
+        store = RecordStore.open(living, lambda notice: None, lambda: None)
         store.load()
         for number in range(40):
             write = StoreRecord("catalog", b"%d" % number, SignedRecord(b"%d" % number * 300, bytes(64)))
@@ -559,10 +559,10 @@ async def test_newer_database_is_left_unchanged(opener: StoreOpener) -> None:
 async def test_unusable_path_is_reported(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"")
     with pytest.raises(CollaError) as caught:
-        RecordStore.open(tmp_path / "file" / "records.db", lambda notice: None)
+        RecordStore.open(tmp_path / "file" / "records.db", lambda notice: None, lambda: None)
     assert caught.value.code == "disk_failed"
     (tmp_path / "records.db").mkdir()
-    store = RecordStore.open(tmp_path / "records.db", lambda notice: None)
+    store = RecordStore.open(tmp_path / "records.db", lambda notice: None, lambda: None)
     with pytest.raises(CollaError) as caught:
         store.load()
     assert caught.value.code == "unreadable"

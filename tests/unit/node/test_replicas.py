@@ -161,7 +161,7 @@ async def test_object_larger_than_signed_size_is_not_unpacked(tmp_path: Path) ->
     source = tmp_path / "site"
     source.mkdir()
     (source / "page").write_bytes(bytes(5000))
-    store = await ObjectStore.open(tmp_path / "objects", 1 << 30, lambda damage: None)
+    store = await ObjectStore.open(tmp_path / "objects", 1 << 30, lambda damage: None, lambda _: False)
     try:
         stored = await store.put(source)
         replicas = create_replica_manager(tmp_path / "run", store, lambda event: None)
@@ -216,7 +216,7 @@ async def test_idle_environment_is_stopped_and_restarted_on_demand(
     monkeypatch.setattr("colla.node.replicas.manager.IDLE_STOP_AFTER_S", 0.01)
     (source := tmp_path / "site").mkdir()
     (source / "index.html").write_text("hello")
-    store = await ObjectStore.open(tmp_path / "objects", 1 << 30, lambda damage: None)
+    store = await ObjectStore.open(tmp_path / "objects", 1 << 30, lambda damage: None, lambda _: False)
     stored = await store.put(source)
     told = []
     specification = SignedSpecification(

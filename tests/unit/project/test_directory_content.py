@@ -36,7 +36,7 @@ def list_tree(directory: Path) -> list[str]:
 @pytest.mark.parametrize("encrypted", [False, True])
 async def test_empty_directories_survive_put_and_get(tmp_path: Path, encrypted: bool) -> None:
     source = write(tmp_path / "in", {"a.txt": "a", "data/cache/": "", "data/x/y/": "", "data-b": "b"})
-    store = await ObjectStore.open(tmp_path / "store", 1 << 30, print)
+    store = await ObjectStore.open(tmp_path / "store", 1 << 30, print, lambda _: False)
     stored = await store.put(source, encrypted=encrypted)
     await store.export(stored.object, tmp_path / "out", key=stored.key)
     await store.close()
@@ -45,7 +45,7 @@ async def test_empty_directories_survive_put_and_get(tmp_path: Path, encrypted: 
 
 async def test_empty_directories_are_materialized_and_verified(tmp_path: Path) -> None:
     source = write(tmp_path / "in", {"a.txt": "a", "log/": "", "plugins/__pycache__/a.pyc": ""})
-    store = await ObjectStore.open(tmp_path / "store", 1 << 30, print)
+    store = await ObjectStore.open(tmp_path / "store", 1 << 30, print, lambda _: False)
     stored = await store.put(source, exclude=is_excluded)
     target = tmp_path / "out"
     for _ in range(2):  # The second call would fail if the target did not count as intact.

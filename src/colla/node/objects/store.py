@@ -406,7 +406,11 @@ class ObjectStore:
     """
 
     def __init__(
-        self, chunk_store: ChunkStore, materializer: ObjectMaterializer, jobs: ThreadPoolExecutor
+        self,
+        chunk_store: ChunkStore,
+        materializer: ObjectMaterializer,
+        jobs: ThreadPoolExecutor,
+        is_needed: Callable[[ObjectId], bool],
     ) -> None:
         """Do not call this directly. Use `open`."""
         self._chunk_store = chunk_store
@@ -416,18 +420,22 @@ class ObjectStore:
         self._writers = ThreadPoolExecutor(WRITER_THREADS, "colla-chunks")
         self._puts: dict[PutOperation, None] = {}
         self._pinned: dict[ObjectId, int] = {}
-        self.is_needed: Callable[[ObjectId], bool] = lambda object_id: False
-        """Returns whether this node keeps an object by its own decision, as if it were pinned."""
+        self._is_needed = is_needed
 
     @classmethod
     async def open(
-        cls, directory: Path, limit_bytes: int, on_corruption: Callable[[ChunkCorruption], None]
+        cls,
+        directory: Path,
+        quota_bytes: int,
+        on_corruption: Callable[[ChunkCorruption], None],
+        is_needed: Callable[[ObjectId], bool],
     ) -> ObjectStore:
         """Open or create the store in `directory` and clean up after any crash.
 
         Args:
             on_corruption: Called on the event loop for each chunk that is found corrupt or missing, now or
                 later. The affected objects are incomplete until they are fetched again.
+            is_needed: Returns whether this node keeps an object by its own decision, as if it were pinned.
         """
         loop = asyncio.get_running_loop()
 
@@ -436,7 +444,10 @@ class ObjectStore:
 
         chunk_store = ChunkStore(directory, limit_bytes, notify)
         store = cls(
-            chunk_store, ObjectMaterializer(chunk_store), ThreadPoolExecutor(JOB_THREADS, "colla-objects")
+            chunk_store,
+            ObjectMaterializer(chunk_store),
+            ThreadPoolExecutor(JOB_THREADS, "colla-objects"),
+            is_needed,
         )
 
         def open_all() -> None:
@@ -548,7 +559,7 @@ class ObjectStore:
 
         Returns False if it is protected, and otherwise True, even if it was not stored here.
         """
-        if object_id in self._pinned or self.is_needed(object_id):
+        if object_id in self._pinned or self._is_needed(object_id):
             return False
         await self.delete(object_id)
         return True

@@ -100,14 +100,19 @@ class RecordStore:
     event loop.
     """
 
-    def __init__(self, path: Path, notify: Callable[[LocalEvent], None], lock: IO[str]) -> None:
+    def __init__(
+        self,
+        path: Path,
+        notify: Callable[[LocalEvent], None],
+        check_directory: Callable[[], None],
+        lock: IO[str],
+    ) -> None:
         """Do not call this directly. Use `open`."""
         self._path = path
         self._notify = notify
         self._lock_file = lock
         self.lock_path = Path(lock.name)
-        self.check_directory: Callable[[], None] = lambda: None
-        """Is called by the commit thread before it reports a commit. The daemon sets it."""
+        self._check_directory = check_directory
         self._connection: sqlite3.Connection | None = None
         # Held while the connection is in use, by the commit thread or by `load`.
         self._connection_lock = threading.Lock()
@@ -124,16 +129,19 @@ class RecordStore:
         self._needs_checkpoint = False
 
     @classmethod
-    def open(cls, path: Path, notify: Callable[[LocalEvent], None]) -> RecordStore:
+    def open(
+        cls, path: Path, notify: Callable[[LocalEvent], None], check_directory: Callable[[], None]
+    ) -> RecordStore:
         """Lock the database at `path` and return the store. `load` creates the file. Blocking.
 
         Args:
             notify: Called by `load` after it has repaired a corrupt database.
+            check_directory: Called by the commit thread before it reports a commit.
 
         Raises:
             CollaError: `already_running`, `disk_full`, `unreadable` or `disk_failed`.
         """
-        store = cls(path, notify, _lock(path))
+        store = cls(path, notify, check_directory, _lock(path))
         store._thread = start_thread(
             store._commit_loop, "colla-records", restart=True, on_failure=store._fail_batch
         )
@@ -194,7 +202,7 @@ class RecordStore:
             if batch:
                 with self._connection_lock:
                     outcomes = self._commit(batch)
-                self.check_directory()
+                self._check_directory()
                 loop = batch[0][1].get_loop()
                 loop.call_soon_threadsafe(self._resolve_futures, batch, outcomes)
             if is_last:

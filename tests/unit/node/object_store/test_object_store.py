@@ -425,7 +425,9 @@ async def test_store_directory_is_private(stores: Any, tmp_path: Path) -> None:
 
 async def test_open_failure_is_reported(tmp_path: Path, write: Any) -> None:
     write(tmp_path / "file", b"")
-    error = await error_of(ObjectStore.open(tmp_path / "file" / "store", 1, lambda damage: None))
+    error = await error_of(
+        ObjectStore.open(tmp_path / "file" / "store", 1, lambda damage: None, lambda _: False)
+    )
     assert error.code == "disk_failed"
 
 
@@ -609,7 +611,7 @@ from pathlib import Path
 from random import Random
 from colla.node.objects import ObjectStore
 async def main():
-    store = await ObjectStore.open(Path(sys.argv[1]), 1 << 30, lambda damage: None)
+    store = await ObjectStore.open(Path(sys.argv[1]), 1 << 30, lambda damage: None, lambda _: False)
     random = Random(int(sys.argv[2]))
     shared = random.randbytes(300_000)
     source = Path(sys.argv[1]).with_name("source")

@@ -286,7 +286,7 @@ def _defer_termination() -> Iterator[list[int]]:
 @contextlib.contextmanager
 def _lock_node(directory: Path) -> Iterator[None]:
     """Keep other processes from starting this node. The database is locked, but not opened."""
-    store = RecordStore.open(directory / DATABASE, lambda event: None)
+    store = RecordStore.open(directory / DATABASE, lambda event: None, lambda: None)
     try:
         yield
     finally:

@@ -117,9 +117,14 @@ class ArchivedHistory:
         async with self._open_volume() as volume_replica:
             yield ReadView(volume_replica, entry.version)
 
+    async def _open_objects(self) -> ObjectStore:
+        """Open the archive's object store, which is only read. The caller must close it."""
+        directory = self.path.parents[1] / "objects"
+        return await ObjectStore.open(directory, 0, lambda corruption: None, lambda object_id: False)
+
     async def copy_program(self, program: ObjectId, target: ObjectStore) -> StoredObject | None:
         """Copy an object to `target`, or return None if the archive lacks it. A repetition resumes it."""
-        source = await ObjectStore.open(self.path.parents[1] / "objects", 0, lambda corruption: None)
+        source = await self._open_objects()
         try:
             return await _copy_object(program, source, target) if source.has(program) else None
         finally:
@@ -129,7 +134,7 @@ class ArchivedHistory:
         self, values: Collection[ObjectId], target: ObjectStore, post: Callable[[ObjectStored], None]
     ) -> None:
         """Copy those of `values` that the archive has to `target`, and post each. Failures are logged."""
-        source = await ObjectStore.open(self.path.parents[1] / "objects", 0, lambda corruption: None)
+        source = await self._open_objects()
         try:
             for value in filter(source.has, values):
                 try:
