@@ -57,6 +57,9 @@ class EchoListener:
     def on_addresses_changed(self) -> None:
         pass
 
+    def on_packet_to_forward(self, peer: NodeId, payload: bytes, is_batch: bool) -> None:
+        pass
+
     def on_frame_received(self, peer: NodeId, frame: bytes) -> None:
         self.received += 1
         if self.echo:
@@ -78,7 +81,7 @@ class EchoListener:
 async def bind(seed: int, peer: int, echo: bool) -> tuple[IrohLinks, EchoListener, NodeId]:
     listener = EchoListener(echo)
     listener.links = await IrohLinks.bind(
-        SecretKey(bytes([seed]) * 32), 0, ALPN, listener, bind_host="127.0.0.1"
+        SecretKey(bytes([seed]) * 32), 0, ALPN, listener, lambda _: False, bind_host="127.0.0.1"
     )
     other = NodeId(SecretKey(bytes([peer]) * 32).public)
     listener.links.set_accepted(other, True)

@@ -55,7 +55,9 @@ class Mallory(LinkRecorder):
 @pytest.fixture
 async def mallory() -> AsyncIterator[Mallory]:
     made = Mallory()
-    made.links = await IrohLinks.bind(SecretKey(bytes([9]) * 32), 0, b"colla/1", made, "127.0.0.1")
+    made.links = await IrohLinks.bind(
+        SecretKey(bytes([9]) * 32), 0, b"colla/1", made, lambda _: False, "127.0.0.1"
+    )
     yield made
     await made.links.close()
 

@@ -277,7 +277,6 @@ class NodeDaemon:
             launch_stateful=lambda effect: self.release_phase.launch_stateful(effect),
         )
         self.core = self._make_core()
-        self.links.is_member = lambda node: self.core.membership.node(node) is not None
         self.fetches = ObjectFetcher(
             self.identity.node, self.objects, lambda node: self.links.open_stream(node, OBJECT_STREAM)
         )
@@ -302,13 +301,13 @@ class NodeDaemon:
         """Bind the saved UDP port, or another one if it is taken and the owner did not choose it."""
         settings = self.settings.current
         try:
-            return await IrohLinks.bind(self.identity.secret, settings.port, LINK_ALPN, self)
+            return await IrohLinks.bind(self.identity.secret, settings.port, LINK_ALPN, self, self._is_member)
         except CollaError as error:
             # Windows reports a taken or reserved port as `cannot_bind`.
             if error.code not in ("port_in_use", "cannot_bind") or settings.port != settings.automatic_port:
                 raise
             reason = error.message
-        links = await IrohLinks.bind(self.identity.secret, 0, LINK_ALPN, self)
+        links = await IrohLinks.bind(self.identity.secret, 0, LINK_ALPN, self, self._is_member)
         text = (
             f"{reason} The node now uses port {links.port}. Update any rule for the old port in your router "
             "or firewall, and replace unused invites."
@@ -946,6 +945,13 @@ class NodeDaemon:
             self.runner.post(ObjectCorrupted(object_id, corrupt_chunk.reason))
 
     # -- callbacks from the links (`LinkEvents`) ------------------------------------------------------------
+
+    def _is_member(self, node: NodeId) -> bool:
+        return self._opened and self.core.membership.node(node) is not None
+
+    def on_packet_to_forward(self, peer: NodeId, payload: bytes, is_batch: bool) -> None:
+        """Send a QUIC packet of this node, or a batch of them, through `peer`'s forwarder, if it has one."""
+        self.forwarding.send_own_packet(peer, payload, is_batch)
 
     def on_link_opened(self, peer: NodeId, addresses: tuple[str, ...]) -> None:
         """Notify the core (the node's state machine) that a connection to `peer` has opened."""

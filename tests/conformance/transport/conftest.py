@@ -31,7 +31,7 @@ Bind = Callable[..., Awaitable[LinkEndpoint]]
 async def bind_iroh(seed: int, port: int = 0) -> LinkEndpoint:
     heard = LinkRecorder()
     links = await IrohLinks.bind(
-        SecretKey(bytes([seed]) * 32), port, b"colla/test", heard, bind_host="127.0.0.1"
+        SecretKey(bytes([seed]) * 32), port, b"colla/test", heard, lambda _: False, bind_host="127.0.0.1"
     )
     return LinkEndpoint(links, heard, (f"127.0.0.1:{links.port}",))
 

@@ -53,6 +53,9 @@ class LinkRecorder:
     def on_stream_opened(self, peer: NodeId, kind: str, stream: LinkStream) -> None:
         self.streams.put_nowait((peer, kind, stream))
 
+    def on_packet_to_forward(self, peer: NodeId, payload: bytes, is_batch: bool) -> None:
+        """Drop the packet, because no peer has a forwarder."""
+
     async def until(self, condition: Callable[[], bool]) -> None:
         """Wait until `condition()` is true. It is evaluated after each event."""
         while not condition():

@@ -207,6 +207,10 @@ class LinkEvents(Protocol):
         """Handle a stream of protocol `kind` from a node of the group. The callee must finish or abort it."""
         ...
 
+    def on_packet_to_forward(self, peer: NodeId, payload: bytes, is_batch: bool) -> None:
+        """Send a QUIC packet of this node, or a batch of them, through `peer`'s forwarder, if it has one."""
+        ...
+
 
 class Links(Protocol):
     """A node's connections to its peers: at most one link per peer, opened on demand."""

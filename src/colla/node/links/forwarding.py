@@ -167,7 +167,6 @@ class PacketForwarding:
         self._dialing: dict[NodeId, None] = {}
         self._dialed_s: dict[NodeId, float] = {}
         self._tasks = BackgroundTasks()
-        links.set_forwarding(self._on_own_packet)
 
     async def run(self) -> None:
         """Watch the links for silence and maintain the routes, until canceled."""
@@ -243,7 +242,8 @@ class PacketForwarding:
 
     # -- this node's own packets ------------------------------------------------------------------------
 
-    def _on_own_packet(self, target: NodeId, payload: bytes, is_batch: bool) -> None:
+    def send_own_packet(self, target: NodeId, payload: bytes, is_batch: bool) -> None:
+        """Send a QUIC packet of this node, or a batch of them, through `target`'s forwarder, if any."""
         route = self._routes.get(target)
         if route is None or route.forwarder is None:
             return

@@ -65,7 +65,6 @@ from colla.node.links.link import (
 from colla.node.links.port_mapping import PortMapping
 from colla.node.links.reachability import Reachability
 from colla.node.links.relay_client import FORWARDER, RelayClient
-from colla.node.links.relay_connection import PacketHandler
 from colla.tasks import BackgroundTasks
 from colla.ticks import sleep_until_tick
 
@@ -519,10 +518,6 @@ class IrohLinks:
     """The node's network layer: at most one encrypted QUIC connection to each peer, opened on demand.
 
     It implements `Links` with the iroh library. Create it with `bind`.
-
-    Attributes:
-        is_member: Tells whether a key belongs to a node of the group. Such a peer is exempt from the limits
-            that strangers share, also before it is accepted.
     """
 
     def __init__(
@@ -533,6 +528,7 @@ class IrohLinks:
         port: int,
         alpn: bytes,
         events: LinkEvents,
+        is_member: Callable[[NodeId], bool],
         host: str,
     ) -> None:
         self.node_id = NodeId(secret.public)
@@ -540,10 +536,12 @@ class IrohLinks:
         self._endpoint: iroh.Endpoint | None = endpoint
         self._alpn = alpn
         self._events = events
-        self.is_member: Callable[[NodeId], bool] = lambda _: False
+        self._is_member = is_member
         on_changed = events.on_addresses_changed
         self._discovery = AddressDiscovery(endpoint, relay_map)
-        self._relays = RelayClient(endpoint, self._discovery, secret, alpn, self._is_known, on_changed)
+        self._relays = RelayClient(
+            endpoint, self._discovery, secret, alpn, self._is_known, on_changed, events.on_packet_to_forward
+        )
         self._reachability = Reachability(self._discovery, self._relays, host, port, on_changed)
         self._incarnation = secrets.token_bytes(INCARNATION_BYTES)
         self._next_serial = itertools.count(1).__next__
@@ -559,22 +557,30 @@ class IrohLinks:
 
     @classmethod
     async def bind(
-        cls, secret: SecretKey, port: int, group_alpn: bytes, events: LinkEvents, bind_host: str = "0.0.0.0"
+        cls,
+        secret: SecretKey,
+        port: int,
+        group_alpn: bytes,
+        events: LinkEvents,
+        is_member: Callable[[NodeId], bool],
+        bind_host: str = "0.0.0.0",
     ) -> IrohLinks:
         """Listen on UDP `port`, or on any free port if it is 0, and return the new `IrohLinks`.
 
         Only nodes that use `group_alpn` can connect. If `bind_host` is `0.0.0.0`, IPv6 is served on the same
         port.
 
+        Args:
+            is_member: Tells whether a key belongs to a node of the group. Such a peer is exempt from the
+                limits that strangers share, also before it is accepted.
+
         Raises:
             CollaError: `port_in_use`, `cannot_bind` or `wrong_iroh_version`.
         """
         relay_map = iroh.RelayMap.empty()
         endpoint, bound = await bind_endpoint(secret, port, group_alpn, bind_host, relay_map)
-        links = cls(endpoint, relay_map, secret, bound, group_alpn, events, bind_host)
-        listener = LinkListener(
-            links._on_hello, lambda node: links.is_member(node), links._background, links._counters
-        )
+        links = cls(endpoint, relay_map, secret, bound, group_alpn, events, is_member, bind_host)
+        listener = LinkListener(links._on_hello, is_member, links._background, links._counters)
         links._background.spawn_restarting(partial(listener.accept_connections, endpoint))
         return links
 
@@ -888,10 +894,6 @@ class IrohLinks:
         """The traffic counters themselves, for counting drops."""
         return self._counters
 
-    def set_forwarding(self, forward: PacketHandler) -> None:
-        """Set the function that sends packets to a peer through its forwarder, if it has one."""
-        self._relays.forward = forward
-
     async def connect_loopback_relay(self) -> bool:
         """Make iroh ready for forwarded packets, and return whether it is."""
         return await self._relays.connect_loopback()
@@ -938,7 +940,7 @@ class IrohLinks:
         """Return whether `peer` is a node of the group, or one that this node is dialing or has accepted."""
         state = self._peers.get(peer)
         is_expected = state is not None and (state.accepted or state.dial_task is not None)
-        return is_expected or self.is_member(peer)
+        return is_expected or self._is_member(peer)
 
     # -- dialing ----------------------------------------------------------------------------------------
 
@@ -1116,11 +1118,11 @@ class IrohLinks:
     def _rejection_reason(
         self, peer: NodeId, ip: str
     ) -> Literal["too_many_untrusted", "address_busy"] | None:
-        if not self.is_member(peer):
+        if not self._is_member(peer):
             strangers = [
                 state.ip
                 for state in self._peers.values()
-                if state.link is not None and not state.accepted and not self.is_member(state.node_id)
+                if state.link is not None and not state.accepted and not self._is_member(state.node_id)
             ]
             # Keys cost nothing at a public relay, so its clients must leave room for direct joiners.
             is_relay_full = ip == RELAYED and 2 * strangers.count(RELAYED) >= UNTRUSTED_LINKS_MAX
@@ -1132,7 +1134,7 @@ class IrohLinks:
 
     def _name_quota(self, peer: NodeId, ip: str) -> str:
         """Return whose rate limits a peer uses until it is accepted. A node of the group has its own."""
-        return peer.hex() if self.is_member(peer) else _find_client(ip)
+        return peer.hex() if self._is_member(peer) else _find_client(ip)
 
     # -- link lifecycle ---------------------------------------------------------------------------------
 

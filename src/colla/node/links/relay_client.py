@@ -176,15 +176,17 @@ class RelayClient:
         alpn: bytes,
         is_known: Callable[[NodeId], bool],
         on_changed: Callable[[], None],
+        forward: PacketHandler,
     ) -> None:
         """Create the client. It opens no socket until it gets a relay or a forwarder.
 
         Args:
             is_known: Tells whether a key is that of a peer that this node wants to hear from.
             on_changed: Called when a relay has connected or disconnected.
+            forward: Sends a packet to a peer through its forwarder, if it has one.
         """
         self.public: tuple[str, ...] = ()
-        self.forward: PacketHandler = lambda *_: None
+        self._forward = forward
         self._endpoint: iroh.Endpoint | None = endpoint
         self._discovery = discovery
         self._secret = secret
@@ -435,7 +437,7 @@ class RelayClient:
         choice = self._get_or_create_choice(peer)
         for hop in self._choose_hops(choice, is_batch):
             if hop == FORWARDER:
-                self.forward(peer, payload, is_batch)
+                self._forward(peer, payload, is_batch)
                 continue
             if choice.searched is not None and (attempt := _read_attempt_id(payload, is_batch)):
                 if (hop, attempt) in choice.searched:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Container
 
 import pytest
 from support.node.link_recorder import LinkRecorder
@@ -23,9 +23,17 @@ async def bind() -> AsyncIterator:
     """Yield an async factory that returns (links, recorder). All links are closed after the test."""
     bound: list[IrohLinks] = []
 
-    async def make(seed: int, port: int = 0, host: str = "127.0.0.1", alpn: bytes = b"colla/test"):
+    async def make(
+        seed: int,
+        port: int = 0,
+        host: str = "127.0.0.1",
+        alpn: bytes = b"colla/test",
+        members: Container[bytes] = (),
+    ):
         heard = LinkRecorder()
-        links = await IrohLinks.bind(SecretKey(bytes([seed]) * 32), port, alpn, heard, bind_host=host)
+        links = await IrohLinks.bind(
+            SecretKey(bytes([seed]) * 32), port, alpn, heard, lambda node: node in members, bind_host=host
+        )
         bound.append(links)
         return links, heard
 

@@ -86,9 +86,6 @@ class MeshNode:
         self.mesh[chr(peer[0])].forwarding.accept_stream(self.node_id, kind, theirs)
         return ours
 
-    def set_forwarding(self, forward: object) -> None:
-        pass
-
     async def connect_loopback_relay(self) -> bool:
         return True
 
@@ -113,7 +110,7 @@ class MeshNode:
         return self.forwarders.get(peer.name)
 
     def send(self, peer: MeshNode, payload: bytes) -> None:
-        self.forwarding._on_own_packet(peer.node_id, payload, False)
+        self.forwarding.send_own_packet(peer.node_id, payload, False)
 
     async def forge(self, victim: MeshNode, sources: str) -> None:
         """Act as a modified forwarder, which passes nothing on and invents probes and replies."""

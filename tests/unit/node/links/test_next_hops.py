@@ -49,10 +49,17 @@ class Hops:
         self.delivered: list[NodeId] = []
         self._used: list[str] = []
         discovery = AddressDiscovery(None, None)
-        self.client: Any = RelayClient(None, discovery, SECRET, b"", lambda node: node == peer, lambda: None)
+        self.client: Any = RelayClient(
+            None,
+            discovery,
+            SECRET,
+            b"",
+            lambda node: node == peer,
+            lambda: None,
+            partial(self._record, FORWARDER),
+        )
         self.client._clock = lambda: self.now_s
         self.client._loopback.deliver = lambda _, source, __, is_batch: self.delivered.append(source)
-        self.client.forward = partial(self._record, FORWARDER)
         self.client.public = (NEAR, FAR)
         for url in (NEAR, FAR):
             connection = SimpleNamespace(is_connected=True, send=partial(self._record, url))

@@ -128,9 +128,8 @@ async def test_silent_strangers_at_a_relay_leave_handshakes_for_members(
     ):
         monkeypatch.setattr(iroh_links, name, value)
     url = next(iter(relays))
-    (target, _) = await bind(1)
     (member, _) = await bind(2)
-    target.is_member = lambda node: node == member.node_id
+    (target, _) = await bind(1, members=[member.node_id])
     await asyncio.gather(register(target, url), register(member, url))
     address = iroh.EndpointAddr(iroh.EndpointId.from_bytes(target.node_id), url, [])
     strangers = [
@@ -149,8 +148,8 @@ async def test_linked_strangers_leave_room_for_members_and_direct_joiners(
     monkeypatch.setattr(iroh_links, "UNTRUSTED_LINKS_MAX", 2)
     monkeypatch.setattr(iroh_links, "UNTRUSTED_SECONDS_MAX", 600)
     url = next(iter(relays))
-    target, member, joiner, *strangers = [(await bind(seed))[0] for seed in range(1, 6)]
-    target.is_member = lambda node: node == member.node_id
+    member, joiner, *strangers = [(await bind(seed))[0] for seed in range(2, 6)]
+    (target, _) = await bind(1, members=[member.node_id])
     await asyncio.gather(*(register(links, url) for links in (target, member, *strangers)))
     assert [await links.dial(target.node_id, ()) for links in strangers] == [True, False]
     assert await joiner.dial(target.node_id, (f"127.0.0.1:{target.port}",))
