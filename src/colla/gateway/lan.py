@@ -21,7 +21,7 @@ from random import Random
 from colla.gateway.browser_state import OriginHistory
 from colla.gateway.interface import Resolver, TunnelOpener, listen
 from colla.gateway.lan_sign_in import LanPortTable, LanSignIn
-from colla.gateway.listener import ListenerConfig
+from colla.gateway.listener import ListenerConfig, PublicTraffic
 from colla.gateway.request_counts import RequestCounter
 from colla.gateway.server import Gateway
 from colla.gateway.sign_in import HttpsSignIn, RemoteDashboardHandler
@@ -54,6 +54,7 @@ class LanGateway(Gateway):
         *,
         requests: RequestCounter | None = None,
         dashboard: RemoteDashboardHandler | None = None,
+        public: PublicTraffic | None = None,
     ) -> None:
         self.config = config
         self.ports = LanPortTable(config.port)
@@ -65,6 +66,7 @@ class LanGateway(Gateway):
             origins=origins,
             requests=requests,
             token_authorizer=sign_in,
+            public=public,
         )
         self._tokens = tokens
         self._listening: dict[tuple[str, int], asyncio.Server] = {}

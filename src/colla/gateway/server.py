@@ -78,12 +78,13 @@ class Gateway:
         *,
         requests: RequestCounter | None = None,
         token_authorizer: TokenAuthorizer | None = None,
+        public: PublicTraffic | None = None,
     ) -> None:
         self.counts: Final = GatewayStats()
         self.requests: Final = requests or RequestCounter()
         self.authenticator: Final = LocalAuthenticator()
-        self.public = PublicTraffic(LoadController(PublicGatewaySettings()))
-        """The limits and the log of contributed listeners. A node replaces it before it opens any."""
+        self.public: Final = public or PublicTraffic(LoadController(PublicGatewaySettings()))
+        """The limits and the log of contributed listeners."""
         self._resolver = resolver
         self._origins = origins or OriginHistory()
         self._upstream = UpstreamClient(resolver, tunnels, ReplicaBalancer(rng), timeouts)

@@ -424,6 +424,7 @@ class NodeDaemon:
             tunnels,
             self.node_events.publish,
             self.monitoring.add_metrics_page(dashboard.handle_request),
+            dashboard.handle_remote_request,
             NodeAccessTokens(
                 lambda: self.core,
                 multicast=self.settings.current.lan_discovery,
@@ -434,7 +435,6 @@ class NodeDaemon:
             create_public_traffic(self.settings.current.public_gateway, self.directory),
             self.monitoring.requests,
         )
-        self.gateway.remote_dashboard = dashboard.handle_remote_request
         self.lan_offers = LanOffers(lambda: self.core, self.rpc, lambda: self.gateway.lan_gateway)
 
     async def _create_backup_services(self, stack: contextlib.AsyncExitStack) -> None:

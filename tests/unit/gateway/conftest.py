@@ -347,8 +347,7 @@ async def open_access(group: FakeGroup) -> AsyncIterator[Callable[..., Awaitable
         public: PublicTraffic | None = None,
         **listener_options: Any,
     ) -> GatewayHarness:
-        gateway = Gateway(group, group, Random(1), timeouts, dashboard)
-        gateway.public = public or gateway.public
+        gateway = Gateway(group, group, Random(1), timeouts, dashboard, public=public)
         port = await gateway.listen(ListenerConfig(port=0, **listener_options))
         client = aiohttp.ClientSession(auto_decompress=False, timeout=aiohttp.ClientTimeout(total=30))
         opened.append(GatewayHarness(group, gateway, port, client))

@@ -16,12 +16,15 @@ from support.waiting import eventually
 
 from colla.api.dashboard import RollbackPreview
 from colla.api.protocol import EmptyResponse
+from colla.gateway.browser_state import OriginHistory
 from colla.gateway.interface import ResolvedService
+from colla.gateway.load_control import PublicGatewaySettings
+from colla.gateway.request_counts import RequestCounter
 from colla.model.service_settings import SettingChange
 from colla.node.api import ROUTES
 from colla.node.api.routes import ApiCall, ApiRoute, RouteTable
 from colla.node.dashboard.server import STATIC_DIRECTORY, DashboardServer
-from colla.node.ingress.service_access import GatewayListeners
+from colla.node.ingress.service_access import GatewayListeners, create_public_traffic
 
 DASHBOARD_HEADERS = {"X-Colla-Dashboard": "1"}
 # Before you add a route to either set, check it against the rules of `DashboardAccess`.
@@ -183,7 +186,11 @@ async def ask(tmp_path: Path) -> AsyncIterator[Ask]:
     nothing: Any = EmptyResolver()
     node: Any = SimpleNamespace(directory=tmp_path)
     mine: list[ApiRoute[Any, Any]] = [*routes, *ROUTES]
-    listeners = GatewayListeners(nothing, nothing, print, DashboardServer(mine, node).handle_request, nothing)
+    dashboard = DashboardServer(mine, node).handle_request
+    public = create_public_traffic(PublicGatewaySettings(), tmp_path)
+    listeners = GatewayListeners(
+        nothing, nothing, print, dashboard, nothing, nothing, OriginHistory(), public, RequestCounter()
+    )
     await listeners.open_local(0, fixed=True)
     async with aiohttp.ClientSession() as session:
 

@@ -8,7 +8,7 @@ import shutil
 import socket
 import tempfile
 import threading
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -25,6 +25,7 @@ from support.waiting import eventually
 
 from colla.core.contract.effects import LocalEvent
 from colla.fair_pool import FairPool
+from colla.gateway.browser_state import OriginHistory
 from colla.gateway.egress_proxy import NOT_ALLOWED, NOT_PUBLIC, NOT_REQUESTED, PORT_CLOSED
 from colla.gateway.interface import (
     ByteStream,
@@ -34,7 +35,10 @@ from colla.gateway.interface import (
     ServiceCaller,
     TunnelError,
 )
+from colla.gateway.listener import PublicTraffic
+from colla.gateway.load_control import LoadController, PublicGatewaySettings
 from colla.gateway.port_forward import PortForwardManager
+from colla.gateway.request_counts import RequestCounter
 from colla.gateway.tunnels import SocketStream
 from colla.model.contribution import Contribution, check_policy
 from colla.model.ids import MemberId, NodeId, ObjectId, ReplicaId, ServiceId
@@ -50,6 +54,22 @@ NO_TOKENS = SimpleNamespace(
     lan_name="colla-test.local",
     home_port=19_200,
 )
+
+
+def create_listeners(resolver: Any, tunnels: Any, notify: Callable[[LocalEvent], None]) -> GatewayListeners:
+    no_dashboard: Any = None
+    public = PublicTraffic(LoadController(PublicGatewaySettings()))
+    return GatewayListeners(
+        resolver,
+        tunnels,
+        notify,
+        no_dashboard,
+        no_dashboard,
+        NO_TOKENS,
+        OriginHistory(),
+        public,
+        RequestCounter(),
+    )
 
 
 class FakeResolver:
@@ -101,7 +121,7 @@ async def get(port: int, host: str) -> tuple[int, str]:
 async def test_contributed_listener_follows_setting_and_hides_private_services() -> None:
     resolver = FakeResolver()
     port = pick_port()
-    listeners = GatewayListeners(resolver, resolver, print, None, NO_TOKENS)
+    listeners = create_listeners(resolver, resolver, print)
     try:
         await listeners.open_local(0, fixed=True)
         own = int(listeners.address.rpartition(":")[2])
@@ -121,7 +141,7 @@ async def test_contributed_listener_follows_setting_and_hides_private_services()
 async def test_busy_port_fails_if_fixed_and_otherwise_moves_with_event() -> None:
     resolver = FakeResolver()
     told: list[LocalEvent] = []
-    listeners = GatewayListeners(resolver, resolver, told.append, None, NO_TOKENS)
+    listeners = create_listeners(resolver, resolver, told.append)
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -144,7 +164,7 @@ async def test_listeners_also_bind_ipv6_loopback() -> None:
     except OSError:
         pytest.skip("this machine has no IPv6 on loopback")
     told: list[LocalEvent] = []
-    listeners = GatewayListeners(FakeResolver(), FakeResolver(), told.append, None, NO_TOKENS)
+    listeners = create_listeners(FakeResolver(), FakeResolver(), told.append)
     forwards = PortForwardManager(FakeResolver(), FakeResolver(), Random(1))
     try:
         await listeners.open_local(taken.getsockname()[1], fixed=False)

@@ -763,7 +763,7 @@ class GatewayListeners:
     `notify` receives node events for the owner, `dashboard` serves the dashboard on the loopback gateway, and
     `access_tokens` authenticates clients of the other gateway. `origins` is the history that both share.
     `public` holds the limits and the access log of all gateways for other hosts. All gateways count their
-    requests in `requests`.
+    requests in `requests`. `dashboard` serves this computer, and `remote_dashboard` serves other hosts.
     """
 
     def __init__(
@@ -772,22 +772,22 @@ class GatewayListeners:
         tunnels: TunnelOpener,
         notify: Callable[[LocalEvent], None],
         dashboard: DashboardHandler,
+        remote_dashboard: RemoteDashboardHandler,
         access_tokens: NodeAccessTokens,
-        origins: OriginHistory | None = None,
-        public: PublicTraffic | None = None,
-        requests: RequestCounter | None = None,
+        origins: OriginHistory,
+        public: PublicTraffic,
+        requests: RequestCounter,
     ) -> None:
         self._notify = notify
         self._resolver = resolver
         self._tunnels = tunnels
-        self._origins = origins or OriginHistory()
+        self._origins = origins
         self._local = Gateway(
             resolver, tunnels, SystemRandom(), page=dashboard, origins=self._origins, requests=requests
         )
-        self.public = public or self._local.public
+        self.public = public
         self.access_tokens = access_tokens
-        self.remote_dashboard: RemoteDashboardHandler | None = None
-        """Serves the dashboard over HTTPS. A node sets it before it opens a gateway for other hosts."""
+        self._remote_dashboard = remote_dashboard
         self.lan_gateway: LanGatewayManager | None = None
         """The contributed gateway, or None if this node runs none."""
         self._contribution: tuple[object, ...] = ()
@@ -863,9 +863,9 @@ class GatewayListeners:
                 self.access_tokens,
                 self._origins,
                 requests=self._local.requests,
-                dashboard=self.remote_dashboard,
+                dashboard=self._remote_dashboard,
+                public=self.public,
             )
-            lan_server.public = self.public
             lan_gateway = LanGatewayManager(lan_server, self.access_tokens, self._notify, vpn_addresses)
             await lan_gateway.open(may_open_later=may_open_later)
             self.lan_gateway = lan_gateway
@@ -878,7 +878,7 @@ class GatewayListeners:
         node's own TLS proxy may have access to it.
         """
         await self.close_proxy_socket()
-        sign_in = HttpsSignIn(self._resolver, self.access_tokens, self.remote_dashboard, terminates_tls=True)
+        sign_in = HttpsSignIn(self._resolver, self.access_tokens, self._remote_dashboard, terminates_tls=True)
         self._proxied = self._create_proxied_gateway(sign_in)
         await self._proxied.serve_proxy(listener)
 
@@ -889,7 +889,7 @@ class GatewayListeners:
             CollaError: The port could not be opened.
         """
         if self._tunneled is None:
-            sign_in = HttpsSignIn(self._resolver, self.access_tokens, self.remote_dashboard)
+            sign_in = HttpsSignIn(self._resolver, self.access_tokens, self._remote_dashboard)
             self._tunneled = self._create_proxied_gateway(ReverseTunnelAuthorizer(domains, sign_in))
         await self._tunneled.listen(ListenerConfig(LOOPBACK, port, public_only=True, proxies=(LOOPBACK,)))
 
@@ -901,16 +901,15 @@ class GatewayListeners:
             await tunneled.close()
 
     def _create_proxied_gateway(self, authorizer: TokenAuthorizer) -> Gateway:
-        gateway = Gateway(
+        return Gateway(
             self._resolver,
             self._tunnels,
             SystemRandom(),
             origins=self._origins,
             requests=self._local.requests,
             token_authorizer=authorizer,
+            public=self.public,
         )
-        gateway.public = self.public
-        return gateway
 
     async def close_proxy_socket(self) -> None:
         """Close the socket of `open_proxy_socket` and its connections, if it is open."""
