@@ -99,7 +99,9 @@ async def test_starting_environment_is_no_problem_until_it_fails(
     (tmp_path / "app/notes").write_text("It never starts.")
     await deploy(attic, tmp_path / "app", "app", 1, environment="container")
     async with attic.client() as client:
-        monitor = command.RolloutMonitor(client, await client.get_service("app"))
+        monitor = command.RolloutMonitor(
+            client, await client.get_service("app"), on_preparing=None, on_warning=None
+        )
 
         async def is_refused() -> bool:
             with suppress(CollaError):  # The service has no master yet.

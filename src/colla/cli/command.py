@@ -334,10 +334,19 @@ class RolloutMonitor:
         report: The service, at the version that was just requested.
         directory: The local directory of the deployed files, used to explain failures.
         release: The ID of the deploy's release phase, or 0.
+        on_preparing: Receives what a replica is waiting for, such as the last writes of its predecessor.
+        on_warning: Receives the first few warnings about containers, while no earlier version serves.
     """
 
     def __init__(
-        self, client: Client, report: ServiceInfo, directory: Path | None = None, release: int = 0
+        self,
+        client: Client,
+        report: ServiceInfo,
+        directory: Path | None = None,
+        release: int = 0,
+        *,
+        on_preparing: Callable[[str], None] | None,
+        on_warning: Callable[[Finding], None] | None,
     ) -> None:
         self._client = client
         self._report = report
@@ -347,10 +356,8 @@ class RolloutMonitor:
         self.was_ready = False
         self._starting_s = 0.0
         """For how many seconds a replica has been seen starting. Its own node decides when its time is up."""
-        self.on_preparing: Callable[[str], None] = lambda text: None
-        """Receives what a replica is waiting for, such as the last writes of its predecessor."""
-        self.on_warning: Callable[[Finding], None] = lambda finding: None
-        """Receives the first few warnings about containers, while no earlier version serves."""
+        self._on_preparing = on_preparing
+        self._on_warning = on_warning
         self._warnings: list[Finding] = []
 
     async def check(self) -> None:
@@ -391,8 +398,8 @@ class RolloutMonitor:
         failed = {item.node for item in failures if item in exited or item.node in refusing}
         others = [line for line in why.nodes if line.node not in failed]
         for line in others:
-            if line.code in ("preparing", "starting"):
-                self.on_preparing(f"{line.node} is {line.reason}")
+            if self._on_preparing and line.code in ("preparing", "starting"):
+                self._on_preparing(f"{line.node} is {line.reason}")
         if version in why.serving_versions or any(_may_still_start(line, bool(failed)) for line in others):
             self._last_viable_s = now
         elif (exited and not others) or (failed and now - self._last_viable_s >= REFUSAL_GRACE_S):
@@ -406,12 +413,12 @@ class RolloutMonitor:
         return why is not None and any(version < self._report.version for version in why.serving_versions)
 
     def _report_warnings(self, why: WhyResponse) -> None:
-        if any(version != self._report.version for version in why.serving_versions):
+        if not self._on_warning or any(version != self._report.version for version in why.serving_versions):
             return
         for finding in list_container_warnings(self._report.name, why.state):
             if finding not in self._warnings and len(self._warnings) < WARNINGS_MAX:
                 self._warnings.append(finding)
-                self.on_warning(finding)
+                self._on_warning(finding)
 
     def extend_timeout(self, timeout_s: float) -> float:
         """Return a timeout that the user chose, or the default plus the time that the start has needed."""

@@ -564,7 +564,7 @@ async def _wait_for_rollout(
     def show_status(text: str) -> None:
         progress.update(f"{report.name}: {text}")
 
-    monitor = RolloutMonitor(client, report, directory, change.release)
+    monitor = _create_monitor(context, client, report, progress, directory, change.release)
     try:
         await wait_for_release(
             client, change, monitor.extend_timeout(wait_s), context.out.note_program_line, show_status
@@ -730,6 +730,25 @@ def format_node_names(report: ServiceInfo) -> str:
     return format_list(sorted(item.node_name for item in report.locations))
 
 
+def _create_monitor(
+    context: CommandContext,
+    client: Client,
+    report: ServiceInfo,
+    progress: StatusLine,
+    directory: Path | None = None,
+    release: int = 0,
+) -> RolloutMonitor:
+    """Return a monitor that prints its warnings, and shows what a replica with a volume is waiting for."""
+
+    def show_status(text: str) -> None:
+        progress.update(f"{report.name}: {text}")
+
+    on_preparing = show_status if report.specification.volume is not None else None
+    return RolloutMonitor(
+        client, report, directory, release, on_preparing=on_preparing, on_warning=context.out.warn
+    )
+
+
 async def wait_until_ready(
     context: CommandContext,
     client: Client,
@@ -761,10 +780,7 @@ async def wait_until_ready(
         progress.update(f"{report.name}: {running} of {format_replicas(desired)} ready")
 
     show_progress(0)
-    monitor = monitor or RolloutMonitor(client, report)
-    monitor.on_warning = context.out.warn
-    if report.specification.volume is not None:
-        monitor.on_preparing = lambda text: progress.update(f"{report.name}: {text}")
+    monitor = monitor or _create_monitor(context, client, report, progress)
     found = await wait_for_replicas(
         client, report.name, desired, wait_s, show_progress, old_replicas, monitor
     )
@@ -906,7 +922,7 @@ async def _wait_until_restored(
     """Wait up to `wait_s` seconds for the restored version in `report`, and say whether it serves."""
     name = report.name
     progress.update(f"{name}: the update failed; waiting for version {report.version}")
-    monitor = RolloutMonitor(client, report)
+    monitor = RolloutMonitor(client, report, on_preparing=None, on_warning=None)
 
     async def find_nodes() -> str:
         await monitor.check()

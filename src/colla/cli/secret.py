@@ -277,7 +277,7 @@ async def report_restart(
                     f"{text}; {running} of {report.desired_replicas} replicas restarted"
                 ),
                 old_replicas,
-                RolloutMonitor(client, report),
+                RolloutMonitor(client, report, on_preparing=None, on_warning=None),
             )
         if old_replicas.intersection(item.replica for item in report.locations) or not report.locations:
             context.out.warn(

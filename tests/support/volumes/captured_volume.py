@@ -121,7 +121,9 @@ class PlainVolume(CapturedVolume):
     def _capture(self, ledger: CaptureLedger) -> None:
         self.ledger = ledger
         self._transaction = []
-        self.engine = FreezingEngine(self._tree, self._scope, ledger, self.bytes_max, self._send, self._ask)
+        self.engine = FreezingEngine(
+            self._tree, self._scope, ledger, self.bytes_max, self._send, self._ask, lambda: None
+        )
         self._program.callback(self.engine.close)
         self.commit()
 

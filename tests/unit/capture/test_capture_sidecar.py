@@ -70,7 +70,13 @@ class CaptureHarness:
         self.stands_still = True
         self.data.mkdir()
         self.capture = FreezingEngine(
-            FileTree(str(root)), VolumeScope(["data"], []), CaptureLedger(), 1 << 30, self.send, self.ask
+            FileTree(str(root)),
+            VolumeScope(["data"], []),
+            CaptureLedger(),
+            1 << 30,
+            self.send,
+            self.ask,
+            lambda: None,
         )
 
     @property

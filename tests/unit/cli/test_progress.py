@@ -99,9 +99,8 @@ async def test_what_a_replica_waited_for_is_replaced_once_it_starts(
 ) -> None:
     monkeypatch.setattr(command, "FAILURE_CHECK_INTERVAL_S", 0.0)
     client = AsyncMock(Client)
-    monitor = command.RolloutMonitor(client, samples.service())
     status = output.StatusLine("")
-    monitor.on_preparing = status.update
+    monitor = command.RolloutMonitor(client, samples.service(), on_preparing=status.update, on_warning=None)
     for phase, detail in (("preparing", "its volume replicas are being placed"), ("starting", "version 1")):
         line = NodePlacementInfo("nas", phase, f"{phase}, {detail}", 0, phase)
         client.explain_placement.return_value = WhyResponse("blog", "nas", 1, 1, 0, (line,), ())

@@ -64,6 +64,7 @@ class FreezingEngine:
         bytes_max: int,
         send: Callable[[CaptureMessage], None],
         call_supervisor: Callable[[str], str],
+        on_progress: Callable[[], None],
     ) -> None:
         """`call_supervisor` sends a command to the capture supervisor and returns its reply."""
         self._tree = tree
@@ -72,7 +73,7 @@ class FreezingEngine:
         self.bytes_max = bytes_max
         self._send = send
         self._call_supervisor = call_supervisor
-        self.on_progress: Callable[[], None] = lambda: None
+        self.on_progress = on_progress
         """Is called throughout comparisons, which can take hours without finding a change."""
         self._comparison = PathComparison(tree, scope, ledger, self)
         self.watcher = InotifyWatcher()

@@ -195,8 +195,8 @@ class FallbackSidecar:
             self._config["bytes_max"],
             connection.send,
             self.call_supervisor,
+            connection.report_progress,
         )
-        capture.on_progress = connection.report_progress
         importer = FileImporter(self._tree, self._scope)
         with contextlib.closing(capture), contextlib.closing(importer):
             connection.send(SizeLimit(capture.bytes_max))
